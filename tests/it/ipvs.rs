@@ -21,14 +21,14 @@ use crate::net::proxy_ipv6::{Pod, put_service, wait_for};
 const SERVICE: &str = "10.43.1.1:80";
 
 /// A node with three endpoints and a client.
-struct Cluster {
+struct IpvsNode {
     node: Node,
     endpoints: Vec<Ipv4Addr>,
     client: Namespace,
     _pods: Vec<Namespace>,
 }
 
-impl Cluster {
+impl IpvsNode {
     fn new(scheduler: Option<IpvsScheduler>) -> Self {
         let host = Host::new().unwrap();
         let (pods, endpoints): (Vec<_>, Vec<_>) =
@@ -123,7 +123,7 @@ const DELETE_SERVICE: u8 = 3;
 #[test]
 #[ignore = "needs IPVS"]
 fn each_scheduler_selects_endpoints_in_its_own_way() {
-    let mut cluster = Cluster::new(Some(IpvsScheduler::Rr));
+    let mut cluster = IpvsNode::new(Some(IpvsScheduler::Rr));
     for (scheduler, name) in [(IpvsScheduler::Rr, "rr"), (IpvsScheduler::Wrr, "wrr")] {
         cluster.restart(Some(scheduler));
         cluster.sync();
@@ -191,8 +191,8 @@ fn removed_endpoint_is_deleted_when_its_last_connection_ends() {
 #[test]
 #[ignore = "needs IPVS"]
 fn changing_the_mode_keeps_services_and_leaves_nothing() {
-    let mut cluster = Cluster::new(None);
-    let list = |cluster: &Cluster, what: &str| {
+    let mut cluster = IpvsNode::new(None);
+    let list = |cluster: &IpvsNode, what: &str| {
         let line = format!("nft --terse list {what}");
         let text = cluster.node.host.space.run(move || command(&line));
         text.lines().map(str::to_owned).collect::<BTreeSet<_>>()
@@ -232,7 +232,7 @@ fn assert_reset([mut client, _server]: [std::net::TcpStream; 2]) {
 #[test]
 #[ignore = "needs IPVS"]
 fn virtual_services_of_other_programs_are_left_alone() {
-    let mut cluster = Cluster::new(Some(IpvsScheduler::Rr));
+    let mut cluster = IpvsNode::new(Some(IpvsScheduler::Rr));
     change_virtual_service(&cluster.node.host.space, ADD_SERVICE, [10, 43, 1, 1], 80);
     change_virtual_service(&cluster.node.host.space, ADD_SERVICE, [10, 42, 0, 1], 30_999);
     let foreign = cluster.tcp_services();
@@ -257,7 +257,7 @@ fn virtual_services_of_other_programs_are_left_alone() {
 #[test]
 #[ignore = "needs IPVS"]
 fn resync_restores_virtual_services_and_follows_the_node_addresses() {
-    let cluster = Cluster::new(Some(IpvsScheduler::Rr));
+    let cluster = IpvsNode::new(Some(IpvsScheduler::Rr));
     let host = &cluster.node.host.space;
     serve(host, "0.0.0.0:80", "not the Service");
     cluster.node.set(json!({"type": "NodePort"}), &cluster.endpoints);
@@ -279,7 +279,7 @@ fn resync_restores_virtual_services_and_follows_the_node_addresses() {
 #[test]
 #[ignore = "needs IPVS"]
 fn restart_removes_the_services_that_were_deleted_meanwhile() {
-    let mut cluster = Cluster::new(Some(IpvsScheduler::Rr));
+    let mut cluster = IpvsNode::new(Some(IpvsScheduler::Rr));
     // Enough for a listing of several netlink datagrams.
     let services = (1..=150).map(|last: u8| {
         let service = state(json!({"clusterIP": format!("10.43.1.{last}")}), &cluster.endpoints);

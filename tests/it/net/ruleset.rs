@@ -13,7 +13,7 @@ use super::proxy::{Node, SERVICE, link, state};
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// A node with Services that use every kind of rule.
-struct Cluster {
+struct ProxyNode {
     node: Node,
     endpoints: Vec<Ipv4Addr>,
     pods: Vec<Namespace>,
@@ -21,7 +21,7 @@ struct Cluster {
     outside: Namespace,
 }
 
-impl Cluster {
+impl ProxyNode {
     fn new() -> Option<Self> {
         let node = Node::new()?;
         let (pods, endpoints): (Vec<_>, Vec<_>) =
@@ -88,7 +88,7 @@ impl Cluster {
 
 #[test]
 fn a_saved_ruleset_loads_and_works() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let Some(mut cluster) = ProxyNode::new() else { return };
     let sticky = cluster.sticky_endpoints();
     let rules = cluster.rules();
     let file = cluster.node.host.data.path().join("saved.nft");
@@ -107,7 +107,7 @@ fn a_saved_ruleset_loads_and_works() {
 
 #[test]
 fn an_annotated_cluster_ip_forwards_undeclared_ports() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = ProxyNode::new() else { return };
     let mut service = state(json!({"clusterIP": "10.43.1.4"}), &cluster.endpoints[..2]);
     std::sync::Arc::make_mut(&mut service.service).metadata.annotations =
         Some([("clusterd.io/all-ports".to_owned(), "true".to_owned())].into());
@@ -134,7 +134,7 @@ fn an_annotated_cluster_ip_forwards_undeclared_ports() {
 
 #[test]
 fn every_external_change_is_repaired() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let Some(mut cluster) = ProxyNode::new() else { return };
     let (sticky, rules) = (cluster.sticky_endpoints(), cluster.rules());
     for change in [
         "flush table ip clusterd",
@@ -169,7 +169,7 @@ fn every_external_change_is_repaired() {
 
 #[test]
 fn replacing_the_table_keeps_open_connections() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let Some(mut cluster) = ProxyNode::new() else { return };
     let (server, address) = cluster.node.host.pod("server");
     let listener = server.run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
     cluster.endpoints = vec![address];
@@ -187,7 +187,7 @@ fn replacing_the_table_keeps_open_connections() {
 
 #[test]
 fn dns_fails_over_although_another_server_listens_on_port_53() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = ProxyNode::new() else { return };
     serve(&cluster.node.host.space, "0.0.0.0:53", "dnsmasq");
     serve(&cluster.pods[0], "0.0.0.0:53", "other node");
     let query = || fetch(&cluster.client, format!("{DNS}:53")).unwrap();

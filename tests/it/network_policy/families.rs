@@ -7,7 +7,7 @@ use std::time::Duration;
 use clusterd::net::{PodNetworkMode, uninstall};
 use serde_json::json;
 
-use super::{Cluster, Pod, connects_for_a_tenant, expect, listen_on, selector};
+use super::{Pod, PolicyHosts, connects_for_a_tenant, expect, listen_on, selector};
 use crate::net::lan::{Families, Lan, until};
 use crate::net::namespace::{Namespace, command};
 
@@ -24,8 +24,8 @@ impl Pod {
     }
 }
 
-fn start_cluster(families: Families) -> Option<Cluster> {
-    Lan::with_families(PodNetworkMode::Vxlan, families).map(Cluster::on)
+fn start_cluster(families: Families) -> Option<PolicyHosts> {
+    Lan::with_families(PodNetworkMode::Vxlan, families).map(PolicyHosts::on)
 }
 
 #[test]

@@ -60,13 +60,13 @@ impl Pod {
     }
 }
 
-struct Cluster {
+struct PolicyHosts {
     lan: Lan,
     hosts: [Host; 2],
     leader: Runtime,
 }
 
-impl Cluster {
+impl PolicyHosts {
     fn new() -> Option<Self> {
         Lan::new(PodNetworkMode::Vxlan).map(Self::on)
     }
@@ -239,7 +239,7 @@ fn expect(cases: &[Case<'_>]) {
 
 #[test]
 fn ingress_rules_follow_labels_across_hosts_and_through_services() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let (server, near) = (cluster.pod(0, "x/server"), cluster.pod(0, "x/near"));
     let (far, foreign) = (cluster.pod(1, "x/far"), cluster.pod(1, "y/far"));
     cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[0])]);
@@ -288,7 +288,7 @@ fn ingress_rules_follow_labels_across_hosts_and_through_services() {
 
 #[test]
 fn ports_match_by_protocol_range_and_name() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let (client, near, far) =
         (cluster.pod(0, "x/client"), cluster.pod(0, "x/server"), cluster.pod(1, "y/server"));
     let expect_ports = |pod: &Pod, allowed: [bool; 4]| {
@@ -325,7 +325,7 @@ fn ports_match_by_protocol_range_and_name() {
 
 #[test]
 fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let (client, server) = (cluster.pod(0, "x/client"), cluster.pod(1, "y/server"));
     let outsider = cluster.lan.outsider();
     listen(&outsider, &[80], &[]);
@@ -364,7 +364,7 @@ fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
 }
 
 /// Connects from the first host as the ingress does for an address that a tenant has chosen.
-fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
+fn connects_for_a_tenant(cluster: &PolicyHosts, address: SocketAddr) -> bool {
     cluster.hosts[0].space.run(move || {
         let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
         let socket = socket.unwrap();
@@ -380,7 +380,7 @@ fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
 
 #[test]
 fn a_tenant_reaches_an_isolated_pod_through_its_node_only_if_the_ingress_is_admitted() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let server = cluster.pod(0, "x/server");
     cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[0])]);
     let targets = [format!("{}:80", server.ipv4()), format!("{SERVICE}:80")];
@@ -402,7 +402,7 @@ fn a_tenant_reaches_an_isolated_pod_through_its_node_only_if_the_ingress_is_admi
 
 #[test]
 fn the_ingress_is_admitted_by_its_label() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let (server, far) = (cluster.pod(0, "x/server"), cluster.pod(1, "x/far"));
     let system = selector("kubernetes.io/metadata.name", "kube-system");
     for (pods, is_allowed) in [(json!({}), false), (selector("k8s-app", "clusterd-ingress"), true)]
@@ -418,7 +418,7 @@ fn the_ingress_is_admitted_by_its_label() {
 
 #[test]
 fn a_pod_is_isolated_from_its_start_and_without_the_process() {
-    let Some(mut cluster) = Cluster::new() else { return };
+    let Some(mut cluster) = PolicyHosts::new() else { return };
     let (friend, stranger) = (cluster.pod(1, "x/friend"), cluster.pod(1, "x/stranger"));
     let from =
         json!([{"podSelector": selector("app", "friend")}, {"ipBlock": {"cidr": "172.16.0.0/12"}}]);
@@ -471,7 +471,7 @@ fn a_pod_is_isolated_from_its_start_and_without_the_process() {
 
 #[test]
 fn a_pod_can_send_only_from_its_own_address() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let (client, server) = (cluster.pod(1, "y/client"), cluster.pod(0, "y/server"));
     let outsider = cluster.lan.outsider();
     listen(&outsider, &[], &[8472, 8473]);
@@ -504,7 +504,7 @@ fn a_pod_can_send_only_from_its_own_address() {
 
 #[test]
 fn a_deleted_pod_keeps_its_rules_until_its_address_is_released() {
-    let Some(cluster) = Cluster::new() else { return };
+    let Some(cluster) = PolicyHosts::new() else { return };
     let from = json!([{"podSelector": selector("app", "friend")}]);
     cluster.policy("server", "server", json!({"ingress": [{"from": from}]}));
     let [server, friend, stranger] =
