@@ -1,32 +1,22 @@
 //! Automatic certificates from pebble, with a real server in a network namespace.
 
 use std::fs::{self, File};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::support::ingress::{
-    Cluster, NODE_IP, curl, eventually, in_namespace, ingress, tls_secret, wait_for_reply,
-};
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::{curl, in_namespace, ingress, tls_secret, wait_for_reply};
 use crate::support::installed;
-use crate::support::wait::print_log_on_failure;
+use crate::support::process::Process;
+use crate::support::wait::{eventually, print_log_on_failure};
 
 const DIRECTORY: &str = "https://localhost:14000/dir";
 /// The key for external account binding, in base64url.
 const BINDING_KEY: &str = "Y2x1c3RlcmQtdGVzdC1iaW5kaW5nLWtleS0wMTIzNDU2Nzg5";
-
-/// A process that is killed on drop.
-pub(crate) struct Process(pub(crate) Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// An ACME server, and the DNS server that it asks.
 pub(crate) struct Pebble {

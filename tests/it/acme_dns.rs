@@ -1,14 +1,15 @@
 //! Certificates by DNS-01, with pebble, Knot and a real server in a network namespace.
 
 use std::fs::{self, File};
-use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::acme::{Pebble, Process, acme_ingress, expire_certificate};
-use crate::support::ingress::{Cluster, eventually, in_namespace};
+use crate::acme::{Pebble, acme_ingress, expire_certificate};
+use crate::support::cluster::Cluster;
+use crate::support::ingress::in_namespace;
 use crate::support::installed;
-use crate::support::wait::print_log_on_failure;
+use crate::support::process::{Process, test_command};
+use crate::support::wait::{eventually, print_log_on_failure};
 
 const KNOT: &str = "127.0.0.1:53";
 const TSIG_SECRET: &str = "Y2x1c3RlcmQtdGVzdC10c2lnLXNlY3JldC0wMTIzNDU2Nzg5";
@@ -79,7 +80,7 @@ impl Knot {
     }
 
     fn start(&self) -> Process {
-        let mut command = Command::new("knotd");
+        let mut command = test_command("knotd");
         command.args(["-c", &self.path("knot.conf")]);
         let process =
             Process(command.stderr(File::create(self.path("log")).unwrap()).spawn().unwrap());
@@ -92,7 +93,7 @@ impl Knot {
     fn wait_for_texts(&self, zone: &str, count: usize) -> Vec<String> {
         eventually(&format!("{zone} has {count} TXT records"), || {
             let arguments = ["-c", &self.path("knot.conf"), "zone-read", zone];
-            let output = Command::new("knotc").args(arguments).output().unwrap();
+            let output = test_command("knotc").args(arguments).output().unwrap();
 
             let records = String::from_utf8(output.stdout).unwrap();
             let texts: Vec<_> = records.lines().filter(|it| it.contains(" TXT ")).collect();

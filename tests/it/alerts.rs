@@ -2,14 +2,16 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 
 use clusterd::object::Value;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::installed;
-use crate::support::lan::{Lan, Master, eventually};
+use crate::support::lan::{Lan, Master};
+use crate::support::process::{Process, test_command};
+use crate::support::wait::eventually;
 
 const QUICK: &str = "--rule-evaluation-interval 1s --monitoring-scrape-interval 1s";
 const ALERTMANAGER: &str = "prometheus-alertmanager";
@@ -113,22 +115,13 @@ fn an_alert_reaches_the_webhook_and_outlives_the_leader() {
     assert_eq!(resolved["alerts"][0]["startsAt"], firing["alerts"][0]["startsAt"]);
 }
 
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn start_alertmanager(master: &Master) -> Process {
     let config = "route: {receiver: none}\nreceivers: [{name: none}]\n";
     std::fs::write(master.path("alertmanager.yaml"), config).unwrap();
     // Debian's build reads its templates from /usr/share, also if the package is unpacked elsewhere.
     let script =
         r#"mount --bind "$(dirname "$(command -v "$0")")/../share" /usr/share && exec "$0" "$@""#;
-    let mut command = Command::new("unshare");
+    let mut command = test_command("unshare");
     command.args(["--mount", "sh", "-c", script, ALERTMANAGER]);
     command.args(["--config.file=alertmanager.yaml", "--storage.path=alertmanager"]);
     command.args(["--web.listen-address=127.0.0.1:9093", "--cluster.listen-address="]);

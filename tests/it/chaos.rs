@@ -9,7 +9,7 @@
 //! loaded machine.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,10 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::lan::{CLUSTERD, Lan, eventually};
+use crate::support::cluster::DevCluster;
+use crate::support::lan::Lan;
+use crate::support::process::{CLUSTERD, test_command};
+use crate::support::wait::eventually;
 use crate::support::workload::{self, Shared};
 use crate::support::{post, skipped};
 
@@ -68,9 +71,8 @@ impl Disk {
         let file = std::fs::File::create(image).unwrap();
         file.set_len(DISK_MIB * 1024 * 1024).unwrap();
         let (image, target) = (image.display(), mount_point.display());
-        let result = Command::new("sh")
+        let result = test_command("sh")
             .args(["-c", &format!("mkfs.ext4 -q -m 0 {image} && mount -o loop {image} {target}")])
-            .env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin")
             .status();
         if result.is_ok_and(|status| status.success()) {
             return Some(Self { mount_point: mount_point.to_owned() });
@@ -247,27 +249,9 @@ fn acknowledged_writes_survive_master_faults() {
 #[ignore = "takes minutes: scripts/chaos cluster"]
 fn all_masters_stay_available_during_repeated_leader_kills() {
     let seconds = env_number("CHAOS_SECONDS").unwrap_or(300);
-    let script = |line: &str| {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
-        let output = Command::new(script)
-            .args(["--name", "chaos"])
-            .env("CLUSTERD_BIN", &*CLUSTERD)
-            .args(line.split_whitespace())
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(
-            output.status.success(),
-            "{line}: {stdout}{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        stdout
-    };
-    script("5 --masters 3");
-    let state = Path::new("/var/lib/clusterd-dev/chaos");
+    let Some(cluster) = DevCluster::start("chaos", "5 --masters 3", "") else { return };
     let files = ["kubeconfig.yaml", "kubeconfig-host2.yaml", "kubeconfig-host3.yaml"];
-    let files = files.map(|name| state.join(name));
+    let files = files.map(|name| cluster.state_path(name));
     let accesses: Vec<_> = files.iter().map(|file| kubeconfig::load(file, None).unwrap()).collect();
     let shared = Shared::new(3);
     let _abort = shared.abort_on_drop();
@@ -281,11 +265,11 @@ fn all_masters_stay_available_during_repeated_leader_kills() {
     let mut kills = 0;
     while Instant::now() < deadline {
         let next = Instant::now() + Duration::from_secs(10);
-        let listed = script("exec host1 clusterd member list");
+        let listed = cluster.script(&["exec", "host1", "clusterd", "member", "list"]);
         let leader = listed.lines().find(|line| line.contains(" leads "));
         if let Some(leader) = leader.and_then(|line| line.split_whitespace().next()) {
-            script(&format!("kill {leader}"));
-            script(&format!("start {leader}"));
+            cluster.script(&["kill", leader]);
+            cluster.script(&["start", leader]);
             kills += 1;
         }
         sleep(next.saturating_duration_since(Instant::now()));
@@ -301,7 +285,7 @@ fn all_masters_stay_available_during_repeated_leader_kills() {
             too_slow.push(report);
         }
     }
-    script("down");
+    cluster.script(&["down"]);
     assert!(kills > 0, "no leader was killed");
     assert!(violations.is_empty(), "{violations:#?}");
     check_timings(&too_slow);
@@ -315,7 +299,7 @@ fn poll_master(kubeconfig: &Path, deadline: Instant) -> (usize, Duration) {
     while Instant::now() < deadline {
         let mut command = match kubectl {
             true => Command::new("kubectl"),
-            false => Command::new(&*CLUSTERD),
+            false => test_command(&*CLUSTERD),
         };
         if !kubectl {
             command.arg("ctl");

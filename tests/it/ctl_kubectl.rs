@@ -5,7 +5,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -13,8 +13,9 @@ use clusterd::object::{Value, meta};
 use serde_json::json;
 
 use crate::support::installed;
-use crate::support::lan::{CLUSTERD, Lan, Master, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{Lan, Master};
+use crate::support::process::{CLUSTERD, Process};
+use crate::support::wait::{eventually, text};
 
 /// The arguments of `create`. `OWN` stands for the tool's name, which cluster-scoped objects need.
 const GENERATORS: &[&str] = &[
@@ -447,20 +448,10 @@ fn certificates(tools: &Tools) {
     }
 }
 
-/// Ends the process, also when an assertion fails.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn proxy(ctl: &Tool) {
     let mut command = ctl.command("proxy --port=0");
     command.stdout(Stdio::piped());
-    let mut proxy = Running(ctl.master.space.run(move || command.spawn().unwrap()));
+    let mut proxy = Process(ctl.master.space.run(move || command.spawn().unwrap()));
 
     let mut line = String::new();
     BufReader::new(proxy.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();

@@ -6,8 +6,9 @@ use std::process::Command;
 use clusterd::object::Value;
 use serde_json::json;
 
-use crate::support::lan::{Lan, Master, eventually};
+use crate::support::lan::{Lan, Master};
 use crate::support::post;
+use crate::support::wait::eventually;
 
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::node::{Server, TIMEOUT, sample_pod, with_server};
-use crate::support::wait::{text, within};
+use crate::node::{sample_pod, with_server};
+use crate::support::cluster::Cluster;
+use crate::support::wait::{eventually, text};
 
 const PROJECT: &str = "
 services:
@@ -68,7 +69,7 @@ fn page_on_localhost(port: u16) -> Option<String> {
 }
 
 /// Returns the id of the running container of the service `web`.
-fn web_container(server: &Server, namespace: &str) -> String {
+fn web_container(server: &Cluster, namespace: &str) -> String {
     let pods = format!("pods -n {namespace} -l stack.clusterd.io/service=web");
     let list =
         server.wait_for(&pods, "runs", |list| list["items"][0]["status"]["phase"] == "Running");
@@ -91,7 +92,7 @@ fn check_files_and_device(container: &str) {
     assert!(allowed.contains("/dev/full /dev/modem rwm"), "{allowed}");
 }
 
-fn check_only_devices_are_passed(server: &Server) {
+fn check_only_devices_are_passed(server: &Cluster) {
     let unplugged = format!("/dev/unplugged-{}", server.node);
     for (name, path, expected) in [
         ("unplugged", unplugged.as_str(), "cannot find the device"),
@@ -109,7 +110,7 @@ fn check_only_devices_are_passed(server: &Server) {
     assert!(!fs::exists(unplugged).unwrap());
 }
 
-fn check_runtimes_get_classes(server: &Server) {
+fn check_runtimes_get_classes(server: &Cluster) {
     let handlers = ["io.containerd.runc.v2", "runc", "nvidia"].map(|name| json!({"name": name}));
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "gpu"},
         "status": {"runtimeHandlers": handlers}});
@@ -136,10 +137,10 @@ fn a_compose_project_keeps_its_volume_its_device_and_its_ports() {
         server.ctl(&format!("stack deploy --detach {stack}"));
         check_files_and_device(&web_container(server, stack));
 
-        let page = within(TIMEOUT, "localhost answers", || page_on_localhost(8080));
+        let page = eventually("localhost answers", || page_on_localhost(8080));
         assert_eq!(page, "HTTP/1.1 200");
         let _client = TcpStream::connect("127.0.0.1:8081").unwrap();
-        within(TIMEOUT, "the host's program keeps its port", || host_program.accept().ok());
+        eventually("the host's program keeps its port", || host_program.accept().ok());
 
         check_only_devices_are_passed(server);
         check_runtimes_get_classes(server);

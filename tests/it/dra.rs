@@ -12,24 +12,20 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use self::driver::{Driver, NAME};
-use crate::node::{Server, sample_pod, with_server};
+use crate::node::{sample_pod, with_server};
+use crate::support::cluster::Cluster;
 use crate::support::wait::text;
 
 const CDI_DIRECTORY: &str = "/var/run/cdi";
 
-fn create(server: &Server, object: &Value) {
-    fs::write(server.path("object.json"), object.to_string()).unwrap();
-    server.ctl("create -f object.json");
-}
-
-fn create_cards(server: &Server, kind: &str, spec: Value) {
+fn create_cards(server: &Cluster, kind: &str, spec: Value) {
     let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": kind,
         "metadata": {"name": "cards"}, "spec": spec});
-    create(server, &object);
+    server.create(&object);
 }
 
 /// Offers two devices, and a template that only the device "a" satisfies.
-fn offer_devices(server: &Server) {
+fn offer_devices(server: &Cluster) {
     let slice = json!({"driver": NAME, "nodeName": server.node,
     "pool": {"name": "main", "generation": 1, "resourceSliceCount": 1},
     "devices": [
@@ -58,13 +54,13 @@ fn write_cdi_spec(kind: &str) -> NamedTempFile {
     file
 }
 
-fn create_pod(server: &Server, name: &str) {
+fn create_pod(server: &Cluster, name: &str) {
     let mut pod = sample_pod(name);
     let spec = &mut pod["spec"];
     spec["terminationGracePeriodSeconds"] = json!(1);
     spec["resourceClaims"] = json!([{"name": "it", "resourceClaimTemplateName": "cards"}]);
     spec["containers"][0]["resources"] = json!({"claims": [{"name": "it", "request": "for-a"}]});
-    create(server, &pod);
+    server.create(&pod);
 }
 
 fn root_directory(pod: &Value) -> PathBuf {

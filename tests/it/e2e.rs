@@ -4,11 +4,8 @@
 //! on failure. Tests that need Docker are skipped without it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,137 +15,18 @@ use clusterd::object::{Gvr, Value, meta};
 use clusterd::stdx::tasks::Tasks;
 use futures::StreamExt;
 use parking_lot::Mutex;
-use rustix::mount::{UnmountFlags, unmount};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::net::namespace::{Namespace, command};
-use super::support::wait::{PAUSE, print_log_on_failure, within};
-use crate::support::skipped;
+use super::support::wait::{PAUSE, TIMEOUT, eventually};
+use crate::support::cluster::{Cluster, NODE_IP, enter_host};
 
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
-/// The timeout for polling, generous enough for a loaded machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
-/// The timeout of one command, in seconds.
-const COMMAND_TIMEOUT_SECONDS: &str = "120";
-const NODE_IP: &str = "10.95.0.1";
-
-/// A simulated host that runs `clusterd server`.
-struct TestHost {
-    name: String,
-    server: Option<Child>,
-    netns: Namespace,
-    dir: tempfile::TempDir,
-}
-
-impl TestHost {
-    /// Skips the test and returns `None` if a network namespace cannot be created.
-    fn new(test: &str) -> Option<Self> {
-        let netns = Namespace::new()?;
-        netns.run(|| {
-            command("ip link set lo up");
-            command("ip link add uplink type veth peer name beyond");
-            command(&format!("ip addr add {NODE_IP}/24 dev uplink"));
-            command("ip link set uplink up");
-            command("ip link set beyond up");
-        });
-        let name = format!("e2e-{test}-{}", std::process::id());
-        Some(Self { name, server: None, netns, dir: tempfile::tempdir().unwrap() })
-    }
-
-    /// Like [`Self::new`], but also requires Docker.
-    fn with_docker(test: &str) -> Option<Self> {
-        let response = Command::new("docker").arg("version").output();
-        if !response.is_ok_and(|output| output.status.success()) {
-            skipped("Docker Engine is not available");
-            return None;
-        }
-        Self::new(test)
-    }
-
-    fn data(&self) -> PathBuf {
-        self.dir.path().join("data")
-    }
-
-    fn kubeconfig(&self) -> PathBuf {
-        self.dir.path().join("kubeconfig.yaml")
-    }
-
-    fn log(&self) -> PathBuf {
-        self.dir.path().join("server.log")
-    }
-
-    /// Builds a `clusterd` command that ignores the machine's own configuration.
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new("timeout");
-        command.args([COMMAND_TIMEOUT_SECONDS, CLUSTERD]).args(arguments);
-        command.env("KUBECONFIG", self.kubeconfig()).env_remove("CLUSTERD_CONFIG");
-        command
-    }
-
-    fn output(&self, mut command: Command) -> Output {
-        self.netns.run(move || command.stdin(Stdio::null()).output().unwrap())
-    }
-
-    fn server_arguments(&self) -> Vec<String> {
-        let words = [
-            ("data-dir", self.data().display().to_string()),
-            ("write-kubeconfig", self.kubeconfig().display().to_string()),
-            ("node-name", self.name.clone()),
-            ("node-ip", NODE_IP.to_owned()),
-        ];
-        words.map(|(flag, value)| format!("--{flag}={value}")).into()
-    }
-
-    /// Starts the server and waits until it is ready.
-    fn start(&mut self, extra_args: &[&str]) {
-        let log = File::options().create(true).append(true).open(self.log()).unwrap();
-        let mut command = Command::new(CLUSTERD);
-        command.arg("server").args(self.server_arguments()).args(extra_args);
-        command.env_remove("CLUSTERD_CONFIG").stdin(Stdio::null());
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        self.server = Some(self.netns.run(move || command.spawn().unwrap()));
-        let ready = |host: &mut Self| {
-            let ended = host.server.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "the server exited: {ended:?}");
-            let readyz = host.command(&["ctl", "get", "--raw", "/readyz"]);
-            host.output(readyz).status.success().then_some(())
-        };
-        eventually("the server is ready", || ready(self));
-    }
-
+impl Cluster {
     /// Runs a server that is expected to fail at startup. Returns its exit code and stderr.
-    fn start_and_fail(&self, extra_args: &[&str]) -> (Option<i32>, String) {
-        let mut command = self.command(&["server"]);
-        command.args(self.server_arguments()).args(extra_args);
-        let output = self.output(command);
+    fn start_and_fail(&self, flags: &[&str]) -> (Option<i32>, String) {
+        let output = self.clusterd(&self.server_line(flags)).args(flags).output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-    }
-
-    /// Sends a signal to the server and waits for it to exit.
-    fn stop(&mut self, signal: Signal) -> ExitStatus {
-        let mut server = self.server.take().unwrap();
-        kill_process(Pid::from_child(&server), signal).unwrap();
-        server.wait().unwrap()
-    }
-
-    /// Runs `clusterd ctl`, asserts success and returns stdout.
-    fn ctl(&self, line: &str) -> String {
-        self.try_ctl(line).unwrap_or_else(|error| panic!("ctl {line}: {error}"))
-    }
-
-    fn try_ctl(&self, line: &str) -> Result<String, String> {
-        let words: Vec<&str> = ["ctl"].into_iter().chain(line.split_whitespace()).collect();
-        let output = self.output(self.command(&words));
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
-        }
-    }
-
-    fn ctl_json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.ctl(&format!("{line} -o json"))).unwrap()
     }
 
     /// Applies the sample and waits until it is rolled out.
@@ -160,7 +38,7 @@ impl TestHost {
 
     /// Returns the names of the sample's pods, asserting that they are running and were never restarted.
     fn sample_pods(&self) -> BTreeSet<String> {
-        let list = self.ctl_json("get pods -l app=sample");
+        let list = self.json("get pods -l app=sample");
         let pods = list["items"].as_array().unwrap();
         let check_pod = |pod: &Value| {
             assert_eq!(pod["status"]["phase"], "Running", "{pod}");
@@ -170,58 +48,18 @@ impl TestHost {
         pods.iter().map(check_pod).collect()
     }
 
-    /// Returns the IDs of this node's running containers.
-    fn containers(&self) -> BTreeSet<String> {
-        let node = format!("label=io.clusterd.node={}", self.name);
-        let ids = command(&format!("docker ps --no-trunc --quiet --filter {node}"));
-        ids.lines().map(str::to_owned).collect()
-    }
-
-    /// Returns a runtime whose workers are in the host's namespace, and an admin client.
+    /// Returns a runtime and an admin client.
     fn client(&self) -> (Runtime, Arc<Http>) {
-        let runtime = self.netns.run(|| {
-            let mut builder = tokio::runtime::Builder::new_multi_thread();
-            builder.worker_threads(2).enable_all().build().unwrap()
-        });
-        let access = kubeconfig::load(&self.kubeconfig(), None).unwrap();
+        let runtime = Runtime::new().unwrap();
+        let access = kubeconfig::load(&self.path("kubeconfig"), None).unwrap();
         (runtime, Arc::new(Http::new(&access, "e2e", Tasks::new()).unwrap()))
     }
 }
 
-impl Drop for TestHost {
-    fn drop(&mut self) {
-        if let Some(mut server) = self.server.take() {
-            let _ = server.kill();
-            let _ = server.wait();
-        }
-        print_log_on_failure(&self.name, &self.log());
-        let node = format!("label=io.clusterd.node={}", self.name);
-        let listed = Command::new("docker").args(["ps", "-aq", "--filter", &node]).output();
-        let ids = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-        let ids = ids.unwrap_or_default();
-        if !ids.is_empty() {
-            let mut remove = Command::new("docker");
-            let _ = remove.args(["rm", "-f"]).args(ids.split_whitespace()).output();
-        }
-        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        for line in mounts.lines().rev() {
-            let point = line.split(' ').nth(1).unwrap_or_default();
-            if std::path::Path::new(point).starts_with(self.dir.path()) {
-                let _ = unmount(point, UnmountFlags::DETACH);
-            }
-        }
-    }
-}
-
-/// Polls until `poll` returns a value. Panics on timeout.
-pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(WAIT_TIMEOUT, what, poll)
-}
-
 /// Sends `GET /` and returns the raw HTTP response.
 pub fn http_get(address: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address.parse().unwrap(), WAIT_TIMEOUT)?;
-    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&address.parse().unwrap(), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nhost: sample\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
@@ -230,27 +68,25 @@ pub fn http_get(address: &str) -> std::io::Result<String> {
 
 #[test]
 fn sample_app_is_reachable_by_cluster_ip_and_dns_name() {
-    let Some(mut host) = TestHost::with_docker("sample") else { return };
-    host.start(&[]);
+    let Some(mut host) = Cluster::on_new_host("sample") else { return };
+    host.boot(&[]);
     host.deploy_sample();
     let pods = host.sample_pods();
     assert_eq!(pods.len(), 3);
 
-    let service = host.ctl_json("get service sample");
+    let service = host.json("get service sample");
     let address = format!("{}:80", service["spec"]["clusterIP"].as_str().unwrap());
-    let from_host = eventually("the Service is reachable from the host", || {
-        let address = address.clone();
-        host.netns.run(move || http_get(&address)).ok()
-    });
+    let from_host =
+        eventually("the Service is reachable from the host", || http_get(&address).ok());
     assert!(from_host.starts_with("HTTP/1.1 200"), "{from_host}");
     assert!(pods.iter().any(|pod| from_host.contains(pod.as_str())), "{from_host}");
 
     // The `kubernetes` Service has no selector; the API server manages its endpoints.
-    let api = host.ctl_json("get service kubernetes");
+    let api = host.json("get service kubernetes");
     let address = format!("{}:443", api["spec"]["clusterIP"].as_str().unwrap());
     eventually("the API server is reachable through its Service", || {
         let address = address.parse().unwrap();
-        host.netns.run(move || TcpStream::connect_timeout(&address, WAIT_TIMEOUT)).ok()
+        TcpStream::connect_timeout(&address, TIMEOUT).ok()
     });
 
     let pod = pods.first().unwrap();
@@ -260,8 +96,8 @@ fn sample_app_is_reachable_by_cluster_ip_and_dns_name() {
     });
     assert!(pods.iter().any(|pod| from_pod.contains(pod.as_str())), "{from_pod}");
 
-    assert_eq!(host.stop(Signal::TERM).code(), Some(0));
-    assert_eq!(host.containers().len(), 6, "pods must outlive the server");
+    assert_eq!(host.stop().unwrap().code(), Some(0));
+    assert_eq!(host.containers("").len(), 6, "pods must outlive the server");
 }
 
 /// Isolates all pods, and allows only DNS and the sample's own port among its pods.
@@ -282,11 +118,9 @@ spec:
 
 #[test]
 fn isolated_pods_pass_probes_and_stay_isolated_without_the_server() {
-    let Some(mut host) = TestHost::with_docker("policy") else { return };
-    host.start(&[]);
-    let file = host.dir.path().join("policy.yaml");
-    std::fs::write(&file, SAMPLE_POLICY).unwrap();
-    host.ctl(&format!("apply -f {}", file.display()));
+    let Some(mut host) = Cluster::on_new_host("policy") else { return };
+    host.boot(&[]);
+    host.apply_yaml(SAMPLE_POLICY);
     host.deploy_sample();
     let pod = host.sample_pods().pop_first().unwrap();
     eventually("a pod reaches the Service by name", || {
@@ -294,21 +128,21 @@ fn isolated_pods_pass_probes_and_stay_isolated_without_the_server() {
             .ok()
     });
     eventually("the leader has published both peer groups", || {
-        let slices = host.ctl_json("get endpointslices -n kube-system -l clusterd.io/peer-group");
+        let slices = host.json("get endpointslices -n kube-system -l clusterd.io/peer-group");
         (slices["items"].as_array()?.len() == 2).then_some(())
     });
-    let container = host.containers().pop_first().unwrap();
+    let container = host.containers("").pop_first().unwrap();
     let pid = command(&format!("docker inspect --format {{{{.State.Pid}}}} {container}"));
     let pod_netns = Namespace::of_process(pid.trim());
-    let _node_port = host.netns.run(|| TcpListener::bind((NODE_IP, 81)).unwrap());
+    let _node_port = TcpListener::bind((NODE_IP, 81)).unwrap();
     let reaches_node = || {
         let address = format!("{NODE_IP}:81").parse().unwrap();
         pod_netns.run(move || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())
     };
     assert!(!reaches_node());
-    host.stop(Signal::KILL);
+    host.kill();
     assert!(!reaches_node(), "without the server");
-    host.start(&["--disable=network-policy"]);
+    host.boot(&["--disable=network-policy"]);
     eventually("the policy is no longer enforced", || reaches_node().then_some(()));
 }
 
@@ -355,17 +189,8 @@ async fn write(client: &Http, name: &str, acknowledged: &Acknowledged) -> bool {
     }
 }
 
-/// Runs `work` on a runtime worker, because the test thread is not in the host's namespace.
-fn run_in_netns<T: Send + 'static>(
-    runtime: &Runtime,
-    work: impl Future<Output = T> + Send + 'static,
-) -> T {
-    runtime.block_on(runtime.spawn(work)).unwrap()
-}
-
 fn list(runtime: &Runtime, client: &Arc<Http>) -> List {
-    let client = client.clone();
-    run_in_netns(runtime, async move { client.list(&config_maps(), &written()).await }).unwrap()
+    runtime.block_on(client.list(&config_maps(), &written())).unwrap()
 }
 
 /// Watches from `revision` until the last object appears, resuming after each disconnect.
@@ -396,10 +221,10 @@ async fn watch_until_last(client: Arc<Http>, mut revision: u64) -> Vec<(String, 
 #[test]
 fn acknowledged_writes_and_pods_survive_sigkill() {
     let kills = std::env::var("E2E_KILLS").map_or(5, |text| text.parse().unwrap());
-    let Some(mut host) = TestHost::with_docker("kill") else { return };
-    host.start(&[]);
+    let Some(mut host) = Cluster::on_new_host("kill") else { return };
+    host.boot(&[]);
     host.deploy_sample();
-    let (pods, containers) = (host.sample_pods(), host.containers());
+    let (pods, containers) = (host.sample_pods(), host.containers(""));
     assert_eq!((pods.len(), containers.len()), (3, 6));
 
     let (runtime, client) = host.client();
@@ -421,13 +246,13 @@ fn acknowledged_writes_and_pods_survive_sigkill() {
         eventually("more writes are acknowledged", || {
             (acknowledged.lock().len() >= goal).then_some(())
         });
-        host.stop(Signal::KILL);
-        host.start(&[]);
+        host.kill();
+        host.boot(&[]);
         println!("kill {kill}: {} acknowledged", acknowledged.lock().len());
     }
     stop.send(true).unwrap();
     let both = async { tokio::try_join!(writer, watcher) };
-    let ended = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, both).await });
+    let ended = runtime.block_on(async { tokio::time::timeout(TIMEOUT, both).await });
     let ((), events) = ended.expect("writer and watch reach the last object").unwrap();
 
     let list = list(&runtime, &client);
@@ -445,13 +270,13 @@ fn acknowledged_writes_and_pods_survive_sigkill() {
     host.ctl("scale deployment/sample --replicas=4");
     host.ctl("rollout status deployment/sample --timeout=100s");
     assert!(host.sample_pods().is_superset(&pods));
-    assert!(host.containers().is_superset(&containers), "the same containers");
+    assert!(host.containers("").is_superset(&containers), "the same containers");
 }
 
 #[test]
 fn kubelet_port_enforces_api_authorization() {
-    let Some(mut host) = TestHost::new("kubelet") else { return };
-    host.start(&[]);
+    let Some(mut host) = enter_host().map(|()| Cluster::stopped("kubelet")) else { return };
+    host.boot(&[]);
     let (runtime, admin) = host.client();
     let account = Gvr::new("", "v1", "serviceaccounts");
     let account = Target::object(&account, "default", "default").sub("token");
@@ -459,16 +284,16 @@ fn kubelet_port_enforces_api_authorization() {
         let options = WriteOptions::default();
         let (admin, account) = (admin.clone(), account.clone());
         let created = async move { admin.create(&account, json!({"spec": {}}), &options).await };
-        let created = run_in_netns(&runtime, created).ok()?;
+        let created = runtime.block_on(created).ok()?;
         Some(meta::text(&created, &["status", "token"]).to_owned())
     });
-    let admin_access = kubeconfig::load(&host.kubeconfig(), None).unwrap();
+    let admin_access = kubeconfig::load(&host.path("kubeconfig"), None).unwrap();
     let server = format!("https://{NODE_IP}:10250");
     let anonymous = kubeconfig::Access { server, identity: None, ..admin_access.clone() };
     let metrics = |access: &kubeconfig::Access| {
         let kubelet = Http::new(access, "e2e", Tasks::new()).unwrap();
         let request = http::Request::get("/metrics").body(Default::default()).unwrap();
-        let response = run_in_netns(&runtime, async move { kubelet.call(request).await.map(drop) });
+        let response = runtime.block_on(kubelet.call(request)).map(drop);
         response.map_err(|status| (status.code, status.message))
     };
     assert_eq!(metrics(&anonymous).unwrap_err().0, 401);
@@ -487,24 +312,24 @@ fn kubelet_port_enforces_api_authorization() {
     let bindings = Target::all(&bindings, "");
     let options = WriteOptions::default();
     let bind = async move { admin.create(&bindings, binding, &options).await };
-    run_in_netns(&runtime, bind).unwrap();
+    runtime.block_on(bind).unwrap();
     eventually("the account may read metrics", || metrics(&collector).ok());
 }
 
 #[test]
 fn startup_failures_have_actionable_messages() {
-    let Some(mut host) = TestHost::new("bad") else { return };
-    let holder = host.netns.run(|| TcpListener::bind("0.0.0.0:6443").unwrap());
+    let Some(mut host) = enter_host().map(|()| Cluster::stopped("bad")) else { return };
+    let holder = TcpListener::bind("0.0.0.0:6443").unwrap();
     let (code, text) = host.start_and_fail(&["--disable-agent"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
         text.contains("cannot listen on 0.0.0.0:6443: stop the process that uses the port"),
         "{text}"
     );
-    assert!(!host.data().exists(), "the data directory must not be created");
+    assert!(!host.path("data").exists(), "the data directory must not be created");
     drop(holder);
 
-    let file = host.dir.path().join("config.yaml");
+    let file = host.path("config.yaml");
     let flag = format!("--config={}", file.display());
     for (content, words) in [
         (None, "cannot read the configuration file"),
@@ -520,14 +345,14 @@ fn startup_failures_have_actionable_messages() {
         assert!(text.contains(words), "{content:?}: {text}");
     }
 
-    host.start(&["--disable-agent"]);
+    host.boot(&["--disable-agent"]);
     let (code, text) = host.start_and_fail(&["--disable-agent", "--https-port=6444"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("in use by another process"), "{text}");
     assert!(text.contains("another --data-dir"), "{text}");
-    assert_eq!(host.stop(Signal::TERM).code(), Some(0));
+    assert_eq!(host.stop().unwrap().code(), Some(0));
 
-    std::fs::write(host.data().join("cluster-id"), "another").unwrap();
+    std::fs::write(host.path("data/cluster-id"), "another").unwrap();
     let (code, text) = host.start_and_fail(&["--disable-agent"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("belongs to cluster"), "{text}");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -14,17 +14,9 @@ use serde_json::json;
 use crate::extensions::backend::{Backend, RecordedRequest, json_reply};
 use crate::extensions::{Master, eventually};
 use crate::support::installed;
+use crate::support::ports::free_port;
+use crate::support::process::{CLUSTERD, Process, test_command};
 use crate::support::wait::text;
-
-/// A receiver's process, which is killed on drop.
-struct Receiver(Child);
-
-impl Drop for Receiver {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn stopped_master(flags: &str) -> Master {
     let mut master = Master::stopped("m", "127.0.0.1");
@@ -53,11 +45,10 @@ fn query_receiver(address: &str, query: &str) -> Value {
 
 /// Checks that samples from before the receiver ran, and from before a crash, arrive unchanged.
 async fn check_remote_write(program: &str, flags: &str) {
-    if !installed(program) {
+    if !installed(program) || !installed("curl") {
         return;
     }
-    let address =
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = format!("127.0.0.1:{}", free_port());
     let url = format!("http://{address}/api/v1/write");
     let mut master = stopped_master(&format!(
         "--remote-write-url {url} --remote-write-labels cluster=test \
@@ -75,9 +66,9 @@ async fn check_remote_write(program: &str, flags: &str) {
     master.restart().await;
 
     std::fs::write(master.path("empty.yaml"), "").unwrap();
-    let mut command = Command::new(program);
+    let mut command = test_command(program);
     command.args(flags.replace("ADDRESS", &address).split(' ')).current_dir(master.path(""));
-    let _receiver = Receiver(command.stderr(Stdio::null()).spawn().unwrap());
+    let _receiver = Process(command.stderr(Stdio::null()).spawn().unwrap());
     eventually("the receiver has the first sample", async || {
         first_sample(&query_receiver(&address, selector)) == Some(stored)
     })
@@ -247,7 +238,7 @@ fn incomplete_or_unsafe_settings_are_refused() {
     ] {
         // Were the flags accepted, the server would stop at this data directory, which is a file.
         std::fs::write(dir.path().join("data"), "").unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
+        let mut command = test_command(&*CLUSTERD);
         command.arg("server").arg("--data-dir").arg(dir.path().join("data"));
         let output = text(&command.args(flags.split(' ')).output().unwrap());
         assert!(output.contains(expected) && !output.contains("hunter2"), "{flags}: {output}");

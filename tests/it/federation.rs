@@ -3,14 +3,15 @@
 //! `scripts/federation-test` also runs the slow tests: a partition, and a member that is a kube-apiserver.
 
 use std::fs::File;
-use std::process::{Child, Command};
+use std::process::Child;
 
 use clusterd::object::{Value, meta};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::lan::{Lan, Master, eventually};
-use crate::support::wait::{print_log_on_failure, text};
+use crate::support::lan::{Lan, Master};
+use crate::support::process::test_command;
+use crate::support::wait::{eventually, print_log_on_failure, text};
 
 fn start(clusters: usize) -> Option<Lan> {
     let mut lan = Lan::new(clusters)?;
@@ -206,7 +207,7 @@ impl<'a> Upstream<'a> {
 
     fn spawn(&mut self, program: &'static str, arguments: &str) {
         let log = File::create(self.machine.path(program)).unwrap();
-        let mut command = Command::new(program);
+        let mut command = test_command(program);
         command.args(arguments.split_whitespace()).stdout(log.try_clone().unwrap()).stderr(log);
         let spawned = self.machine.space.run(move || command.spawn());
         self.processes

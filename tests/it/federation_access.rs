@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use crate::support::lan::{Lan, Master, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{Lan, Master};
+use crate::support::wait::{eventually, text};
 
 const PROXY: &str = "/apis/federation.clusterd.io/v1alpha1/clusters/east/proxy";
 

@@ -4,10 +4,11 @@
 
 use serde_json::{Value, json};
 
+use crate::support::cluster::{Cluster, NODE_IP};
 use crate::support::ingress::{
-    Backend, Cluster, NODE_IP, OTHER_IP, curl, eventually, in_namespace, service, tls_secret,
-    wait_for_backend, wait_for_reply,
+    Backend, OTHER_IP, curl, in_namespace, service, tls_secret, wait_for_backend, wait_for_reply,
 };
+use crate::support::wait::eventually;
 
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
@@ -15,12 +15,13 @@ use crate::gateway::{
     GROUP, backend, definition, gateway, install, install_gateway_api, object, route,
     wait_for_condition,
 };
+use crate::support::cluster::{Cluster, NODE_IP};
 use crate::support::ingress::{
-    Cluster, NODE_IP, OTHER_IP, curl, eventually, in_namespace, ingress, service, tls_secret,
-    wait_for_backend, wait_for_reply,
+    OTHER_IP, curl, in_namespace, ingress, service, tls_secret, wait_for_backend, wait_for_reply,
 };
 use crate::support::installed;
-use crate::support::lan::CLUSTERD;
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::wait::eventually;
 
 const TLS_PORT: u16 = 8443;
 const BACKEND_NAME: &str = "vault.test";
@@ -28,37 +29,26 @@ const BACKEND_URI: &str = "spiffe://cluster.test/vault";
 const PAGE: &str = "from the TLS backend";
 
 /// An OpenSSL server behind the Service `vault`. Its CA is in the cluster's file `ca.crt`.
-struct TlsBackend(Child);
+fn start_tls_backend(cluster: &Cluster) -> Process {
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(rcgen::DnType::CommonName, "test CA");
+    let ca_key = KeyPair::generate().unwrap();
+    fs::write(cluster.path("ca.crt"), ca.self_signed(&ca_key).unwrap().pem()).unwrap();
 
-impl TlsBackend {
-    fn start(cluster: &Cluster) -> Self {
-        let mut ca = CertificateParams::default();
-        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        ca.distinguished_name.push(rcgen::DnType::CommonName, "test CA");
-        let ca_key = KeyPair::generate().unwrap();
-        fs::write(cluster.path("ca.crt"), ca.self_signed(&ca_key).unwrap().pem()).unwrap();
+    let mut leaf = CertificateParams::new([BACKEND_NAME.to_owned()]).unwrap();
+    leaf.subject_alt_names.push(SanType::URI(BACKEND_URI.try_into().unwrap()));
+    let key = KeyPair::generate().unwrap();
+    let certificate = leaf.signed_by(&key, &Issuer::new(ca, ca_key)).unwrap();
+    fs::write(cluster.path("vault.pem"), certificate.pem() + &key.serialize_pem()).unwrap();
 
-        let mut leaf = CertificateParams::new([BACKEND_NAME.to_owned()]).unwrap();
-        leaf.subject_alt_names.push(SanType::URI(BACKEND_URI.try_into().unwrap()));
-        let key = KeyPair::generate().unwrap();
-        let certificate = leaf.signed_by(&key, &Issuer::new(ca, ca_key)).unwrap();
-        fs::write(cluster.path("vault.pem"), certificate.pem() + &key.serialize_pem()).unwrap();
+    fs::write(cluster.path("page"), PAGE).unwrap();
+    cluster.apply(&service("default", "vault", &[TLS_PORT]));
 
-        fs::write(cluster.path("page"), PAGE).unwrap();
-        cluster.apply(&service("default", "vault", &[TLS_PORT]));
-
-        let line = format!("s_server -WWW -accept {NODE_IP}:{TLS_PORT} -cert vault.pem");
-        let mut command = Command::new("openssl");
-        command.args(line.split(' ')).current_dir(cluster.path(""));
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for TlsBackend {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+    let line = format!("s_server -WWW -accept {NODE_IP}:{TLS_PORT} -cert vault.pem");
+    let mut command = Command::new("openssl");
+    command.args(line.split(' ')).current_dir(cluster.path(""));
+    Process(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
 }
 
 /// Starts a server that greets with its name and then returns each line, behind a Service.
@@ -194,7 +184,7 @@ fn check_tcp_and_udp(cluster: &Cluster) {
 }
 
 fn check_tls(cluster: &Cluster) {
-    let _vault = TlsBackend::start(cluster);
+    let _vault = start_tls_backend(cluster);
     let _web = cluster.backend("web");
     let _plain = cluster.backend("plain");
     let (secret, certificate) = tls_secret("plain", &["plain.test"]);
@@ -237,7 +227,7 @@ impl Drop for Successor {
 fn check_reload(cluster: &Cluster) {
     let mut open = TcpClient::wait_for("green");
 
-    let mut command = Command::new(&*CLUSTERD);
+    let mut command = test_command(&*CLUSTERD);
     let output = command.args(["reload", "--data-dir"]).arg(cluster.path("data")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 
@@ -343,7 +333,7 @@ fn a_backend_tls_policy_verifies_the_backend_and_fails_closed() {
         cluster.join_agent();
         install(&cluster, &[definition("BackendTLSPolicy", "backendtlspolicies", "v1")]);
         install_gateway_api(&cluster);
-        let _vault = TlsBackend::start(&cluster);
+        let _vault = start_tls_backend(&cluster);
 
         cluster.apply(&[
             policy("first", with_ca(BACKEND_NAME, json!([]))),

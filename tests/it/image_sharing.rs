@@ -3,22 +3,20 @@
 //! It is one test because starting the hosts dominates the cost.
 
 use std::fs::{self, File};
+use std::ops::Deref;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use clusterd::object::{Value, meta};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
 
-use crate::net::namespace::{Namespace, command};
+use crate::support::cluster::DevCluster;
 use crate::support::installed;
-use crate::support::lan::eventually;
-use crate::support::wait::{print_log_on_failure, text};
+use crate::support::wait::{eventually, text};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const REGISTRY: &str = "10.97.0.1:5000";
@@ -33,23 +31,25 @@ struct Published {
     by_digest: String,
 }
 
-struct Cluster {
-    name: String,
-    dir: tempfile::TempDir,
-    machine: Namespace,
+/// Hosts with the embedded registry. `ctl` runs on host1, because it pushes from that host's Docker.
+struct SharingHosts(DevCluster);
+
+impl Deref for SharingHosts {
+    type Target = DevCluster;
+
+    fn deref(&self) -> &DevCluster {
+        &self.0
+    }
 }
 
-impl Cluster {
+impl SharingHosts {
     /// Starts a master and an agent.
     fn start() -> Option<Self> {
-        if !["dockerd", "socat", "nft", "docker-registry", "htpasswd"].into_iter().all(installed) {
+        if !["docker-registry", "htpasswd"].into_iter().all(installed) {
             return None;
         }
 
-        let machine = Namespace::new()?;
-        machine.run(|| command("ip link set lo up"));
-        let name = format!("images-{}", std::process::id());
-        let cluster = Self { name, dir: tempfile::tempdir().unwrap(), machine };
+        let cluster = Self(DevCluster::stopped("images")?);
 
         let response = json!({"apiVersion": "credentialprovider.kubelet.k8s.io/v1",
             "kind": "CredentialProviderResponse", "cacheKeyType": "Registry",
@@ -68,17 +68,8 @@ impl Cluster {
         Some(cluster)
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
     fn host_path(&self, host: &str, name: &str) -> PathBuf {
-        self.path("state").join(&self.name).join("hosts").join(host).join(name)
-    }
-
-    fn write(&self, name: &str, text: impl ToString) -> String {
-        fs::write(self.path(name), text.to_string()).unwrap();
-        self.path(name).display().to_string()
+        self.state_path("hosts").join(host).join(name)
     }
 
     fn write_program(&self, name: &str, bytes: &[u8]) {
@@ -86,33 +77,26 @@ impl Cluster {
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    fn script(&self, line: &str) -> Output {
-        let mut script = Command::new("timeout");
-        script.args(["300", SCRIPT, "--name", &self.name]).args(line.split_whitespace());
-        script.env("CLUSTERD_BIN", CLUSTERD).env("DEV_CLUSTER_DIR", self.path("state"));
-        script.env("DEV_CLUSTER_CONFIG", self.path("config.yaml")).env_remove("CLUSTERD_CONFIG");
+    fn try_script(&self, line: &str) -> Output {
+        let mut script = self.command();
         script.env("CLUSTERD_EMBEDDED_REGISTRY", "true");
-        self.machine.run(move || script.stdin(Stdio::null()).output().unwrap())
+        script.args(line.split_whitespace()).output().unwrap()
     }
 
     fn must(&self, line: &str) -> String {
-        let output = self.script(line);
+        let output = self.try_script(line);
         assert!(output.status.success(), "{line}: {}", text(&output));
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
     fn ctl(&self, line: &str) -> String {
-        self.must(&format!("exec host1 {CLUSTERD} ctl {line}"))
+        self.must(&format!("exec host1 clusterd ctl {line}"))
     }
 
     fn assert_refused(&self, line: &str, expected: &str) {
-        let output = self.script(&format!("exec host1 {CLUSTERD} ctl {line}"));
+        let output = self.try_script(&format!("exec host1 clusterd ctl {line}"));
         let printed = text(&output);
         assert!(!output.status.success() && printed.contains(expected), "{line}: {printed}");
-    }
-
-    fn create(&self, object: Value) {
-        self.ctl(&format!("create -f {}", self.write("object.json", object)));
     }
 
     /// Writes a build context that is larger than one part of an upload.
@@ -136,7 +120,7 @@ impl Cluster {
     fn run_pod(&self, namespace: &str, host: &str, image: &str, policy: &str) -> String {
         let name = format!("pod-{}", uuid::Uuid::new_v4());
         let secrets = Vec::from_iter((namespace == WITH_SECRET).then(|| json!({"name": "login"})));
-        self.create(json!({"apiVersion": "v1", "kind": "Pod",
+        self.create(&json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": name, "namespace": namespace},
             "spec": {"nodeName": host, "hostNetwork": true, "automountServiceAccountToken": false,
                 "imagePullSecrets": secrets,
@@ -180,21 +164,12 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for host in HOSTS {
-            print_log_on_failure(host, &self.host_path(host, "clusterd.log"));
-        }
-        self.script("down");
-    }
-}
-
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
-fn a_pushed_image_runs_on_every_host(cluster: &Cluster) -> String {
+fn a_pushed_image_runs_on_every_host(cluster: &SharingHosts) -> String {
     let id = cluster.build("app", 1);
     assert_contains(&cluster.ctl("image push app"), "with copies on host1, host2");
     cluster.must("exec host1 docker rmi app");
@@ -212,7 +187,7 @@ fn a_pushed_image_runs_on_every_host(cluster: &Cluster) -> String {
     id
 }
 
-fn a_name_belongs_to_its_namespace(cluster: &Cluster, id: &str) {
+fn a_name_belongs_to_its_namespace(cluster: &SharingHosts, id: &str) {
     let in_docker = format!("clusterd.invalid/pushed:{}", id.trim_start_matches("sha256:"));
     for name in ["app", id, &in_docker] {
         assert_contains(&cluster.run_pod("tenant", "host2", name, "Never"), "is not present");
@@ -222,9 +197,9 @@ fn a_name_belongs_to_its_namespace(cluster: &Cluster, id: &str) {
     cluster.assert_refused("--as dev -n tenant image push app", "cannot create resource");
     let rbac = "rbac.authorization.k8s.io/v1";
     let metadata = json!({"name": "push", "namespace": "tenant"});
-    cluster.create(json!({"apiVersion": rbac, "kind": "Role", "metadata": metadata,
+    cluster.create(&json!({"apiVersion": rbac, "kind": "Role", "metadata": metadata,
         "rules": [{"apiGroups": ["clusterd.io"], "resources": ["images"], "verbs": ["*"]}]}));
-    cluster.create(json!({"apiVersion": rbac, "kind": "RoleBinding", "metadata": metadata,
+    cluster.create(&json!({"apiVersion": rbac, "kind": "RoleBinding", "metadata": metadata,
         "roleRef": {"kind": "Role", "name": "push"}, "subjects": [{"kind": "User", "name": "dev"}]}));
 
     cluster.assert_refused("--as dev image push -A app", "in all namespaces");
@@ -240,7 +215,7 @@ fn a_name_belongs_to_its_namespace(cluster: &Cluster, id: &str) {
     assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), "is not present");
 }
 
-fn a_stack_runs_its_build_everywhere(cluster: &Cluster) {
+fn a_stack_runs_its_build_everywhere(cluster: &SharingHosts) {
     let context = cluster.write_context(3);
     let stack = json!({"services": {"web": {"build": context, "deploy": {"mode": "global"}}}});
     let file = cluster.write("compose.yaml", stack);
@@ -259,7 +234,7 @@ fn a_stack_runs_its_build_everywhere(cluster: &Cluster) {
     });
 }
 
-fn a_deleted_namespace_loses_its_images(cluster: &Cluster) {
+fn a_deleted_namespace_loses_its_images(cluster: &SharingHosts) {
     cluster.ctl("create namespace brief");
     cluster.ctl("-n brief image push app");
     assert_contains(&cluster.ctl("image ls -A"), "brief");
@@ -272,7 +247,7 @@ fn a_deleted_namespace_loses_its_images(cluster: &Cluster) {
 
 /// The registry needs a client certificate and the provider's password. Docker ignores certificates for
 /// loopback addresses, so a single host would not do.
-fn a_pull_uses_certificates_and_a_provider(cluster: &Cluster) {
+fn a_pull_uses_certificates_and_a_provider(cluster: &SharingHosts) {
     let pair = rcgen::generate_simple_self_signed(["10.97.0.1".to_owned()]).unwrap();
     let cert = cluster.write("cert.pem", pair.cert.pem());
     let key = cluster.write("key.pem", pair.signing_key.serialize_pem());
@@ -307,7 +282,7 @@ fn a_pull_uses_certificates_and_a_provider(cluster: &Cluster) {
     assert_contains(&cluster.run_pod("default", "host1", &image, "Always"), "sha256:");
 }
 
-fn start_local_registries(cluster: &Cluster) {
+fn start_local_registries(cluster: &SharingHosts) {
     let config = json!({"version": "0.1", "http": {"addr": LOCAL_REGISTRY},
         "storage": {"filesystem": {"rootdirectory": cluster.path("registry")}},
         "auth": {"htpasswd": {"realm": "test", "path": cluster.path("users")}}});
@@ -325,13 +300,13 @@ fn start_local_registries(cluster: &Cluster) {
 
     let login = json!({"auths": {LOCAL_REGISTRY: {"username": "user", "password": "provided"}}});
     cluster.write("config.json", &login);
-    cluster.create(json!({"apiVersion": "v1", "kind": "Secret",
+    cluster.create(&json!({"apiVersion": "v1", "kind": "Secret",
         "metadata": {"name": "login", "namespace": WITH_SECRET},
         "type": "kubernetes.io/dockerconfigjson",
         "stringData": {".dockerconfigjson": login.to_string()}}));
 }
 
-fn a_pulled_image_comes_from_another_node(cluster: &Cluster) {
+fn a_pulled_image_comes_from_another_node(cluster: &SharingHosts) {
     start_local_registries(cluster);
     let name = format!("{LOCAL_REGISTRY}/shared:1");
     let image = cluster.publish(&name, 4);
@@ -355,7 +330,7 @@ fn a_pulled_image_comes_from_another_node(cluster: &Cluster) {
 
 #[test]
 fn images_reach_all_hosts_and_only_their_namespace() {
-    let Some(cluster) = Cluster::start() else { return };
+    let Some(cluster) = SharingHosts::start() else { return };
     cluster.ctl("create namespace tenant");
     cluster.ctl(&format!("create namespace {WITH_SECRET}"));
 

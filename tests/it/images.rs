@@ -1,33 +1,45 @@
 //! Registries, image volumes and image garbage collection, with the executable, Docker and a real registry.
 
 use std::fs::{self, File};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
+use std::ops::Deref;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clusterd::object::{Value, meta};
 use serde_json::json;
 
-use crate::net::namespace::{Namespace, command};
-use crate::support::lan::{CLUSTERD, eventually};
-use crate::support::wait::{print_log_on_failure, text};
-use crate::support::{installed, skipped};
+use crate::support::cluster::Cluster;
+use crate::support::installed;
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::wait::{eventually, text};
 
 const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 /// Its standard base64 differs from its base64url at any offset.
 const PASSWORD: &str = "Ab18Q~~~???";
 
-/// A one-node cluster in a network namespace, and a registry on loopback that requires a password.
-struct Cluster {
-    name: String,
-    /// The registry's host and port.
-    registry: String,
-    registry_process: Child,
-    server: Option<Child>,
-    netns: Namespace,
-    dir: tempfile::TempDir,
+/// A cluster, and a registry on the Docker Engine's loopback that requires a password.
+struct WithRegistry {
+    cluster: Cluster,
+    registry: Registry,
+}
+
+impl Deref for WithRegistry {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+/// Its images are removed from the engine on drop.
+struct Registry {
+    address: String,
+    _process: Process,
+    _dir: tempfile::TempDir,
 }
 
 fn try_docker(line: &str) -> Output {
@@ -44,50 +56,44 @@ fn has_image(name: &str) -> bool {
     try_docker(&format!("image inspect {name}")).status.success()
 }
 
-impl Cluster {
-    fn new(test: &str) -> Option<Self> {
-        if !["docker", "docker-registry", "htpasswd"].into_iter().all(installed) {
-            return None;
-        }
-        if !try_docker("version").status.success() {
-            skipped("Docker Engine is not available");
-            return None;
-        }
-        let (netns, dir) = (Namespace::new()?, tempfile::tempdir().unwrap());
-        netns.run(|| {
-            command("ip link set lo up");
-            command("ip link add uplink type veth peer name beyond");
-            command("ip addr add 10.95.0.1/24 dev uplink");
-            command("ip link set uplink up");
-            command("ip link set beyond up");
-        });
+impl Registry {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let users = Command::new("htpasswd").args(["-Bbn", "user", PASSWORD]).output().unwrap();
         fs::write(dir.path().join("users"), users.stdout).unwrap();
-        let registry = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let config = json!({"version": "0.1", "http": {"addr": registry},
+
+        let address = format!("127.0.0.1:{}", free_port());
+        let config = json!({"version": "0.1", "http": {"addr": address},
             "storage": {"filesystem": {"rootdirectory": dir.path().join("registry")}},
             "auth": {"htpasswd": {"realm": "test", "path": dir.path().join("users")}}});
         let config_file = dir.path().join("registry.yaml");
         fs::write(&config_file, config.to_string()).unwrap();
-        let auths =
-            json!({"auths": {&registry: {"auth": STANDARD.encode(format!("user:{PASSWORD}"))}}});
-        fs::write(dir.path().join("config.json"), auths.to_string()).unwrap();
-        let mut serve = Command::new("docker-registry");
-        serve.arg("serve").arg(config_file).stdout(Stdio::null()).stderr(Stdio::null());
-        let (name, registry_process) =
-            (format!("{test}-{}", std::process::id()), serve.spawn().unwrap());
-        let cluster = Self { name, registry, registry_process, server: None, netns, dir };
-        eventually("the registry listens", || TcpStream::connect(&cluster.registry).ok());
-        Some(cluster)
-    }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        let mut serve = Command::new("docker-registry");
+        let process = Process::logged(serve.arg("serve").arg(config_file), &dir.path().join("log"));
+        eventually("the registry listens", || TcpStream::connect(&address).ok());
+        Self { address, _process: process, _dir: dir }
+    }
+}
+
+impl WithRegistry {
+    fn new(test: &str) -> Option<Self> {
+        if !["docker", "docker-registry", "htpasswd"].into_iter().all(installed) {
+            return None;
+        }
+
+        // The registry starts before the test leaves the engine's network.
+        let registry = Registry::start();
+        let cluster = Cluster::on_new_host(test)?;
+
+        let login = json!({"auth": STANDARD.encode(format!("user:{PASSWORD}"))});
+        cluster.write("config.json", json!({"auths": {&registry.address: login}}));
+        Some(Self { cluster, registry })
     }
 
     /// Creates a local image that runs forever, and whose file `/data/name` holds its name.
     fn build_image(&self, repository: &str) -> String {
-        let name = format!("{}/{repository}:1", self.registry);
+        let name = format!("{}/{repository}:1", self.registry.address);
         let mut archive = tar::Builder::new(File::create(self.path("root.tar")).unwrap());
         for (path, bytes) in [("pause", PAUSE_PROGRAM), ("data/name", name.as_bytes())] {
             let mut header = tar::Header::new_gnu();
@@ -110,49 +116,9 @@ impl Cluster {
         name
     }
 
-    fn clusterd(&self, line: &str) -> Command {
-        let mut command = Command::new(&*CLUSTERD);
-        command.args(line.split_whitespace()).stdin(Stdio::null()).current_dir(self.dir.path());
-        command.env("KUBECONFIG", self.path("kubeconfig")).env_remove("CLUSTERD_CONFIG");
-        command
-    }
-
-    fn run(&self, line: &str) -> Output {
-        let mut command = self.clusterd(line);
-        self.netns.run(move || command.output().unwrap())
-    }
-
-    fn ctl(&self, line: &str) -> String {
-        let output = self.run(&format!("ctl {line}"));
-        assert!(output.status.success(), "ctl {line}: {}", text(&output));
-        text(&output)
-    }
-
-    fn stop(&mut self) {
-        if let Some(mut server) = self.server.take() {
-            server.kill().unwrap();
-            server.wait().unwrap();
-        }
-    }
-
     /// Starts or restarts the server.
     fn start(&mut self, flags: &str) {
-        self.stop();
-        let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let mut server = self.clusterd(&format!(
-            "server --data-dir data --write-kubeconfig kubeconfig --node-ip 10.95.0.1 \
-             --eviction-hard memory.available<1Mi --node-name {} {flags}",
-            self.name
-        ));
-        server.stdout(log.try_clone().unwrap()).stderr(log);
-        self.server = Some(self.netns.run(move || server.spawn().unwrap()));
-        let is_ready = || self.run("ctl get serviceaccount default").status.success();
-        eventually("the server is ready", || is_ready().then_some(()));
-    }
-
-    fn create(&self, object: &Value) {
-        fs::write(self.path("object.json"), object.to_string()).unwrap();
-        self.ctl("create -f object.json");
+        self.cluster.boot(&Vec::from_iter(flags.split_whitespace()));
     }
 
     /// Creates a pod of one container, and returns "Running" or the reason why its image is refused.
@@ -173,8 +139,7 @@ impl Cluster {
     }
 
     fn container_status(&self, pod: &str) -> Value {
-        let pod: Value =
-            serde_json::from_str(&self.ctl(&format!("get pod {pod} -o json"))).unwrap();
+        let pod = self.json(&format!("get pod {pod}"));
         pod["status"]["containerStatuses"][0].clone()
     }
 
@@ -186,25 +151,19 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for Registry {
     fn drop(&mut self) {
-        self.stop();
-        print_log_on_failure(&self.name, &self.path("log"));
-        let flags = "--yes --data-dir data --write-kubeconfig kubeconfig";
-        self.run(&format!("uninstall {flags} --node-name {}", self.name));
         let names = text(&try_docker("images --format {{.Repository}}:{{.Tag}}"));
-        let prefix = format!("{}/", self.registry);
+        let prefix = format!("{}/", self.address);
         for name in names.lines().filter(|name| name.starts_with(&prefix)) {
             try_docker(&format!("rmi {name}"));
         }
-        self.registry_process.kill().ok();
-        self.registry_process.wait().ok();
     }
 }
 
 #[test]
 fn a_private_image_is_usable_only_by_pods_that_can_pull_it() {
-    let Some(mut cluster) = Cluster::new("private-image") else { return };
+    let Some(mut cluster) = WithRegistry::new("private-image") else { return };
     let image = cluster.publish_image("private");
     cluster.start("");
     cluster.create(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "login"},
@@ -231,9 +190,9 @@ fn a_private_image_is_usable_only_by_pods_that_can_pull_it() {
 
 #[test]
 fn images_and_image_volumes_come_from_a_mirror_and_are_collected() {
-    let Some(mut cluster) = Cluster::new("mirror") else { return };
+    let Some(mut cluster) = WithRegistry::new("mirror") else { return };
     let (app, data) = (cluster.publish_image("copies/app"), cluster.publish_image("copies/data"));
-    let (own, registry) = (cluster.build_image("own"), cluster.registry.clone());
+    let (own, registry) = (cluster.build_image("own"), cluster.registry.address.clone());
     let registries = json!({
         "mirrors": {"origin.invalid": {"endpoint": [format!("http://{registry}")],
             "rewrite": {"^team-[0-9]+/(.*)": "copies/$1"}}},
@@ -273,8 +232,8 @@ fn images_and_image_volumes_come_from_a_mirror_and_are_collected() {
 
 #[test]
 fn archives_and_lists_in_the_images_directory_are_loaded_once() {
-    let Some(mut cluster) = Cluster::new("air-gap") else { return };
-    let save = |cluster: &Cluster, name: &str| {
+    let Some(mut cluster) = WithRegistry::new("air-gap") else { return };
+    let save = |cluster: &WithRegistry, name: &str| {
         let image = cluster.build_image(name);
         docker(&format!("save -o {}.tar {image}", cluster.path(name).display()));
         docker(&format!("rmi {image}"));

@@ -7,10 +7,12 @@ use std::path::Path;
 use base64::Engine as _;
 use serde_json::{Value, json};
 
+use crate::support::cluster::{Cluster, NODE_IP};
 use crate::support::ingress::{
-    Backend, Cluster, NODE_IP, OTHER_IP, Reply, curl, eventually, in_namespace, ingress, service,
-    tls_secret, wait_for_backend, wait_for_reply,
+    Backend, OTHER_IP, Reply, curl, in_namespace, ingress, service, tls_secret, wait_for_backend,
+    wait_for_reply,
 };
+use crate::support::wait::eventually;
 
 fn is_open(port: u16) -> bool {
     TcpStream::connect((NODE_IP, port)).is_ok()

@@ -1,12 +1,14 @@
 //! The ingress in front of OpenSSL servers that accept only older TLS settings.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::support::ingress::{Cluster, NODE_IP, in_namespace, ingress, service, wait_for_reply};
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::{in_namespace, ingress, service, wait_for_reply};
 use crate::support::installed;
+use crate::support::process::Process;
 
 const FIRST_PORT: u16 = 8440;
 const RSA: &str = "-newkey rsa:2048";
@@ -14,33 +16,21 @@ const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1";
 const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:secp521r1";
 
 /// A server of TLS 1.2 for the files in the cluster's directory.
-struct OpensslServer(Child);
+fn start_openssl_server(cluster: &Cluster, port: u16, key: &str, ciphers: &str) -> Process {
+    let openssl = |line: String| {
+        let mut command = Command::new("openssl");
+        command.args(line.split(' ')).current_dir(cluster.path(""));
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        command
+    };
 
-impl OpensslServer {
-    fn start(cluster: &Cluster, port: u16, key: &str, ciphers: &str) -> Self {
-        let openssl = |line: String| {
-            let mut command = Command::new("openssl");
-            command.args(line.split(' ')).current_dir(cluster.path(""));
-            command.stdout(Stdio::null()).stderr(Stdio::null());
-            command
-        };
+    let create = format!("req -x509 -nodes -subj /CN=a {key} -keyout {port}.key -out {port}.crt");
+    assert!(openssl(create).status().unwrap().success());
 
-        let create =
-            format!("req -x509 -nodes -subj /CN=a {key} -keyout {port}.key -out {port}.crt");
-        assert!(openssl(create).status().unwrap().success());
-
-        let serve = format!(
-            "s_server -WWW -tls1_2 -accept {NODE_IP}:{port} -cipher {ciphers} -key {port}.key -cert {port}.crt"
-        );
-        Self(openssl(serve).spawn().unwrap())
-    }
-}
-
-impl Drop for OpensslServer {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+    let serve = format!(
+        "s_server -WWW -tls1_2 -accept {NODE_IP}:{port} -cipher {ciphers} -key {port}.key -cert {port}.crt"
+    );
+    Process(openssl(serve).spawn().unwrap())
 }
 
 /// Publishes a port of the node as an HTTPS backend, and returns the URL of the file `page`.
@@ -76,13 +66,13 @@ fn backends_with_cbc_suites_or_p521_keys_are_served() {
             (P521, "ECDHE-ECDSA-AES256-SHA"),
         ];
         for (port, (key, ciphers)) in (FIRST_PORT..).zip(settings) {
-            let _server = OpensslServer::start(&cluster, port, key, ciphers);
+            let _server = start_openssl_server(&cluster, port, key, ciphers);
             let reply = wait_for_reply(&publish(&cluster, port), &[], |reply| reply.status == 200);
             assert!(reply.body == page, "{key} {ciphers}");
         }
 
         let port = FIRST_PORT - 1;
-        let _server = OpensslServer::start(&cluster, port, RSA, "AES128-GCM-SHA256");
+        let _server = start_openssl_server(&cluster, port, RSA, "AES128-GCM-SHA256");
         let url = publish(&cluster, port);
         let reply = wait_for_reply(&url, &[], |reply| reply.body.contains("no cipher suite"));
         assert_eq!(reply.status, 502);

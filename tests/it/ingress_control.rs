@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::support::ingress::{
-    Cluster, NODE_IP, eventually, in_namespace, ingress, tls_secret, wait_for_backend,
-};
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::{in_namespace, ingress, tls_secret, wait_for_backend};
+use crate::support::wait::eventually;
 
 /// Whether a node may watch a Secret in the namespace `default`.
 fn may_watch(cluster: &Cluster, node: &str, secret: &str) -> bool {

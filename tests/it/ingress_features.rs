@@ -5,9 +5,10 @@
 use serde_json::{Value, json};
 
 use crate::net::namespace::command;
+use crate::support::cluster::{Cluster, NODE_IP};
 use crate::support::ingress::{
-    Backend, Cluster, NODE_IP, OTHER_IP, Reply, curl, in_namespace, ingress, service, tls_secret,
-    wait_for_backend, wait_for_reply,
+    Backend, OTHER_IP, Reply, curl, in_namespace, ingress, service, tls_secret, wait_for_backend,
+    wait_for_reply,
 };
 
 /// An Ingress for the host `NAME.test`.

@@ -3,17 +3,17 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clusterd::client::kubeconfig::{self, Access};
 use serde_json::{Value, json};
 
-use crate::snapshot::{Host, eventually};
-use crate::support::skipped;
-
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
+use crate::net::namespace::Namespace;
+use crate::snapshot::Host;
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::wait::eventually;
 
 /// Returns `text` with CRLF line endings, in each encoding that tools on Windows write.
 fn windows_forms(text: &str) -> [Vec<u8>; 5] {
@@ -174,26 +174,16 @@ fn a_server_starts_from_a_k3s_file_with_drop_ins() {
     }
 }
 
-/// A server in a network namespace of its own.
-struct IsolatedServer(Child);
-
-impl Drop for IsolatedServer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Starts a server with a low descriptor limit, after `setup` has configured its network namespace.
-fn start_isolated(host: &Host, setup: &str, flags: &str) -> IsolatedServer {
+fn start_isolated(host: &Host, setup: &str, flags: &str) -> Process {
     let script = format!(
         "ulimit -Sn 1024 && ip link set lo up && {setup} && exec \"$0\" server --disable-agent \
          --node-name a --data-dir data --write-kubeconfig kubeconfig --config /dev/null {flags}"
     );
-    let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", &script, CLUSTERD]).current_dir(host.path(""));
+    let mut command = test_command("unshare");
+    command.args(["--net", "sh", "-c", &script, &CLUSTERD]).current_dir(host.path(""));
     command.env("NOTIFY_SOCKET", host.path("notify")).stdin(Stdio::null());
-    IsolatedServer(command.stderr(fs::File::create(host.path("log")).unwrap()).spawn().unwrap())
+    Process(command.stderr(fs::File::create(host.path("log")).unwrap()).spawn().unwrap())
 }
 
 fn log_with(host: &Host, words: &str) -> String {
@@ -203,8 +193,8 @@ fn log_with(host: &Host, words: &str) -> String {
 
 #[test]
 fn a_server_without_a_default_route_waits_for_an_address_and_warns() {
-    if !Command::new("unshare").args(["--net", "true"]).status().is_ok_and(|it| it.success()) {
-        return skipped("cannot create a network namespace");
+    if Namespace::new().is_none() {
+        return;
     }
     let host = Host::new();
     let systemd = std::os::unix::net::UnixDatagram::bind(host.path("notify")).unwrap();
@@ -212,7 +202,7 @@ fn a_server_without_a_default_route_waits_for_an_address_and_warns() {
     log_with(&host, "for a network address");
     let pid = server.0.id().to_string();
     let script = "ip address add 10.98.9.5/24 dev eth0; ip link set veth0 up; ip link set eth0 up";
-    let added = Command::new("nsenter").args(["-t", &pid, "-n", "sh", "-c", script]).status();
+    let added = test_command("nsenter").args(["-t", &pid, "-n", "sh", "-c", script]).status();
     assert!(added.unwrap().success());
     assert!(log_with(&host, "--join https://10.98.9.5:6443").contains("no default route"));
     let mut message = [0; 64];

@@ -7,8 +7,8 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::net::namespace::{command, has_ipv6};
-use crate::support::lan::{Lan, Master, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{Lan, Master};
+use crate::support::wait::{eventually, text};
 
 const DUAL_STACK: &str = "--service-cidr 10.43.0.0/16,fd00:99::/112";
 

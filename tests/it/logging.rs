@@ -4,13 +4,15 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::net::namespace::command;
-use crate::support::ingress::{Cluster, NODE_IP, eventually, in_namespace};
-use crate::support::lan::CLUSTERD;
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::in_namespace;
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::wait::eventually;
 
 const TRACE: &str = "java.io.IOException: broken\n\tat Shop.pay(Shop.java:7)\nCaused by: timeout";
 
@@ -53,28 +55,24 @@ fn assert_no_match(cluster: &Cluster, arguments: &str) {
 }
 
 /// A running `ctl search --follow`.
-struct Follower(Child, PathBuf);
+struct Follower {
+    _process: Process,
+    path: PathBuf,
+}
 
 impl Follower {
     fn start(cluster: &Cluster, query: &str) -> Self {
         let path = cluster.path("followed");
-        let mut program = Command::new(&*CLUSTERD);
+        let mut program = test_command(&*CLUSTERD);
         program.args(["ctl", "search", "-f", "-o", "raw", query]);
         program.env("KUBECONFIG", cluster.path("kubeconfig")).stdout(File::create(&path).unwrap());
-        Self(program.spawn().unwrap(), path)
+        Self { _process: Process(program.spawn().unwrap()), path }
     }
 
     fn wait_for(&self, text: &str) -> String {
         eventually(&format!("{text:?} is followed"), || {
-            fs::read_to_string(&self.1).ok().filter(|printed| printed.contains(text))
+            fs::read_to_string(&self.path).ok().filter(|printed| printed.contains(text))
         })
-    }
-}
-
-impl Drop for Follower {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
     }
 }
 

@@ -3,8 +3,8 @@
 use clusterd::object::{Value, meta};
 use rustix::process::Signal;
 
-use crate::support::lan::{Lan, Master, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{Lan, Master};
+use crate::support::wait::{eventually, text};
 
 /// Returns the sorted (name, role) pairs in the output of `member list`.
 fn roles(listed: &str) -> Vec<(String, String)> {

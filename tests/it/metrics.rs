@@ -6,12 +6,11 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::ingress::{
-    Cluster, NODE_IP, eventually, in_namespace, ingress, wait_for_reply,
-};
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::{in_namespace, ingress, wait_for_reply};
 use crate::support::installed;
 use crate::support::prometheus::{self, FAST_SCRAPES};
-use crate::support::wait::text;
+use crate::support::wait::{eventually, text};
 
 /// Returns the sum of the samples of `name` whose labels contain `labels`.
 fn sum(page: &str, name: &str, labels: &str) -> Option<f64> {

@@ -3,9 +3,11 @@
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::ingress::{Cluster, eventually, in_namespace};
-use crate::support::lan::{self, Lan, Master};
+use crate::support::cluster::Cluster;
+use crate::support::ingress::in_namespace;
+use crate::support::lan::{Lan, Master};
 use crate::support::prometheus::{API, FAST_SCRAPES, encode, get, query, vector, wait_for_series};
+use crate::support::wait::eventually;
 
 /// Creates a namespace with a Service, an alert that always fires, and a user of the same name who may
 /// list its pods.
@@ -180,13 +182,13 @@ fn every_master_serves_the_series_of_all_and_the_rules_of_the_leader() {
     }
     let count = format!("query?query={}", encode("count(up{job='apiserver'})"));
     let wait_for_answers = |master: &Master, servers: f64| {
-        lan::eventually("the leader's rules are served", || {
+        eventually("the leader's rules are served", || {
             get_from(master, "rules")["data"]["groups"]
                 .as_array()
                 .filter(|it| !it.is_empty())
                 .map(drop)
         });
-        lan::eventually("all running masters have series", || {
+        eventually("all running masters have series", || {
             let response = get_from(master, &count);
             (vector(&response) == [(json!({}), servers)]).then_some(response)
         })

@@ -2,95 +2,19 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::net::namespace::{Namespace, command};
-use crate::support::installed;
-use crate::support::wait::{print_log_on_failure, text, within};
+use crate::net::namespace::command;
+use crate::support::cluster::Cluster;
+use crate::support::wait::eventually;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_clusterd");
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
-
-/// A server whose kubelet directory is a tmpfs of 64 MiB. It is uninstalled on drop.
-pub(crate) struct Server {
-    pub node: String,
-    dir: tempfile::TempDir,
-    process: Child,
-}
-
-impl Server {
-    fn start(name: &str) -> Self {
-        for line in [
-            "ip link set lo up",
-            "ip link add out type veth peer name far",
-            "ip address add 10.98.8.1/24 dev out",
-            "ip link set far up",
-            "ip link set out up",
-        ] {
-            command(line);
-        }
-        let (node, dir) = (format!("{name}-{}", std::process::id()), tempfile::tempdir().unwrap());
-        let data = dir.path().join("data");
-        fs::create_dir_all(data.join("node")).unwrap();
-        fs::create_dir(data.join("pod-manifests")).unwrap();
-        command(&format!("mount -t tmpfs -o size=64m tmpfs {}/node", data.display()));
-        let process = Command::new(BINARY)
-            .args(["server", "--node-ip", "10.98.8.1", "--node-name", &node])
-            .args(["--eviction-hard", "nodefs.available<50%", "--shutdown-grace-period", "0"])
-            .args(["--eviction-pressure-transition-period", "20s"])
-            .args(["--data-dir", "data", "--write-kubeconfig", "kubeconfig"])
-            .current_dir(dir.path())
-            .stdout(Stdio::null())
-            .stderr(fs::File::create(dir.path().join("log")).unwrap())
-            .spawn()
-            .unwrap();
-        let server = Self { node, dir, process };
-        server.wait_for("serviceaccount default", "exists", |_| true);
-        server
-    }
-
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    pub(crate) fn run(&self, line: &str) -> Output {
-        let mut program = Command::new(BINARY);
-        program.args(line.split_whitespace()).current_dir(self.dir.path()).output().unwrap()
-    }
-
-    pub(crate) fn ctl(&self, line: &str) -> String {
-        let output = self.run(&format!("ctl --kubeconfig kubeconfig {line}"));
-        assert!(output.status.success(), "ctl {line}: {}", text(&output));
-        text(&output)
-    }
-
-    /// Waits until an object, such as "pod web", exists and meets a condition.
-    pub(crate) fn wait_for(
-        &self,
-        object: &str,
-        what: &str,
-        is_met: impl Fn(&Value) -> bool,
-    ) -> Value {
-        within(TIMEOUT, &format!("{object} {what}"), || {
-            let output = self.run(&format!("ctl --kubeconfig kubeconfig get {object} -o json"));
-            serde_json::from_slice(&output.stdout).ok().filter(&is_met)
-        })
-    }
-
-    pub(crate) fn wait_for_phase(&self, pod: &str, phase: &str) -> Value {
-        let what = format!("is {phase}");
-        self.wait_for(&format!("pod {pod}"), &what, |pod| pod["status"]["phase"] == phase)
-    }
-
+impl Cluster {
     /// Starts a pod with an emptyDir volume, and returns the volume's path on the host.
     fn run_pod_with_volume(&self, name: &str, empty_dir: Value) -> PathBuf {
         let mut pod = sample_pod(name);
         pod["spec"]["volumes"] = json!([{"name": "v", "emptyDir": empty_dir}]);
-        fs::write(self.path("pod.json"), pod.to_string()).unwrap();
-        self.ctl("create -f pod.json");
+        self.create(&pod);
         let pod = self.wait_for_phase(name, "Running");
         let uid = pod["metadata"]["uid"].as_str().unwrap();
         self.path(&format!("data/node/pods/{uid}/volumes/kubernetes.io~empty-dir/v"))
@@ -104,29 +28,26 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.process.kill().ok();
-        self.process.wait().ok();
-        print_log_on_failure("server", &self.path("log"));
-        let flags = "--yes --data-dir data --write-kubeconfig kubeconfig";
-        self.run(&format!("uninstall --node-name {} {flags}", self.node));
-        Command::new("umount").arg("-R").arg(self.path("data/node")).output().ok();
-    }
-}
-
 pub(crate) fn sample_pod(name: &str) -> Value {
     let image = clusterd::runtime::images::embedded::SAMPLE_IMAGES[0].0;
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {"containers": [{"name": "main", "image": image}]}})
 }
 
-pub(crate) fn with_server(name: &'static str, test: fn(&Server)) {
-    if installed("docker")
-        && let Some(namespace) = Namespace::new()
-    {
-        namespace.run(move || test(&Server::start(name)));
-    }
+/// Runs a test on a server whose kubelet directory is a tmpfs of 64 MiB, which `uninstall` unmounts.
+pub(crate) fn with_server(name: &str, test: fn(&Cluster)) {
+    let Some(mut cluster) = Cluster::on_new_host(name) else { return };
+
+    let data = cluster.path("data");
+    fs::create_dir_all(data.join("node")).unwrap();
+    fs::create_dir(data.join("pod-manifests")).unwrap();
+    command(&format!("mount -t tmpfs -o size=64m tmpfs {}/node", data.display()));
+
+    cluster.boot(&[
+        "--eviction-hard=nodefs.available<50%",
+        "--eviction-pressure-transition-period=20s",
+    ]);
+    test(&cluster);
 }
 
 #[test]
@@ -140,7 +61,7 @@ fn a_static_pod_has_a_mirror_pod_with_logs_and_exec() {
         let name = format!("web-{}", server.node);
         let mirror = server.wait_for_phase(&name, "Running");
         assert_eq!(mirror["metadata"]["annotations"]["kubernetes.io/config.source"], "file");
-        within(TIMEOUT, "the pod has logged", || {
+        eventually("the pod has logged", || {
             server.ctl(&format!("logs {name}")).contains("listening").then_some(())
         });
         let page = server.ctl(&format!("exec {name} -- /sample get http://127.0.0.1:8080/"));

@@ -14,9 +14,10 @@ use std::time::Duration;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::ingress::{self, Cluster, NODE_IP, curl, eventually, in_namespace};
-use crate::support::lan::CLUSTERD;
-use crate::support::wait::text;
+use crate::support::cluster::{Cluster, NODE_IP};
+use crate::support::ingress::{self, curl, in_namespace};
+use crate::support::process::{CLUSTERD, test_command};
+use crate::support::wait::{eventually, text};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Asks for the address of kubernetes.default.svc.cluster.local.
@@ -28,7 +29,7 @@ fn current_pid(data_dir: &Path) -> i32 {
 }
 
 fn reload(data_dir: &Path) -> Result<(), String> {
-    let mut command = Command::new(&*CLUSTERD);
+    let mut command = test_command(&*CLUSTERD);
     let output = command.args(["reload", "--data-dir"]).arg(data_dir).output().unwrap();
     match output.status.code() {
         Some(0) => Ok(()),
@@ -191,7 +192,7 @@ impl Drop for KillOnDrop<'_> {
 /// Returns the command that starts a master as systemd would, after the shell commands in `setup`.
 fn service(directory: &Path, setup: &str) -> Command {
     let flags = "--disable-agent --data-dir data --write-kubeconfig kubeconfig --config /dev/null";
-    let mut command = Command::new("sh");
+    let mut command = test_command("sh");
     command.args([
         "-c",
         &format!("{setup} exec \"$0\" server {flags} --node-ip {NODE_IP}"),

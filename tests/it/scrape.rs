@@ -6,8 +6,10 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 
 use crate::net::namespace::{Namespace, command};
-use crate::support::ingress::{Cluster, eventually, in_namespace};
+use crate::support::cluster::Cluster;
+use crate::support::ingress::in_namespace;
 use crate::support::prometheus::{FAST_SCRAPES, get, query};
+use crate::support::wait::eventually;
 
 const METRICS: &str = "# HELP orders_total Orders.\n# TYPE orders_total counter\n\
     orders_total{namespace=\"other\"} 42\ndebug_info 1\n";

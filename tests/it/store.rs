@@ -8,10 +8,12 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use clusterd::stdx::tasks::Tasks;
 use clusterd::store::{Config, EventKind, KeyRange, Keyspace, Op, OpResult, Store, Txn};
+
+use crate::support::process::Process;
 
 const ROUNDS: u64 = 50;
 const WRITERS: u64 = 8;
@@ -101,15 +103,6 @@ fn writer_child() {
         tasks.stop_token().cancelled().await;
         print_line(format!("\nfailed {}\n", tasks.failure().unwrap_or_default()));
     });
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// What the parent has learned from the child's output.
@@ -202,14 +195,14 @@ async fn read_store(dir: &Path) -> (BTreeMap<String, String>, u64) {
     (found, view.revision())
 }
 
-fn start(mut command: Command, dir: &Path, round: u64, watched: u64) -> KillOnDrop {
+fn start(mut command: Command, dir: &Path, round: u64, watched: u64) -> Process {
     command
         .args(["store::writer_child", "--exact", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir)
         .env(ROUND_VARIABLE, round.to_string())
         .env(AFTER_VARIABLE, watched.to_string())
         .stdout(Stdio::piped());
-    KillOnDrop(command.spawn().unwrap())
+    Process(command.spawn().unwrap())
 }
 
 /// A file size limit makes log writes fail, as a broken disk would.

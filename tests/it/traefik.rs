@@ -6,8 +6,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::ingress::{
-    Cluster, Reply, curl, in_namespace, ingress, tls_secret, wait_for_backend, wait_for_reply,
+    Reply, curl, in_namespace, ingress, tls_secret, wait_for_backend, wait_for_reply,
 };
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

@@ -6,8 +6,8 @@ use clusterd::object::Value;
 use clusterd::object::schema::decode::yaml_documents;
 use serde_json::json;
 
-use crate::snapshot::{Host, eventually};
-use crate::support::wait::text;
+use crate::snapshot::Host;
+use crate::support::wait::{eventually, text};
 
 const OBJECTS: &str = include_str!("../fixtures/upgrade/objects.yaml");
 const STORE: &[u8] = include_bytes!("../fixtures/upgrade/d591c38.tar.gz");

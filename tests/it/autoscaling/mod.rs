@@ -2,13 +2,12 @@
 
 mod pods;
 
-use std::process::Command;
-
 use clusterd::object::Value;
 use serde_json::json;
 
 use crate::extensions::backend::{Backend, json_reply};
 use crate::extensions::{Master, eventually};
+use crate::support::process::{CLUSTERD, test_command};
 use crate::support::wait::text;
 
 const AUTOSCALERS: &str = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
@@ -24,7 +23,7 @@ async fn start_master(flags: &[&str]) -> Master {
 }
 
 fn ctl(master: &Master, line: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
+    let mut command = test_command(&*CLUSTERD);
     command.args(["ctl", "--kubeconfig"]).arg(master.path("kubeconfig"));
     text(&command.args(line.split(' ')).output().unwrap())
 }

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use super::autoscaler;
 use crate::e2e::http_get;
-use crate::support::ingress::{Cluster, eventually, in_namespace};
+use crate::support::cluster::Cluster;
+use crate::support::ingress::in_namespace;
+use crate::support::wait::eventually;
 
 fn deployment(name: &str) -> Value {
     let container = json!({"name": "main", "image": "clusterd/sample:v1",

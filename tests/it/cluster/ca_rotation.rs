@@ -1,25 +1,22 @@
 //! `clusterd certificate rotate-ca` on masters and agents with running pods.
 
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use super::{CLUSTERD, Cluster, WAIT_TIMEOUT, output, pod};
-use crate::support::wait::within;
+use super::{WAIT_TIMEOUT, pod};
+use crate::support::cluster::DevCluster;
+use crate::support::process::{CLUSTERD, output, test_command};
+use crate::support::wait::eventually;
 
 const PODS: &str = "get pods -o jsonpath={..containerID}{..restartCount}";
 
-fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(Duration::from_secs(180), what, poll)
-}
-
-impl Cluster {
+impl DevCluster {
     /// Runs clusterd on host1, whose kubeconfig follows the rotation.
     fn on_master(&self, line: &str) -> Result<String, String> {
-        output(self.command().args(["exec", "host1", CLUSTERD]).args(line.split_whitespace()))
+        output(self.command().args(["exec", "host1", &CLUSTERD]).args(line.split_whitespace()))
     }
 
     fn accepts_token(&self, token: &str) -> bool {
@@ -51,13 +48,13 @@ impl Cluster {
 
 #[test]
 fn a_rotation_revokes_old_credentials_and_keeps_the_pods() {
-    let Some(cluster) = Cluster::with_masters("rotate-ca", 3, 2) else { return };
-    cluster.apply(&pod("on-master", "host2"));
-    cluster.apply(&pod("on-agent", "host3"));
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Secret",
+    let Some(cluster) = DevCluster::start("rotate-ca", "3 --masters 2", "") else { return };
+    cluster.apply(&[pod("on-master", "host2")]);
+    cluster.apply(&[pod("on-agent", "host3")]);
+    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Secret",
         "type": "kubernetes.io/service-account-token",
         "metadata": {"name": "robot", "namespace": "default",
-            "annotations": {"kubernetes.io/service-account.name": "default"}}}));
+            "annotations": {"kubernetes.io/service-account.name": "default"}}})]);
     cluster.ctl(&format!("wait pods --all --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
     let containers = cluster.ctl(PODS);
 
@@ -76,9 +73,9 @@ fn a_rotation_revokes_old_credentials_and_keeps_the_pods() {
     assert!(cluster.accepts_token(&old_tokens[0]));
     old_tokens.push(cluster.join_token().split_once("::").unwrap().1.to_owned());
 
-    let mut watch = Command::new("timeout");
-    watch.args(["120", CLUSTERD, "ctl", "get", "--raw", "/api/v1/namespaces?watch=true"]);
-    watch.arg("--kubeconfig").arg(cluster.dir.join("kubeconfig.yaml"));
+    let mut watch = test_command("timeout");
+    watch.args(["120", &CLUSTERD, "ctl", "get", "--raw", "/api/v1/namespaces?watch=true"]);
+    watch.arg("--kubeconfig").arg(cluster.path("kubeconfig"));
     let watch = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     cluster.ctl("create namespace before");
 
@@ -98,7 +95,7 @@ fn a_rotation_revokes_old_credentials_and_keeps_the_pods() {
     assert_eq!(cluster.on_master(&format!("ctl {PODS}")).unwrap(), containers);
     eventually("the tunnel is open", || cluster.on_master("ctl logs on-agent").ok());
     for host in ["host2", "host3"] {
-        let check = ["exec", host, CLUSTERD, "certificate", "check"];
+        let check = ["exec", host, &CLUSTERD, "certificate", "check"];
         eventually("its certificates are valid", || output(cluster.command().args(check)).ok());
     }
 }

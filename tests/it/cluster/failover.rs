@@ -1,13 +1,11 @@
 //! How Services and pods leave a dead host.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 
-use super::{Cluster, WAIT_TIMEOUT, pod};
-use crate::support::wait::within;
+use super::{WAIT_TIMEOUT, pod};
+use crate::support::cluster::DevCluster;
+use crate::support::wait::eventually;
 
-const PATIENCE: Duration = Duration::from_secs(180);
 const UNREACHABLE: &str = "wait node/host2 --for=condition=HostUnreachable";
 
 fn service(name: &str, selector: &Value) -> Value {
@@ -29,7 +27,7 @@ fn deployment() -> Value {
                     {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}}}}})
 }
 
-impl Cluster {
+impl DevCluster {
     /// Returns the sorted nodes of a Service's ready endpoints.
     fn ready_nodes(&self, service: &str) -> Vec<String> {
         let get = format!("get endpointslices -l kubernetes.io/service-name={service} -o json");
@@ -43,7 +41,7 @@ impl Cluster {
     }
 
     pub(super) fn wait_for_ready_nodes(&self, service: &str, expected: &[&str]) {
-        within(PATIENCE, &format!("{service} has pods on {expected:?}"), || {
+        eventually(&format!("{service} has pods on {expected:?}"), || {
             (self.ready_nodes(service) == expected).then_some(())
         });
     }
@@ -51,19 +49,15 @@ impl Cluster {
 
 #[test]
 fn a_dead_host_loses_its_endpoints_and_pods_but_a_paused_one_does_not() {
-    let Some(cluster) = Cluster::named("failover", 2) else { return };
-    std::fs::write(cluster.dir.join("hosts/host1/config.yaml"), "failover-after: 10s\n").unwrap();
-    cluster.script(&["stop", "host1"]);
-    cluster.script(&["start", "host1"]);
-    within(PATIENCE, "the API answers", || cluster.try_ctl("get --raw /readyz").ok());
+    let Some(cluster) = DevCluster::start("failover", "2", "failover-after: 10s") else { return };
 
-    cluster.apply(&pod("near", "host1"));
-    cluster.apply(&pod("pinned", "host2"));
-    cluster.apply(&deployment());
-    cluster.apply(&service("web", &json!({"app": "web"})));
-    cluster.apply(&service("far", &json!({"place": "far"})));
+    cluster.apply(&[pod("near", "host1")]);
+    cluster.apply(&[pod("pinned", "host2")]);
+    cluster.apply(&[deployment()]);
+    cluster.apply(&[service("web", &json!({"app": "web"}))]);
+    cluster.apply(&[service("far", &json!({"place": "far"}))]);
     cluster.wait_for_ready_nodes("web", &["host1", "host2", "host2"]);
-    within(PATIENCE, "host2 has a tunnel", || cluster.try_ctl("logs pinned").ok());
+    eventually("host2 has a tunnel", || cluster.try_ctl("logs pinned").ok());
 
     cluster.script(&["pause", "host2"]);
     let error = cluster.try_ctl(&format!("{UNREACHABLE} --timeout=6s")).unwrap_err();

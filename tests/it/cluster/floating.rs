@@ -7,10 +7,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{Cluster, WAIT_TIMEOUT, output, pod};
+use super::{WAIT_TIMEOUT, pod};
 use crate::net::namespace::{command, has_ipv6};
-use crate::support::lan::{Lan, Master, eventually};
-use crate::support::wait::within;
+use crate::support::cluster::DevCluster;
+use crate::support::lan::{Lan, Master};
+use crate::support::process::{output, test_command};
+use crate::support::wait::eventually;
 
 const API_ADDRESS: &str = "10.96.8.100";
 const API_IPV6_ADDRESS: &str = "fd00:96::100";
@@ -18,7 +20,7 @@ const INGRESS_ADDRESS: &str = "10.97.0.201";
 const POOL_ADDRESS: &str = "10.97.0.210";
 
 fn has_api_address(master: &Master) -> bool {
-    let listed = master.space.run(|| output(Command::new("ip").args(["-4", "-o", "address"])));
+    let listed = master.space.run(|| output(test_command("ip").args(["-4", "-o", "address"])));
     listed.unwrap().contains(&format!("{API_ADDRESS}/32"))
 }
 
@@ -148,18 +150,9 @@ fn an_ipv6_address_moves_without_a_quorum_and_is_no_source() {
     eventually("the other master answers", || lan.client.run(connect));
 }
 
-impl Cluster {
-    /// Starts a master and an agent, with these lines in the master's configuration.
-    fn with_config(name: &str, config: &str) -> Option<Self> {
-        let cluster = Self::named(name, 2)?;
-        std::fs::write(cluster.dir.join("hosts/host1/config.yaml"), config).unwrap();
-        cluster.script(&["stop", "host1"]);
-        cluster.script(&["start", "host1"]);
-        Some(cluster)
-    }
-
+impl DevCluster {
     fn wait_for_page(&self, address: &str, pod: &str) {
-        within(Duration::from_secs(180), &format!("{pod} answers at {address}"), || {
+        eventually(&format!("{pod} answers at {address}"), || {
             let mut curl = self.command();
             curl.args(["client", "curl", "-fsS", "--noproxy", "*", "--max-time", "2", address]);
             output(&mut curl).ok().filter(|page| page.contains(pod))
@@ -174,17 +167,16 @@ impl Cluster {
 #[test]
 fn the_addresses_of_a_site_follow_its_pods_and_outlive_the_master() {
     let config = format!("ingress-vip: {INGRESS_ADDRESS}\nload-balancer-pool: {POOL_ADDRESS}\n");
-    let Some(cluster) = Cluster::with_config("floating", &config) else { return };
-    eventually("the API answers", || cluster.try_ctl("get --raw /readyz").ok());
+    let Some(cluster) = DevCluster::start("floating", "2", &config) else { return };
 
-    cluster.apply(&pod("near", "host1"));
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Service",
+    cluster.apply(&[pod("near", "host1")]);
+    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local",
-            "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}));
-    cluster.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+            "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}})]);
+    cluster.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"name": "web", "namespace": "default"},
-        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}}));
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}})]);
     cluster.wait_for_page(POOL_ADDRESS, "near");
     cluster.wait_for_page(INGRESS_ADDRESS, "near");
 
@@ -192,7 +184,7 @@ fn the_addresses_of_a_site_follow_its_pods_and_outlive_the_master() {
         "get service,ingress web -o jsonpath={.items[*].status.loadBalancer.ingress[*].ip}";
     assert_eq!(cluster.ctl(published), format!("{POOL_ADDRESS} {INGRESS_ADDRESS}"));
 
-    cluster.apply(&pod("far", "host2"));
+    cluster.apply(&[pod("far", "host2")]);
     cluster.ctl(&format!("wait pod/far --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
     cluster.wait_for_page(INGRESS_ADDRESS, "far");
     assert!(cluster.has_address("host1", POOL_ADDRESS));

@@ -1,19 +1,15 @@
 //! What a site's visitors see while hosts and masters are down.
 
-use std::time::Duration;
-
 use serde_json::json;
 
-use super::{Cluster, WAIT_TIMEOUT, output, pod};
-use crate::support::wait::within;
+use super::{WAIT_TIMEOUT, pod};
+use crate::support::cluster::DevCluster;
+use crate::support::process::output;
+use crate::support::wait::eventually;
 
 const SERVICE_URL: &str = "http://web.default.svc.cluster.local/";
 
-fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(Duration::from_secs(180), what, poll)
-}
-
-impl Cluster {
+impl DevCluster {
     /// Requests the site from host1's ingress. The answer names the pod.
     fn visit(&self, host_name: &str, seconds: u32) -> Result<String, String> {
         let mut curl = self.command();
@@ -30,9 +26,9 @@ impl Cluster {
     fn publish(&self, host_name: &str) {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
-        self.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        self.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
             "metadata": {"name": host_name, "namespace": "default"},
-            "spec": {"rules": [{"host": host_name, "http": {"paths": [path]}}]}}));
+            "spec": {"rules": [{"host": host_name, "http": {"paths": [path]}}]}})]);
     }
 
     /// Requests a URL from inside the pod `near`, without the API.
@@ -46,12 +42,12 @@ impl Cluster {
 
 #[test]
 fn a_site_survives_a_dead_host_and_a_restart_without_a_quorum() {
-    let Some(cluster) = Cluster::with_masters("outages", 2, 2) else { return };
-    cluster.apply(&pod("near", "host1"));
-    cluster.apply(&pod("far", "host2"));
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Service",
+    let Some(cluster) = DevCluster::start("outages", "2 --masters 2", "") else { return };
+    cluster.apply(&[pod("near", "host1")]);
+    cluster.apply(&[pod("far", "host2")]);
+    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "web", "namespace": "default"},
-        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}));
+        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}})]);
     cluster.publish("web.test");
     cluster.ctl(&format!("wait pod/near pod/far --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
     cluster.wait_for_answer_from("near");
@@ -76,7 +72,7 @@ fn a_site_survives_a_dead_host_and_a_restart_without_a_quorum() {
     cluster.publish("new.test");
     eventually("the new route answers", || cluster.visit("new.test", 10).ok());
 
-    cluster.apply(&pod("late", "host1"));
+    cluster.apply(&[pod("late", "host1")]);
     cluster.wait_for_answer_from("late");
     let restarts = "get pods -o jsonpath={.items[*].status.containerStatuses[0].restartCount}";
     assert_eq!(cluster.ctl(restarts), "0 0 0");

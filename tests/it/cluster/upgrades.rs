@@ -4,15 +4,15 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use clusterd::object::Value;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::output;
 use crate::support::installed;
-use crate::support::lan::{CLUSTERD, Lan, Master, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{Lan, Master};
+use crate::support::process::{CLUSTERD, Process, output, test_command};
+use crate::support::wait::{eventually, text};
 
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 /// The exit code of a command that `timeout` has ended.
@@ -26,11 +26,11 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: pat}]
 ";
 
 /// Masters that trust one signing key.
-struct Cluster {
+struct UpgradableMasters {
     lan: Lan,
     /// Holds the keys and the releases.
     dir: tempfile::TempDir,
-    first_processes: Vec<Child>,
+    first_processes: Vec<Process>,
 }
 
 fn shell(dir: &Path, script: &str) -> String {
@@ -45,7 +45,7 @@ fn size(path: impl AsRef<Path>) -> u64 {
     fs::metadata(path).unwrap().len()
 }
 
-impl Cluster {
+impl UpgradableMasters {
     fn start(masters: usize) -> Option<Self> {
         let lan = Lan::new(masters).filter(|_| installed("minisign"))?;
         let dir = tempfile::tempdir().unwrap();
@@ -72,12 +72,11 @@ impl Cluster {
         fs::hard_link(self.dir.path().join("old"), master.path("clusterd")).unwrap();
 
         let flags = format!("{flags} --upgrade-public-key {}", self.public_key("trusted"));
-        let log = File::create(master.path("log")).unwrap();
-        let mut command = Command::new(master.path("clusterd"));
-        command.args(master.arguments(&flags).split_whitespace()).env_remove("CLUSTERD_CONFIG");
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        let log = master.path("log");
+        let mut command = test_command(master.path("clusterd"));
+        command.args(master.arguments(&flags).split_whitespace());
 
-        self.first_processes.push(master.space.run(move || command.spawn().unwrap()));
+        self.first_processes.push(master.space.run(move || Process::logged(&mut command, &log)));
         eventually("the master is ready", || {
             master.run("ctl get --raw /readyz").status.success().then_some(())
         });
@@ -133,21 +132,18 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for UpgradableMasters {
     fn drop(&mut self) {
         for pid in self.lan.masters.iter().filter_map(serving_pid) {
             let _ = kill_process(pid, Signal::KILL);
         }
-        for process in &mut self.first_processes {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.first_processes.clear();
     }
 }
 
 #[test]
 fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
-    let Some(cluster) = Cluster::start(2) else { return };
+    let Some(cluster) = UpgradableMasters::start(2) else { return };
     let first = &cluster.lan.masters[0];
 
     // A byte at its end makes another executable that works the same.
@@ -175,7 +171,7 @@ fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
 
 #[test]
 fn a_bad_release_is_refused_or_stops_at_the_first_master() {
-    let Some(cluster) = Cluster::start(3) else { return };
+    let Some(cluster) = UpgradableMasters::start(3) else { return };
     let first = &cluster.lan.masters[0];
     let old_size = size(cluster.dir.path().join("old"));
 

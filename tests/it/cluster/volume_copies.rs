@@ -3,20 +3,21 @@
 //! The steps share one cluster, because starting it takes longer than most of them.
 
 use std::fs;
-use std::time::Duration;
+use std::path::Path;
 
 use super::*;
-use crate::support::installed;
-use crate::support::wait::within;
+use crate::support::cluster::DevCluster;
+use crate::support::process::output;
+use crate::support::wait::eventually;
+use crate::support::{installed, skipped};
 
-const PATIENCE: Duration = Duration::from_secs(180);
 const PASSWORD: &str = "sesame";
 const PRE_HOOK: &str = "if [ -e /plain/refuse ]; then echo not now; exit 3; fi; : >/plain/locked";
 const POST_HOOK: &str = r#"["rm", "-f", "/plain/locked", "/plain/refuse"]"#;
 const READ: &str = "cat /plain/row /sized/row";
 
 /// The namespace `shop` on two hosts. Its pod `db-0` has the claims `plain` and `sized`.
-struct Shop(Cluster);
+struct Shop(DevCluster);
 
 impl Shop {
     fn ctl(&self, line: &str) -> String {
@@ -29,17 +30,14 @@ impl Shop {
     }
 
     fn wait_for_output(&self, line: &str, text: &str) {
-        within(PATIENCE, &format!("`{line}` prints {text}"), || {
-            self.0.try_ctl(&format!("-n shop {line}")).ok().filter(|output| output.contains(text))
-        });
+        self.0.wait_for_output(&format!("-n shop {line}"), text);
     }
 
     /// Runs a shell script in a pod, once that runs.
     fn run(&self, pod: &str, script: &str) -> String {
         self.wait_for_output(&format!("exec {pod} -- echo up"), "up");
 
-        let mut command = Command::new(CLUSTERD);
-        command.arg("ctl").arg("--kubeconfig").arg(self.0.dir.join("kubeconfig.yaml"));
+        let mut command = self.0.clusterd("ctl");
         output(command.args(["-n", "shop", "exec", pod, "--", "sh", "-ec", script])).unwrap()
     }
 
@@ -49,17 +47,17 @@ impl Shop {
     }
 
     fn set_password(&self, password: &str) {
-        fs::write(self.0.dir.join("password"), password).unwrap();
+        fs::write(self.0.state_path("password"), password).unwrap();
     }
 
     fn start_master(&self, schedule: &str) {
         let config = json!({
-            "volume-backup-repository": self.0.dir.join("repository"),
-            "volume-backup-password-file": self.0.dir.join("password"),
+            "volume-backup-repository": self.0.state_path("repository"),
+            "volume-backup-password-file": self.0.state_path("password"),
             "volume-backup-schedule": schedule,
             "volume-backup-retention": "last=1,hourly=0,daily=0,weekly=0,monthly=0",
         });
-        fs::write(self.0.dir.join("hosts/host1/config.yaml"), config.to_string()).unwrap();
+        fs::write(self.0.state_path("hosts/host1/config.yaml"), config.to_string()).unwrap();
 
         self.0.script(&["start", "host1"]);
         self.wait_for_output("get --raw /readyz", "ok");
@@ -75,7 +73,7 @@ impl Shop {
     }
 
     fn wait_for_backup(&self, claim: &str, kind: &str) -> String {
-        within(PATIENCE, &format!("{claim} has a {kind} copy"), || self.backups(claim, kind).pop())
+        eventually(&format!("{claim} has a {kind} copy"), || self.backups(claim, kind).pop())
     }
 
     fn start_db(&self) {
@@ -85,16 +83,16 @@ impl Shop {
             "backup.clusterd.io/post-hook": POST_HOOK,
         });
 
-        self.0.apply(&json!({"apiVersion": "apps/v1", "kind": "StatefulSet",
+        self.0.apply(&[json!({"apiVersion": "apps/v1", "kind": "StatefulSet",
             "metadata": {"name": "db", "namespace": "shop"},
             "spec": {"selector": {"matchLabels": labels}, "template": {
                 "metadata": {"labels": labels, "annotations": hooks},
-                "spec": pod_spec(&["plain", "sized"])}}}));
+                "spec": pod_spec(&["plain", "sized"])}}})]);
     }
 
     fn start_reader(&self, claims: &[&str]) {
-        self.0.apply(&json!({"apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": "reader", "namespace": "shop"}, "spec": pod_spec(claims)}));
+        self.0.apply(&[json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": "reader", "namespace": "shop"}, "spec": pod_spec(claims)})]);
     }
 }
 
@@ -131,7 +129,7 @@ fn volumes_outlive_mistakes_moves_and_the_loss_of_their_cluster() {
     if !installed("restic") {
         return;
     }
-    let Some(shop) = Cluster::named("copies", 2).map(Shop) else { return };
+    let Some(shop) = DevCluster::start("copies", "2", "").map(Shop) else { return };
 
     open_on_the_agent(&shop);
     let backup = back_up_between_hooks(&shop);
@@ -151,11 +149,11 @@ fn open_on_the_agent(shop: &Shop) {
 
     shop.ctl("cordon host1");
     shop.ctl("create namespace shop");
-    shop.0.apply(&json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+    shop.0.apply(&[json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {"name": "sized"}, "provisioner": "local-path.clusterd.io",
-        "parameters": {"enforceSize": "true"}, "volumeBindingMode": "WaitForFirstConsumer"}));
-    shop.0.apply(&claim("plain", "local-path"));
-    shop.0.apply(&claim("sized", "sized"));
+        "parameters": {"enforceSize": "true"}, "volumeBindingMode": "WaitForFirstConsumer"})]);
+    shop.0.apply(&[claim("plain", "local-path")]);
+    shop.0.apply(&[claim("sized", "sized")]);
 
     shop.start_db();
     shop.run("db-0", "printf a >/plain/row; printf A >/sized/row");
@@ -187,7 +185,7 @@ fn restore_into_new_claims(shop: &Shop, backup: &str) {
     let mut clone = claim("clone", "local-path");
     clone["spec"]["dataSourceRef"] =
         json!({"apiGroup": "storage.clusterd.io", "kind": "VolumeBackup", "name": backup});
-    shop.0.apply(&clone);
+    shop.0.apply(&[clone]);
 
     shop.start_reader(&["undone", "clone"]);
     assert_eq!(shop.run("reader", "cat /undone/row /clone/row /clone/locked"), "Ba");
@@ -204,7 +202,7 @@ fn bring_back_a_deleted_namespace(shop: &Shop) {
     shop.ctl("volume backup sized");
     assert!(!shop.on_host("host2", "cat /proc/mounts").contains("/local-path/"));
 
-    shop.0.apply(&claim("clone", "local-path"));
+    shop.0.apply(&[claim("clone", "local-path")]);
     shop.start_reader(&["latest", "clone"]);
     shop.start_db();
     assert_eq!(shop.run("reader", "cat /latest/row; ls -A /clone"), "b");
@@ -232,7 +230,7 @@ fn back_up_on_a_schedule(shop: &Shop) {
     shop.start_master("2s");
 
     let first = shop.wait_for_backup("plain", "Scheduled");
-    within(PATIENCE, "a later backup has replaced the first", || {
+    eventually("a later backup has replaced the first", || {
         let backups = shop.backups("plain", "Scheduled");
         (!backups.is_empty() && !backups.contains(&first)).then_some(())
     });

@@ -1,10 +1,14 @@
 //! Persistent volumes with the real kernel and engine: mounts, loop devices, restarts, `uninstall`.
 
-use std::time::{Duration, Instant};
+use std::path::Path;
 
 use super::*;
+use crate::support::cluster::DevCluster;
+use crate::support::process::output;
+use crate::support::skipped;
+use crate::support::wait::eventually;
 
-impl Cluster {
+impl DevCluster {
     /// Runs a shell script on the agent's host, in its data directory.
     fn on_agent(&self, script: &str) -> String {
         let script = format!("cd \"$CLUSTERD_DATA_DIR\"; {script}");
@@ -18,10 +22,10 @@ impl Cluster {
     }
 
     fn claim(&self, name: &str, class: &str, mode: &str) {
-        self.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        self.apply(&[json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "metadata": {"name": name, "namespace": "default"},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": class,
-                "volumeMode": mode, "resources": {"requests": {"storage": "16Mi"}}}}));
+                "volumeMode": mode, "resources": {"requests": {"storage": "16Mi"}}}})]);
     }
 
     /// Creates a `local` volume on a new, blank loop device, and a claim for it.
@@ -32,10 +36,10 @@ impl Cluster {
         let open = std::fs::File::open(&device).unwrap();
         self.on_agent(&format!("losetup -d {device}"));
         let term = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["host2"]});
-        self.apply(&json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
+        self.apply(&[json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
             "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "volumeMode": mode,
                 "capacity": {"storage": "16Mi"}, "local": {"path": device},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}}}));
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}}})]);
         self.claim(name, name, mode);
         open
     }
@@ -61,23 +65,18 @@ impl Cluster {
             json!({"name": "disk", "mountPath": "/disk"}),
             json!({"name": "pods", "mountPath": "/pods", "mountPropagation": "HostToContainer"}),
         ]);
-        self.apply(&json!({"apiVersion": "v1", "kind": "Pod",
+        self.apply(&[json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": "db", "namespace": "default"},
             "spec": {"volumes": volumes, "securityContext": {"runAsUser": 0, "fsGroup": 2000},
                 "terminationGracePeriodSeconds": 1,
                 "containers": [{"name": "main", "image": "clusterd/sample:v1", "volumeMounts": mounts,
-                    "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}]}}));
+                    "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}]}})]);
         self.ctl(&format!("wait pod/db --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
     }
 }
 
 fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(180);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        #[allow(clippy::disallowed_methods, reason = "polls other processes")]
-        std::thread::sleep(Duration::from_millis(500));
-    }
+    eventually(what, || holds().then_some(()));
 }
 
 #[test]
@@ -87,11 +86,11 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
     if !Path::new("/dev/loop-control").exists() {
         return skipped("volumes need loop devices");
     }
-    let Some(cluster) = Cluster::named("volumes", 2) else { return };
-    cluster.apply(&json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+    let Some(cluster) = DevCluster::start("volumes", "2", "") else { return };
+    cluster.apply(&[json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {"name": "sized"}, "provisioner": "local-path.clusterd.io",
         "parameters": {"enforceSize": "true"}, "mountOptions": ["noatime"],
-        "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"}));
+        "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"})]);
     cluster.claim("plain", "local-path", "Filesystem");
     cluster.claim("sized", "sized", "Filesystem");
     let _devices = [cluster.disk("disk", "Filesystem"), cluster.disk("raw", "Block")];

@@ -1,7 +1,8 @@
 //! Custom resources on real masters with their controllers, through `clusterd ctl`.
 
 use super::*;
-use crate::support::lan::{Lan, Master, eventually};
+use crate::support::lan::{Lan, Master};
+use crate::support::wait::eventually;
 use crate::support::wait::text;
 
 /// Returns what `ctl apply` printed.

@@ -1,7 +1,7 @@
 //! Compatibility tests with `etcdctl` and a real etcd, skipped if they are not installed (Debian:
 //! `etcd-client`, `etcd-server`). They check the protocol independently of our own client.
 
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use clusterd::etcd::rpc::TxnRequest;
 use clusterd::etcd::rpc::request_op::Request;
@@ -9,6 +9,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::TestEtcd;
 use crate::support::lan::Lan;
+use crate::support::ports::free_port;
+use crate::support::process::Process;
 use crate::support::{installed, wait};
 
 fn etcdctl(endpoint: &str, arguments: &[&str]) -> Command {
@@ -151,15 +153,6 @@ async fn etcdctl_check_perf_passes() {
     etcd.stop().await;
 }
 
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn real_etcd_restores_our_snapshot() {
     if !installed("etcdctl") || !installed("etcd") {
@@ -187,13 +180,13 @@ async fn real_etcd_restores_our_snapshot() {
     // 2,990 keys, the leased key, the lease, and two compaction records.
     assert!(status.contains("\"totalKey\":2994"), "{status}");
     ctl(&url, &["snapshot", "restore", &file, "--data-dir", &data], "").await;
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let (client, peer) = (format!("http://{}", free()), format!("http://{}", free()));
+    let client = format!("http://127.0.0.1:{}", free_port());
+    let peer = format!("http://127.0.0.1:{}", free_port());
     let mut command = Command::new("etcd");
     command.args(["--data-dir", &data, "--listen-client-urls", &client]);
     command.args(["--advertise-client-urls", &client, "--listen-peer-urls", &peer]);
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let _real = KillOnDrop(command.spawn().unwrap());
+    let _real = Process(command.spawn().unwrap());
     ctl(&client, &["endpoint", "health", "--dial-timeout=30s", "--command-timeout=30s"], "").await;
     let everything = ["get", "--prefix", "", "--write-out=fields"];
     // Compare keys, values, revisions, versions and leases. Skip the member-specific header.

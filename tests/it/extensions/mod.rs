@@ -7,7 +7,6 @@ mod webhooks;
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use clusterd::client::http::Http;
@@ -19,6 +18,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 
 use crate::support::api::ApiResponse;
+use crate::support::process::{CLUSTERD, Process, test_command};
 use crate::support::wait::{PAUSE, print_log_on_failure};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -36,7 +36,7 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 pub struct Master {
     /// The flags of the next start.
     pub flags: Vec<String>,
-    process: Option<Child>,
+    process: Option<Process>,
     client: Option<Http>,
     dir: tempfile::TempDir,
 }
@@ -69,23 +69,20 @@ impl Master {
     }
 
     pub fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     pub async fn restart(&mut self) {
         self.kill();
         let kubeconfig = self.path("kubeconfig");
         let _ = std::fs::remove_file(&kubeconfig);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
+        let mut command = test_command(&*CLUSTERD);
         command.arg("server").args(&self.flags).arg("--data-dir").arg(self.path("data"));
         command.arg("--write-kubeconfig").arg(&kubeconfig);
         command.stderr(File::create(self.path("log")).unwrap());
-        let process = self.process.insert(command.spawn().unwrap());
+        let process = self.process.insert(Process(command.spawn().unwrap()));
         eventually("the server is ready", async || {
-            assert_eq!(process.try_wait().unwrap(), None, "the server exited");
+            process.assert_running();
             kubeconfig.exists()
         })
         .await;

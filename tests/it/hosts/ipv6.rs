@@ -2,9 +2,9 @@
 
 use clusterd::object::meta;
 
-use super::{Cluster, host_of};
-use crate::e2e::eventually;
+use super::host_of;
 use crate::net::namespace::has_ipv6;
+use crate::support::cluster::DevCluster;
 
 const WORKLOAD: &str = "
 apiVersion: apps/v1
@@ -28,25 +28,14 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 ";
 
-/// Waits until a `ctl` command prints `expected`. Routes, rules and tunnels may lag behind a pod's status.
-fn expect_output(cluster: &Cluster, line: &str, expected: &str) {
-    let words: Vec<&str> = ["ctl"].into_iter().chain(line.split(' ')).collect();
-    eventually(line, || {
-        let printed = cluster.run(env!("CARGO_BIN_EXE_clusterd"), &words).ok()?;
-        printed.contains(expected).then_some(())
-    });
-}
-
 #[test]
 fn an_agent_joins_and_runs_pods_without_ipv4() {
-    let Some(mut cluster) = has_ipv6().then(Cluster::new).flatten() else { return };
-    cluster.name = format!("ipv6-{}", std::process::id());
-    std::fs::write(cluster.dir.path().join("config.yaml"), "").unwrap();
-    cluster.must(&["2", "--ip-family", "ipv6"]);
+    if !has_ipv6() {
+        return;
+    }
+    let Some(cluster) = DevCluster::start("ipv6", "2 --ip-family ipv6", "") else { return };
 
-    let manifest = cluster.dir.path().join("sample.yaml");
-    std::fs::write(&manifest, WORKLOAD).unwrap();
-    cluster.ctl(&format!("apply -f {}", manifest.display()));
+    cluster.apply_yaml(WORKLOAD);
     cluster.ctl("wait daemonset/sample --for=jsonpath={.status.numberReady}=2 --timeout=120s");
 
     let pods = cluster.pods();
@@ -56,12 +45,13 @@ fn an_agent_joins_and_runs_pods_without_ipv4() {
     assert!(address.starts_with("fd00:42:"), "{address}");
     assert_eq!(on_agent["status"]["hostIP"], "fd00:97::2");
 
+    // Routes, rules and tunnels may lag behind a pod's status.
     let name = meta::name(on_agent);
     let get = format!("exec {name} -- /sample get");
-    expect_output(&cluster, &format!("{get} http://[{address}]:8080/"), meta::name(on_master));
-    expect_output(&cluster, &format!("{get} http://sample.default/"), "sample-");
-    expect_output(&cluster, &format!("logs {name}"), "listening on [::]:8080");
+    cluster.wait_for_output(&format!("{get} http://[{address}]:8080/"), meta::name(on_master));
+    cluster.wait_for_output(&format!("{get} http://sample.default/"), "sample-");
+    cluster.wait_for_output(&format!("logs {name}"), "listening on [::]:8080");
 
     let proxy = format!("get --raw /api/v1/namespaces/default/pods/{name}:8080/proxy/");
-    expect_output(&cluster, &proxy, name);
+    cluster.wait_for_output(&proxy, name);
 }

@@ -10,21 +10,19 @@ mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use clusterd::object::{Value, meta};
 
-use super::e2e::{eventually, http_get};
+use super::e2e::http_get;
 use super::net::namespace::{Namespace, command};
-use crate::support::skipped;
+use crate::support::cluster::DevCluster;
+use crate::support::process::output;
+use crate::support::wait::eventually;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
 const SAMPLE: &str = include_str!("../../../scripts/sample.yaml");
-/// The timeout of one command, in seconds.
-const COMMAND_TIMEOUT_SECONDS: &str = "300";
 /// The number of concurrent clients of the Service.
 const CLIENTS: usize = 4;
 /// Pod CIDRs for only four nodes, so that a fifth must reuse a released one.
@@ -35,75 +33,11 @@ const EVICT_IMMEDIATELY: &str = "    spec:
       - {key: node.kubernetes.io/unreachable, effect: NoExecute, tolerationSeconds: 0}
 ";
 
-/// A dev cluster and the network namespace that it runs in.
-struct Cluster {
-    name: String,
-    dir: tempfile::TempDir,
-    machine: Namespace,
-    /// The PID namespaces of the hosts. No process may remain in them after teardown. Each is kept open,
-    /// because the kernel would give its number to the next container of another test.
-    pid_namespaces: BTreeMap<PathBuf, File>,
-}
+/// The PID namespaces of the hosts. No process may remain in them after teardown. Each is kept open,
+/// because the kernel would give its number to the next container of another test.
+type PidNamespaces = BTreeMap<PathBuf, File>;
 
-impl Cluster {
-    fn new() -> Option<Self> {
-        for program in ["dockerd", "socat", "nft"] {
-            // The exit status is ignored, because not every program supports `--version`.
-            if Command::new(program).arg("--version").output().is_err() {
-                skipped(&format!("{program} is not installed"));
-                return None;
-            }
-        }
-        let machine = Namespace::new()?;
-        machine.run(|| command("ip link set lo up"));
-        let name = format!("hosts-{}", std::process::id());
-        Some(Self {
-            name,
-            dir: tempfile::tempdir().unwrap(),
-            machine,
-            pid_namespaces: BTreeMap::new(),
-        })
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join("state").join(&self.name).join(name)
-    }
-
-    /// Runs a program in the machine's namespace. Returns stdout on success and all output on failure.
-    fn run(&self, program: &str, words: &[&str]) -> Result<String, String> {
-        let mut command = Command::new("timeout");
-        command.args([COMMAND_TIMEOUT_SECONDS, program]).args(words).stdin(Stdio::null());
-        command.env("CLUSTERD_BIN", env!("CARGO_BIN_EXE_clusterd"));
-        command.env("DEV_CLUSTER_DIR", self.dir.path().join("state"));
-        command.env("DEV_CLUSTER_CONFIG", self.dir.path().join("config.yaml"));
-        command.env("KUBECONFIG", self.path("kubeconfig.yaml")).env_remove("CLUSTERD_CONFIG");
-        let output = self.machine.run(move || command.output().unwrap());
-        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() {
-            true => Ok(printed),
-            false => Err(printed + &String::from_utf8_lossy(&output.stderr)),
-        }
-    }
-
-    /// Runs a `dev-cluster` subcommand.
-    fn script(&self, words: &[&str]) -> Result<String, String> {
-        self.run(SCRIPT, &[&["--name", &self.name], words].concat())
-    }
-
-    fn must(&self, words: &[&str]) -> String {
-        self.script(words).unwrap_or_else(|printed| panic!("dev-cluster {words:?}: {printed}"))
-    }
-
-    fn ctl(&self, line: &str) -> String {
-        let words: Vec<&str> = ["ctl"].into_iter().chain(line.split_whitespace()).collect();
-        let done = self.run(env!("CARGO_BIN_EXE_clusterd"), &words);
-        done.unwrap_or_else(|printed| panic!("ctl {line}: {printed}"))
-    }
-
-    fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.ctl(&format!("{line} -o json"))).unwrap()
-    }
-
+impl DevCluster {
     fn pods(&self) -> Vec<Value> {
         self.json("get pods -l app=sample")["items"].as_array().unwrap().clone()
     }
@@ -120,17 +54,17 @@ impl Cluster {
     /// Returns the UIDs of the pods that have containers, running or not, in a host's Docker Engine.
     fn pods_in_docker(&self, host: &str) -> BTreeSet<String> {
         let format = "{{.Label \"io.kubernetes.pod.uid\"}}";
-        let listed = self.must(&["exec", host, "docker", "ps", "-a", "--format", format]);
+        let listed = self.script(&["exec", host, "docker", "ps", "-a", "--format", format]);
         listed.lines().map(str::to_owned).collect()
     }
 
     fn containers(&self, host: &str) -> BTreeSet<String> {
-        let listed = self.must(&["exec", host, "docker", "ps", "-q", "--no-trunc"]);
+        let listed = self.script(&["exec", host, "docker", "ps", "-q", "--no-trunc"]);
         listed.lines().map(str::to_owned).collect()
     }
 
     /// Captures all machine state that creating and removing hosts may change.
-    fn state(&self) -> Vec<String> {
+    fn state(&self, pid_namespaces: &PidNamespaces) -> Vec<String> {
         let (dir, group) = (self.dir.path().display().to_string(), format!("dev-{}", self.name));
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         let mounts = mounts.lines().filter(|line| line.contains(&dir)).map(str::to_owned);
@@ -138,36 +72,37 @@ impl Cluster {
             let line = std::fs::read(process.join("cmdline")).unwrap_or_default();
             let pid_namespace = std::fs::read_link(process.join("ns/pid")).unwrap_or_default();
             String::from_utf8_lossy(&line).contains(&dir)
-                || self.pid_namespaces.contains_key(&pid_namespace)
+                || pid_namespaces.contains_key(&pid_namespace)
         });
         let cgroup_roots = subdirectories(Path::new("/sys/fs/cgroup"));
         // Covers both cgroup v2 (one hierarchy) and v1 (one per controller).
         let groups =
             cgroup_roots.iter().flat_map(|top| subdirectories(top)).chain(cgroup_roots.clone());
         let groups = groups.filter(|path| path.to_string_lossy().contains(&group));
-        let network = self.machine.run(|| {
+        let network =
             ["ip -brief link", "ip -4 route show table all", "ip rule", "nft list ruleset"]
-                .map(command)
-        });
+                .map(command);
         let others = processes.chain(groups).map(|path| path.display().to_string());
         let state = self.dir.path().join("state").exists();
         network.into_iter().chain(mounts).chain(others).chain([state.to_string()]).collect()
     }
 
-    fn record_pid_namespaces(&mut self) {
-        for host in subdirectories(&self.path("hosts")) {
+    fn pid_namespaces(&self) -> PidNamespaces {
+        let mut pid_namespaces = PidNamespaces::new();
+        for host in subdirectories(&self.state_path("hosts")) {
             let pid = std::fs::read_to_string(host.join("pid")).unwrap();
             let link = format!("/proc/{}/ns/pid", pid.trim());
             let name = std::fs::read_link(&link).unwrap();
-            self.pid_namespaces.insert(name, File::open(link).unwrap());
+            pid_namespaces.insert(name, File::open(link).unwrap());
         }
+        pid_namespaces
     }
 
     /// Starts clients that send requests to the Service from the first host in a loop.
     fn load(&self) -> Load {
         let service = self.json("get service sample");
         let address = format!("{}:80", service["spec"]["clusterIP"].as_str().unwrap());
-        let pid = std::fs::read_to_string(self.path("hosts/host1/pid")).unwrap();
+        let pid = std::fs::read_to_string(self.state_path("hosts/host1/pid")).unwrap();
         let (stopped, requests) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let clients = (0..CLIENTS).map(|_| {
             let (stopped, requests, address) = (stopped.clone(), requests.clone(), address.clone());
@@ -186,22 +121,6 @@ impl Cluster {
             })
         });
         Load { clients: clients.collect(), stopped, requests }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for host in subdirectories(&self.path("hosts")) {
-                let log = std::fs::read_to_string(host.join("clusterd.log")).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
-                let last = lines[lines.len().saturating_sub(30)..].join("\n");
-                println!("{}:\n{last}\n", host.display());
-            }
-        }
-        if let Err(printed) = self.script(&["down"]) {
-            println!("dev-cluster down: {printed}");
-        }
     }
 }
 
@@ -242,16 +161,14 @@ fn is_ready(pod: &Value) -> bool {
 
 #[test]
 fn hosts_join_drain_fail_recover_and_clean_up() {
-    let Some(mut cluster) = Cluster::new() else { return };
-    std::fs::write(cluster.dir.path().join("config.yaml"), CONFIG).unwrap();
-    let before = cluster.state();
-    cluster.must(&["3"]);
+    let Some(cluster) = DevCluster::stopped("hosts") else { return };
+    cluster.write("config.yaml", CONFIG);
+    let before = cluster.state(&PidNamespaces::new());
+    cluster.script(&["3"]);
     let sample =
         SAMPLE.replace("replicas: 3", "replicas: 6").replace("    spec:\n", EVICT_IMMEDIATELY);
     assert!(sample.contains("replicas: 6") && sample.contains("tolerationSeconds"));
-    let file = cluster.dir.path().join("sample.yaml");
-    std::fs::write(&file, sample).unwrap();
-    cluster.ctl(&format!("apply -f {}", file.display()));
+    cluster.apply_yaml(&sample);
     cluster.ctl("rollout status deployment/sample --timeout=120s");
     let even = ["host1", "host2", "host3"].map(|host| (host.to_owned(), 2));
     assert_eq!(cluster.pods_per_host(), even.into());
@@ -263,13 +180,13 @@ fn hosts_join_drain_fail_recover_and_clean_up() {
     load.stop();
 
     partition_and_heal_host(&cluster);
-    cluster.record_pid_namespaces();
-    cluster.must(&["down"]);
-    assert_eq!(cluster.state(), before);
+    let pid_namespaces = cluster.pid_namespaces();
+    cluster.script(&["down"]);
+    assert_eq!(cluster.state(&pid_namespaces), before);
 }
 
 /// Checks that a pod on each host reaches every pod by IP and the Service by name.
-fn check_connectivity(cluster: &Cluster) {
+fn check_connectivity(cluster: &DevCluster) {
     let pods = cluster.pods();
     let callers: BTreeMap<&str, &str> =
         pods.iter().map(|pod| (host_of(pod), meta::name(pod))).collect();
@@ -285,32 +202,29 @@ fn check_connectivity(cluster: &Cluster) {
 }
 
 /// Restarts an agent. The background load verifies that its pods keep serving.
-fn restart_agent(cluster: &Cluster) {
+fn restart_agent(cluster: &DevCluster) {
     let before = cluster.containers("host2");
     assert_eq!(before.len(), 4);
-    cluster.must(&["kill", "host2"]);
+    cluster.script(&["kill", "host2"]);
     // The node's DNS server is down, so its pods fail over to other nodes.
     let named = "label=io.kubernetes.container.name=sample";
-    let samples = cluster.must(&["exec", "host2", "docker", "ps", "-q", "--filter", named]);
+    let samples = cluster.script(&["exec", "host2", "docker", "ps", "-q", "--filter", named]);
     let sample = samples.lines().next().unwrap();
     let get =
         ["exec", "host2", "docker", "exec", sample, "/sample", "get", "http://sample.default/"];
-    assert!(cluster.must(&get).contains("sample-"));
-    cluster.must(&["start", "host2"]);
+    assert!(cluster.script(&get).contains("sample-"));
+    cluster.script(&["start", "host2"]);
     // `logs` only succeeds once the restarted agent has reconnected.
     let pods = cluster.pods();
     let own = pods.iter().find(|pod| host_of(pod) == "host2").unwrap();
     let line = format!("logs {}", meta::name(own));
-    eventually("the agent has reconnected", || {
-        let words: Vec<&str> = ["ctl"].into_iter().chain(line.split(' ')).collect();
-        cluster.run(env!("CARGO_BIN_EXE_clusterd"), &words).ok()
-    });
+    eventually("the agent has reconnected", || cluster.try_ctl(&line).ok());
     assert_eq!(cluster.containers("host2"), before, "containers must survive an agent restart");
 }
 
 /// Adds a host, drains and uninstalls another, and checks that the next host reuses its pod CIDR.
-fn replace_host(cluster: &Cluster) {
-    cluster.must(&["add"]);
+fn replace_host(cluster: &DevCluster) {
+    cluster.script(&["add"]);
     cluster.ctl("scale deployment/sample --replicas=8");
     cluster.ctl("rollout status deployment/sample --timeout=120s");
     assert_eq!(cluster.pods_per_host().get("host4"), Some(&2));
@@ -319,22 +233,22 @@ fn replace_host(cluster: &Cluster) {
     cluster.ctl("drain host3 --ignore-daemonsets");
     assert_eq!(cluster.pods_per_host().get("host3"), None);
     cluster.ctl("rollout status deployment/sample --timeout=120s");
-    cluster.must(&["kill", "host3"]);
+    cluster.script(&["kill", "host3"]);
     cluster.ctl("delete node host3");
-    cluster.must(&["exec", "host3", "clusterd", "uninstall", "--yes"]);
-    let report = cluster.script(&["exec", "host3", "clusterd", "check"]);
+    cluster.script(&["exec", "host3", "clusterd", "uninstall", "--yes"]);
+    let report = output(cluster.command().args(["exec", "host3", "clusterd", "check"]));
     let report = report.unwrap_or_else(|printed| printed);
     assert!(report.contains("No clusterd resources found on this host"), "{report}");
 
-    cluster.must(&["add"]);
+    cluster.script(&["add"]);
     assert_eq!(cluster.json("get node host5")["spec"]["podCIDR"], range);
 }
 
 /// Partitions a host. Its pods are replaced elsewhere, and after recovery no duplicates or orphans
 /// remain.
-fn partition_and_heal_host(cluster: &Cluster) {
+fn partition_and_heal_host(cluster: &DevCluster) {
     let lost = cluster.pods_in_docker("host2");
-    cluster.must(&["cut", "host2"]);
+    cluster.script(&["cut", "host2"]);
     cluster.ctl("wait node/host2 --for=condition=Ready=Unknown --timeout=120s");
     let ready = || cluster.pods().iter().filter(|pod| is_ready(pod)).count();
     eventually("the pods run elsewhere", || {
@@ -342,7 +256,7 @@ fn partition_and_heal_host(cluster: &Cluster) {
         (elsewhere && ready() == 8).then_some(())
     });
     assert_eq!(cluster.pods_in_docker("host2"), lost, "a partitioned host keeps its pods");
-    cluster.must(&["heal", "host2"]);
+    cluster.script(&["heal", "host2"]);
     cluster.ctl("wait node/host2 --for=condition=Ready --timeout=120s");
     eventually("the containers match the pods", || {
         let pods = cluster.pods();

@@ -1,9 +1,10 @@
 //! Tests a StatefulSet with local-path volumes on two hosts, the default StorageClass, and node
 //! admission.
 
-use super::{Cluster, eventually, host_of};
+use super::host_of;
+use crate::support::cluster::DevCluster;
 use crate::support::lan::Lan;
-use crate::support::wait::text;
+use crate::support::wait::{eventually, text};
 
 const SET: &str = "apiVersion: apps/v1
 kind: StatefulSet
@@ -40,35 +41,31 @@ subjects: [{kind: User, name: 'system:node:one'}]
 const PODS: [&str; 2] = ["db-0", "db-1"];
 
 /// Runs a shell command in `/data` as the pod's container sees it. The image has no shell.
-fn in_volume(cluster: &Cluster, pod: &str, command: &str) -> String {
+fn in_volume(cluster: &DevCluster, pod: &str, command: &str) -> String {
     let pod = cluster.json(&format!("get pod {pod}"));
     let id = pod["status"]["containerStatuses"][0]["containerID"].as_str().unwrap();
     let (host, id) = (host_of(&pod), id.trim_start_matches("docker://"));
-    let pid = cluster.must(&["exec", host, "docker", "inspect", "-f", "{{.State.Pid}}", id]);
+    let pid = cluster.script(&["exec", host, "docker", "inspect", "-f", "{{.State.Pid}}", id]);
     let script = format!("cd /proc/{}/root/data && {command}", pid.trim());
-    cluster.must(&["exec", host, "sh", "-c", &script])
+    cluster.script(&["exec", host, "sh", "-c", &script])
 }
 
-fn wait_for_count(cluster: &Cluster, resource: &str, count: usize) {
+fn wait_for_count(cluster: &DevCluster, resource: &str, count: usize) {
     eventually(&format!("{count} {resource}"), || {
         (cluster.json(&format!("get {resource}"))["items"].as_array()?.len() == count).then_some(())
     });
 }
 
-fn volumes_on(cluster: &Cluster, host: &str) -> usize {
-    let entries = std::fs::read_dir(cluster.path(&format!("hosts/{host}/data/storage"))).unwrap();
+fn volumes_on(cluster: &DevCluster, host: &str) -> usize {
+    let entries =
+        std::fs::read_dir(cluster.state_path(&format!("hosts/{host}/data/storage"))).unwrap();
     entries.flatten().filter(|entry| entry.file_name() != ".copies").count()
 }
 
 #[test]
 fn local_path_data_outlives_pods_and_is_deleted_with_its_claim() {
-    let Some(mut cluster) = Cluster::new() else { return };
-    cluster.name = format!("storage-{}", std::process::id());
-    let manifest = cluster.dir.path().join("db.yaml");
-    std::fs::write(&manifest, SET).unwrap();
-    std::fs::write(cluster.dir.path().join("config.yaml"), "").unwrap();
-    cluster.must(&["2"]);
-    cluster.ctl(&format!("apply -f {}", manifest.display()));
+    let Some(cluster) = DevCluster::start("storage", "2", "") else { return };
+    cluster.apply_yaml(SET);
     cluster.ctl("rollout status statefulset/db");
     for pod in PODS {
         in_volume(&cluster, pod, &format!("printf {pod} > row"));
@@ -82,19 +79,19 @@ fn local_path_data_outlives_pods_and_is_deleted_with_its_claim() {
     // A volume on a stopped node is only deleted once the node is back.
     cluster.ctl("scale statefulset/db --replicas 0");
     wait_for_count(&cluster, "pods", 0);
-    cluster.must(&["kill", "host2"]);
+    cluster.script(&["kill", "host2"]);
     cluster.ctl("delete statefulset db");
     wait_for_count(&cluster, "persistentvolumes", 1);
     assert_eq!(["host1", "host2"].map(|host| volumes_on(&cluster, host)), [0, 1]);
-    cluster.must(&["start", "host2"]);
+    cluster.script(&["start", "host2"]);
     wait_for_count(&cluster, "persistentvolumes", 0);
     assert_eq!(volumes_on(&cluster, "host2"), 0);
 
     // Its data is kept for a day, and counts as the user's.
-    cluster.must(&["kill", "host2"]);
+    cluster.script(&["kill", "host2"]);
     let uninstall = "clusterd uninstall --yes >&2; cat $CLUSTERD_DATA_DIR/storage/.copies/kept/*/data/row; \
                      clusterd uninstall --yes --volumes >&2; test ! -e $CLUSTERD_DATA_DIR";
-    assert!(cluster.must(&["exec", "host2", "sh", "-ec", uninstall]).starts_with("db-"));
+    assert!(cluster.script(&["exec", "host2", "sh", "-ec", uninstall]).starts_with("db-"));
 }
 
 #[test]

@@ -7,11 +7,11 @@ mod support_bundle;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
+use crate::support::process::{CLUSTERD, test_command};
 use crate::support::skipped;
 
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 const UNIT: &str = "etc/systemd/system/clusterd.service";
 const CONFIG: &str = "etc/clusterd/config.yaml";
 const SECRET: &str = "0123456789abcdef";
@@ -36,7 +36,7 @@ struct Host(tempfile::TempDir);
 
 impl Host {
     fn new() -> Option<Self> {
-        let unshare = Command::new("unshare").args(["--mount", "--net", "true"]).output();
+        let unshare = test_command("unshare").args(["--mount", "--net", "true"]).output();
         if !unshare.is_ok_and(|output| output.status.success()) {
             skipped("cannot create mount and network namespaces");
             return None;
@@ -72,9 +72,10 @@ impl Host {
 
     /// Runs a shell command line on the host, asserts its exit code, and returns all its output.
     fn run(&self, code: i32, line: &str) -> String {
-        let mut command = Command::new("unshare");
+        let mut command = test_command("unshare");
         command.args(["--mount", "--net", "sh", "-ec", ENTER_HOST, "sh", line]);
-        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("CLUSTERD", CLUSTERD);
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("CLUSTERD", &*CLUSTERD);
         let output = command.current_dir(self.0.path()).stdin(Stdio::null()).output().unwrap();
         let text = [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat();
         assert_eq!(output.status.code(), Some(code), "{line}: {text}");

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use super::CLUSTERD;
-use crate::e2e::eventually;
 use crate::net::namespace::{Namespace, command};
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::wait::eventually;
 
 /// Every planted secret contains this text.
 const PLANTED: &str = "planted";
@@ -25,18 +25,8 @@ node-name: bundle
 node-ip: 127.0.0.1
 ";
 
-/// Kills the server on drop.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn clusterd(dir: &Path, line: &str) -> Command {
-    let mut command = Command::new(CLUSTERD);
+    let mut command = test_command(&*CLUSTERD);
     command.args(line.split(' ')).current_dir(dir).stdin(Stdio::null());
     command.env("CLUSTERD_CONFIG", dir.join("config.yaml")).env_remove("DOCKER_HOST");
     command.env("KUBECONFIG", dir.join("kubeconfig"));
@@ -103,7 +93,7 @@ fn collect_with_and_without_a_server(dir: &Path) {
     command("ip link set lo up");
     let config = CONFIG.replace("DIR", dir.to_str().unwrap());
     std::fs::write(dir.join("config.yaml"), &config).unwrap();
-    let server = Server(clusterd(dir, "server").stderr(Stdio::null()).spawn().unwrap());
+    let server = Process(clusterd(dir, "server").stderr(Stdio::null()).spawn().unwrap());
     plant_objects(dir);
     let token =
         eventually("the token exists", || std::fs::read_to_string(dir.join("data/token")).ok());

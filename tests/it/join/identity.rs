@@ -1,6 +1,8 @@
 //! Agent identities: certificate renewal and expiry, token rotation, name conflicts and clock skew.
 
+use std::fs::File;
 use std::path::Path;
+use std::process::Child;
 
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
@@ -65,7 +67,7 @@ fn certificates_are_renewed_and_an_expired_one_needs_a_token() {
     eventually("the node is reachable", || master.try_ctl(&format!("logs {}", pods[0])).ok());
     let ready = "--for=condition=Ready --timeout=120s";
     master.ctl(&format!("wait node/{node} {ready}"));
-    assert!(agent.process.as_mut().unwrap().try_wait().unwrap().is_none(), "it has run throughout");
+    agent.process.as_mut().unwrap().assert_running();
 
     // If the certificate expires while the agent is stopped, it needs a token again but keeps its Node.
     agent.end(Signal::TERM);
@@ -125,7 +127,7 @@ fn of_two_machines_that_claim_one_name_at_once_one_gets_it() {
     let mut rivals = ["data", "rival"].map(|name| {
         let mut arguments = agent.agent_arguments();
         *arguments.last_mut().unwrap() = agent.path(name).display().to_string();
-        let mut command = agent.command(CLUSTERD, &["agent"]);
+        let mut command = agent.command(&CLUSTERD, &["agent"]);
         command.args(&arguments[1..]).args(["--token-file", &token]);
         let log = File::create(agent.path(&format!("{name}.log"))).unwrap();
         command.stderr(log);
@@ -139,14 +141,14 @@ fn of_two_machines_that_claim_one_name_at_once_one_gets_it() {
     });
     let [first, second] = rivals;
     let (name, winner) = if first.0 == loser { second } else { first };
-    agent.process = Some(winner);
+    agent.process = Some(Process(winner));
     let message = std::fs::read_to_string(agent.path(&format!("{loser}.log"))).unwrap();
     assert_eq!(code, Some(1), "{message}");
     assert!(message.contains("another machine"), "{message}");
     let node = agent.node.clone();
     eventually("the name has its owner", || master.try_ctl(&format!("get node {node}")).ok());
     let log = agent.path(&format!("{name}.log"));
-    assert!(agent.process.as_mut().unwrap().try_wait().unwrap().is_none(), "{log:?}");
+    assert!(agent.process.as_mut().unwrap().0.try_wait().unwrap().is_none(), "{log:?}");
 }
 
 /// Builds an `LD_PRELOAD` library that shifts the wall clock by `seconds`.

@@ -3,20 +3,20 @@
 //!
 //! All share the machine's Docker daemon. A label with the node name distinguishes their containers.
 
-use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clusterd::object::{Value, meta};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::e2e::http_get;
 use super::net::namespace::{Namespace, command};
-use super::support::wait::{print_log_on_failure, text, within};
-use crate::support::skipped;
+use super::support::wait::{eventually, print_log_on_failure, text};
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::{require_docker, unique_name};
 
 mod identity;
 mod kubelet_port;
@@ -24,9 +24,6 @@ mod masters;
 mod restore;
 mod rotation;
 
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
-/// Timeout for any wait; generous, for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one command, enforced with `timeout`.
 const COMMAND_SECONDS: &str = "150";
 const MASTER_IP: &str = "10.96.9.1";
@@ -37,7 +34,7 @@ struct Machine {
     node: String,
     space: Namespace,
     dir: tempfile::TempDir,
-    process: Option<Child>,
+    process: Option<Process>,
     /// The agent's `--join` value.
     join: String,
     /// A library for `LD_PRELOAD`.
@@ -58,7 +55,7 @@ impl Machine {
     fn new(test: &str, role: &str) -> Option<Self> {
         let space = Namespace::new()?;
         space.run(|| command("ip link set lo up"));
-        let node = format!("join-{test}-{role}-{}", std::process::id());
+        let node = unique_name(&format!("join-{test}-{role}"));
         let join = format!("https://{MASTER_IP}:6443");
         let dir = tempfile::tempdir().unwrap();
         Some(Self { node, space, dir, process: None, join, preload: None })
@@ -70,9 +67,9 @@ impl Machine {
 
     /// Builds a command that is isolated from the real machine's configuration.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program);
-        command.args(arguments).env_remove("CLUSTERD_CONFIG").env_remove("CLUSTERD_TOKEN");
-        command.env("KUBECONFIG", self.path("kubeconfig")).stdin(Stdio::null());
+        let mut command = test_command(program);
+        command.args(arguments);
+        command.env("KUBECONFIG", self.path("kubeconfig"));
         if let Some(library) = &self.preload {
             command.env("LD_PRELOAD", library);
         }
@@ -81,7 +78,7 @@ impl Machine {
 
     /// Runs clusterd to completion.
     fn run(&self, arguments: &[&str]) -> Output {
-        self.run_program(CLUSTERD, arguments)
+        self.run_program(&CLUSTERD, arguments)
     }
 
     fn run_program(&self, program: &str, arguments: &[&str]) -> Output {
@@ -91,19 +88,17 @@ impl Machine {
     }
 
     fn start(&mut self, arguments: &[&str]) {
-        let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let mut command = self.command(CLUSTERD, arguments);
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(self.space.run(move || command.spawn().unwrap()));
+        let mut command = self.command(&CLUSTERD, arguments);
+        let log = self.path("log");
+        self.process = Some(self.space.run(move || Process::logged(&mut command, &log)));
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
+        self.process.as_ref().unwrap().signal(signal);
     }
 
     fn end(&mut self, signal: Signal) {
-        self.signal(signal);
-        self.process.take().unwrap().wait().unwrap();
+        self.process.take().unwrap().end(signal);
     }
 
     fn start_server(&mut self) {
@@ -122,8 +117,7 @@ impl Machine {
             kubeconfig.to_str().unwrap(),
         ]);
         eventually("the server is ready", || {
-            let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "the server ended: {ended:?}");
+            self.process.as_mut().unwrap().assert_running();
             self.run(&["ctl", "get", "--raw", "/readyz"]).status.success().then_some(())
         });
     }
@@ -171,10 +165,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.process = None;
         print_log_on_failure(&self.node, &self.path("log"));
         let data = self.path("data").display().to_string();
         let uninstall = ["uninstall", "--yes", "--node-name", &self.node, "--data-dir", &data];
@@ -186,26 +177,9 @@ impl Drop for Machine {
     }
 }
 
-/// Polls until the function returns a value.
-fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(TIMEOUT, what, poll)
-}
-
-/// Returns whether Docker is available, and reports the test as skipped if not.
-fn has_engine() -> bool {
-    let response = Command::new("docker").arg("version").output();
-    let responds = response.is_ok_and(|output| output.status.success());
-    if !responds {
-        skipped("Docker is not available");
-    }
-    responds
-}
-
 /// Returns a master without a local node and a machine for an agent, connected by a veth pair.
 fn pair(test: &str) -> Option<(Machine, Machine)> {
-    if !has_engine() {
-        return None;
-    }
+    require_docker()?;
     let (master, agent) = (Machine::new(test, "master")?, Machine::new(test, "agent")?);
     let far = agent.space.path.display().to_string();
     master.space.run(move || {

@@ -52,7 +52,7 @@ fn account(lan: &Lan, admin: &Access) -> Access {
 
 #[test]
 fn agents_reconnect_to_a_master_restored_from_a_snapshot() {
-    if !has_engine() {
+    if require_docker().is_none() {
         return;
     }
     let Some(mut lan) = Lan::start(3) else { return };

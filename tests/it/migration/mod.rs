@@ -3,21 +3,22 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use clusterd::object::meta;
 use clusterd::object::schema::decode::yaml_documents;
 use serde_json::{Value, json};
 
-use crate::node::{Server, TIMEOUT, sample_pod, with_server};
-use crate::support::ingress::{Cluster, in_namespace, wait_for_backend};
-use crate::support::lan::CLUSTERD;
-use crate::support::wait::{text, within};
+use crate::node::{sample_pod, with_server};
+use crate::support::cluster::Cluster;
+use crate::support::ingress::{in_namespace, wait_for_backend};
+use crate::support::process::{CLUSTERD, test_command};
+use crate::support::wait::{eventually, text};
 
 const OBJECTS: &str = include_str!("objects.yaml");
 
 fn run_check(directory: &Path, arguments: &str) -> Output {
-    let mut command = Command::new(&*CLUSTERD);
+    let mut command = test_command(&*CLUSTERD);
     command.args(["migration", "check"]).args(arguments.split(' '));
     command.current_dir(directory).output().unwrap()
 }
@@ -112,7 +113,7 @@ fn a_repository_is_read_without_rendering_it() {
 }
 
 /// Creates a running pod whose volume is like one of k3s's provisioner.
-fn create_old_database(server: &Server, data: &Path) {
+fn create_old_database(server: &Cluster, data: &Path) {
     fs::create_dir(data).unwrap();
     fs::write(data.join("rows"), "42").unwrap();
     chown(data.join("rows"), Some(70), Some(71)).unwrap();
@@ -154,7 +155,7 @@ fn a_database_moves_with_the_command_of_the_report() {
 
         server.ctl("delete pod db --grace-period 1");
         server.ctl("delete pvc/db pv/old");
-        let imported = within(TIMEOUT, "the directory is unused", || {
+        let imported = eventually("the directory is unused", || {
             Some(text(&server.run(&import))).filter(|output| !output.contains("is in use"))
         });
         assert!(imported.contains("persistentvolumeclaim/db imported"), "{imported}");

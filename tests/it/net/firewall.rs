@@ -1,7 +1,5 @@
 //! Tests that `clusterd check` finds real firewall rules, and that the commands it prints are sufficient.
 
-use std::process::Command;
-
 use clusterd::net::PodNetworkMode;
 use clusterd::net::podnet::docker_user;
 
@@ -9,6 +7,7 @@ use super::lan::{Families, Lan, until};
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, fetch, serve};
 use super::proxy::{Node, link};
+use crate::support::process::{CLUSTERD, test_command};
 
 /// Returns the `firewall` lines of `clusterd check`, and the commands below them.
 fn check(host: &Namespace) -> (String, Vec<String>) {
@@ -18,7 +17,7 @@ fn check(host: &Namespace) -> (String, Vec<String>) {
 fn check_with(host: &Namespace, flags: &'static str) -> (String, Vec<String>) {
     let output = host.run(move || {
         let data = tempfile::tempdir().unwrap();
-        Command::new(env!("CARGO_BIN_EXE_clusterd"))
+        test_command(&*CLUSTERD)
             .args(["check", "--docker-host=unix:///nonexistent"])
             .args(flags.split(' '))
             .arg("--data-dir")
@@ -122,7 +121,7 @@ fn firewalld_ports_are_opened_in_the_zone_of_the_uplink() {
     let (host, outside) = (&node.host.space, Namespace::new().unwrap());
     link(host, &outside);
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/net/firewalld.nft");
-    assert!(host.run(move || Command::new("nft").args(["-f", rules]).status()).unwrap().success());
+    assert!(host.run(move || test_command("nft").args(["-f", rules]).status()).unwrap().success());
     let expected = [
         "firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16",
         "firewall-cmd --permanent --zone=trusted --add-source=10.43.0.0/16",

@@ -9,6 +9,7 @@ use clusterd::net::{PodNetworkMode, inventory, uninstall};
 use super::lan::{Host, Lan, until};
 use super::namespace::{Namespace, command};
 use super::podnet::{fetch, serve};
+use crate::support::process::test_command;
 
 /// The size of a bulk transfer, which spans many packets.
 const TRANSFER_BYTES: usize = 4 * 1024 * 1024;
@@ -127,7 +128,7 @@ fn remote_pods_are_reachable_with_host_gw() {
 /// Returns a command's stdout, or "" if it fails, as it does for a link that was just deleted.
 fn stdout_or_empty(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
-    let output = std::process::Command::new(words[0]).args(&words[1..]).output().unwrap();
+    let output = test_command(words[0]).args(&words[1..]).output().unwrap();
     if output.status.success() { String::from_utf8(output.stdout).unwrap() } else { String::new() }
 }
 

@@ -10,7 +10,8 @@ use std::thread::JoinHandle;
 
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
-use crate::support::skipped;
+use crate::support::process::test_command;
+use crate::support::{installed, require, skipped};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -25,13 +26,7 @@ pub struct Namespace {
 impl Namespace {
     /// Creates a namespace. Skips the test and returns `None` without the needed privileges.
     pub fn new() -> Option<Self> {
-        #[allow(deprecated)] // safe here: no file descriptors or memory are unshared
-        let result = Self::spawn(|| rustix::thread::unshare(UnshareFlags::NEWNET));
-        result
-            .inspect_err(|error| {
-                skipped(&format!("this process may not make network namespaces: {error}"));
-            })
-            .ok()
+        has_tools().then(|| require("network namespaces", Self::spawn(unshare)))?
     }
 
     /// Enters the network namespace of a running process.
@@ -123,6 +118,27 @@ impl<T> Work<T> {
     }
 }
 
+fn has_tools() -> bool {
+    ["ip", "nft", "iptables"].into_iter().all(installed)
+}
+
+#[allow(deprecated)] // safe here: no file descriptors or memory are unshared
+fn unshare() -> rustix::io::Result<()> {
+    rustix::thread::unshare(UnshareFlags::NEWNET)
+}
+
+/// Moves the test's thread to a new namespace with only loopback, or reports a skip. Later threads and
+/// processes inherit it. Other tests do not, because each test has a new thread.
+pub fn enter_new_namespace() -> Option<()> {
+    if !has_tools() {
+        return None;
+    }
+
+    require("network namespaces", unshare())?;
+    command("ip link set lo up");
+    Some(())
+}
+
 /// Returns whether the kernel has IPv6. Skips the test if not.
 pub fn has_ipv6() -> bool {
     let has_ipv6 = std::path::Path::new("/proc/sys/net/ipv6").exists();
@@ -135,7 +151,7 @@ pub fn has_ipv6() -> bool {
 /// Runs a command, asserts success and returns its stdout.
 pub fn command(line: &str) -> String {
     let mut words = line.split_whitespace();
-    let output = std::process::Command::new(words.next().unwrap()).args(words).output().unwrap();
+    let output = test_command(words.next().unwrap()).args(words).output().unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }

@@ -8,8 +8,8 @@ use super::lan::{Host, Lan, until};
 use super::namespace::command;
 use super::podnet::{fetch, serve};
 use super::proxy::assert_refused;
-use crate::support::lan::{self as masters, eventually};
-use crate::support::wait::text;
+use crate::support::lan::{self as masters};
+use crate::support::wait::{eventually, text};
 
 fn routed_ranges(host: &Host) -> Vec<String> {
     let routes = host.space.run(|| command("ip route show proto 201 dev clusterd0"));

@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::io::Write;
-use std::process::Command;
 
 use clusterd::object::Value;
 use serde_json::json;
 
 use super::{server_log, stopped_master, wait_for_log, write};
 use crate::extensions::{MAPS, Master, eventually};
+use crate::support::process::{CLUSTERD, test_command};
 
 const DEFINITIONS: &str = "
 apiVersion: apiextensions.k8s.io/v1
@@ -166,7 +166,7 @@ async fn an_object_stays_while_any_master_has_it() {
     write_manifest(&first, "a.yaml", &config_maps(&["own", "shared"], "first"));
     first.restart().await;
     wait_for_map(&first, "shared", 200).await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_clusterd"));
+    let mut command = test_command(&*CLUSTERD);
     command.args(["token", "create", "--master"]).env("KUBECONFIG", first.path("kubeconfig"));
     let token = String::from_utf8(command.output().unwrap().stdout).unwrap();
     // All masters use the same port, which is the last flag.

@@ -1,37 +1,28 @@
 //! Snapshots end to end: taken from a running server, stored in a directory or a bucket, and restored as
 //! a server that existing clients accept.
 
-use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::process::{Command, Output};
 
 use clusterd::client::kubeconfig;
 use clusterd::object::{Value, meta};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
 use crate::support;
 use crate::support::ports::free_port;
-use crate::support::wait::{text, within};
+use crate::support::process::{CLUSTERD, Process, test_command};
+use crate::support::wait::{eventually, print_log_on_failure, text};
 
 mod s3;
-
-const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
-/// Timeout for any wait; generous, for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A temporary directory with data directories, and the server that runs on one of them.
 pub struct Host {
     dir: tempfile::TempDir,
     ports: [u16; 2],
-    server: Option<Child>,
-}
-
-pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(TIMEOUT, what, poll)
+    server: Option<Process>,
 }
 
 impl Host {
@@ -49,8 +40,8 @@ impl Host {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(CLUSTERD);
-        command.args(line.split_whitespace()).env_remove("CLUSTERD_CONFIG").stdin(Stdio::null());
+        let mut command = test_command(&*CLUSTERD);
+        command.args(line.split_whitespace());
         command.env("KUBECONFIG", self.path("kubeconfig")).current_dir(self.dir.path());
         command.env("CLUSTERD_SNAPSHOT_DIR", self.path("kept"));
         for (name, _) in std::env::vars_os() {
@@ -84,7 +75,6 @@ impl Host {
 
     /// Starts a server on the data directory `data`, which writes its kubeconfig to `kubeconfig`.
     pub fn start(&mut self, data: &str, kubeconfig: &str, more: &str) {
-        let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let [port, kubelet] = self.ports;
         let line = format!(
             "server --disable-agent --bind-address 127.0.0.1 --node-ip 127.0.0.1 --node-name snap \
@@ -92,30 +82,23 @@ impl Host {
             self.text(data),
             self.text(kubeconfig)
         );
-        let mut command = self.command(&line);
-        self.server = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+        self.server = Some(Process::logged(&mut self.command(&line), &self.path("log")));
         eventually("the server is ready", || {
-            let ended = self.server.as_mut().unwrap().try_wait().unwrap();
-            let log = || std::fs::read_to_string(self.path("log")).unwrap();
-            assert!(ended.is_none(), "the server ended: {ended:?}\n{}", log());
+            self.server.as_mut().unwrap().assert_running();
             let ready = format!("ctl --kubeconfig {} get --raw /readyz", self.text(kubeconfig));
             self.run(&ready).status.success().then_some(())
         });
     }
 
     pub fn stop(&mut self) {
-        let mut server = self.server.take().unwrap();
-        kill_process(Pid::from_child(&server), Signal::TERM).unwrap();
-        assert!(server.wait().unwrap().success());
+        assert!(self.server.take().unwrap().end(Signal::TERM).success());
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        if let Some(mut server) = self.server.take() {
-            let _ = server.kill();
-            let _ = server.wait();
-        }
+        self.server = None;
+        print_log_on_failure("server", &self.path("log"));
     }
 }
 

@@ -10,9 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::{Host, eventually};
+use super::Host;
 use crate::support::ports::free_port;
-use crate::support::wait::{print_log_on_failure, text};
+use crate::support::wait::{eventually, print_log_on_failure, text};
 use crate::support::{installed, skipped};
 
 const CREDENTIALS: &str = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n";

@@ -2,35 +2,23 @@
 //!
 //! Real processes can be killed, paused and partitioned. They run no pods, so Docker is not needed.
 
-use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::LazyLock;
-use std::time::Duration;
+use std::process::{Command, Output};
 
 use clusterd::client::kubeconfig::{self, Access, MASTERS};
 use clusterd::object::Value;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use super::wait::{print_log_on_failure, text, within};
+use super::wait::{eventually, print_log_on_failure, text};
 use crate::net::namespace::{Namespace, command};
+use crate::support::installed;
+use crate::support::process::{CLUSTERD, Process, test_command};
 
-/// The path of the executable. `scripts/chaos` sets a release build when it checks timings.
-pub static CLUSTERD: LazyLock<String> = LazyLock::new(|| {
-    std::env::var("CLUSTERD_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_clusterd").to_owned())
-});
-/// The timeout for polling, generous enough for a loaded machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one command, in seconds.
 const COMMAND_TIMEOUT_SECONDS: &str = "60";
 const SUBNET_PREFIX: &str = "10.96.8";
 /// The last octet of the client's address.
 const CLIENT_OCTET: usize = 200;
-
-/// Polls until `poll` returns a value. Panics on timeout.
-pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(WAIT_TIMEOUT, what, poll)
-}
 
 /// A master's simulated machine.
 pub struct Master {
@@ -42,7 +30,7 @@ pub struct Master {
     pub dir: tempfile::TempDir,
     /// Its IP address on the bridge.
     pub address: String,
-    process: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Master {
@@ -62,10 +50,9 @@ impl Master {
     }
 
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null());
-        command.env("KUBECONFIG", self.path("kubeconfig")).env_remove("CLUSTERD_CONFIG");
-        command.env_remove("CLUSTERD_TOKEN").env_remove("CLUSTERD_JOIN");
+        let mut command = test_command(program);
+        command.args(arguments);
+        command.env("KUBECONFIG", self.path("kubeconfig"));
         command
     }
 
@@ -109,26 +96,24 @@ impl Master {
 
     /// Starts the server without waiting for readiness.
     pub fn start(&mut self, extra_args: &str) {
-        let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let arguments = self.arguments(extra_args);
         let mut command =
             self.command(&CLUSTERD, &arguments.split_whitespace().collect::<Vec<_>>());
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(self.space.run(move || command.spawn().unwrap()));
+        let log = self.path("log");
+        self.process = Some(self.space.run(move || Process::logged(&mut command, &log)));
     }
 
     /// Waits until `/readyz` succeeds.
     pub fn ready(&mut self) {
         eventually(&format!("m{} is ready", self.number), || {
-            let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "m{} exited: {ended:?}", self.number);
+            self.process.as_mut().unwrap().assert_running();
             self.run("ctl get --raw /readyz").status.success().then_some(())
         });
     }
 
     /// Sends a signal to the server.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
+        self.process.as_ref().unwrap().signal(signal);
     }
 
     /// Sends a signal, waits for the server to exit and returns its exit code.
@@ -141,7 +126,7 @@ impl Master {
     pub fn ended(&mut self) -> Option<i32> {
         let mut process = self.process.take().unwrap();
         let status =
-            eventually(&format!("m{} has exited", self.number), || process.try_wait().unwrap());
+            eventually(&format!("m{} has exited", self.number), || process.0.try_wait().unwrap());
         status.code()
     }
 
@@ -181,10 +166,7 @@ impl Master {
 
 impl Drop for Master {
     fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.process = None;
         print_log_on_failure(&self.name(), &self.path("log"));
     }
 }
@@ -202,6 +184,10 @@ impl Lan {
     /// Creates the machines without starting servers. Skips the test and returns `None` without
     /// privileges.
     pub fn new(masters: usize) -> Option<Self> {
+        if !installed("curl") {
+            return None;
+        }
+
         let (switch, client) = (Namespace::new()?, Namespace::new()?);
         switch.run(|| {
             command("ip link add bridge type bridge");

@@ -1,15 +1,20 @@
 //! Helpers shared by the integration tests.
 
 pub mod api;
+pub mod cluster;
 pub mod ingress;
 pub mod lan;
 pub mod node;
 pub mod ports;
+pub mod process;
 pub mod prometheus;
+#[path = "../../../src/stdx/skip.rs"]
+mod skip;
 pub mod wait;
 pub mod workload;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use clusterd::client::http::Http;
 use clusterd::client::kubeconfig::Access;
@@ -19,32 +24,27 @@ use clusterd::runtime::engine::docker::DockerEngine;
 use clusterd::stdx::tasks::Tasks;
 use http_body_util::Full;
 
-/// Reports that a test, or a part of one, cannot run here. With `CI=true` the test fails instead.
-pub fn skipped(reason: &str) {
-    use std::io::Write;
-    let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!in_ci, "no test may be skipped when CI=true: {reason}");
-    let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
-    // The harness would hide the output of `eprintln!` for a test that passes.
-    let _ = std::io::stderr().write_all(line.as_bytes());
-    // `scripts/test` prints this file in its summary.
-    if let Some(path) = std::env::var_os("CLUSTERD_TEST_SKIPS") {
-        let mut file = std::fs::File::options().append(true).open(path).unwrap();
-        file.write_all(line.as_bytes()).unwrap();
-    }
+use self::process::{output, test_command};
+pub(crate) use self::skip::{installed, is_root, require, skipped};
+
+/// Tests share the Docker Engine and the cgroups, where only a name tells their objects apart.
+pub fn unique_name(prefix: &str) -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    format!("{prefix}-{}-{:03}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Whether a program is on `PATH`. A missing one is reported with [`skipped`].
-pub fn installed(program: &str) -> bool {
-    let found = std::process::Command::new(program).arg("--help").output().is_ok();
-    if !found {
-        skipped(&format!("{program} is not installed"));
-    }
-    found
+/// Reports a skip unless the `docker` command reaches an engine.
+pub fn require_docker() -> Option<()> {
+    require("Docker", output(test_command("docker").args(["ps", "--quiet"]))).map(drop)
 }
 
 /// The Docker Engine at `socket`. A missing one is reported with [`skipped`].
 pub async fn docker(socket: &str) -> Option<Arc<DockerEngine>> {
+    // A kubelet mounts volumes and enters namespaces.
+    if !is_root() {
+        return None;
+    }
+
     match DockerEngine::new(socket) {
         Ok(engine) if engine.info().await.is_ok() => return Some(Arc::new(engine)),
         _ => skipped(&format!("no Docker Engine at {socket}")),

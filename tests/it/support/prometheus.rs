@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::ingress::{Cluster, eventually};
+use super::cluster::Cluster;
+use super::wait::eventually;
 
 /// The base path of the API.
 pub const API: &str = "/clusterd/v1/prometheus/api/v1";

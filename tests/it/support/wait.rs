@@ -4,21 +4,32 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// The polling interval.
+/// Generous enough for a loaded machine.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
+/// The shortest polling interval.
 pub const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The number of log lines printed when a test fails.
 const LOG_LINES: usize = 60;
 
-/// Polls until `poll` returns a value. Panics after `timeout`.
+/// Polls until `poll` returns a value. Panics after [`TIMEOUT`].
+pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    within(TIMEOUT, what, poll)
+}
+
 #[allow(clippy::disallowed_methods)] // there is no event to wait for
 pub fn within<T>(timeout: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(PAUSE);
+        assert!(started.elapsed() < timeout, "timed out waiting until {what}");
+
+        // Polls that start processes take the CPU from the servers, so they slow down in a long wait.
+        let pause = (polled.elapsed() * 10).min(started.elapsed() / 10);
+        std::thread::sleep(pause.clamp(PAUSE, PAUSE_MAX));
     }
 }
 

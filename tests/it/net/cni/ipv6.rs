@@ -4,10 +4,11 @@ use std::net::TcpStream;
 
 use serde_json::json;
 
-use super::server::{NODE_IP, NODE_IPV6, Server, with_server};
+use super::server::{NODE_IPV6, Server, with_server};
 use super::{check_other_source_is_dropped, check_policy, connects, service, until};
 use crate::net::namespace::{command, has_ipv6};
 use crate::net::podnet::{fetch, serve};
+use crate::support::cluster::NODE_IP;
 
 const SERVICE: &str = "[fd00:43::101]:80";
 
@@ -55,7 +56,7 @@ fn check_traffic(server: &mut Server, host_ports: &[String]) {
     command(&format!("ip address add {NODE_IPV6}/64 dev out nodad"));
     command("ip6tables -P FORWARD DROP");
     server.start("");
-    server.wait_for("get nodes -o yaml", "podCIDR:");
+    server.wait_for_output("get nodes -o yaml", "podCIDR:");
 
     let mut web = server.pod("web");
     web["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 8081}]);
@@ -72,7 +73,7 @@ fn check_traffic(server: &mut Server, host_ports: &[String]) {
     for target in &targets {
         until(target, || connects(&client, target));
     }
-    server.wait_for("exec client -- /sample get http://web:8080/", "web");
+    server.wait_for_output("exec client -- /sample get http://web:8080/", "web");
     assert_eq!(fetch(&client.space, SERVICE).unwrap(), format!("web to {}", client.address));
     TcpStream::connect(SERVICE).expect("the host reaches a Service");
 

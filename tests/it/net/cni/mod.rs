@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use self::server::{NODE_IP, Pod, Server, with_server};
+use self::server::{Pod, Server, with_server};
 use super::namespace::command;
 use super::podnet::{fetch, serve};
-use crate::node::TIMEOUT;
-use crate::support::wait::{text, within};
+use crate::support::cluster::NODE_IP;
+use crate::support::wait::{TIMEOUT, eventually, text};
 
 const SERVICE: &str = "10.43.1.1:80";
 
 fn until(what: &str, mut is_met: impl FnMut() -> bool) {
-    within(TIMEOUT, what, || is_met().then_some(()));
+    eventually(what, || is_met().then_some(()));
 }
 
 /// Returns a Service for the pod `web`. The test serves the pod's port 80, and its container 8080.
@@ -56,14 +56,14 @@ fn services_dns_and_policies_work_with_ptp() {
         server.configure(json!([{"type": "ptp"}]));
 
         check_traffic(server);
-        server.wait_for("get events", "BandwidthNotLimited");
+        server.wait_for_output("get events", "BandwidthNotLimited");
         check_uninstall(server);
     });
 }
 
 fn check_traffic(server: &mut Server) {
     server.start("");
-    server.wait_for("get nodes -o yaml", "podCIDR:");
+    server.wait_for_output("get nodes -o yaml", "podCIDR:");
 
     let mut web = server.pod("web");
     web["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 8081}]);
@@ -76,7 +76,7 @@ fn check_traffic(server: &mut Server) {
     let web = server.wait_for_pod("web");
     let client = server.wait_for_pod("client");
     serve(&web.space, "0.0.0.0:80", "web");
-    server.wait_for("exec client -- /sample get http://web:8080/", "web");
+    server.wait_for_output("exec client -- /sample get http://web:8080/", "web");
     assert_eq!(fetch(&client.space, SERVICE).unwrap(), format!("web to {}", client.address));
     fetch(&web.space, SERVICE).expect("a pod reaches itself through a Service");
     TcpStream::connect(SERVICE).expect("the host reaches a Service");
@@ -120,8 +120,7 @@ fn check_other_source_is_dropped(client: &Pod, web: &Pod, other: &'static str) {
     client.space.run(move || {
         command(&format!("ip address add {other} dev lo"));
         for source in [other, own.as_str()] {
-            let socket =
-                within(TIMEOUT, "the address is usable", || UdpSocket::bind((source, 0)).ok());
+            let socket = eventually("the address is usable", || UdpSocket::bind((source, 0)).ok());
             socket.send_to(b"x", target).unwrap();
         }
     });
@@ -155,16 +154,16 @@ fn a_missing_failing_or_hanging_plugin_is_reported_and_leaks_no_address() {
         server.create(&installer);
         server.create(&server.pod("early"));
 
-        server.wait_for("describe nodes", "no CNI configuration in");
-        server.wait_for("get events", "NetworkNotReady");
-        server.wait_for("get pod installer", "Running");
+        server.wait_for_output("describe nodes", "no CNI configuration in");
+        server.wait_for_output("get events", "NetworkNotReady");
+        server.wait_for_output("get pod installer", "Running");
         server.ctl("delete pod early installer");
 
         server.write("bin/scripted.ADD", r#"echo '{"code": 11, "msg": "no agent"}'; exit 1"#);
         server.configure(json!([{"type": "ptp"}, {"type": "scripted"}]));
-        server.wait_for("get nodes", " Ready");
+        server.wait_for_output("get nodes", " Ready");
         server.create(&server.pod("web"));
-        server.wait_for("get events", "scripted failed (ADD): no agent");
+        server.wait_for_output("get events", "scripted failed (ADD): no agent");
         until("the address is released", || server.allocated() == 0);
         server.ctl("delete pod web");
 
@@ -173,7 +172,7 @@ fn a_missing_failing_or_hanging_plugin_is_reported_and_leaks_no_address() {
         let script = format!("echo $$ >{}; exec sleep 300", pid_file.display());
         server.write("bin/scripted.ADD", &script);
         server.create(&server.pod("web"));
-        let pid: u32 = within(TIMEOUT, "the plug-in runs", || {
+        let pid: u32 = eventually("the plug-in runs", || {
             fs::read_to_string(&pid_file).ok()?.trim().parse().ok()
         });
 
@@ -185,10 +184,10 @@ fn a_missing_failing_or_hanging_plugin_is_reported_and_leaks_no_address() {
         assert!(fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty());
 
         server.start("");
-        server.wait_for("get events", "scripted failed (CHECK)");
+        server.wait_for_output("get events", "scripted failed (CHECK)");
         server.write("bin/scripted.DEL", "exit 1");
         server.ctl("delete pod web --wait=false");
-        server.wait_for("get events", "scripted failed (DEL)");
+        server.wait_for_output("get events", "scripted failed (DEL)");
 
         // The record outlives the pod.
         server.ctl("delete pod web --force --grace-period=0");
@@ -203,10 +202,10 @@ fn policies_dns_and_the_proxy_can_be_left_to_other_programs() {
     with_server("disable", |server| {
         server.configure(json!([{"type": "scripted"}]));
         server.start("--disable coredns");
-        server.wait_for("describe nodes", "cannot enforce NetworkPolicies");
+        server.wait_for_output("describe nodes", "cannot enforce NetworkPolicies");
 
         server.configure(json!([{"type": "ptp"}]));
-        server.wait_for("get nodes", " Ready");
+        server.wait_for_output("get nodes", " Ready");
         server.create(&server.pod("web"));
         server.create(&service("dns", "10.43.0.10"));
         let web = server.wait_for_pod("web");

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::NODE_IP;
+use crate::support::cluster::NODE_IP;
 
 /// A backend on the node's address. Dropping it closes its port and its connections.
 pub struct Backend {

@@ -4,7 +4,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{NODE_IP, eventually};
+use crate::support::cluster::NODE_IP;
+use crate::support::wait::eventually;
 
 /// The final response to a request.
 #[derive(Debug, Default)]

@@ -4,46 +4,33 @@
 
 mod backend;
 mod client;
-mod cluster;
-
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
 pub use self::backend::Backend;
 pub use self::client::{Reply, curl, wait_for_backend, wait_for_reply};
-pub use self::cluster::Cluster;
-use super::installed;
-use super::wait::within;
-use crate::net::namespace::{Namespace, command};
+use crate::net::namespace::command;
+use crate::support::cluster::{Cluster, NODE_IP, enter_host};
+use crate::support::{installed, require_docker};
 
-/// The address of the node and of the backends.
-pub const NODE_IP: &str = "10.98.14.1";
 /// A second local address, for another client or a Gateway.
 pub const OTHER_IP: &str = "10.98.14.2";
-/// The timeout for polling, generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a test in a new network namespace without a default route. Threads and processes inherit it.
-pub fn in_namespace(test: impl FnOnce() + Send + 'static) {
-    if !installed("docker") || !installed("curl") {
-        return;
-    }
-    let Some(space) = Namespace::new() else { return };
-    space.run(|| {
-        command("ip link set lo up");
-        command("ip link add out type veth peer name far");
-        command(&format!("ip address add {NODE_IP}/24 dev out"));
+pub fn in_namespace(test: impl FnOnce()) {
+    if installed("curl") && require_docker().is_some() && enter_host().is_some() {
         command(&format!("ip address add {OTHER_IP}/24 dev out"));
-        command("ip link set far up");
-        command("ip link set out up");
         test();
-    });
+    }
 }
 
-/// Polls until `poll` returns a value. Panics on timeout.
-pub fn eventually<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    within(TIMEOUT, what, poll)
+impl Cluster {
+    /// Starts a backend behind a Service of the same name in the namespace `default`.
+    pub fn backend(&self, name: &str) -> Backend {
+        let backend = Backend::start(name);
+        self.apply(&service("default", name, &[backend.port]));
+        backend
+    }
 }
 
 /// Returns a Service with port 80, named "http", and an EndpointSlice for each of these ports of the node.
