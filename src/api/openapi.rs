@@ -27,6 +27,7 @@ use crate::object::schema::encode::encode_openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
+use crate::stdx::blocking::spawn_blocking;
 
 /// The cache key of the v2 document.
 const V2: &str = "v2";
@@ -51,7 +52,7 @@ pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
         let _guard = guard;
         handle(&api, &incoming).unwrap_or_else(|| Err(Status::no_such_path()))
     };
-    tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
+    spawn_blocking(work).await.map_err(Status::internal)?
 }
 
 /// Serves an OpenAPI path. Returns `None` for other paths.

@@ -8,6 +8,8 @@ use std::panic::AssertUnwindSafe;
 
 use tokio::sync::mpsc;
 
+use crate::stdx::blocking::spawn_blocking;
+
 /// A function that writes a snapshot to the given writer.
 pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
@@ -18,7 +20,7 @@ pub type Chunk = io::Result<Vec<u8>>;
 /// be shorter. At most two chunks are buffered.
 pub fn spawn_producer(produce: Producer, length: usize) -> mpsc::Receiver<Chunk> {
     let (sender, chunks) = mpsc::channel(1);
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let mut out = ChunkWriter { chunk: Vec::new(), length, sender };
         let produced = std::panic::catch_unwind(AssertUnwindSafe(|| produce(&mut out)));
         let last = match produced {

@@ -25,6 +25,7 @@ use crate::object::schedule::Schedule;
 use crate::object::time;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Op, Store, Txn};
@@ -220,7 +221,7 @@ async fn take_and_save_snapshot(
     term: u64,
 ) -> anyhow::Result<Name> {
     let config = plan.clone();
-    let passphrase = tokio::task::spawn_blocking(move || config.passphrase()).await??;
+    let passphrase = spawn_blocking(move || config.passphrase()).await??;
 
     let taken = source.take(false).await?;
     let name = taken.name.clone();

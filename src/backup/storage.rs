@@ -21,6 +21,7 @@ pub use super::format::OpenedSnapshot;
 use super::s3::Bucket;
 use crate::api::pki::make_dir;
 use crate::object::time;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::files::{AtomicFile, remove_stale_temp_files};
 
 const PREFIX: &str = "clusterd-";
@@ -143,7 +144,7 @@ impl Storage {
                 let dir = dir.clone();
                 let name = name.to_string();
                 let write = move || write_file(&dir, &name, FREE_BYTES_MIN, produce);
-                tokio::task::spawn_blocking(write).await?
+                spawn_blocking(write).await?
             }
             Self::Bucket(bucket) => bucket.save(&name.to_string(), produce).await,
         }

@@ -21,6 +21,7 @@ use url::Url;
 
 use crate::stdx::background_job::BackgroundJob;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::retry::Retry;
 use crate::stdx::tls::TrustedCertificates;
 use crate::stdx::{connector, text};
@@ -379,7 +380,7 @@ impl HttpSender {
             let client = client.map_or_else(|| destination.build_client(), Ok)?;
             Ok((client, headers.unwrap_or_default()))
         };
-        let (client, mut headers) = tokio::task::spawn_blocking(prepare).await??;
+        let (client, mut headers) = spawn_blocking(prepare).await??;
 
         for &(name, value) in protocol_headers {
             headers.insert(name, HeaderValue::from_static(value));

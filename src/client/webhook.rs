@@ -20,6 +20,7 @@ use url::Url;
 use super::credentials::{bearer_header, tls_config_with_identity};
 use super::kubeconfig::{ContextEntries, KubeconfigFiles, NamedEntry};
 use super::telemetry::read_file;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::connector;
 use crate::stdx::tls::{self, TrustedCertificates};
 
@@ -82,7 +83,7 @@ impl WebhookClient {
 
     async fn reload(&self) -> Result<()> {
         let path = self.path.clone();
-        let receiver = tokio::task::spawn_blocking(move || Receiver::load(&path)).await??;
+        let receiver = spawn_blocking(move || Receiver::load(&path)).await??;
         *self.receiver.lock() = Arc::new(receiver);
         Ok(())
     }

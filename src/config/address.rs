@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{AgentOptions, Error, ServerOptions, checks, interfaces};
 use crate::client::servers;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, HasFamily};
 
 /// How long a service waits for an address, because DHCP may finish after the service has started.
@@ -38,7 +39,7 @@ async fn wait_for<T: Send + 'static>(
     timeout: Duration,
     find: impl Fn() -> Option<T> + Clone + Send + 'static,
 ) -> Option<T> {
-    let attempt = || async { tokio::task::spawn_blocking(find.clone()).await.ok().flatten() };
+    let attempt = || async { spawn_blocking(find.clone()).await.ok().flatten() };
     let mut found = attempt().await;
     if found.is_some()
         || std::env::var_os("NOTIFY_SOCKET").is_none()
@@ -147,7 +148,7 @@ async fn add_missing_family(
     };
     let found = match is_booting() {
         true => wait_for(&format!("an {family} address"), SECOND_ADDRESS_TIMEOUT, find).await,
-        false => tokio::task::spawn_blocking(find).await.ok().flatten(),
+        false => spawn_blocking(find).await.ok().flatten(),
     };
 
     if found.is_none() {

@@ -23,6 +23,7 @@ use super::rpc::{
     HealthCheckResponse, KeyValue, LeaseRecord, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use super::{EtcdServerState, KEYSPACE, VERSION, bolt, status as etcd_error, to_i64};
+use crate::stdx::blocking::spawn_blocking;
 use crate::store::{Alarm, Entry, KeyRange, Lease, View};
 
 /// The number of snapshot bytes that are buffered before a SnapshotResponse is sent.
@@ -35,7 +36,7 @@ pub(super) async fn status(
     _: StatusRequest,
 ) -> Result<StatusResponse, Status> {
     let dir = etcd.options.dir.clone();
-    let size = tokio::task::spawn_blocking(move || dir_size(&dir)).await.unwrap_or(0);
+    let size = spawn_blocking(move || dir_size(&dir)).await.unwrap_or(0);
 
     let stats = etcd.store.stats();
     let leadership = *etcd.leadership.borrow();
@@ -140,7 +141,7 @@ async fn hash_keyspace(view: View) -> Result<u32, Status> {
         }
         hasher.finalize()
     };
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
+    spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
 }
 
 pub(super) async fn hash(
@@ -179,7 +180,7 @@ pub(super) async fn snapshot(
 
     let (sender, receiver) = channel(BUFFERED_CHUNKS_MAX);
     // If the client disconnects, the channel closes and the write stops early.
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let mut out = ChunkWriter { sender, blob: Vec::new(), digest: Sha256::new(), remaining: 0 };
         if let Err(error) = write_snapshot(&view, leases, &mut out) {
             if error.kind() == io::ErrorKind::BrokenPipe {

@@ -83,6 +83,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::node::SharedPodNetwork;
 use crate::reconcile::Informers;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -127,10 +128,8 @@ impl Network {
 
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let kernel_config = config.clone();
-        let KernelState { pods, proxy, route_sources } = tokio::task::spawn_blocking(move || {
-            set_up_kernel_networking(&kernel_config, subnet_rx)
-        })
-        .await??;
+        let KernelState { pods, proxy, route_sources } =
+            spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
         let families = config.stacks.families();
         if families.get(Family::V6).is_some() {
@@ -315,13 +314,13 @@ async fn restore_rules_on_change(
         if proxy_changed {
             notifications.discard_queued();
             let proxy = proxy.clone();
-            tokio::task::spawn_blocking(move || proxy.lock().request_resync()).await?;
+            spawn_blocking(move || proxy.lock().request_resync()).await?;
             dirty.wake();
         }
         // The discarded notifications may have been about Docker's table.
         if docker_changed || proxy_changed {
             for rules in families.iter().map(ForwardRules::of) {
-                tokio::task::spawn_blocking(move || rules.ensure_nft()).await??;
+                spawn_blocking(move || rules.ensure_nft()).await??;
             }
         }
     }

@@ -17,6 +17,7 @@ use super::podnet::PodSubnets;
 use super::podnet::links::{IpRoute, Links, ROUTE_PROTOCOL};
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{Family, HasFamily, IpCidr};
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -87,8 +88,7 @@ impl RangeSync {
                     nodes.iter().filter_map(|it| IpPeer::of(it, ranges.cluster).address);
                 let in_use = addresses.map(IpCidr::host).collect();
 
-                tokio::task::spawn_blocking(move || sync_routes(ranges, source, added, in_use))
-                    .await??;
+                spawn_blocking(move || sync_routes(ranges, source, added, in_use)).await??;
                 applied = wanted;
             }
 

@@ -31,6 +31,7 @@ use crate::model::service_budget;
 use crate::object::well_known::label;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The Service whose EndpointSlices list the API servers.
@@ -268,7 +269,7 @@ impl ServiceSync {
             proxy.set_zone(node_zone);
             proxy.sync(changed).map(|()| proxy.next_sync())
         };
-        let result = tokio::task::spawn_blocking(sync).await?;
+        let result = spawn_blocking(sync).await?;
         let next_sync = result.context("failed to sync service rules")?;
 
         if !self.ready.send_replace(true) {

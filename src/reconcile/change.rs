@@ -19,6 +19,7 @@ use super::{MetadataRef, Object, ObjectKey};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// How long a reconcile waits for its writes to appear in the informer caches. After that the object may
 /// be reconciled again anyway, as when upstream's controller expectations expire.
@@ -180,6 +181,8 @@ pub struct Pass {
     objects: AtomicUsize,
     is_busy: bool,
 }
+
+prove_send_and_sync!(Pass: executor, written, objects, is_busy);
 
 impl Pass {
     /// The client, for reads that must bypass the cache. Writes go through [`Pass::apply`].

@@ -21,6 +21,7 @@ use crate::monitoring::storage::Labels;
 use crate::reconcile::queue_metrics;
 use crate::runtime::stats::{KUBELET_JOB, node_exporter};
 use crate::stdx::background_job;
+use crate::stdx::blocking::spawn_blocking;
 use crate::store::Store;
 use crate::{net, runtime, scheduler};
 
@@ -122,7 +123,7 @@ fn blocking_target(
 ) -> LocalTarget {
     let collect = move || {
         let render = render.clone();
-        async move { tokio::task::spawn_blocking(render).await?.map(Exposition::from) }.boxed()
+        async move { spawn_blocking(render).await?.map(Exposition::from) }.boxed()
     };
     LocalTarget { labels, collect: Arc::new(collect) }
 }

@@ -39,6 +39,7 @@ use crate::reconcile::informer::Informers;
 use crate::reconcile::recorder::Recorder;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// The scheduler's name. Pods with another `spec.schedulerName` are ignored, unless it names a profile.
 pub const NAME: &str = DEFAULT_NAME;
@@ -79,6 +80,10 @@ pub(super) struct Scheduler {
     pub(super) devices_needed: Notify,
     pub(super) volumes: Arc<VolumePluginState>,
     pub(super) status_writes: StatusWrites,
+}
+
+prove_send_and_sync! {
+    Scheduler: context, profiles, extenders, state, wake, devices_needed, volumes, status_writes,
 }
 
 /// The running scheduler, once its caches have synced. A restart replaces it.

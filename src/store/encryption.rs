@@ -12,6 +12,7 @@ use super::Store;
 use super::disk::Disk;
 use super::disk::keyring::Encryption;
 use super::error::Error;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long re-encryption pauses when the disk is nearly full.
@@ -68,7 +69,7 @@ impl Store {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = spawn_blocking(work).await;
     result.map_err(|error| Error::Disk(format!("encryption task failed: {error}")))?
 }
 

@@ -88,6 +88,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::stdx::tasks::Tasks;
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 pub use condition::{Field, Nested, Relation};
 pub use config::Config;
@@ -144,6 +145,10 @@ pub struct Store {
     txn_timeout: Duration,
     /// The interval between requests to the leader during a membership change.
     retry_interval: Duration,
+}
+
+prove_send_and_sync! {
+    Store: shared, inputs, budget, budget_max, read_timeout, txn_timeout, retry_interval,
 }
 
 impl Store {

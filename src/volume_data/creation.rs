@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 
 use super::job::Seed;
 use super::tree::At;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::{files, ids};
 
 const CONFIG: &str = "config";
@@ -82,7 +83,7 @@ impl RepositoryFiles for Directory {
         let bytes = bytes.to_vec();
 
         let create = move || create_file(&temporary, &path, &bytes).at("create", &path);
-        tokio::task::spawn_blocking(create).await?
+        spawn_blocking(create).await?
     }
 
     async fn has_files_in(&self, directory: &str) -> io::Result<bool> {

@@ -15,6 +15,7 @@ use tokio_util::codec::FramedRead;
 use super::frames::{Frame, FrameDecoder, Frames};
 use super::job::Job;
 use super::{freezer, limits, worker};
+use crate::stdx::blocking::spawn_blocking;
 
 /// Runs `job`, and returns its frames, of which the last is `Done` or `Failed`.
 ///
@@ -115,7 +116,7 @@ struct Process {
 impl Process {
     async fn stop(self) -> io::Result<ExitStatus> {
         self.kill();
-        tokio::task::spawn_blocking(|| self.reap()).await?
+        spawn_blocking(|| self.reap()).await?
     }
 
     fn kill(&self) {

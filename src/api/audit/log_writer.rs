@@ -10,6 +10,7 @@ use super::QUEUED_BODY_BYTES_MAX;
 use super::event::Event;
 use super::log_file::LogFile;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
@@ -107,7 +108,7 @@ impl Writer {
                 self.write_batch(batch.into_iter().map(|event| *event));
                 self
             };
-            self = tokio::task::spawn_blocking(write).await?;
+            self = spawn_blocking(write).await?;
         }
     }
 

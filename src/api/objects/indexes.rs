@@ -9,6 +9,7 @@ use super::index::{Extract, Index};
 use super::partial;
 use super::weak_map::WeakMap;
 use crate::api::storage;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Entry, Error, KeyRange, Store};
 
@@ -47,7 +48,7 @@ async fn index_pods(
         let pods = KeyRange::prefix(storage::prefix("pods", ""));
         let extract: Extract = Box::new(|pod: &Entry| partial::node_name(pod));
         let build = move || Index::of_objects(store, pods, extract);
-        let index = Arc::new(tokio::task::spawn_blocking(build).await??);
+        let index = Arc::new(spawn_blocking(build).await??);
 
         current.send_replace(Some(index.clone()));
         index.follow().await;

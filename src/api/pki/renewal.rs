@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::{Authority, Pki};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::sleep_until_clock_is_set;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -32,7 +33,7 @@ impl Pki {
     async fn keep_renewed(self: Arc<Self>, job: BackgroundJob) -> anyhow::Result<()> {
         loop {
             let pki = self.clone();
-            let renewed = tokio::task::spawn_blocking(move || pki.renew()).await?;
+            let renewed = spawn_blocking(move || pki.renew()).await?;
             renewed.inspect_err(|error| job.failed(error))?;
 
             // New leaves are of no use to clients that check the dates of the CA too.

@@ -53,6 +53,7 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::limits::{RELOAD_WAIT, START_WAIT};
 use crate::stdx::sockets;
 use crate::stdx::tasks::Tasks;
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// A health check for `/healthz`, `/readyz` and `/livez`.
 #[async_trait]
@@ -174,6 +175,13 @@ pub struct Api {
 
     draining: AtomicBool,
     held: watch::Sender<bool>,
+}
+
+prove_send_and_sync! {
+    Api: data, registry, clock, tasks, virtuals, authenticator, authorizers, admission, create_only,
+    post_only, documents, endpoints, nodes, checks, metrics, webhooks, policies, backends,
+    aggregator, member_clients, indexes, watches, discovery, openapi, flow_control, request_metrics,
+    health_metrics, anonymous_access, audit_log, services, draining, held,
 }
 
 impl Api {

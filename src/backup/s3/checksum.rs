@@ -14,6 +14,8 @@ use md5::{Digest, Md5};
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpError, HttpErrorKind, HttpRequest};
 
+use crate::stdx::blocking::spawn_blocking;
+
 #[derive(Clone, Debug)]
 pub(super) struct UploadSigner {
     pub(super) credentials: Arc<AwsCredential>,
@@ -31,7 +33,7 @@ impl UploadSigner {
 
         // A part has megabytes, and is hashed twice.
         let signer = self.clone();
-        let signing = tokio::task::spawn_blocking(move || -> io::Result<HttpRequest> {
+        let signing = spawn_blocking(move || -> io::Result<HttpRequest> {
             let checksum = HeaderValue::try_from(STANDARD.encode(Md5::digest(&body)));
             request.headers_mut().insert("content-md5", checksum.map_err(io::Error::other)?);
 

@@ -33,6 +33,7 @@ use self::location::Location;
 use self::transport::{IsTruncated, Transport};
 use super::chunks::{self, Chunk, Producer};
 use super::format::OpenedSnapshot;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::text;
 use crate::volume_data::job;
 
@@ -111,7 +112,7 @@ impl Bucket {
     /// Creates a client for one operation, because the credentials may be rotated while a master runs.
     async fn client(&self) -> anyhow::Result<AmazonS3> {
         let this = self.clone();
-        tokio::task::spawn_blocking(move || this.build_client()).await?
+        spawn_blocking(move || this.build_client()).await?
     }
 
     fn build_client(&self) -> anyhow::Result<AmazonS3> {

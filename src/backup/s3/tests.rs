@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::*;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::Tasks;
 use crate::volume_data::creation::RepositoryFiles;
 
@@ -239,7 +240,7 @@ async fn a_stalled_download_is_resumed() {
     let mut server = server.await;
     server.bucket.stall_timeout = Duration::from_secs(2);
     let OpenedSnapshot { mut reader, size } = server.bucket.open("x").await.unwrap();
-    let read = tokio::task::spawn_blocking(move || {
+    let read = spawn_blocking(move || {
         let mut text = String::new();
         reader.read_to_string(&mut text).map(|_| text)
     });

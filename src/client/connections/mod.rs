@@ -37,6 +37,7 @@ use super::error::{ConnectError, ServerError, transport_error};
 use super::servers::{Server, Servers, fail_with_host, run_hedged_attempts};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 64;
@@ -138,6 +139,11 @@ pub(super) struct Connections {
     /// Ensures that the warning about a stale, pre-restore master is logged only once.
     warned: Once,
     tasks: Tasks,
+}
+
+prove_send_and_sync! {
+    Connections: servers, headers, authorization, tls, idle, offers_http2, max_revision, warned,
+    tasks,
 }
 
 impl Connections {

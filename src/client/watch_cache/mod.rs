@@ -37,6 +37,7 @@ use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long to wait for a new watch to be established before replaying the cache.
@@ -113,7 +114,7 @@ impl CachingClient {
                     tokio::select! {
                         _ = ticks.tick() => {
                             let cache = cache.clone();
-                            tokio::task::spawn_blocking(move || cache.remove_unused()).await??;
+                            spawn_blocking(move || cache.remove_unused()).await??;
                         }
                         () = stop.cancelled() => return Ok(()),
                     }
@@ -196,7 +197,7 @@ impl CacheDir {
         &self,
         operation: impl FnOnce() -> std::io::Result<T> + Send + 'static,
     ) -> Option<T> {
-        let result = tokio::task::spawn_blocking(operation).await;
+        let result = spawn_blocking(operation).await;
         let result = result.unwrap_or_else(|error| Err(error.into()));
 
         self.job.record(&result);
@@ -485,7 +486,7 @@ async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     let open = move || Journal::resume(&path, from);
 
     // Not a failure of the background job: an outdated journal is normal after a crash.
-    let resumed = tokio::task::spawn_blocking(open).await.ok()?;
+    let resumed = spawn_blocking(open).await.ok()?;
     resumed.inspect_err(|error| tracing::warn!(%error, "failed to resume the watch cache")).ok()
 }
 
@@ -497,7 +498,7 @@ async fn replay_cached_objects(
     status: Status,
 ) -> Result<Watch> {
     let load = move || journal::load(&path);
-    let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;
+    let loaded = spawn_blocking(load).await.map_err(Status::internal)?;
     let Ok((revision, objects)) = loaded else { return Err(status) };
 
     let objects: Option<Vec<Bytes>> = match cipher {

@@ -13,6 +13,7 @@ use rustix::io::FdFlags;
 use rustix::process::{self as system, Resource, Rlimit, Signal};
 
 use super::error::{Error, Result};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::memory::private_bytes;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -45,7 +46,7 @@ pub(super) async fn run(command: Command, files: Vec<Arc<File>>, limits: Limits)
     let (_cancel_on_drop, cancelled) = mpsc::channel();
 
     // The kernel kills the child when the thread that started it ends, so that thread waits for it.
-    let thread = tokio::task::spawn_blocking(move || supervise(command, files, limits, &cancelled));
+    let thread = spawn_blocking(move || supervise(command, files, limits, &cancelled));
     thread.await.map_err(io::Error::other)?
 }
 

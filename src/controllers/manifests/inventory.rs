@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::files;
 
 /// The name of the inventory in the data directory.
@@ -102,7 +103,7 @@ impl Inventory {
             self.files.clone().into_iter().map(|(id, file)| StoredEntry { file, id }).collect();
         let path = self.path.clone();
         let bytes = serde_json::to_vec(&entries)?;
-        let written = tokio::task::spawn_blocking(move || files::replace(&path, &bytes)).await?;
+        let written = spawn_blocking(move || files::replace(&path, &bytes)).await?;
         written.with_context(|| format!("failed to write {}", self.path.display()))?;
 
         self.saved = self.files.clone();

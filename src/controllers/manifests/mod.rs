@@ -26,6 +26,7 @@ use crate::client::SharedClient;
 use crate::reconcile::Recorder;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -80,7 +81,7 @@ pub(crate) async fn unmatched_names(data_dir: &Path, mut names: Vec<String>) -> 
         names.retain(|name| !listing.paths().any(|path| directory::is_selected_by(path, name)));
         names
     };
-    tokio::task::spawn_blocking(filter).await.unwrap_or_default()
+    spawn_blocking(filter).await.unwrap_or_default()
 }
 
 async fn run(context: ManifestsContext, job: BackgroundJob) -> anyhow::Result<()> {
@@ -99,7 +100,7 @@ async fn run(context: ManifestsContext, job: BackgroundJob) -> anyhow::Result<()
         let disabled = disabled.clone();
         let shared = watcher.clone();
         let read = move || Listing::read(&directory, &disabled, Some(&*shared));
-        let current = tokio::task::spawn_blocking(read).await?;
+        let current = spawn_blocking(read).await?;
 
         if current != listing {
             listing = current;

@@ -13,6 +13,7 @@ use super::prune::{Pruned, prune};
 use super::{DIRECTORY, ManifestsContext};
 use crate::controllers::ServedKind;
 use crate::reconcile::recorder::EventType;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::sort::StableSort;
 
 /// An error that may pass by itself, such as a CRD that is not established yet, is reported only after
@@ -69,7 +70,7 @@ impl Synchronizer {
             Ok(inventory)
         };
 
-        let inventory = tokio::task::spawn_blocking(load).await??;
+        let inventory = spawn_blocking(load).await??;
         Ok(Self { context, inventory, applied: BTreeMap::new(), reported: BTreeSet::new() })
     }
 
@@ -87,7 +88,7 @@ impl Synchronizer {
         let root = self.context.data_dir.join(DIRECTORY);
         let listed = listing.clone();
         let LoadedManifests { manifests, errors, unfinished } =
-            tokio::task::spawn_blocking(move || parse::load(&root, &listed)).await?;
+            spawn_blocking(move || parse::load(&root, &listed)).await?;
 
         let mut pass = Pass { failures, ..Pass::default() };
         for (file, error) in &errors {

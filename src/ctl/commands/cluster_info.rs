@@ -7,6 +7,7 @@ use crate::client::{ListOptions, Target};
 use crate::ctl::output;
 use crate::ctl::session::Session;
 use crate::object::well_known::label;
+use crate::reconcile::Object as _;
 
 const CLUSTER_SERVICES: &str = "kubernetes.io/cluster-service=true";
 
@@ -30,7 +31,7 @@ impl ClusterInfo {
         output::print(&format!("Kubernetes control plane is running at {server}\n"))?;
 
         for service in services {
-            let service: Service = serde_json::from_value(service)?;
+            let service = Service::from_value(service)?;
             let labels = service.metadata.labels.as_ref();
             let name = labels.and_then(|labels| labels.get(label::SERVICE_DISPLAY_NAME));
             let name = name.or(service.metadata.name.as_ref()).map_or("", String::as_str);

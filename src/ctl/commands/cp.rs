@@ -16,6 +16,7 @@ use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
 use crate::ctl::view;
 use crate::ctl::view::pod::Pod;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::progress::{self, StderrWriter};
 use crate::stdx::sort::StableSort;
 
@@ -152,7 +153,7 @@ impl Cp {
         let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
         let bar = progress::byte_progress_bar("Uploading", archive_size(&from).ok());
         let archive = bar.wrap_write(SyncIoBridge::new(archive));
-        let packing = tokio::task::spawn_blocking(move || write_tar_archive(&from, &name, archive));
+        let packing = spawn_blocking(move || write_tar_archive(&from, &name, archive));
 
         let streams = remote_command::Streams {
             stdin: Some(Box::new(input)),
@@ -183,8 +184,7 @@ async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow:
     let stderr = Box::new(StderrWriter::new(&bar));
     let archive = bar.wrap_read(SyncIoBridge::new(archive));
     let prefix = normalize_tar_path(from);
-    let unpacking =
-        tokio::task::spawn_blocking(move || extract_tar_archive(archive, &prefix, &to, &bar));
+    let unpacking = spawn_blocking(move || extract_tar_archive(archive, &prefix, &to, &bar));
 
     let streams = remote_command::Streams {
         stdout: Box::new(output),

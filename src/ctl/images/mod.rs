@@ -11,7 +11,6 @@ use http_body_util::Full;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
-use tokio::task::spawn_blocking;
 use tokio_util::io::SyncIoBridge;
 
 use crate::client::http::with_query;
@@ -22,6 +21,7 @@ use crate::model::shared_images::{
     API_PATH, COMMIT, PART_BYTES, Pushed, SharedImage, UPLOADS, Upload,
 };
 use crate::object::status::{self, Status};
+use crate::stdx::blocking::spawn_blocking;
 
 /// The pushed images of one namespace.
 pub(super) struct Images<'a> {

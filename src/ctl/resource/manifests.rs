@@ -9,6 +9,7 @@ use clap::Args;
 use super::kustomize;
 use crate::object::schema::decode;
 use crate::object::{Value, meta};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::text;
 
 /// The `--filename`, `--recursive` and `--kustomize` flags.
@@ -55,7 +56,7 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
         );
 
         if name == "-" {
-            let body = tokio::task::spawn_blocking(|| text::read_utf8_or_utf16(std::io::stdin()));
+            let body = spawn_blocking(|| text::read_utf8_or_utf16(std::io::stdin()));
             let body =
                 body.await?.map_err(|error| anyhow::anyhow!("cannot read STDIN: {error}"))?;
             append_parsed_objects("STDIN", body.as_bytes(), &mut objects)?;

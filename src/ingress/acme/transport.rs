@@ -19,6 +19,7 @@ use super::AcmeConfig;
 use super::annotations::challenge_path;
 use super::failure::{Failure, describe_problem, printable};
 use crate::ingress::control::ServingNode;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::connector::http_client;
 use crate::stdx::tls::TrustedCertificates;
 
@@ -47,9 +48,7 @@ impl Transport {
     pub(super) async fn new(config: &AcmeConfig) -> Result<Self, Failure> {
         let roots = match &config.roots {
             Some(roots) => roots.clone(),
-            None => tokio::task::spawn_blocking(TrustedCertificates::of_system)
-                .await
-                .map_err(transient)?,
+            None => spawn_blocking(TrustedCertificates::of_system).await.map_err(transient)?,
         };
         if roots.is_empty() {
             let message =

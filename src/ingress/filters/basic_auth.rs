@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use super::error_response;
 use super::password_hash::PasswordHash;
 use crate::ingress::table::{ObjectName, SecretData, SecretHandle};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Pool, Resource, Tenant, Turns};
 use crate::stdx::text;
 
@@ -277,7 +278,7 @@ impl BasicAuth {
             }
             is_correct
         };
-        tokio::task::spawn_blocking(hash).await.ok()
+        spawn_blocking(hash).await.ok()
     }
 }
 

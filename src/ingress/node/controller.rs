@@ -28,6 +28,7 @@ use crate::ingress::traefik::{self, Middlewares, ROUTE_KIND};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long a node that starts to serve waits for Gateways and Secrets before it opens the ports. If its
@@ -274,7 +275,7 @@ impl Controller {
         let controller = self.clone();
         let served = served.clone();
         let mut moved = std::mem::take(backlog);
-        let round = tokio::task::spawn_blocking(move || {
+        let round = spawn_blocking(move || {
             let changes = moved.run_round(|source| controller.translate(source, &served));
             controller.router.update(changes);
             moved

@@ -16,6 +16,7 @@ use super::port_events::source_reference;
 use crate::ingress::table::{Router, Source};
 use crate::object::ingress::ServingNodes;
 use crate::reconcile::{EventType, Object, Recorder};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The pause before each look at the table, so that a burst of changes costs one.
@@ -62,7 +63,7 @@ async fn report_problems(
         updates.mark_unchanged();
 
         let of_router = router.clone();
-        let mut problems = tokio::task::spawn_blocking(move || find_problems(&of_router)).await?;
+        let mut problems = spawn_blocking(move || find_problems(&of_router)).await?;
         if !problems.is_empty() && !is_reporting_node(&context) {
             problems.clear();
         }

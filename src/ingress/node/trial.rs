@@ -8,6 +8,7 @@ use super::translate::{Translation, translate_ingress};
 use crate::ingress::table::References;
 use crate::ingress::table::budget::{MEMORY, object_charge};
 use crate::reconcile::Object;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, Exceeded, KIB, Tenant, Turns};
 
 /// An Ingress that is charged no more than this is translated at once, in a few milliseconds at most.
@@ -37,7 +38,7 @@ pub(crate) async fn try_translation<T: Send + 'static>(
 
     let turn = LARGE.acquire(&Tenant::namespace(ingress.namespace())).await;
     let ingress = ingress.clone();
-    let finished = tokio::task::spawn_blocking(move || {
+    let finished = spawn_blocking(move || {
         let _turn = turn;
         translate_ingress(&ingress, &References::default(), &mut object_charge()).map(read)
     });

@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 
 use super::forwarded::{Forwarded, REQUEST_ID};
 use super::response::RequestRecord;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -166,7 +167,7 @@ impl AccessLog {
 
     pub(super) async fn flush(self: &Arc<Self>) {
         let log = self.clone();
-        let _ = tokio::task::spawn_blocking(move || log.write_batch()).await;
+        let _ = spawn_blocking(move || log.write_batch()).await;
     }
 
     fn write_batch(&self) {

@@ -29,6 +29,7 @@ use crate::client::service::{
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Informers;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::clock::SharedClock;
 
@@ -116,7 +117,7 @@ async fn respond(
     replies: Replies,
     build: impl FnOnce(&Replies) -> Value + Send + 'static,
 ) -> Result<Response<NodeBody>> {
-    let json = tokio::task::spawn_blocking(move || replies.finish(build(&replies)).to_string());
+    let json = spawn_blocking(move || replies.finish(build(&replies)).to_string());
     Ok(json_response(StatusCode::OK, json.await.map_err(Status::internal)?))
 }
 
@@ -124,7 +125,7 @@ impl LogService {
     /// Parses a query on a blocking thread, since it may have regular expressions. Returns its highlights.
     async fn check_query(&self, tenant: &Tenant, query: String) -> Result<BTreeSet<String>> {
         let turn = self.parsers.acquire(tenant).await;
-        let parsed = tokio::task::spawn_blocking(move || {
+        let parsed = spawn_blocking(move || {
             let _turn = turn;
             Query::parse(&query).map(|query| query.highlights())
         });
@@ -257,7 +258,7 @@ impl LogService {
         let follower =
             Follower::new(fan_out, informers, request.caller.clone(), selection, &replies);
 
-        let first = tokio::task::spawn_blocking(move || {
+        let first = spawn_blocking(move || {
             let mut first = json!({"highlight": highlight});
             first["entries"] = render(replies.merge(false, tail).0.into_iter().rev());
             replies.finish(first)

@@ -16,6 +16,7 @@ use crate::logging::entry::{Entry, Fields, source};
 use crate::logging::index::{Page, Scan, Snapshot};
 use crate::logging::query::Query;
 use crate::object::status::{Result, Status};
+use crate::stdx::blocking::spawn_blocking;
 
 /// The pause between two scans for a follower, so that a busy node sends batches.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
@@ -44,7 +45,7 @@ impl NodeService for NodeLogs {
             Request::Read(selection, operation) => self.read(selection, operation).await?,
         };
 
-        let json = tokio::task::spawn_blocking(move || serde_json::to_vec(&reply)).await;
+        let json = spawn_blocking(move || serde_json::to_vec(&reply)).await;
         Ok(full_body(json.map_err(Status::internal)?.map_err(Status::internal)?))
     }
 }
@@ -107,7 +108,7 @@ impl NodeLogs {
             let should_stop = || cancellation.is_cancelled() || Instant::now() > deadline;
             logs.read_snapshot(&snapshot, &selection, operation, &should_stop)
         };
-        tokio::task::spawn_blocking(read).await.map_err(Status::internal)?
+        spawn_blocking(read).await.map_err(Status::internal)?
     }
 
     fn read_snapshot(

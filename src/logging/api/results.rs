@@ -9,6 +9,7 @@ use super::protocol::{Cursor, Reply, Request};
 use crate::client::fan_out::{FanOut, NodeFailure, PARTIAL_RESULT, partial_warnings};
 use crate::logging::entry::{Entry, source};
 use crate::object::status::{Result, Status};
+use crate::stdx::blocking::spawn_blocking;
 
 /// Maximum number of the nodes' own warnings in a response.
 const WARNINGS_MAX: usize = 10;
@@ -46,7 +47,7 @@ pub(super) async fn ask(
         warnings.extend(partial_warnings(&failures));
         Replies { by_node, warnings }
     };
-    tokio::task::spawn_blocking(decode).await.map_err(Status::internal)
+    spawn_blocking(decode).await.map_err(Status::internal)
 }
 
 impl Replies {

@@ -19,12 +19,13 @@ use std::time::Duration;
 use anyhow::Context;
 use collector::Collector;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use super::index::Outcome;
 use super::{NodeLogs, own_log};
 use crate::model::container_logs::ContainerChange;
+use crate::stdx::blocking::{BlockingTask, spawn_blocking};
 
 /// How long a round waits for further entries after one was pushed.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -53,7 +54,7 @@ pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Resu
 async fn run_rounds(
     logs: &NodeLogs,
     mut collector: Collector,
-    job: &mut Option<JoinHandle<Outcome>>,
+    job: &mut Option<BlockingTask<Outcome>>,
     stop: &CancellationToken,
 ) -> anyhow::Result<()> {
     let mut changes = None;
@@ -90,7 +91,7 @@ async fn run_rounds(
     }
 }
 
-async fn finished(job: &mut Option<JoinHandle<Outcome>>) -> Option<Result<Outcome, JoinError>> {
+async fn finished(job: &mut Option<BlockingTask<Outcome>>) -> Option<Result<Outcome, JoinError>> {
     let outcome = job.as_mut()?.await;
     *job = None;
     Some(outcome)

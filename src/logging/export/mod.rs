@@ -18,7 +18,6 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::StatusCode;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::entry::Entry;
@@ -27,6 +26,7 @@ use crate::client::telemetry::{
     Attempt, DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
 };
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 pub(crate) use options::ExportOptions;

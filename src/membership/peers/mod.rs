@@ -34,6 +34,7 @@ use crate::membership::outage::MasterOutageTracker;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
+use crate::stdx::thread_safety::prove_send_and_sync;
 use crate::store::{Store, Transport};
 
 /// The ALPN name of the peer protocol.
@@ -78,6 +79,10 @@ pub struct Peers {
     /// Whether another master of this cluster is known to have finished startup.
     cluster_is_live: AtomicBool,
     tasks: Tasks,
+}
+
+prove_send_and_sync! {
+    Peers: own, book, links, connected_peers, started, serving, cluster_is_live, tasks,
 }
 
 impl Transport for Peers {

@@ -17,6 +17,7 @@ use super::state::{Direction, Host, PLAN_KEY, Phase, Plan, StateError, Step, Sto
 use crate::api::masters::ca_rotation;
 use crate::membership::restart_safety;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{self, KeyRange, Keyspace};
 
@@ -225,7 +226,7 @@ impl Driver {
         loop {
             let archives = self.archives.clone();
             let archive = archive.clone();
-            let chunk = tokio::task::spawn_blocking(move || archives.read(&archive, offset)).await;
+            let chunk = spawn_blocking(move || archives.read(&archive, offset)).await;
             let chunk = chunk.map_err(|error| CallError::Unavailable(error.to_string()))?;
             let chunk = chunk.map_err(|error| {
                 CallError::Refused(format!("the leader cannot read the release: {error}"))

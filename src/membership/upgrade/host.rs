@@ -24,6 +24,7 @@ use super::release::{Architecture, Checksum, Release, ReleaseError};
 use crate::client::fan_out::NodeService;
 use crate::client::node::{NodeBody, full_body};
 use crate::object::Status;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::files::{RUNNING_EXECUTABLE, is_same_file};
 use crate::stdx::tasks::Tasks;
 
@@ -92,7 +93,7 @@ impl NodeService for HostService {
         let mut host = self.0.clone().lock_owned().await;
         let path = path.to_owned();
 
-        let response = tokio::task::spawn_blocking(move || host.serve(&path, &body)).await;
+        let response = spawn_blocking(move || host.serve(&path, &body)).await;
         Ok(full_body(response.map_err(Status::internal)??))
     }
 }

@@ -18,6 +18,7 @@ use crate::monitoring::rules::RuleStatus;
 use crate::monitoring::scrape::Scraper;
 use crate::monitoring::storage::{SelectError, SelectLimits, Selected, Selection, Storage};
 use crate::object::status::{Result, Status};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, MIB, Resource, Turns};
 
 /// The number of requests that are served at a time. One tenant gets all but one of a queue's threads.
@@ -53,7 +54,7 @@ impl NodeService for NodeQueries {
 
         let this = self.clone();
         let path = path.to_owned();
-        let answer = tokio::task::spawn_blocking(move || {
+        let answer = spawn_blocking(move || {
             let _turn = turn;
             this.answer(&path, &body)
         });

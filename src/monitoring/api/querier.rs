@@ -31,6 +31,7 @@ use crate::monitoring::storage::{
 use crate::object::Status;
 use crate::reconcile::Informers;
 use crate::reconcile::informer::CacheSync;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Turn, Turns};
 
 type Result<T> = std::result::Result<T, QueryError>;
@@ -79,7 +80,7 @@ impl RunningQuery {
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let running = self.clone();
-        let result = tokio::task::spawn_blocking(move || {
+        let result = spawn_blocking(move || {
             let _running = running;
             work()
         });

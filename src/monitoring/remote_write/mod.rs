@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::storage::{Labels, Matcher, Sample, SampleObserver};
 use crate::client::telemetry::{DeliveryCounters, Destination, HttpSender, Outcome, Response};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 pub(crate) use options::RemoteWriteOptions;

@@ -18,6 +18,7 @@ use super::{Lane, Querier, Shared};
 use crate::monitoring::compiler::shorten;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, Storage, Writer};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, Turn};
 
 /// Groups start at random times within this period, so that they do not all run at once.
@@ -74,7 +75,7 @@ impl LazyWriter {
     ) {
         let mut writer = std::mem::take(self);
         let storage = storage.clone();
-        let write = tokio::task::spawn_blocking(move || {
+        let write = spawn_blocking(move || {
             if let Err(error) = writer.write(&storage, "", time, samples) {
                 tracing::debug!(%error, "failed to write the series of rule evaluation");
             }
@@ -348,7 +349,7 @@ impl Group {
         }
 
         let mut writer = std::mem::take(&mut state.writer);
-        let written = tokio::task::spawn_blocking(move || {
+        let written = spawn_blocking(move || {
             let namespace = step.group.origin.confinement().unwrap_or("");
             let result =
                 writer.write(&step.shared.context.storage, namespace, step.time(), samples);

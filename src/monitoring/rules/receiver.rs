@@ -19,6 +19,7 @@ use crate::object::Value;
 use crate::object::well_known::label;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
+use crate::stdx::blocking::spawn_blocking;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -109,16 +110,13 @@ impl Receiver {
         previous: Option<Connection>,
     ) -> anyhow::Result<Connection> {
         let receiver = self.clone();
-        let settings = tokio::task::spawn_blocking(move || receiver.read_settings()).await??;
+        let settings = spawn_blocking(move || receiver.read_settings()).await??;
         let addresses = resolve_service(settings.url.domain().unwrap_or(""), informers).await?;
 
         let receiver = self.clone();
         match previous {
             Some(old) if old.settings == settings && old.addresses == addresses => Ok(old),
-            _ => {
-                tokio::task::spawn_blocking(move || receiver.new_connection(settings, addresses))
-                    .await?
-            }
+            _ => spawn_blocking(move || receiver.new_connection(settings, addresses)).await?,
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::monitoring::scrape::custom::PrometheusRule;
 use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{EventType, Informer, Recorder};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::Tasks;
 
 const CONFIG_MAP_SELECTOR: &str = "clusterd.io/rules=true";
@@ -91,8 +92,7 @@ impl Sources {
         let loader = self.loader.clone();
         let config_maps = self.config_maps.list("");
         let rules = self.prometheus_rules.list("");
-        let loaded =
-            tokio::task::spawn_blocking(move || loader.lock().load(&rules, &config_maps)).await?;
+        let loaded = spawn_blocking(move || loader.lock().load(&rules, &config_maps)).await?;
 
         for problem in loaded.problems {
             self.recorder.event(

@@ -17,6 +17,7 @@ use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, WriterFilter};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 
 /// Maximum size of the labels and annotations of one rule's results, and in a trusted namespace.
@@ -162,7 +163,7 @@ impl RuleStep {
 
         let step = self.clone();
         let scope = scope.clone();
-        let results = tokio::task::spawn_blocking(move || step.apply(vector, scope, is_partial));
+        let results = spawn_blocking(move || step.apply(vector, scope, is_partial));
         results.await?
     }
 

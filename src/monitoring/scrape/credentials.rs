@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use crate::client::error::is_retryable;
 use crate::client::{SharedClient, Target};
 use crate::object::{Gvr, meta};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::Charge;
 use crate::stdx::tls::{TrustedCertificates, system_roots, unverified_client_config};
 
@@ -184,7 +185,7 @@ impl CredentialsSpec {
     ) -> Result<TrustedCertificates, LoadError> {
         let authorities = match &self.ca {
             Some(ca) => certificates(&self.read(client, ca, charge).await?, "tlsConfig.ca")?,
-            None => tokio::task::spawn_blocking(system_roots).await.unwrap_or_else(|error| {
+            None => spawn_blocking(system_roots).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to read the system's CA certificates");
                 Vec::new()
             }),

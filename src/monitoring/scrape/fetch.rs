@@ -23,6 +23,7 @@ use super::credentials::{Credentials, CredentialsSpec};
 use super::ingest::Exposition;
 use crate::client::SharedClient;
 use crate::client::node::Connection;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::connector::{dial, start_tls};
 
 const ACCEPT: &str =
@@ -237,7 +238,7 @@ impl Fetcher {
             reserve(&mut bytes, step, bytes_max + GZIP_STEP_BYTES_MAX);
 
             let read;
-            (read, decoder, bytes) = tokio::task::spawn_blocking(move || {
+            (read, decoder, bytes) = spawn_blocking(move || {
                 let read = decoder.by_ref().take(step as u64).read_to_end(&mut bytes);
                 (read, decoder, bytes)
             })

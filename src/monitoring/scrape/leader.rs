@@ -23,6 +23,7 @@ use crate::reconcile::{
     Action, CachedPod, Change, Controller, EventType, Executor, Informer, Informers, Object,
     ObjectKey, Queue, Recorder, driver,
 };
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
@@ -229,7 +230,7 @@ impl Controller for MonitorController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let controller = self.clone();
         let key = key.clone();
-        let changes = tokio::task::spawn_blocking(move || controller.plan(&key)).await;
+        let changes = spawn_blocking(move || controller.plan(&key)).await;
         match pass.apply_all(changes.map_err(|error| Status::internal(error.to_string()))?).await {
             Err(status) if is_namespace_terminating(&status) => Ok(Action::Await),
             result => result.map(|()| Action::Await),

@@ -18,6 +18,7 @@ use crate::monitoring::storage::Labels;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object, Recorder};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -67,7 +68,7 @@ async fn run(shared: Arc<Shared>, sources: Arc<Sources>, tasks: Tasks) -> anyhow
         }
         tokio::time::sleep(BATCH_DELAY).await;
 
-        node = tokio::task::spawn_blocking(move || {
+        node = spawn_blocking(move || {
             node.refresh();
             node
         })

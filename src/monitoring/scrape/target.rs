@@ -18,6 +18,7 @@ use super::fetch::{Fetcher, HttpSource};
 use super::ingest::{Exposition, IngestRules, Ingester, ScrapeError};
 use crate::monitoring::deadline::Deadline;
 use crate::monitoring::storage::Labels;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::KIB;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -274,7 +275,7 @@ impl Target {
             let rules = spec.rules.clone();
             let deadline = Deadline::after(spec.ingest_time_max());
             let result;
-            (result, ingester) = tokio::task::spawn_blocking(move || {
+            (result, ingester) = spawn_blocking(move || {
                 let _turn = turn;
                 ingester.set_rules(&rules);
                 (ingester.ingest(start.as_millisecond(), seconds, response, deadline), ingester)
@@ -292,7 +293,7 @@ impl Target {
         }
 
         let now = context.clock.now().as_millisecond();
-        Ok(tokio::task::spawn_blocking(move || ingester.finish(now)).await?)
+        Ok(spawn_blocking(move || ingester.finish(now)).await?)
     }
 }
 

@@ -28,6 +28,7 @@ use super::storage::Labels;
 use crate::model::host_reachability;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{CachedPod, Informer, Informers, Object};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -128,7 +129,7 @@ impl Collector {
             let kinds = self.caches.iter().map(|(_, list)| list()).collect();
             expose(kinds, &mut self.partition.lock())
         };
-        Ok(tokio::task::spawn_blocking(render).await?)
+        Ok(spawn_blocking(render).await?)
     }
 }
 

@@ -50,9 +50,11 @@ pub(crate) use self::writer::{Batch, Slot, WriteError, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// How often retention is applied and failed writes are retried.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -83,6 +85,8 @@ pub(crate) trait SampleObserver: Send + Sync + 'static {
 pub(crate) struct Storage {
     shared: Arc<Shared>,
 }
+
+prove_send_and_sync!(Storage: shared);
 
 struct Shared {
     config: StorageConfig,
@@ -238,7 +242,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) -> anyhow::Result<()>
     }
 
     // After a rollback, the next process may not know the shared log.
-    tokio::task::spawn_blocking(move || shared.complete_logs()).await?;
+    spawn_blocking(move || shared.complete_logs()).await?;
     Ok(())
 }
 
@@ -246,7 +250,7 @@ async fn run_maintenance(shared: Arc<Shared>) -> anyhow::Result<()> {
     let mut failures_before = 0;
     loop {
         let storage = shared.clone();
-        tokio::task::spawn_blocking(move || storage.maintain()).await?;
+        spawn_blocking(move || storage.maintain()).await?;
 
         // Writers fail between the rounds too, so only a whole period without a failure is a success.
         let failures = shared.counters.write_failures.load(Relaxed);

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Context as _;
-use tokio::task::spawn_blocking;
 
 use super::attachment::Attachment;
 use super::chain::Chain;
@@ -15,6 +14,7 @@ use crate::net::options::CniOptions;
 use crate::net::podnet::host;
 use crate::net::podnet::links::{Links, ROUTE_PROTOCOL, is_pod_link_name};
 use crate::net::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, HasFamily};
 
 /// Pods of the other network would keep running without their policies.

@@ -11,7 +11,6 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, RwLock, RwLockReadGuard};
-use tokio::task::spawn_blocking;
 
 use super::attachment::Attachment;
 use super::capabilities::{self, PORT_MAPPINGS};
@@ -25,6 +24,7 @@ use crate::net::peers::plan::IpPeer;
 use crate::net::podnet::ipam::PodLease;
 use crate::net::podnet::{self, docker_user::ForwardRules};
 use crate::reconcile::{EventType, Informer, Object as _, Recorder};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 /// The pod network of a node with CNI plug-ins.

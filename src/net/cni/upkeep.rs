@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::chain::Chain;
@@ -14,6 +13,7 @@ use crate::net::netlink::Notifications;
 use crate::net::nft::{self, CNI_TABLE, NFTABLES_GROUP};
 use crate::net::podnet::{self, docker_user::ForwardRules};
 use crate::reconcile::{Informers, Recorder};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -9,6 +9,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 use crate::net::podnet::in_namespace;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{Family, HasFamily as _};
 
 /// The network namespace of a pod.
@@ -43,6 +44,6 @@ impl NetworkNamespace {
 
     async fn open(&self, family: Family, kind: Type) -> io::Result<Socket> {
         let netns = self.clone();
-        tokio::task::spawn_blocking(move || netns.socket(family, kind)).await?
+        spawn_blocking(move || netns.socket(family, kind)).await?
     }
 }

@@ -22,6 +22,7 @@ use super::nft;
 use super::nft::ruleset::{self, FAMILY_INET, TableId};
 use super::options::PodNetworkBackend;
 use super::podnet::docker_user;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 use commands::{DroppedPacket, Firewall};
@@ -86,7 +87,7 @@ pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding
 /// Logs the firewall problems that [`inspect`] finds. Blocked ports are not logged as warnings, because a
 /// single-node cluster does not need them.
 pub(crate) async fn log_findings(requirements: Requirements) {
-    let findings = tokio::task::spawn_blocking(move || inspect(&requirements)).await;
+    let findings = spawn_blocking(move || inspect(&requirements)).await;
     match findings.map_err(anyhow::Error::from).and_then(|findings| findings) {
         Ok(findings) => {
             for Finding { summary, blocks_pods, commands } in findings {

@@ -20,6 +20,7 @@ use super::metrics;
 use super::socket::{NeighbourSocket, Scope};
 use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report};
 use crate::net::netlink::Result;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::data_plane::DataPlane;
 use crate::stdx::ip::HasFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -97,7 +98,7 @@ async fn supervise(channels: Channels, stop: &CancellationToken) -> anyhow::Resu
 
         let (wake, woken) = mpsc::sync_channel(1);
         let own = channels.clone();
-        let mut thread = tokio::task::spawn_blocking(move || Speaker::open(own)?.run(&woken));
+        let mut thread = spawn_blocking(move || Speaker::open(own)?.run(&woken));
 
         loop {
             tokio::select! {

@@ -41,6 +41,7 @@ use crate::reconcile::informer::{
     CacheSync as _, Informer, InformerEvent, Informers, Subscription,
 };
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -236,7 +237,7 @@ impl RouteSync {
         };
 
         let backend = self.settings.backend;
-        match tokio::task::spawn_blocking(move || programmed.update(backend, &changes)).await? {
+        match spawn_blocking(move || programmed.update(backend, &changes)).await? {
             Ok(Some(updated)) => {
                 *self.programmed.lock() = Some(updated);
                 Ok(Ok(()))
@@ -266,9 +267,7 @@ impl RouteSync {
             cidr_changed: known != Some(ranges),
         };
         let settings = self.settings.clone();
-        let synced =
-            tokio::task::spawn_blocking(move || kernel::sync_peers(&settings, own, &others))
-                .await??;
+        let synced = spawn_blocking(move || kernel::sync_peers(&settings, own, &others)).await??;
 
         let subnet = synced.subnets;
         let before = self.subnet.send_replace(Some(subnet));

@@ -18,6 +18,7 @@ use rtnetlink::MulticastGroup;
 use super::connection::listen;
 use super::ipv6;
 use super::links::{Links, is_pod_link_name};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::Family;
 use crate::stdx::tasks::Tasks;
 
@@ -93,7 +94,7 @@ fn may_add_uplink(notification: NetlinkPayload<RouteNetlinkMessage>) -> bool {
 }
 
 async fn update_links() {
-    let update = tokio::task::spawn_blocking(|| keep_accepting_advertisements(&mut Links::open()?));
+    let update = spawn_blocking(|| keep_accepting_advertisements(&mut Links::open()?));
     if let Ok(Err(error)) = update.await {
         tracing::warn!("new interfaces may ignore router advertisements: {error:#}");
     }

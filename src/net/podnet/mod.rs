@@ -35,6 +35,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::client::node::{IpPortMapping, PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 use hooks::{PolicyHooks, ResolverHooks};
@@ -334,10 +335,8 @@ impl PodNetwork for Network {
         let pod = pod.clone();
         let netns = netns.to_owned();
         let ports = ports.to_vec();
-        let addresses = tokio::task::spawn_blocking(move || {
-            this.attach_blocking(&pod, &netns, &ports, subnets)
-        })
-        .await??;
+        let addresses =
+            spawn_blocking(move || this.attach_blocking(&pod, &netns, &ports, subnets)).await??;
 
         Ok(PodAddresses { ips: addresses.iter().collect() })
     }
@@ -345,7 +344,7 @@ impl PodNetwork for Network {
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {
         let this = self.clone();
         let uid = uid.to_owned();
-        tokio::task::spawn_blocking(move || this.detach_blocking(&uid)).await?
+        spawn_blocking(move || this.detach_blocking(&uid)).await?
     }
 
     async fn list(&self) -> Vec<String> {

@@ -28,6 +28,7 @@ use crate::net::podnet::hooks::PolicyHooks;
 use crate::net::podnet::ipam::Allocator;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Informers, Object};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{Family, HasFamily};
 
 /// How long a new pod waits for a master to list its policies, before the cached ones are used.
@@ -247,7 +248,7 @@ impl Enforcer {
 
             if is_enforcing || self.has_table() {
                 let this = self.clone();
-                tokio::task::spawn_blocking(move || this.sync(change)).await??;
+                spawn_blocking(move || this.sync(change)).await??;
             }
 
             change = tokio::select! {

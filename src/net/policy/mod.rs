@@ -22,6 +22,7 @@ use super::config::{IpStack, NetworkConfig};
 use super::netlink::Result;
 use super::podnet;
 use crate::reconcile::Informers;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -62,7 +63,7 @@ pub(crate) async fn start(
     informers: &Informers,
     tasks: &Tasks,
 ) -> anyhow::Result<podnet::Network> {
-    let has_table = !tokio::task::spawn_blocking(inventory).await??.is_empty();
+    let has_table = !spawn_blocking(inventory).await??.is_empty();
     let enforcer = Arc::new(Enforcer::new(settings, informers, pods.ipam(), has_table));
 
     let pods = pods.with_policies(enforcer.clone());

@@ -25,13 +25,13 @@ impl CloudVolume {
 
     fn read(json: &[u8], namespace: &str) -> Option<Self> {
         let json = str::from_utf8(json).ok()?;
-        let volume = serde_json::from_str(json).ok()?;
+        let volume = serde_json::from_slice(json.as_bytes()).ok()?;
         let source = csi_migration::inline(&volume, namespace)?.ok()?.source;
 
         Some(Self { driver: source.driver, handle: source.volume_handle, json: json.into() })
     }
 
     pub(crate) fn decode(&self) -> Option<Volume> {
-        serde_json::from_str(&self.json).ok()
+        serde_json::from_slice(self.json.as_bytes()).ok()
     }
 }

@@ -34,6 +34,7 @@ use super::{ObjectKey, reflector};
 use crate::object::raw_json::{items, member};
 use crate::object::{Gvr, Value};
 use crate::stdx::json_size::JsonSize;
+use crate::stdx::thread_safety::prove_send_and_sync;
 
 /// The fields of a pod that controllers and the scheduler read. [`Self::decode`] gives the others.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,6 +54,11 @@ pub(crate) struct CachedPod {
     pub(crate) status: CachedStatus,
     shared: Arc<SharedPart>,
     json: Json,
+}
+
+prove_send_and_sync! {
+    CachedPod: metadata, node_name, hostname, node_affinity, claims, cloud_volumes, device_claims,
+    status, shared, json,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -12,6 +12,7 @@ mod tests;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -90,7 +91,23 @@ impl<T: Object> CacheEntry<T> {
     }
 }
 
-type Callback<T> = Box<dyn Fn(InformerEvent<'_, T>) + Send + Sync>;
+/// A subscriber, which gets the old and the new `Arc<T>`.
+type Callback = Box<dyn Fn(Option<&dyn Any>, Option<&dyn Any>) + Send + Sync>;
+
+fn untyped_callback<T: Object>(
+    callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
+) -> Callback {
+    Box::new(move |old, new| {
+        let old = old.and_then(<dyn Any>::downcast_ref);
+        let new = new.and_then(<dyn Any>::downcast_ref);
+        callback(InformerEvent { old, new });
+    })
+}
+
+fn as_any<T: Any>(object: Option<&Arc<T>>) -> Option<&dyn Any> {
+    Some(object?)
+}
+
 /// An index function. It must be a `static`, because its address identifies the index. Components that
 /// share an informer therefore cannot collide on an index name.
 pub struct IndexBy<T>(pub fn(&T) -> Vec<String>);
@@ -123,24 +140,41 @@ pub trait CacheSync: Send + Sync + 'static {
     async fn gone(&self, key: &ObjectKey, uid: &str);
 }
 
-struct SharedInformerState<T> {
+/// It does not name the kind, so that its code is compiled once.
+struct SharedInformerState {
     contents: RwLock<Cache>,
     /// The first objects of a list that is being received.
-    staged: Mutex<Vec<Arc<T>>>,
-    subscribers: RwLock<BTreeMap<u64, Callback<T>>>,
+    staged: Mutex<Vec<Erased>>,
+    subscribers: RwLock<BTreeMap<u64, Callback>>,
     next_subscriber: AtomicU64,
     progress: watch::Sender<Progress>,
     is_optional: bool,
 }
 
+impl SharedInformerState {
+    fn advance_revision(&self, revision: u64) {
+        self.progress.send_if_modified(|progress| {
+            let advanced = revision > progress.revision;
+            progress.revision = progress.revision.max(revision);
+            advanced
+        });
+    }
+
+    async fn wait_until(&self, is_done: &(dyn Fn(&Progress) -> bool + Sync)) {
+        // Waiting cannot fail: the channel's sender lives as long as the informer.
+        let _ = self.progress.subscribe().wait_for(is_done).await;
+    }
+}
+
 /// A handle to an informer cache. Clones share the cache.
 pub struct Informer<T> {
-    inner: Arc<SharedInformerState<T>>,
+    inner: Arc<SharedInformerState>,
+    kind: PhantomData<fn() -> T>,
 }
 
 impl<T> Clone for Informer<T> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone() }
+        Self { inner: self.inner.clone(), kind: PhantomData }
     }
 }
 
@@ -149,7 +183,14 @@ fn typed<T: Object>(object: Erased) -> Option<Arc<T>> {
 }
 
 fn typed_list<T: Object>(objects: Vec<Erased>) -> Vec<Arc<T>> {
-    objects.into_iter().filter_map(typed).collect()
+    // `collect` would add some 30 functions for each kind.
+    let mut list = Vec::with_capacity(objects.len());
+    for object in objects {
+        if let Some(object) = typed(object) {
+            list.push(object);
+        }
+    }
+    list
 }
 
 fn typed_entry<T: Object>((object, at): &(Erased, u64)) -> Option<CacheEntry<T>> {
@@ -209,7 +250,7 @@ impl<T: Object> Informer<T> {
             progress: watch::channel(Progress::default()).0,
             is_optional,
         };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(inner), kind: PhantomData }
     }
 
     /// Starts an unshared informer for a namespace and selectors; "" selects everything.
@@ -297,7 +338,7 @@ impl<T: Object> Informer<T> {
         &self,
         callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
     ) -> Subscription {
-        self.add_subscriber(Box::new(callback), true)
+        self.add_subscriber(untyped_callback(callback), true)
     }
 
     /// Like [`Self::subscribe`], without the adds for cached objects. It suits a controller whose first
@@ -306,10 +347,10 @@ impl<T: Object> Informer<T> {
         &self,
         callback: impl Fn(InformerEvent<'_, T>) + Send + Sync + 'static,
     ) -> Subscription {
-        self.add_subscriber(Box::new(callback), false)
+        self.add_subscriber(untyped_callback(callback), false)
     }
 
-    fn add_subscriber(&self, callback: Callback<T>, replays: bool) -> Subscription {
+    fn add_subscriber(&self, callback: Callback, replays: bool) -> Subscription {
         let id = self.inner.next_subscriber.fetch_add(1, Ordering::Relaxed);
         let mut callback = Some(callback);
 
@@ -318,7 +359,7 @@ impl<T: Object> Informer<T> {
             let Some(callback) = callback.take() else { return };
             let mut subscribers = self.inner.subscribers.write();
             for object in if replays { self.list("") } else { Vec::new() } {
-                callback(InformerEvent { old: None, new: Some(&object) });
+                callback(None, Some(&object));
             }
             subscribers.insert(id, callback);
         });
@@ -386,16 +427,8 @@ impl<T: Object> Informer<T> {
         let objects = if subscribers.is_locked_exclusive() { self.len() } else { 1 };
         work_on_objects(objects, &mut || {
             for callback in subscribers.read().values() {
-                callback(InformerEvent { old, new });
+                callback(as_any(old), as_any(new));
             }
-        });
-    }
-
-    fn advance_revision(&self, revision: u64) {
-        self.inner.progress.send_if_modified(|progress| {
-            let advanced = revision > progress.revision;
-            progress.revision = progress.revision.max(revision);
-            advanced
         });
     }
 }
@@ -406,7 +439,7 @@ impl<T: Object> Sink for Informer<T> {
 
         self.stage(&mut items);
         let objects = std::mem::take(&mut *self.inner.staged.lock());
-        for object in objects {
+        for object in typed_list::<T>(objects) {
             if !missing.is_empty() {
                 missing.remove(&object.key());
             }
@@ -431,7 +464,12 @@ impl<T: Object> Sink for Informer<T> {
     }
 
     fn stage(&self, items: &mut Vec<Bytes>) {
-        self.inner.staged.lock().extend(items.drain(..).filter_map(Self::decode));
+        let mut staged = self.inner.staged.lock();
+        for item in items.drain(..) {
+            if let Some(object) = Self::decode(item) {
+                staged.push(object);
+            }
+        }
     }
 
     fn discard_staged(&self) {
@@ -442,7 +480,7 @@ impl<T: Object> Sink for Informer<T> {
         let Some(object) = Self::decode(object) else { return };
         let old = self.store(&object, object.revision());
         self.notify(old.as_ref(), Some(&object));
-        self.advance_revision(object.revision());
+        self.inner.advance_revision(object.revision());
     }
 
     fn remove(&self, object: Bytes) {
@@ -450,11 +488,11 @@ impl<T: Object> Sink for Informer<T> {
         self.inner.contents.write().remove(object.namespace(), object.name());
         // Deliver the final state, which may contain new fields such as the deletion timestamp.
         self.notify(Some(&object), None);
-        self.advance_revision(object.revision());
+        self.inner.advance_revision(object.revision());
     }
 
     fn progress(&self, revision: u64) {
-        self.advance_revision(revision);
+        self.inner.advance_revision(revision);
     }
 
     fn revision(&self) -> u64 {
@@ -474,22 +512,19 @@ impl<T: Object> CacheSync for Informer<T> {
     }
 
     async fn synced(&self) {
-        // Waiting cannot fail: the channel's sender lives as long as the informer.
-        let _ = self.inner.progress.subscribe().wait_for(|progress| progress.synced).await;
+        self.inner.wait_until(&|progress| progress.synced).await;
     }
 
     async fn reached(&self, revision: u64) {
-        let mut progress = self.inner.progress.subscribe();
-        let _ = progress.wait_for(|progress| progress.revision >= revision).await;
+        self.inner.wait_until(&|progress| progress.revision >= revision).await;
     }
 
     async fn gone(&self, key: &ObjectKey, uid: &str) {
-        let mut progress = self.inner.progress.subscribe();
-        let live = |_: &Progress| {
+        let is_gone = |_: &Progress| {
             let found = self.get_by_key(key);
-            found.is_some_and(|object| object.uid() == uid && !object.is_deleting())
+            found.is_none_or(|object| object.uid() != uid || object.is_deleting())
         };
-        let _ = progress.wait_for(|progress| !live(progress)).await;
+        self.inner.wait_until(&is_gone).await;
     }
 }
 

@@ -27,6 +27,7 @@ use crate::object::Value;
 use crate::object::time;
 use crate::roles::process::ShutdownSignals;
 use crate::roles::settings::ClusterSettings;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
 
@@ -183,7 +184,7 @@ async fn save(
     let bar = progress::byte_progress_bar("Saving snapshot", None);
     let body = response.into_body().into_data_stream().map_err(std::io::Error::other);
     let input = bar.wrap_read(SyncIoBridge::new(StreamReader::new(Box::pin(body))));
-    let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
+    let mut reader = spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
 
@@ -282,7 +283,7 @@ async fn inspect(input: OpenedSnapshot, output: Output) -> anyhow::Result<()> {
     let bar = progress::byte_progress_bar("Verifying snapshot", input.size);
     let input = bar.wrap_read(input.reader);
 
-    let verify = tokio::task::spawn_blocking(move || {
+    let verify = spawn_blocking(move || {
         let reader = Reader::open(input)?;
         let header = reader.header().clone();
         anyhow::Ok((header, reader.verify()))
@@ -366,7 +367,7 @@ async fn restore_into_data_dir(
     let bar = progress::byte_progress_bar("Restoring snapshot", input.size);
     let input = Box::new(bar.wrap_read(input.reader));
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
-    let (header, old_config) = tokio::task::spawn_blocking(work).await??;
+    let (header, old_config) = spawn_blocking(work).await??;
     bar.finish_and_clear();
 
     let mut text = format!(

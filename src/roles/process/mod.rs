@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::systemd;
 
 /// The limit of open files to ask for, as in the kubelet.
@@ -86,7 +87,7 @@ impl ShutdownSignals {
 /// Tells systemd that the service is ready, and releases the memory that only start-up needed.
 pub(crate) fn finish_startup() {
     notify_systemd("READY=1");
-    tokio::task::spawn_blocking(executable_pages::unmap);
+    spawn_blocking(executable_pages::unmap);
 }
 
 /// Sends `state` to systemd, if it supervises this process.

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::executable_pages;
 use crate::reconcile::{Informer, Object};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::Tasks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,7 +46,7 @@ pub(in crate::roles) fn start(pods: Informer<Pod>, tasks: &Tasks) {
         while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
             let revisions: Vec<u64> = pods.list("").iter().map(|pod| pod.revision()).collect();
             if bursts.check(&revisions) {
-                tokio::task::spawn_blocking(executable_pages::unmap);
+                spawn_blocking(executable_pages::unmap);
             }
         }
     });

@@ -16,6 +16,7 @@ use crate::ingress::node::{Classes, try_translation};
 use crate::ingress::{gateway, traefik};
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::clock::SharedClock;
 use crate::store::{KeyRange, Keyspace, Store};
@@ -114,7 +115,7 @@ impl HostClaims {
             let turn = self.scans.acquire(&Tenant::namespace(namespace)).await;
             let store = self.store.clone();
             let namespace = namespace.to_owned();
-            let scan = tokio::task::spawn_blocking(move || {
+            let scan = spawn_blocking(move || {
                 let _turn = turn;
                 named_elsewhere(&store, &namespace, hosts)
             });

@@ -5,6 +5,7 @@ use crate::runtime::Kubelet;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::pod::resources::ENGINE_MEMORY_MIN;
 use crate::runtime::stats::cgroup::Cgroups;
+use crate::stdx::blocking::spawn_blocking;
 
 /// Whether a container with this memory limit needs [`set_container_memory_options`].
 pub(in crate::runtime) fn needs_memory_options(kubelet: &Kubelet, memory_limit: i64) -> bool {
@@ -24,7 +25,7 @@ pub(in crate::runtime) async fn set_container_memory_options(
 ) {
     let State::Running { pid, .. } = container.state else { return };
     let id = container.id.clone();
-    tokio::task::spawn_blocking(move || write_memory_options(&id, pid, memory_limit)).await.ok();
+    spawn_blocking(move || write_memory_options(&id, pid, memory_limit)).await.ok();
 }
 
 /// Returns `None` if the container's cgroup is not found.

@@ -12,6 +12,7 @@ use super::limits::{CgroupLimits, Version};
 use super::systemd;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::cgroup::Cgroups;
+use crate::stdx::blocking::spawn_blocking;
 
 pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// The environment variable that names the parent of the node's root cgroup, for nested hosts with the
@@ -175,7 +176,7 @@ impl Hierarchy {
                 }
             })
         };
-        tokio::task::spawn_blocking(write).await?
+        spawn_blocking(write).await?
     }
 
     /// Removes a cgroup and those below it. The caller must have stopped their containers.
@@ -192,7 +193,7 @@ impl Hierarchy {
                 remove_cgroup(dir).with_context(|| format!("cannot remove {}", dir.display()))
             })
         };
-        tokio::task::spawn_blocking(remove).await?
+        spawn_blocking(remove).await?
     }
 }
 

@@ -16,6 +16,7 @@ use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::pod::resources::qos_class;
 use crate::runtime::stats::cgroup::Cgroups;
+use crate::stdx::blocking::spawn_blocking;
 
 const BURSTABLE: &[&str] = QOS_PATHS[1];
 
@@ -105,7 +106,7 @@ impl CgroupManager {
             "systemd" => Hierarchy::new(&name, Driver::Systemd).map(Some),
             other => Err(anyhow::anyhow!("Docker's cgroup driver is {other:?}")),
         };
-        let found = tokio::task::spawn_blocking(detect).await?;
+        let found = spawn_blocking(detect).await?;
 
         *self.hierarchy.write() = found.as_ref().ok().cloned().flatten();
         found.map(drop)
@@ -160,7 +161,7 @@ impl CgroupManager {
         let name = format!("pod{}", pod.uid());
         let cgroup = hierarchy.container_cgroup(&pod_path(qos_path(pod), &name), container_id);
 
-        tokio::task::spawn_blocking(move || limits.apply(&cgroup)).await?
+        spawn_blocking(move || limits.apply(&cgroup)).await?
     }
 
     /// Lists the node's existing cgroup hierarchies, each with its pods' QoS cgroup paths and uids.
@@ -173,7 +174,7 @@ impl CgroupManager {
             };
             Hierarchy::existing(&name).into_iter().map(with_pods).collect::<Vec<_>>()
         };
-        tokio::task::spawn_blocking(list).await.unwrap_or_default()
+        spawn_blocking(list).await.unwrap_or_default()
     }
 
     /// Returns the uids of the pods that have a cgroup.

@@ -11,6 +11,7 @@ use crate::runtime::engine::{Container, EngineEvent};
 use crate::runtime::images::embedded;
 use crate::runtime::node::log_links::{self, LogLinks};
 use crate::runtime::{SharedKubelet, labels};
+use crate::stdx::blocking::spawn_blocking;
 
 /// Interval between full lists of the engine's containers, in case an event was lost.
 pub(in crate::runtime) const RELIST_INTERVAL: Duration = Duration::from_secs(300);
@@ -113,7 +114,7 @@ impl EngineWatcher {
         }
 
         let engine_root = self.kubelet.engine_info.read().root.clone();
-        let published = tokio::task::spawn_blocking(move || {
+        let published = spawn_blocking(move || {
             log_files.publish(Path::new(&engine_root), &update);
             update
         });

@@ -14,6 +14,7 @@ use crate::runtime::engine::{Container, EngineError};
 use crate::runtime::{
     Host, Kubelet, SharedKubelet, devices, labels, orphan_span, pod_span, volumes,
 };
+use crate::stdx::blocking::spawn_blocking;
 
 /// Lists the uids of this node's pods directly from a master. The informer cannot prove that a pod is
 /// gone, because its cache may be stale after a start without a master.
@@ -121,7 +122,7 @@ async fn remove_orphaned_directory(kubelet: &Kubelet, uid: &str) {
     }
 
     let dir = kubelet.config.pod_dir(uid);
-    let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
+    let cleaned = spawn_blocking(move || volumes::clean(&dir)).await;
     if let Ok(Err(error)) = cleaned {
         tracing::warn!(%error, "failed to remove orphaned pod directory");
     }

@@ -16,6 +16,7 @@ use tokio_util::io::ReaderStream;
 use super::{Query, logs, text_response};
 use crate::client::node::NodeBody;
 use crate::object::status::{Result, Status};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::percent;
 
 const ROOT: &str = "/var/log";
@@ -40,9 +41,7 @@ pub(super) async fn serve(segments: &[&str], query: &Query) -> Result<Response<N
 
 async fn serve_below(root: PathBuf, segments: &[&str]) -> Result<Response<NodeBody>> {
     let path = format!("./{}", segments.join("/"));
-    let read = tokio::task::spawn_blocking(move || {
-        open(&root, &path).map_err(|error| to_status(&error, &path))
-    });
+    let read = spawn_blocking(move || open(&root, &path).map_err(|error| to_status(&error, &path)));
 
     match (read.await.map_err(Status::internal)??, segments.last()) {
         (Content::File(file), _) => {

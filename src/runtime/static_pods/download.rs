@@ -11,6 +11,7 @@ use url::Url;
 
 use crate::client::telemetry::{Destination, parse_url, read_headers};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::stdx::{duration, text};
 
@@ -112,7 +113,7 @@ fn build_request(server: &Destination) -> anyhow::Result<reqwest::RequestBuilder
 }
 
 async fn download(server: Destination) -> anyhow::Result<String> {
-    let request = tokio::task::spawn_blocking(move || build_request(&server)).await??;
+    let request = spawn_blocking(move || build_request(&server)).await??;
 
     // The URL's query may hold a secret.
     let mut response = request.send().await.map_err(reqwest::Error::without_url)?;

@@ -8,6 +8,7 @@ use super::history::{ContainerStats, Sample};
 use super::{group_by_pod, total_usage};
 use crate::reconcile::Object;
 use crate::runtime::{Host, SharedHost};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// Nanoseconds per second.
@@ -97,7 +98,7 @@ pub(in crate::runtime) async fn node_exporter() -> String {
 }
 
 async fn render_on_blocking_thread(render: impl FnOnce() -> String + Send + 'static) -> String {
-    match tokio::task::spawn_blocking(render).await.map_err(JoinError::try_into_panic) {
+    match spawn_blocking(render).await.map_err(JoinError::try_into_panic) {
         Ok(text) => text,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down.

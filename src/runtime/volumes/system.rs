@@ -10,6 +10,7 @@ use rustix::mount::UnmountFlags;
 use tokio::process::Command;
 
 use super::host;
+use crate::stdx::blocking::spawn_blocking;
 
 /// How long `mount` may take. Programs that write to a file system are never interrupted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,7 +20,7 @@ pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let span = tracing::Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work)).await?
+    spawn_blocking(move || span.in_scope(work)).await?
 }
 
 /// Builds the command for a host program, which is found even if `PATH` lacks the `sbin` directories.

@@ -36,6 +36,7 @@ use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
+use crate::stdx::blocking::spawn_blocking;
 
 /// Timeout for the initial sync of the Service informer.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -285,7 +286,7 @@ impl StartContainerOperation {
         let model = self.model.clone();
         let unit = Box::new(self.unit.clone());
         let volumes = self.volumes.clone();
-        let read = tokio::task::spawn_blocking(move || EnvFiles::read(&model, &unit, &volumes));
+        let read = spawn_blocking(move || EnvFiles::read(&model, &unit, &volumes));
         let files = read.await.map_err(|error| self.config_error(error))?;
         files.map_err(|error| self.config_error(error))
     }
@@ -505,7 +506,7 @@ async fn teardown(
     }
 
     let pod_dir = kubelet.config.pod_dir(uid);
-    let cleaned = tokio::task::spawn_blocking(move || {
+    let cleaned = spawn_blocking(move || {
         // Termination message files are retained as long as their containers.
         volumes::clean(&pod_dir.join("volume-subpaths"))?;
         volumes::clean(&pod_dir.join("volumes"))
@@ -528,7 +529,7 @@ pub(super) async fn remove_pod_resources(host: SharedHost, uid: String) {
     }
 
     let pod_dir = host.config.pod_dir(&uid);
-    let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&pod_dir)).await;
+    let cleaned = spawn_blocking(move || volumes::clean(&pod_dir)).await;
     if let Ok(Err(error)) = cleaned {
         tracing::warn!(%error, "failed to remove pod directory");
     }

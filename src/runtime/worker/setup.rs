@@ -26,6 +26,7 @@ use crate::runtime::pod::placement::{Placement, PlacementError};
 use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
 use crate::runtime::{Host, Kubelet, SharedKubelet, devices, labels};
+use crate::stdx::blocking::spawn_blocking;
 
 /// The file in which systemd-resolved lists the name servers that it forwards to.
 const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
@@ -359,7 +360,7 @@ async fn write_pod_network_files(
 }
 
 async fn read_host_file(path: PathBuf) -> std::io::Result<String> {
-    tokio::task::spawn_blocking(move || crate::stdx::text::read(path)).await?
+    spawn_blocking(move || crate::stdx::text::read(path)).await?
 }
 
 /// Reads a file without which a pod can still start. An unreadable one counts as empty.
@@ -415,7 +416,7 @@ async fn prepare_volumes(
 
     let model = model.clone();
     let node_dir = kubelet.config.data_dir.clone();
-    let prepared = tokio::task::spawn_blocking(move || {
+    let prepared = spawn_blocking(move || {
         kubelet_dir::ensure_mounted(&node_dir, &model).map_err(SetupError::KubeletDir)?;
         volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(SetupError::Volume)
     });

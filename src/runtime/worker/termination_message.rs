@@ -16,6 +16,7 @@ use crate::runtime::engine::{Container, LogQuery, Output, State};
 use crate::runtime::pod::container_spec;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
+use crate::stdx::blocking::spawn_blocking;
 
 /// Maximum size of a termination message (as upstream).
 const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -37,9 +38,7 @@ pub(super) async fn read(
     let attempt = plan::attempt_of(&container);
     let file = container_spec::termination_file(&pod_dir, unit.name(), attempt);
 
-    let read =
-        tokio::task::spawn_blocking(move || read_file_tail(&file, TERMINATION_MESSAGE_BYTES_MAX))
-            .await;
+    let read = spawn_blocking(move || read_file_tail(&file, TERMINATION_MESSAGE_BYTES_MAX)).await;
     let bytes = read.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
         // A missing file means an empty message. Other errors are no fault of the node either, because
         // the container controls the file.

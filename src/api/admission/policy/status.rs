@@ -17,6 +17,7 @@ use crate::api::{custom, object_store, storage};
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 use crate::store::KeyRange;
@@ -96,8 +97,7 @@ async fn update_type_check_status(
 
     let registry = custom::refresh_registry(api);
     let spec = policy["spec"].take();
-    let warnings =
-        tokio::task::spawn_blocking(move || typecheck::expression_warnings(&registry, &spec));
+    let warnings = spawn_blocking(move || typecheck::expression_warnings(&registry, &spec));
     let warnings = Some(warnings.await.map_err(Status::internal)?).filter(|all| !all.is_empty());
 
     let patch = json!({

@@ -28,6 +28,7 @@ use crate::client::telemetry::WarningLimiter;
 use crate::client::webhook::{PostError, WebhookClient};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::metrics::write_value;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
@@ -181,7 +182,7 @@ impl Webhook {
         self.counters.queued_body_bytes.fetch_sub(body_bytes, Relaxed);
 
         let options = self.options.clone();
-        let encoding = tokio::task::spawn_blocking(move || batch::encode(batch, &options));
+        let encoding = spawn_blocking(move || batch::encode(batch, &options));
         let Ok(lists) = encoding.await else {
             self.drop_events(count, &"they could not be encoded");
             return Vec::new();

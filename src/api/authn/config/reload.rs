@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use tokio::task::spawn_blocking;
 
 use super::{AuthenticationConfig, ConfigFile};
 use crate::api::authn::issuers::{IssuerList, Issuers};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::stdx::text;
 

@@ -11,6 +11,7 @@ use super::Feed;
 use crate::api::watches::bookmarks::{CHECK_INTERVAL, is_leaving_history};
 use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
 use crate::client::node_feed::records;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::limits::WATCH_BOOKMARK_INTERVAL;
 use crate::store::{Event, EventKind, Keyspace};
 
@@ -98,7 +99,7 @@ impl Feed {
             let mut frames = Vec::new();
             if !events.is_empty() {
                 let encode = move || feed.encode_changes(&events, revision);
-                frames = tokio::task::spawn_blocking(encode).await??;
+                frames = spawn_blocking(encode).await??;
             }
 
             let oldest = self.data.store().oldest_revision(Keyspace::Kubernetes);

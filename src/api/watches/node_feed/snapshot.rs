@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::Feed;
 use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
 use crate::client::node_feed::records;
+use crate::stdx::blocking::spawn_blocking;
 
 /// The pause after a build, as a multiple of its duration. It bounds the CPU that joining nodes take.
 const PAUSE_PER_BUILD_TIME: u32 = 8;
@@ -43,7 +44,7 @@ impl Feed {
             // The build owns the lock, so it is not lost if this node disconnects.
             let feed = self.clone();
             let build = move || feed.build(&mut snapshot).map(|()| snapshot);
-            snapshot = tokio::task::spawn_blocking(build).await??;
+            snapshot = spawn_blocking(build).await??;
         }
 
         let mut frames = snapshot.frames.clone();

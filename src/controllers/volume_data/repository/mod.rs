@@ -16,6 +16,7 @@ use crate::model::volume_copies::Request;
 use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET, is_held};
 use crate::object::Status;
 use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::{aead, ids};
 use crate::volume_data::job::{Backup, Repository};
 
@@ -34,7 +35,7 @@ pub(super) async fn access(state: &State) -> Result<Repository> {
 
 async fn read_settings(state: &State) -> Result<RepositoryAccess> {
     let read = state.backups.as_ref().ok_or(Error::NoRepository)?.access.clone();
-    let access = tokio::task::spawn_blocking(move || read()).await.map_err(Status::internal)?;
+    let access = spawn_blocking(move || read()).await.map_err(Status::internal)?;
     access.map_err(Error::Settings)
 }
 

@@ -18,6 +18,7 @@ use crate::ctl::session::Session;
 use crate::ctl::view;
 use crate::ctl::view::pod::ContainerState;
 use crate::object::{Gvr, meta};
+use crate::reconcile::Object as _;
 use crate::stdx::ids;
 use manifests::{ContainerFlags, CopyFlags};
 
@@ -67,9 +68,9 @@ impl DebugCommand {
 
         let debugger = match (kind.qualified_name().as_str(), &self.copy_to) {
             ("node", _) => self.start_on_node(session, name).await?,
-            ("pod", None) => self.add_to_pod(session, &serde_json::from_value(subject)?).await?,
+            ("pod", None) => self.add_to_pod(session, &Pod::from_value(subject)?).await?,
             ("pod", Some(copy)) => {
-                self.start_copy(session, serde_json::from_value(subject)?, copy).await?
+                self.start_copy(session, Pod::from_value(subject)?, copy).await?
             }
             _ => anyhow::bail!("only pods and nodes can be debugged, not {}", self.subject),
         };

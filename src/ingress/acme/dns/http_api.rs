@@ -8,6 +8,7 @@ use serde_json::Value;
 use url::Url;
 
 use super::provider::ProviderError;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::connector::http_client;
 use crate::stdx::tls::TrustedCertificates;
 
@@ -50,9 +51,7 @@ impl HttpApi {
     pub(super) async fn open(&self) -> Result<Session<'_>, ProviderError> {
         let roots = match &self.roots {
             Some(roots) => roots.clone(),
-            None => tokio::task::spawn_blocking(TrustedCertificates::of_system)
-                .await
-                .map_err(setup_error)?,
+            None => spawn_blocking(TrustedCertificates::of_system).await.map_err(setup_error)?,
         };
 
         let tls = roots.client_builder().map_err(setup_error)?.with_no_client_auth();

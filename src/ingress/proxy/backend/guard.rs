@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::failure::Failure;
 use crate::model::network_policy::{PodView, TENANT_MARK};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Tenant, Turns};
 
 /// How long the firewall's verdict on an address is used for new connections.
@@ -87,7 +88,7 @@ impl AddressGuard {
         }
 
         let guard = self.clone();
-        let evaluation = tokio::task::spawn_blocking(move || {
+        let evaluation = spawn_blocking(move || {
             let _turn = turn;
             guard.evaluate(probe)
         });

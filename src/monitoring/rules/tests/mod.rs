@@ -17,6 +17,7 @@ use crate::monitoring::promql::test_script::Dataset;
 use crate::monitoring::promql::{Steps, parse_selector};
 use crate::monitoring::storage::{SelectLimits, Selection, Series, StorageConfig, Visibility};
 use crate::reconcile::Object;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::TokioClock;
 
 /// The time of the first sample of every series.
@@ -139,11 +140,7 @@ impl Fixture {
         };
         let deadline = std::time::Instant::now() + Duration::from_secs(600);
         let limits = SelectLimits::new(100, 10_000, deadline);
-        tokio::task::spawn_blocking(move || storage.select(&selection, &limits))
-            .await
-            .unwrap()
-            .unwrap()
-            .items
+        spawn_blocking(move || storage.select(&selection, &limits)).await.unwrap().unwrap().items
     }
 }
 

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::{EngineError, Result};
 use crate::runtime::optional_io::or_log;
+use crate::stdx::blocking::spawn_blocking;
 
 const PROC: &str = "/proc";
 const SYSTEMD_PID: &str = "1";
@@ -73,7 +74,7 @@ impl SocketActivation {
 
 async fn scan_holders(socket: &str) -> SocketHolders {
     let socket = PathBuf::from(socket);
-    let scan = tokio::task::spawn_blocking(move || find_holders(Path::new(PROC), &socket));
+    let scan = spawn_blocking(move || find_holders(Path::new(PROC), &socket));
     scan.await.unwrap_or(SocketHolders::WithoutSystemd)
 }
 

@@ -33,6 +33,7 @@ use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::operations::EngineRequest;
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
+use crate::stdx::thread_safety::prove_send_and_sync;
 use activation::SocketActivation;
 
 /// Timeout of ordinary requests.
@@ -55,6 +56,8 @@ pub struct DockerEngine {
     client: Mutex<Option<Docker>>,
     activation: SocketActivation,
 }
+
+prove_send_and_sync!(DockerEngine: path, client, activation);
 
 impl DockerEngine {
     /// Creates a client for `host`, such as `unix:///var/run/docker.sock`. It connects on first use.

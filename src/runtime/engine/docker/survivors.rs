@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::runtime::optional_io::or_log;
+use crate::stdx::blocking::spawn_blocking;
 
 /// The mount points of cgroup v2, and of the v1 controller that Docker cannot run without.
 const MOUNT_POINTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/devices"];
@@ -27,7 +28,7 @@ pub(super) async fn kill(parent: &str, id: &str) {
     // Later rounds catch the processes that were being forked.
     for round in 0..ROUNDS_MAX {
         let directory = directory.clone();
-        let killed = tokio::task::spawn_blocking(move || kill_processes(&directory)).await;
+        let killed = spawn_blocking(move || kill_processes(&directory)).await;
         if killed.unwrap_or(0) == 0 {
             return;
         }

@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use self::directory::{CopyDirectory, Layout};
 use crate::model::container_logs::ContainerLogs;
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -15,6 +15,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::{ContainerResources, container_cgroup_settings};
 use crate::runtime::{Host, Kubelet, SharedKubelet};
+use crate::stdx::blocking::spawn_blocking;
 
 /// A container that was started before a resize and does not have the allocated resources yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,7 +80,7 @@ impl Checkpoint {
             path.parent().map(std::fs::create_dir_all).transpose()?;
             crate::stdx::files::replace(&path, &bytes)
         };
-        let written = tokio::task::spawn_blocking(write).await?;
+        let written = spawn_blocking(write).await?;
         written.map_err(|error| anyhow::anyhow!("cannot record the pod's resources: {error}"))
     }
 }
@@ -178,7 +179,7 @@ impl ResizeOperation {
         let Some(limit) = lowered else { return Ok(()) };
         let Some(cgroup) = self.kubelet.cgroups.pod_cgroup(&self.model.pod) else { return Ok(()) };
 
-        let usage = tokio::task::spawn_blocking(move || cgroup.usage()).await?;
+        let usage = spawn_blocking(move || cgroup.usage()).await?;
         check_memory_limit("pod", limit, usage.map_or(0, |usage| usage.working_set))
     }
 }
