@@ -69,6 +69,9 @@ first_process() {
   mkdir -p "$dir/log" "$dir/docker" /var/lib/docker
   mount --bind "$dir/log" /var/log
   mount --bind "$dir/docker" /var/lib/docker
+  # `clusterd uninstall` deletes restic's cache, which must not be that of another host.
+  mkdir -p "$dir/cache"
+  mount --bind "$dir/cache" /var/cache
   mount --make-rshared /
   ip link set lo up
   echo "$pid" >"$dir/pid.new" && mv "$dir/pid.new" "$dir/pid"
