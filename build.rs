@@ -25,6 +25,9 @@ fn main() {
     fold_identical_code();
     record_commit();
 
+    // "debug" or "release", also for the profiles that inherit from them.
+    println!("cargo::rustc-env=CLUSTERD_PROFILE={}", variable("PROFILE"));
+
     // Clones share one target directory, and Cargo compares only modification times. Without this, a clone
     // would run what a newer clone has built.
     println!("cargo::rerun-if-env-changed=CLUSTERD_CHECKOUT");
@@ -45,22 +48,23 @@ fn rustc() -> Command {
 
 /// Records the checkout's commit for `cargo build` and `cargo install --git`.
 ///
-/// Whenever this script runs again, Cargo recompiles the whole library. Our scripts therefore pass the
+/// Whenever this script runs again, Cargo recompiles the whole library. It therefore follows the source and
+/// not HEAD: the executable names the commit at which it was compiled. Our scripts pass the current
 /// commit in `CLUSTERD_COMMIT`, which only `src/main.rs` reads, and it is not tracked here.
 fn record_commit() {
     // Without its own `.git`, git would report the repository of a parent directory.
     if std::env::var_os("CLUSTERD_COMMIT").is_some() || !Path::new(".git").exists() {
         return;
     }
-    let Some(commit) = git(&["rev-parse", "HEAD"]) else { return };
+
+    let describe = ["describe", "--always", "--abbrev=40", "--dirty", "--exclude", "*"];
+    let Some(commit) = git(&describe) else { return };
     println!("cargo::rustc-env=CLUSTERD_CHECKOUT_COMMIT={commit}");
 
-    // HEAD changes with a checkout, and its log with every commit.
-    for name in ["HEAD", "logs/HEAD"] {
-        let path = git(&["rev-parse", "--git-path", name]);
-        if let Some(path) = path.filter(|path| Path::new(path).exists()) {
-            println!("cargo::rerun-if-changed={path}");
-        }
+    // Tracked files only, because `npm ci` writes below embedded/.
+    let sources = git(&["ls-files", "Cargo.toml", "src", "embedded", "scripts/sample.yaml"]);
+    for source in sources.unwrap_or_default().lines().filter(|path| Path::new(path).exists()) {
+        println!("cargo::rerun-if-changed={source}");
     }
 }
 

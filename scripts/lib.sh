@@ -1,4 +1,4 @@
-# Shared by the scripts: says what it does, installs what is missing, builds RocksDB once.
+# Shared by the scripts: says what it does, installs what is missing, builds clusterd.
 # Sourced, never run. No logic that belongs in the program.
 set -euo pipefail
 
@@ -18,7 +18,13 @@ checkout_commit() {
 CLUSTERD_COMMIT=${CLUSTERD_COMMIT:-$(checkout_commit)}
 export CLUSTERD_COMMIT
 
+# shellcheck source=scripts/lib.d/resources.sh
+. "$ROOT/scripts/lib.d/resources.sh"
+# shellcheck source=scripts/lib.d/build.sh
+. "$ROOT/scripts/lib.d/build.sh"
+
 step() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
+warn() { printf 'warning: %s\n' "$*" >&2; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 as_root() {
@@ -45,36 +51,6 @@ need() {
 need_rust() {
   command -v cargo >/dev/null || PATH=$HOME/.cargo/bin:$PATH
   command -v cargo >/dev/null || fail "Rust is missing: see https://rustup.rs"
-}
-
-need_build_tools() {
-  need cc:build-essential clang:clang protoc:protobuf-compiler pkg-config:pkg-config
-  # bindgen loads libclang at build time
-  ls /usr/lib/llvm-*/lib/libclang*.so* >/dev/null 2>&1 || need no-such-command:libclang-dev
-  need_rust
-}
-
-# rocksdb_directory [TRIPLE]: prints where the library is cached. Another version, recipe or compiler for the
-# target gives another directory.
-rocksdb_directory() {
-  local triple=${1:-} version recipe
-  local compiler=CXX_${triple//-/_}
-  version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
-  recipe=$(grep -hvE '^ *(#|//) ' "$ROOT"/scripts/build-rocksdb{,.d/*} - <<<"${!compiler:-}" | sha256sum)
-  echo "$CACHE/rocksdb/$version-${recipe:0:8}${triple:+-$triple}"
-}
-
-# RocksDB is built once into the cache and linked by every profile and every clone (librocksdb-sys honours
-# ROCKSDB_LIB_DIR). need_rocksdb [TRIPLE] takes the target of a cross build.
-# shellcheck disable=SC2120
-need_rocksdb() {
-  local dir began=$SECONDS
-  dir=$(rocksdb_directory "$@")
-  if [ ! -f "$dir/librocksdb.a" ]; then
-    "$ROOT/scripts/build-rocksdb" "$dir" "$@"
-    step "RocksDB took $((SECONDS - began)) s"
-  fi
-  export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
 }
 
 # need_conda COMMAND PACKAGE...: installs a program from conda-forge, if micromamba is installed.

@@ -65,12 +65,12 @@ build() {
     if is_native "$1"; then triple=''; else use_debian_cross_compiler "$1" "$triple"; fi
   fi
 
-  need_rocksdb "$triple"
+  prepare_build "$PROFILE" "$triple"
   # Old systems lack this compiler's libstdc++. The linker searches RocksDB's directory first, and finds only
   # the static library there.
   [ -z "$TOOLS" ] || ln -sf "$("$TOOLS-c++" -print-file-name=libstdc++.a)" "$ROCKSDB_LIB_DIR/"
 
   step "Building for $1"
   (cd "$ROOT" && cargo build --locked --profile "$PROFILE" ${triple:+--target "$triple"})
-  EXECUTABLE=$(cd "$ROOT" && realpath "$CARGO_TARGET_DIR/$triple/${PROFILE/#dev/debug}/clusterd")
+  EXECUTABLE=$(cd "$ROOT" && realpath "$(profile_directory "$PROFILE" "$triple")/clusterd")
 }

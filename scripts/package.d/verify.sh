@@ -47,6 +47,12 @@ read_version() {
   fi
 }
 
+check_optimization() {
+  ! is_optimized "${RUN[@]}" || return 0
+  [ -z "$TAG" ] || fail "a release must be optimized, but $EXECUTABLE is a development build"
+  warn "$EXECUTABLE is a development build: use its packages only for tests"
+}
+
 # Starts a control plane on loopback, writes an object and reads it back: TLS, the store and the allocator.
 verify_executable() (
   local dir=$WORK/verify port server deadline=$((SECONDS + 300))

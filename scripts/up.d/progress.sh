@@ -10,6 +10,7 @@ PROGRESS_INTERVAL=60
 # Seconds on the reference machine for each stage: work that uses one core, and work that cores share.
 SERIAL_SECONDS=(15 30 260)
 SHARED_SECONDS=(400 670 570)
+RELEASE_SHARED_SECONDS=(400 1340 1140)
 # The number of cores that each stage can keep busy.
 USEFUL_CORES=(6 16 16)
 # The time of compiler_milliseconds on the reference machine.
@@ -27,7 +28,7 @@ compiler_milliseconds() {
 reference_seconds() {
   local cores=${CARGO_BUILD_JOBS:-$(nproc)} shared=${SHARED_SECONDS[$1]}
   [ "$cores" -le "${USEFUL_CORES[$1]}" ] || cores=${USEFUL_CORES[$1]}
-  [ "$PROFILE" = quick ] || [ "$1" = 0 ] || shared=$((shared * 2))
+  [ "$PROFILE" = dev ] || shared=${RELEASE_SHARED_SECONDS[$1]}
   echo $((SERIAL_SECONDS[$1] + shared / cores))
 }
 
@@ -50,8 +51,9 @@ minutes_left() {
 
 # current_stage STARTED: Cargo does not announce the last stage, but rustc starts it by writing a .d file.
 current_stage() {
-  local output=$CARGO_TARGET_DIR/$PROFILE
-  if [ ! -f "$(rocksdb_directory)/librocksdb.a" ]; then
+  local output
+  output=$(profile_directory "$PROFILE")
+  if [ ! -f "$(rocksdb_directory "$PROFILE")/librocksdb.a" ]; then
     echo 0
   elif [ -f "$output/libclusterd.rlib" ] ||
     [ -n "$(find "$output/deps" -name 'clusterd-*.d' -newermt "@$1" 2>/dev/null)" ]; then

@@ -11,6 +11,7 @@ use crate::stdx::build_info;
 /// Kubernetes in one executable.
 #[derive(Debug, Parser)]
 #[command(name = "clusterd", version = build_info::description(), about, disable_help_subcommand = true)]
+#[command(after_help = build_info::development_notice())]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]

@@ -1,9 +1,13 @@
-//! The release number and the commit of this executable.
+//! The release number, the commit and the kind of build of this executable.
 
 use std::sync::OnceLock;
 
 /// The release number, such as "0.2.0".
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Whether the profile is `dev` or `quick`. Guard assertions for tests with this: no profile has Rust's debug
+/// assertions, because they add checks of pointers to every function.
+pub(crate) const IS_DEVELOPMENT: bool = matches!(env!("CLUSTERD_PROFILE").as_bytes(), b"debug");
 
 /// The length at which git and GitHub usually abbreviate a commit.
 const SHORT_COMMIT_LENGTH: usize = 7;
@@ -58,6 +62,15 @@ impl Commit {
 pub(crate) fn description() -> &'static str {
     static DESCRIPTION: OnceLock<String> = OnceLock::new();
     DESCRIPTION.get_or_init(|| format!("{RELEASE} ({})", Commit::current().short()))
+}
+
+/// Returns a notice for users if this executable is not optimized. The scripts look for its first words in
+/// the output of `--help`.
+pub(crate) fn development_notice() -> Option<&'static str> {
+    const NOTICE: &str = "This is a development build, which needs several times the CPU and memory of a \
+        release. For production, use a package or `./scripts/up --release`.";
+
+    IS_DEVELOPMENT.then_some(NOTICE)
 }
 
 #[cfg(test)]

@@ -5,13 +5,16 @@ use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde_json::Error;
 
 use crate::object::Value;
+use crate::stdx::build_info::IS_DEVELOPMENT;
 
 /// Reads a view. A field that is absent, null or of another type has its zero value.
 ///
 /// A view consists of `bool`, `i64`, `u64`, `String`, `Value`, options, lists, maps and other views.
 pub(crate) fn read<T: DeserializeOwned + Default>(value: &Value) -> T {
     let view = T::deserialize(Lenient(value));
-    debug_assert!(view.is_ok(), "a view has a field of an unsupported type");
+    if IS_DEVELOPMENT {
+        assert!(view.is_ok(), "a view has a field of an unsupported type");
+    }
     view.unwrap_or_default()
 }
 

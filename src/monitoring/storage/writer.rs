@@ -13,6 +13,7 @@ use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
 use super::labels::{Labels, NAMESPACE, push_string, strings};
 use super::series::Sample;
 use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
+use crate::stdx::build_info::IS_DEVELOPMENT;
 use crate::stdx::varint;
 
 /// A frame is finished after this many rows. The first is shorter by chance, so that the frames of all
@@ -231,7 +232,9 @@ impl Writer {
         });
 
         let applied = head.frame.write().apply(record);
-        debug_assert!(applied.is_some());
+        if IS_DEVELOPMENT {
+            assert!(applied.is_some());
+        }
 
         if self.is_logged {
             wal::put_record(&mut bytes, record);

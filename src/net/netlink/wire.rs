@@ -3,6 +3,8 @@
 //! A message is built in one buffer. The length of a nested attribute is only known at its end and is
 //! patched in place, so no intermediate tree is needed.
 
+use crate::stdx::build_info::IS_DEVELOPMENT;
+
 /// Size of `struct nlmsghdr` in bytes.
 pub const HEADER: usize = 16;
 /// `NLA_F_NESTED`: the attribute contains other attributes.
@@ -62,7 +64,9 @@ impl Message {
         fill(self);
 
         let length = self.bytes.len() - start;
-        debug_assert!(length <= usize::from(u16::MAX), "attribute exceeds 64 KiB");
+        if IS_DEVELOPMENT {
+            assert!(length <= usize::from(u16::MAX), "attribute exceeds 64 KiB");
+        }
         self.bytes[start..start + 2].copy_from_slice(&(length as u16).to_ne_bytes());
         self
     }

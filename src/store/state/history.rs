@@ -9,6 +9,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::machine::EventId;
+use crate::stdx::build_info::IS_DEVELOPMENT;
 use crate::store::txn::Event;
 
 /// The first write after a state is published copies up to this many events.
@@ -38,7 +39,9 @@ impl History {
 
     /// Adds an event that is newer than all others.
     pub(super) fn push(&mut self, id: EventId, event: Event) {
-        debug_assert!(self.range(id..).next().is_none());
+        if IS_DEVELOPMENT {
+            assert!(self.range(id..).next().is_none());
+        }
 
         if let Some(last) = self.newest.get(CHUNK_EVENTS - 1).map(|last| last.id) {
             self.older.insert(last, std::mem::take(&mut self.newest));

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use super::machine::{AppliedEffects, State};
+use crate::stdx::build_info::IS_DEVELOPMENT;
 use crate::store::txn::EventKind;
 
 /// Gives `state`, which has just been published, the trees of the state that was published before it, and
@@ -38,7 +39,9 @@ pub(in crate::store) fn switch(
 
     // Unchanged keyspaces switch too: otherwise their second tree would be dropped.
     for (space, map) in state.spaces.iter_mut().zip(maps) {
-        debug_assert_eq!(space.map.len(), map.len());
+        if IS_DEVELOPMENT {
+            assert_eq!(space.map.len(), map.len());
+        }
         space.map = map;
     }
 }

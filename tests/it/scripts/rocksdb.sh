@@ -27,14 +27,12 @@ SCRIPT
   unset CXX AR
 }
 
-# with_free_memory MEGABYTES: builds with awk answering the question for the free memory.
+# with_free_memory MEGABYTES: builds on a simulated machine.
 with_free_memory() {
-  cat >bin/awk <<SCRIPT
-#!/bin/sh
-[ "\$2" != /proc/meminfo ] || exec echo $1
-exec $(command -pv awk) "\$@"
-SCRIPT
-  chmod +x bin/awk
+  mkdir -p proc/self
+  : >proc/self/cgroup
+  echo "MemAvailable: $(($1 * 1024)) kB" >proc/meminfo
+  export FAKE_MACHINE=$PWD
 
   rm -rf out
   CARGO_BUILD_JOBS=8 "$SCRIPTS/build-rocksdb" out 2>log

@@ -21,6 +21,7 @@ use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
 use crate::net::firewall;
 use crate::roles::configuration::{self, Configuration, RoleOptions};
+use crate::stdx::build_info;
 use crate::stdx::ip::Family;
 use config_file::ConfigUpdate;
 use options::Role;
@@ -37,6 +38,10 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     // clap puts `--skip-checks` into `flags` if it follows a server or agent flag.
     let skip_checks = skip_checks || flags.iter().any(|flag| flag == SKIP_CHECKS);
     flags.retain(|flag| flag != SKIP_CHECKS);
+
+    if let Some(notice) = build_info::development_notice() {
+        eprintln!("warning: {notice}");
+    }
 
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
