@@ -8,10 +8,9 @@ BUILD_DISK=6000
 JOB_MEGABYTES=1500
 # With less to spare than this, the library is compiled on one thread.
 SPARE_MEGABYTES=3000
-# With this much, there is room for incremental compilation.
+# What one compiler of the library or of its unit tests may need, without and with incremental compilation.
+LIBRARY_MEGABYTES=10000
 INCREMENTAL_MEGABYTES=14000
-# With this much, the library and its unit tests can be compiled at the same time.
-TWO_LIBRARIES_MEGABYTES=28000
 
 need_build_tools() {
   need cc:build-essential clang:clang protoc:protobuf-compiler pkg-config:pkg-config
@@ -59,7 +58,7 @@ use_incremental() { INCREMENTAL_DIR=$CARGO_TARGET_DIR/incremental; }
 
 # configure_build PROFILE [TRIPLE]: checks that the build fits, and chooses its parallelism. Compiles nothing.
 configure_build() {
-  local jobs memory
+  local jobs memory library=$LIBRARY_MEGABYTES
   [ -n "${BUILD_MEMORY[$1]:-}" ] || fail "unknown profile $1: use dev, quick, release or dist"
   need_resources "${BUILD_MEMORY[$1]}" $BUILD_DISK "$(profile_directory "$@")/deps/libclusterd-*.rlib"
   need_build_tools
@@ -74,8 +73,12 @@ configure_build() {
   export SAVE_MEMORY='' LIBRARY_LOCK='' INCREMENTAL_DIR=''
   memory=$(available_megabytes)
   [ "$memory" -ge $((${BUILD_MEMORY[$1]} + SPARE_MEGABYTES)) ] || SAVE_MEMORY=1
-  [ "$memory" -ge $TWO_LIBRARIES_MEGABYTES ] || LIBRARY_LOCK=$CARGO_TARGET_DIR/library.lock
-  if [ "$1" = dev ] && wants_incremental "$memory"; then use_incremental; fi
+
+  if [ "$1" = dev ] && wants_incremental "$memory"; then
+    use_incremental
+    library=$INCREMENTAL_MEGABYTES
+  fi
+  [ "$memory" -ge $((2 * library)) ] || LIBRARY_LOCK=$CARGO_TARGET_DIR/library.lock
 }
 
 # prepare_build PROFILE [TRIPLE]: call this before any Cargo command that compiles.

@@ -50,7 +50,6 @@ need_release() {
 cargo_test() {
   [ -z "${CLUSTERD_BIN:-}" ] || need_executable dev
   prepare_build dev
-  use_test_node_settings
   make_work_directory
 
   (cd "$ROOT" && cargo test --locked "$@") | tee "$WORK/output"

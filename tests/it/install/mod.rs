@@ -162,3 +162,12 @@ fn a_failed_start_shows_the_journal_and_the_users_file_is_kept() {
     assert!(host.read(CONFIG).starts_with("# mine\nnode-name: n1\n"));
     assert_eq!(host.read("etc/clusterd/config.yaml.backup-1"), own);
 }
+
+#[test]
+fn installing_a_development_build_warns() {
+    let Some(host) = Host::new() else { return };
+    let line = format!("CLUSTERD='{}'; {INSTALL} {JOIN}", env!("CARGO_BIN_EXE_clusterd"));
+
+    let has_warned = host.run(0, &line).contains("warning: This is a development build");
+    assert_eq!(has_warned, env!("CLUSTERD_PROFILE") == "debug");
+}

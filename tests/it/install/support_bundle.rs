@@ -77,7 +77,10 @@ fn collect(dir: &Path, name: &str, secrets: &[&str]) -> BTreeMap<String, String>
 /// The bundle holds the output of `--version` and of `/version`.
 fn assert_names_this_build(files: &BTreeMap<String, String>) {
     let release = env!("CARGO_PKG_VERSION");
-    let built_from = option_env!("CLUSTERD_COMMIT").or(option_env!("CLUSTERD_CHECKOUT_COMMIT"));
+
+    // Read when the test runs, so that a commit does not recompile the tests.
+    let from_scripts = std::env::var("CLUSTERD_COMMIT").ok();
+    let built_from = from_scripts.as_deref().or(option_env!("CLUSTERD_CHECKOUT_COMMIT"));
     let built_from = built_from.filter(|commit| !commit.is_empty()).unwrap_or("unknown");
     let commit = built_from.trim_end_matches("-dirty");
     let short = format!("{}{}", &commit[..7], &built_from[commit.len()..]);

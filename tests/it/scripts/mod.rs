@@ -34,7 +34,7 @@ stand_in cargo 'out=$CARGO_TARGET_DIR/release/build/librocksdb-sys-0/out
 mkdir -p "$out" && : >"$out/librocksdb.a"
 echo "Executable stand-in (/bin/sh)"'
 unset CLUSTERD_BIN BENCH_LOAD
-export XDG_CACHE_HOME=$PWD CARGO_TARGET_DIR=$PWD/target DEV_CLUSTER_DIR=$PWD/state
+export BUILD_ANYWAY=1 XDG_CACHE_HOME=$PWD CARGO_TARGET_DIR=$PWD/target DEV_CLUSTER_DIR=$PWD/state
 PATH=$PWD:$PATH "$0/$1" "$2"
 "#;
 
@@ -200,6 +200,32 @@ fn a_cut_download_changes_nothing() {
 #[test]
 fn a_cut_installer_changes_nothing() {
     case_succeeds("install.sh", "a_cut_installer_does_nothing", &["minisign"]);
+}
+
+#[test]
+fn available_memory_is_that_of_the_tightest_cgroup() {
+    case_succeeds("build.sh", "finds_the_tightest_limit", &[]);
+}
+
+#[test]
+fn builds_choose_their_parallelism_by_the_memory() {
+    case_succeeds("build.sh", "fits_the_parallelism_to_the_memory", &[]);
+}
+
+#[test]
+fn a_first_build_is_refused_without_enough_memory_or_disk() {
+    case_succeeds("build.sh", "refuses_a_first_build_that_cannot_fit", &[]);
+}
+
+#[test]
+fn benchmarks_refuse_a_development_build() {
+    let script = match env!("CLUSTERD_PROFILE") {
+        "release" => r#". "$0/lib.sh"; is_optimized "$1""#,
+        _ => {
+            r#"CLUSTERD_BIN=$1 "$0/bench" queues --help 2>&1 | grep '^error: .*development build'"#
+        }
+    };
+    succeeds(script, &[env!("CARGO_BIN_EXE_clusterd")]);
 }
 
 #[test]

@@ -19,6 +19,8 @@ const MECHANISMS: &[Mechanism] = &[
     Mechanism { sign: "reqwest::Client::builder", owners: &["stdx/connector.rs"] },
     Mechanism { sign: "ClientConfig::builder", owners: &["stdx/tls/"] },
     Mechanism { sign: "load_native_certs", owners: &["stdx/tls/"] },
+    // No profile would check it.
+    Mechanism { sign: " debug_assert", owners: &["stdx/build_info.rs"] },
     Mechanism { sign: ">>= 7", owners: &["stdx/varint.rs"] },
     Mechanism { sign: "\"application/grpc\"", owners: &["runtime/grpc", "ingress/", "etcd/"] },
 ];

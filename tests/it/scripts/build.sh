@@ -1,0 +1,69 @@
+# The cases of tests/it/scripts/mod.rs for scripts/lib.d, on a simulated machine with 16 cores and 32 GB.
+# shellcheck shell=bash
+unset BUILD_ANYWAY CARGO_BUILD_JOBS CI INCREMENTAL RUSTC_WRAPPER
+export CARGO_TARGET_DIR=$PWD/target FAKE_MACHINE=$PWD CLUSTERD_COMMIT=1234567
+# shellcheck source=scripts/lib.sh
+. "$SCRIPTS/lib.sh"
+
+nproc() { echo 16; }
+df() { echo "${FREE_DISK:-100000}"; }
+need_build_tools() { :; }
+
+mkdir -p proc/self sys/fs/cgroup/{,memory/}outer/inner
+echo "MemAvailable: $((32000 * 1024)) kB" >proc/meminfo
+printf '%s\n' 4:memory:/outer/inner 0::/outer/inner >proc/self/cgroup
+
+# leave MEGABYTES: limits the parent cgroup, whose other processes use 500 MB.
+leave() {
+  echo $((($1 + 500) << 20)) >sys/fs/cgroup/outer/memory.max
+  printf 'anon %s\nfile %s\n' $((500 << 20)) $((900 << 20)) >sys/fs/cgroup/outer/memory.stat
+}
+
+# refuses TEXT COMMAND...
+refuses() {
+  if (set +x && "${@:2}") 2>error; then return 1; fi
+  grep -F -- "$1" error
+}
+
+finds_the_tightest_limit() {
+  echo max >sys/fs/cgroup/outer/inner/memory.max
+  echo 9223372036854771712 >sys/fs/cgroup/memory/memory.limit_in_bytes
+  [ "$(available_megabytes)" = 32000 ]
+
+  leave 9000
+  [ "$(available_megabytes)" = 9000 ]
+
+  echo $((4000 << 20)) >sys/fs/cgroup/memory/outer/inner/memory.limit_in_bytes
+  echo "total_rss $((100 << 20))" >sys/fs/cgroup/memory/outer/inner/memory.stat
+  [ "$(available_megabytes)" = 3900 ]
+}
+
+choices() (
+  configure_build dev
+  echo "$CARGO_BUILD_JOBS jobs${SAVE_MEMORY:+, one thread}${LIBRARY_LOCK:+, lock}${INCREMENTAL_DIR:+, incremental}"
+)
+
+fits_the_parallelism_to_the_memory() {
+  [ "$(choices)" = '16 jobs' ]
+  [ "$(CARGO_BUILD_JOBS=3 choices)" = '3 jobs' ]
+
+  CLUSTERD_COMMIT+=-dirty
+  [ "$(choices)" = '16 jobs, incremental' ]
+  leave 12000
+  [ "$(choices)" = '8 jobs, lock' ]
+  leave 7100
+  [ "$(choices)" = '4 jobs, one thread, lock' ]
+}
+
+refuses_a_first_build_that_cannot_fit() {
+  FREE_DISK=1024 refuses 'but 1.0 GB are free' configure_build dev
+
+  leave 4096
+  refuses 'of memory, but 4.0 GB are available' configure_build dev
+  (BUILD_ANYWAY=1 configure_build dev)
+
+  mkdir -p target/debug/deps
+  touch target/debug/deps/libclusterd-0.rlib
+  configure_build dev 2>error
+  grep '^warning: this build needs' error
+}
