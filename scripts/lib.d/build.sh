@@ -7,7 +7,7 @@ BUILD_DISK=6000
 # The average memory of the dependencies' compilers, when the largest ones run together.
 JOB_MEGABYTES=1500
 # With less to spare than this, the library is compiled on one thread.
-SPARE_MEGABYTES=3000
+SPARE_MEGABYTES=2000
 # What one compiler of the library or of its unit tests may need, without and with incremental compilation.
 LIBRARY_MEGABYTES=10000
 INCREMENTAL_MEGABYTES=14000

@@ -8,8 +8,8 @@ STAGES=(RocksDB "the dependencies" clusterd)
 PROGRESS_INTERVAL=60
 
 # Seconds on the reference machine for each stage: work that uses one core, and work that cores share.
-SERIAL_SECONDS=(15 30 260)
-SHARED_SECONDS=(400 670 570)
+SERIAL_SECONDS=(15 30 300)
+SHARED_SECONDS=(100 700 100)
 RELEASE_SHARED_SECONDS=(400 1340 1140)
 # The number of cores that each stage can keep busy.
 USEFUL_CORES=(6 16 16)
