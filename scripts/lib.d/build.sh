@@ -54,8 +54,6 @@ wants_incremental() {
   [[ $CLUSTERD_COMMIT = *-dirty || -d $CARGO_TARGET_DIR/incremental ]]
 }
 
-use_incremental() { INCREMENTAL_DIR=$CARGO_TARGET_DIR/incremental; }
-
 # configure_build PROFILE [TRIPLE]: checks that the build fits, and chooses its parallelism. Compiles nothing.
 configure_build() {
   local jobs memory library=$LIBRARY_MEGABYTES
@@ -75,7 +73,7 @@ configure_build() {
   [ "$memory" -ge $((${BUILD_MEMORY[$1]} + SPARE_MEGABYTES)) ] || SAVE_MEMORY=1
 
   if [ "$1" = dev ] && wants_incremental "$memory"; then
-    use_incremental
+    INCREMENTAL_DIR=$CARGO_TARGET_DIR/incremental
     library=$INCREMENTAL_MEGABYTES
   fi
   [ "$memory" -ge $((2 * library)) ] || LIBRARY_LOCK=$CARGO_TARGET_DIR/library.lock
@@ -85,6 +83,12 @@ configure_build() {
 prepare_build() {
   configure_build "$@"
   need_rocksdb "$@"
+}
+
+# The unit tests of the whole library need more than the executable. Call this before prepare_build.
+need_unit_test_resources() {
+  BUILD_MEMORY["dev"]=$LIBRARY_MEGABYTES
+  need_resources $LIBRARY_MEGABYTES $BUILD_DISK "$(profile_directory dev)/.fingerprint/*/test-lib-clusterd"
 }
 
 # build_executable PROFILE

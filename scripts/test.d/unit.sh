@@ -54,5 +54,4 @@ use_unit_test_slice() {
   # Cargo keeps separate results for each path of a wrapper.
   ln -sf "$ROOT/scripts/test.d/rustc-slice" "$slice/rustc"
   export RUSTC_WORKSPACE_WRAPPER=$slice/rustc
-  use_incremental
 }

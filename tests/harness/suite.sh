@@ -49,6 +49,7 @@ need_release() {
 # cargo_test ARGUMENT...: unlike `cargo test`, it fails if the filter matches nothing.
 cargo_test() {
   [ -z "${CLUSTERD_BIN:-}" ] || need_executable dev
+  [ "$1" != --lib ] || need_unit_test_resources
   prepare_build dev
   make_work_directory
 
@@ -74,7 +75,7 @@ run_clean_ups() {
 
 # Sets WORK. It is not in /tmp, which may be in memory.
 make_work_directory() {
-  WORK=$(mktemp -d -p /var/tmp)
+  WORK=$(mktemp -d -p "${TMPDIR:-/var/tmp}")
   at_exit remove_work_directory
 }
 
