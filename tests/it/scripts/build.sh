@@ -67,3 +67,17 @@ refuses_a_first_build_that_cannot_fit() {
   configure_build dev 2>error
   grep '^warning: this build needs' error
 }
+
+# Before Cargo compiles anything, it makes a directory for each unit, named by a hash of all its settings.
+tests_reuse_every_unit_of_the_executable() {
+  # shellcheck disable=SC2016 # the wrapper expands them
+  printf '#!/bin/sh\n%s\n' 'case $* in *--out-dir*) exit 1 ;; *) exec "$@" ;; esac' >compile-nothing
+  chmod +x compile-nothing
+  export RUSTC_WRAPPER=$PWD/compile-nothing
+
+  CARGO_TARGET_DIR=$PWD/up refuses 'could not compile' build_executable dev
+  refuses 'could not compile' cargo test --locked --no-run --manifest-path "$ROOT/Cargo.toml"
+
+  compgen -G 'up/debug/.fingerprint/clusterd-*'
+  [ -z "$(comm -23 <(ls up/debug/.fingerprint) <(ls target/debug/.fingerprint))" ]
+}

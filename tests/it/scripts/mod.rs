@@ -218,6 +218,11 @@ fn a_first_build_is_refused_without_enough_memory_or_disk() {
 }
 
 #[test]
+fn the_tests_compile_nothing_again_that_up_has_compiled() {
+    case_succeeds("build.sh", "tests_reuse_every_unit_of_the_executable", &["cargo"]);
+}
+
+#[test]
 fn benchmarks_refuse_a_development_build() {
     let script = match env!("CLUSTERD_PROFILE") {
         "release" => r#". "$0/lib.sh"; is_optimized "$1""#,
