@@ -1,7 +1,8 @@
 //! Runs blocking work on tokio's thread pool, exactly as `tokio::task::spawn_blocking` does.
 //!
-//! tokio compiles its task code again for each closure, about 70 functions each time. Here the closure and its
-//! result are boxed, so all callers share one copy. The two allocations are small beside a change of thread.
+//! tokio compiles its task code again for each closure, about 70 functions each time. Here the closure
+//! and its result are boxed, so all callers share one copy. The two allocations are small beside a
+//! change of thread.
 
 use std::any::Any;
 use std::marker::PhantomData;

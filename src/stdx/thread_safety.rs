@@ -1,11 +1,12 @@
 //! Lets the compiler prove once that a large struct is `Send` and `Sync`.
 //!
-//! rustc proves these traits by visiting every type that a struct contains, and caches the result only for one
-//! set of `where` clauses. `#[async_trait]` gives most methods their own clauses, so each would repeat the proof,
-//! which takes seconds for the API server's state. An explicit implementation ends the search.
+//! rustc proves these traits by visiting every type that a struct contains, and caches the result only
+//! for one set of `where` clauses. `#[async_trait]` gives most methods their own clauses, so each would
+//! repeat the proof, which takes seconds for the API server's state. An explicit implementation ends
+//! the search.
 
-/// Implements `Send` and `Sync` for a struct. It compiles only if it lists every field and each has both traits,
-/// so it never claims more than the compiler would derive.
+/// Implements `Send` and `Sync` for a struct. It compiles only if it lists every field and each has
+/// both traits, so it never claims more than the compiler would derive.
 macro_rules! prove_send_and_sync {
     ($name:ident: $($field:ident),+ $(,)?) => {
         // The documentation keeps showing the derived implementations.

@@ -295,9 +295,7 @@ shutdownGracePeriodByPodPriority:
         "--shutdown-grace-period-by-pod-priority=0=9s,5=3s",
         "--eviction-hard=memory.available<1Gi,nodefs.available<3%",
     ];
-    // The test scripts set the last one in the environment, which overrides the file.
-    let is_overridden = std::env::var_os("CLUSTERD_EVICTION_HARD").is_some();
-    let expected = server_flags("", &flags[..flags.len() - usize::from(is_overridden)]);
+    let expected = server_flags("", &flags);
 
     let mut loaded = server(&key);
     loaded.kubelet.kubelet_config = None;
