@@ -9,6 +9,19 @@ use clusterd::object::Value;
 use clusterd::object::schema::decode::{self, Validation};
 use clusterd::object::schema::{builtin, encode};
 
+/// Protobuf cannot tell a zero divisor from an unset one, so the decoder leaves it out. The API server
+/// writes it again when it normalizes zero values.
+fn remove_zero_divisors(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_zero_divisors),
+        Value::Object(fields) => {
+            fields.retain(|name, value| name != "divisor" || value != "0");
+            fields.values_mut().for_each(remove_zero_divisors);
+        }
+        _ => {}
+    }
+}
+
 #[test]
 #[ignore = "needs a Kubernetes tree: set KUBERNETES_TREE"]
 fn upstream_fixtures_decode_identically_in_every_encoding() {
@@ -30,12 +43,19 @@ fn upstream_fixtures_decode_identically_in_every_encoding() {
         let body = read("yaml").expect("a YAML fixture");
         let from_yaml = decode::yaml(&body, Some(root), Validation::Strict).expect("YAML").value;
         assert_eq!(from_yaml, raw, "{gvk}: YAML");
+
+        let mut expected = raw.clone();
+        remove_zero_divisors(&mut expected);
         let body = read("pb").expect("a protobuf fixture");
         let types = |gvk: &_| builtin().root(gvk);
         let (decoded_gvk, from_protobuf) = decode::protobuf(&body, &types).expect("protobuf");
-        assert_eq!((&decoded_gvk, &from_protobuf), (gvk, &raw), "{gvk}: protobuf");
+        assert_eq!((&decoded_gvk, &from_protobuf), (gvk, &expected), "{gvk}: protobuf");
         let again = encode::protobuf(gvk, &raw, root);
-        assert_eq!(decode::protobuf(&again, &types).expect("protobuf").1, raw, "{gvk}: encoded");
+        assert_eq!(
+            decode::protobuf(&again, &types).expect("protobuf").1,
+            expected,
+            "{gvk}: encoded"
+        );
     }
     assert!(count > 60, "only {count} fixtures were found");
 }
