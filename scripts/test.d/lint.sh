@@ -24,8 +24,11 @@ lint_scripts() {
   done
 }
 
+# The lints may run beside the browser test, and `npm ci` would remove its modules.
+with_node_modules() { flock --close "$WORK/node_modules.lock" "$@"; }
+
 # Types, lints, unit tests, and whether the committed bundle is that of the source.
-check_dashboard() { (cd embedded/dashboard && npm ci --silent && npm run --silent check); }
+check_dashboard() { (cd embedded/dashboard && with_node_modules npm ci --silent && npm run --silent check); }
 
 # Advisories are left to scripts/audit: they need the network, and appear without any change of ours.
 check_dependencies() { cargo deny --locked check --hide-inclusion-graph bans licenses sources; }
