@@ -1,6 +1,7 @@
-//! The results of the checks in [`super::data_guard`], and their metric.
+//! The results of the checks in [`super::data_guard`] and [`super::lineage_guard`], and their metric.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -10,11 +11,37 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::runtime::pod::model::PodModel;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
+/// Every volume is unverified for a moment after a restore of the cluster, which is no reason for an alert.
+const UNVERIFIED_GRACE: Duration = Duration::from_secs(120);
+
+/// Why no container may start on data that is present.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Objection {
+    #[error("the volume comes from a snapshot, and there may be newer data than this node has")]
+    Unverified,
+    #[error("the data on this node is outdated, because the volume is now on node {0}")]
+    Moved(String),
+    #[error("the data on this node is outdated: it is of generation {found}, not {expected}")]
+    Superseded { found: u64, expected: u64 },
+}
+
+#[derive(Default)]
+struct Check {
+    is_missing: bool,
+    objection: Option<Objection>,
+    /// From when the objection counts as missing data.
+    alarm: Option<Instant>,
+}
+
+fn claim_of(model: &PodModel, record: &MountRecord) -> ObjectKey {
+    ObjectKey::new(model.pod.namespace(), record.claim.as_deref().unwrap_or(""))
+}
+
 /// What the node knows about the data of its pods' volumes.
 #[derive(Default)]
 pub(crate) struct DataGuard {
-    /// Whether the data was missing at the last check, by pod uid and claim.
-    checks: Mutex<BTreeMap<String, BTreeMap<ObjectKey, bool>>>,
+    /// The last results, by pod uid and claim.
+    checks: Mutex<BTreeMap<String, BTreeMap<ObjectKey, Check>>>,
     pub(super) first_revision: OnceCell<u64>,
 }
 
@@ -30,15 +57,44 @@ impl DataGuard {
         record: &MountRecord,
         is_missing: bool,
     ) -> bool {
-        let claim = ObjectKey::new(model.pod.namespace(), record.claim.as_deref().unwrap_or(""));
         let mut checks = self.checks.lock();
+        let claims = checks.entry(record.pod.clone()).or_default();
+        let check = claims.entry(claim_of(model, record)).or_default();
 
-        checks.entry(record.pod.clone()).or_default().insert(claim, is_missing) != Some(is_missing)
+        std::mem::replace(&mut check.is_missing, is_missing) != is_missing
+    }
+
+    pub(super) fn set_objection(
+        &self,
+        model: &PodModel,
+        record: &MountRecord,
+        objection: Option<Objection>,
+    ) {
+        let mut checks = self.checks.lock();
+        let claims = checks.entry(record.pod.clone()).or_default();
+        let check = claims.entry(claim_of(model, record)).or_default();
+
+        check.alarm = match objection {
+            Some(Objection::Unverified) => check.alarm.or(Some(Instant::now() + UNVERIFIED_GRACE)),
+            Some(_) => Some(Instant::now()),
+            None => None,
+        };
+        check.objection = objection;
+    }
+
+    pub(super) fn objection(&self, model: &PodModel, record: &MountRecord) -> Option<Objection> {
+        self.checks.lock().get(&record.pod)?.get(&claim_of(model, record))?.objection.clone()
+    }
+
+    pub(super) fn has_superseded_data(&self, uid: &str) -> bool {
+        let checks = self.checks.lock();
+        let mut own = checks.get(uid).into_iter().flatten();
+        own.any(|(_, check)| matches!(check.objection, Some(Objection::Superseded { .. })))
     }
 
     pub(super) fn missing_claims(&self, uid: &str) -> Vec<String> {
         let checks = self.checks.lock();
-        let missing = checks.get(uid).into_iter().flatten().filter(|(_, is_missing)| **is_missing);
+        let missing = checks.get(uid).into_iter().flatten().filter(|(_, check)| check.is_missing);
 
         missing.map(|(claim, _)| claim.name.clone()).collect()
     }
@@ -46,8 +102,9 @@ impl DataGuard {
     /// Writes `clusterd_volume_data_missing`, with one series for each claim that a pod needs.
     pub(crate) fn write_metrics(&self, out: &mut String) {
         let mut claims: BTreeMap<ObjectKey, bool> = BTreeMap::new();
-        for (claim, is_missing) in self.checks.lock().values().flatten() {
-            *claims.entry(claim.clone()).or_default() |= *is_missing;
+        for (claim, check) in self.checks.lock().values().flatten() {
+            let is_outdated = check.alarm.is_some_and(|time| time <= Instant::now());
+            *claims.entry(claim.clone()).or_default() |= check.is_missing || is_outdated;
         }
         if claims.is_empty() {
             return;
@@ -55,7 +112,7 @@ impl DataGuard {
 
         let mut family = ScrapeTimeFamily::new(
             "clusterd_volume_data_missing",
-            "Whether a pod waits because the data that its volume has held is missing",
+            "Whether a pod waits because the data that its volume has held is missing or outdated",
         );
         for (claim, is_missing) in &claims {
             let labels = [

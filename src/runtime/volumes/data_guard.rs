@@ -11,12 +11,13 @@ use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::json;
 
-use super::builtin;
+use super::copies::{description, promotion};
 use super::presence::{Contents, Location};
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::get_api_object;
 use super::state::write_options;
 use super::system::run_on_blocking_thread;
+use super::{builtin, disk_failure, lineage_guard};
 use crate::client::PatchKind;
 use crate::model::storage::ClaimOrVolume;
 use crate::model::volume_operations::{HELD_MESSAGE, is_held};
@@ -80,7 +81,11 @@ pub(super) async fn check(
 ) -> Result<Option<Clearance>> {
     let Some(location) = Location::of(kubelet, record) else { return Ok(None) };
     let guard = &kubelet.volumes.data_guard;
-    let contents = location.inspect(record).await?;
+    let contents = inspect(kubelet, &location, record).await.inspect_err(|error| {
+        if disk_failure::is_cause_of(error) {
+            guard.set_missing(model, record, true);
+        }
+    })?;
 
     let was_mounted = record.state.path.is_some();
     if was_mounted && is_as_pod_left_it(kubelet, record, contents).await? {
@@ -113,7 +118,14 @@ pub(super) async fn check(
         }
         return Err(missing.into());
     }
+
+    lineage_guard::check(kubelet, model, record, &volume).await?;
     if is_lost {
+        if let VolumeBackend::LocalPath { handle, .. } = record.source.clone() {
+            let store = &kubelet.volumes.copies;
+            store.with_lock(move |store| description::forget(store, &handle)).await?;
+        }
+
         let message = format!("starting with an empty volume in {}", location.path.display());
         record_claim_event(kubelet, &volume, "EmptyVolumeAccepted", message);
     }
@@ -126,6 +138,14 @@ pub(super) async fn check(
         to_record: must_record.then_some(volume),
         replaces_data: is_lost,
     }))
+}
+
+async fn inspect(kubelet: &Kubelet, location: &Location, record: &MountRecord) -> Result<Contents> {
+    if let VolumeBackend::LocalPath { handle, .. } = &record.source {
+        promotion::ensure_decided(&kubelet.volumes.copies, handle).await?;
+    }
+
+    location.inspect(record).await
 }
 
 /// Fails if a disk of a storage area network is blank although it has held data, as when its LUN was

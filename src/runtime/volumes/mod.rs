@@ -3,7 +3,8 @@
 //! [`content`] computes the files of configMap, secret, projected and downwardAPI volumes, and [`atomic`]
 //! writes them. [`host`] handles hostPath, emptyDir and subPath. Claims, NFS and CSI volumes may wait for
 //! other systems, so the async `manager` handles them. `data_guard` keeps containers off a node-local
-//! volume whose data is missing. `copies` backs up, restores and moves local-path volumes.
+//! volume whose data is missing, and `lineage_guard` off one whose data is outdated. `copies` backs up,
+//! restores and moves local-path volumes.
 
 pub mod atomic;
 pub(super) mod attachment;
@@ -14,10 +15,12 @@ pub(crate) mod credentials;
 mod data_checks;
 mod data_guard;
 mod deletion;
+mod disk_failure;
 mod expand;
 mod flex;
 pub mod host;
 mod huge_pages;
+mod lineage_guard;
 mod local_path;
 pub(crate) mod manager;
 mod mounter;

@@ -17,7 +17,10 @@ use super::local_path::Volume;
 use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
 use super::state::RETRY;
-use super::{Volumes, builtin, data_guard, expand, flex, is_managed, resolve, san, system, tree};
+use super::{
+    Volumes, builtin, data_guard, expand, flex, is_managed, lineage_guard, resolve, san, system,
+    tree,
+};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
@@ -73,6 +76,7 @@ pub(super) async fn run(
     }
 
     let mut drivers = kubelet.volumes.drivers.subscribe();
+    let mut changes = kubelet.volumes.changed.subscribe();
     let mut mounter = Mounter {
         kubelet,
         model,
@@ -96,10 +100,15 @@ pub(super) async fn run(
         let retry = stop.run_until_cancelled(mounter.update_records()).await.flatten();
         let delay = delay.into_iter().chain(retry).min();
 
+        // A promotion or a new description ends this wait without a change of any API object.
+        let guard = &mounter.kubelet.volumes.data_guard;
+        let is_superseded = guard.has_superseded_data(mounter.model.pod.uid());
+
         tokio::select! {
             () = stop.cancelled() => {}
             () = data_guard::data_returned(&mounter.kubelet, mounter.model.pod.uid()) => {}
             () = wake.notified() => {}
+            _ = changes.changed(), if is_superseded => {}
             _ = drivers.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
         }
@@ -265,8 +274,9 @@ pub(super) async fn remount_if_node_local(
     volume: &core::Volume,
 ) -> Result<()> {
     let record = kubelet.volumes.records.get(model.pod.uid(), &volume.name);
-    if record.is_some_and(|record| Location::of(kubelet, &record).is_some()) {
+    if let Some(record) = record.filter(|record| Location::of(kubelet, record).is_some()) {
         mount(kubelet, model, volume).await?;
+        lineage_guard::check_mounted(kubelet, model, &record).await?;
     }
 
     Ok(())

@@ -15,10 +15,10 @@ use anyhow::{Context, Result};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
-use super::builtin;
 use super::local_path::Volume;
 use super::record::{MountRecord, VolumeBackend};
 use super::system::{self, run_on_blocking_thread};
+use super::{builtin, disk_failure};
 use crate::runtime::Kubelet;
 
 /// The extended attribute of a directory that may be empty.
@@ -114,6 +114,8 @@ enum Found {
 }
 
 fn inspect_path(path: &Path) -> io::Result<Found> {
+    disk_failure::probe(path)?;
+
     let kind = match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
         found => found?.file_type(),

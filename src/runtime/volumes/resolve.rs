@@ -13,6 +13,7 @@ use crate::model::local_path;
 use crate::model::storage::affinity_admits;
 use crate::object::csi_migration::{self, Migrated};
 use crate::object::quantity::Quantity;
+use crate::object::rehearsal::RUN_UNCONFINED;
 use crate::reconcile::Object;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
@@ -83,6 +84,19 @@ pub(super) async fn resolve_mount_record(
         },
     };
 
+    // The host itself connects to these, so the confinement of pods does not cover them.
+    if host.network.is_confined()
+        && matches!(
+            record.source,
+            VolumeBackend::Nfs(_) | VolumeBackend::San(_) | VolumeBackend::Flex(_)
+        )
+    {
+        ensure!(
+            model.pod.annotation(RUN_UNCONFINED) == Some("true"),
+            "this cluster is a rehearsal, and its original may be using this storage: to mount it \
+             anyway, create the pod with the annotation {RUN_UNCONFINED}=true"
+        );
+    }
     if let VolumeBackend::Flex(source) = &record.source {
         check_name(&source.driver)?;
     }

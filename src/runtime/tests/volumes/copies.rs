@@ -15,20 +15,20 @@ use crate::runtime::volumes::copies::service::VolumeService;
 use crate::volume_data::frames::{self, Frame};
 use crate::volume_data::job::Origin;
 
-fn origin() -> Origin {
+pub(super) fn origin() -> Origin {
     Origin { handle: "pvc-1".to_owned(), ..Origin::default() }
 }
 
 /// It has no limit, so that the test does not depend on the free space of its disk.
-fn keep() -> Keep {
+pub(super) fn keep() -> Keep {
     Keep { origin: origin(), reason: KeepReason::Deleted, seconds: None }
 }
 
-fn promote(from: Candidate) -> Request {
+pub(super) fn promote(from: Candidate) -> Request {
     Request::Promote { volume: origin(), from, token: "t".to_owned(), displaced: keep() }
 }
 
-async fn ask(kubelet: &SharedKubelet, request: Request) -> anyhow::Result<Value> {
+pub(super) async fn ask(kubelet: &SharedKubelet, request: Request) -> anyhow::Result<Value> {
     let first = Frame::request(&request)?.encode().map(hyper::body::Frame::data);
     let body = StreamBody::new(stream::iter([first]).chain(stream::pending())).boxed_unsync();
     let response = VolumeService(kubelet.clone()).open(SERVICE_PATH, body)?;
@@ -40,12 +40,12 @@ async fn ask(kubelet: &SharedKubelet, request: Request) -> anyhow::Result<Value>
     }
 }
 
-async fn assert_refused(kubelet: &SharedKubelet, request: Request, reason: &str) {
+pub(super) async fn assert_refused(kubelet: &SharedKubelet, request: Request, reason: &str) {
     let message = ask(kubelet, request).await.unwrap_err().to_string();
     assert!(message.contains(reason), "{message}");
 }
 
-async fn oldest_copy(kubelet: &SharedKubelet) -> Candidate {
+pub(super) async fn oldest_copy(kubelet: &SharedKubelet) -> Candidate {
     let inventory = ask(kubelet, Request::Inventory).await.unwrap();
     Candidate::Kept(inventory["kept"][0]["id"].as_str().unwrap().to_owned())
 }
@@ -77,10 +77,11 @@ async fn deleted_data_is_kept_and_its_promotion_starts_a_waiting_pod() {
     fixture.assert_pod_waits(&kubelet, "second").await;
     assert_refused(&kubelet, Request::Send { volume: origin(), is_final: true }, "missing").await;
 
+    let digest = fixture.node_annotation(INVENTORY_DIGEST);
     let promotion = promote(oldest_copy(&kubelet).await);
     ask(&kubelet, promotion.clone()).await.unwrap();
     fixture.wait_for_data_mount("second").await;
-    fixture.wait_until(|fixture| fixture.node_annotation(INVENTORY_DIGEST).is_null()).await;
+    fixture.wait_until(|fixture| fixture.node_annotation(INVENTORY_DIGEST) != digest).await;
 
     ask(&kubelet, promotion).await.unwrap();
     assert_eq!(fs::read(dir.join("rows")).unwrap(), b"1");
@@ -99,7 +100,7 @@ async fn a_promoted_empty_copy_is_intact_and_displaces_the_live_data() {
     ask(&kubelet, promote(Candidate::Kept("0123abcd".to_owned()))).await.unwrap();
 
     let live = ask(&kubelet, Request::Inspect { volume: origin() }).await.unwrap();
-    assert_eq!(live, json!({"isPresent": true, "token": "t"}));
+    assert!(live["isPresent"] == true && live["token"] == "t", "{live}");
     assert!(!dir.join("rows").exists());
 
     let Candidate::Kept(displaced) = oldest_copy(&kubelet).await else { unreachable!() };
@@ -129,11 +130,16 @@ async fn unsafe_requests_are_refused() {
     fixture.create_pod("web", pod_with_claim()).await;
     fixture.wait_for_data_mount("web").await;
 
+    let huge = Origin { enforce_size: true, capacity_bytes: 1 << 60, ..origin() };
     let outside = Origin { handle: "../pods".to_owned(), ..origin() };
     for (request, reason) in [
         (Request::Inspect { volume: outside }, "not a volume handle"),
         (Request::SendKept { id: "../../..".to_owned() }, "not a backup's ID"),
         (promote(Candidate::Slot(Slot::Incoming)), "no complete copy"),
+        (Request::Preserve { id: "../../..".to_owned() }, "not a backup's ID"),
+        (Request::SendSet { volumes: Vec::new(), is_final: false }, "no volume"),
+        (Request::ReceiveSet { volumes: vec![origin(), origin()] }, "twice"),
+        (Request::ReceiveSet { volumes: vec![huge] }, "too full"),
         (Request::Retire(keep()), "still uses"),
         // The fake engine has no cgroups.
         (Request::Send { volume: origin(), is_final: false }, "cannot pause pod web"),

@@ -39,7 +39,7 @@ impl Fixture {
     }
 }
 
-async fn wait_for_gauge(fixture: &Fixture, host: &SharedKubelet, value: u8) {
+pub(super) async fn wait_for_gauge(fixture: &Fixture, host: &SharedKubelet, value: u8) {
     let sample = format!("{GAUGE} {value}");
     fixture
         .wait_until(|_| {

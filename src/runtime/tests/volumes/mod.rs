@@ -9,6 +9,7 @@ use crate::runtime::stats;
 
 mod copies;
 mod legacy;
+mod lineage;
 mod missing_data;
 
 const CLAIMS: &str = "persistentvolumeclaims";

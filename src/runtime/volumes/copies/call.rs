@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::interrupt::Interrupt;
 use crate::volume_data::frames::{Frame, Frames, HEARTBEAT};
-use crate::volume_data::job::{Job, Progress};
+use crate::volume_data::job::{Job, Progress, Reserve};
 use crate::volume_data::launch;
 
 /// The number of frames that may wait in each direction.
@@ -26,7 +26,7 @@ pub(super) struct Call {
     /// Cancelled once the job no longer reads the live data.
     pub point_in_time: CancellationToken,
     to_worker: mpsc::Sender<Frame>,
-    /// The first job takes it. No request has a second job that reads data.
+    /// The first job other than `Settle` takes it. No request has a second job that reads data.
     from_leader: Mutex<Option<mpsc::Receiver<Frame>>>,
     to_leader: mpsc::Sender<Frame>,
     progress: watch::Sender<Progress>,
@@ -72,16 +72,17 @@ impl Call {
     }
 
     /// Runs a job in a worker process, and returns its result as JSON.
-    pub async fn run(&self, job: &Job) -> Result<Bytes> {
-        self.wait(self.relay(job)).await?
+    pub async fn run(&self, job: &Job, reserve: Reserve) -> Result<Bytes> {
+        self.wait(self.relay(job, reserve)).await?
     }
 
-    async fn relay(&self, job: &Job) -> Result<Bytes> {
-        let input = match self.from_leader.lock().take() {
+    async fn relay(&self, job: &Job, reserve: Reserve) -> Result<Bytes> {
+        let input = match self.from_leader.lock().take_if(|_| !matches!(job, Job::Settle { .. })) {
             Some(frames) => ReceiverStream::new(frames).map(Ok).boxed(),
             None => stream::pending().boxed(),
         };
-        let mut output = launch::start(job, input).context("cannot start a worker process")?;
+        let mut output =
+            launch::start(job, reserve, input).context("cannot start a worker process")?;
 
         loop {
             let frame = output.next().await.context("the worker ended without a result")??;

@@ -14,6 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::call::Call;
 use super::{live, store};
+use crate::object::backup_hooks::{HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_HOOK};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::Container;
@@ -23,11 +24,6 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::worker::hooks::run_command;
 use crate::runtime::{Kubelet, labels};
 use crate::stdx::duration;
-
-const PRE_HOOK: &str = "backup.clusterd.io/pre-hook";
-const POST_HOOK: &str = "backup.clusterd.io/post-hook";
-const HOOK_CONTAINER: &str = "backup.clusterd.io/hook-container";
-const HOOK_TIMEOUT: &str = "backup.clusterd.io/hook-timeout";
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A hook occupies one of the node's few turns for backups, for which other namespaces wait.
@@ -55,7 +51,7 @@ impl Hooks {
         &mut self,
         kubelet: &Kubelet,
         call: &Call,
-        handle: &str,
+        handles: &[String],
         pods: &BTreeMap<String, Vec<Container>>,
     ) -> Result<()> {
         for (uid, containers) in pods {
@@ -65,7 +61,7 @@ impl Hooks {
             }
 
             self.0.insert(uid.clone(), call.wait(lock_pod(kubelet, uid)).await?);
-            let prepared = prepare_pod(kubelet, call, handle, &model, containers).await;
+            let prepared = prepare_pod(kubelet, call, handles, &model, containers).await;
             prepared.with_context(|| format!("pod {}", model.pod.name()))?;
         }
 
@@ -95,12 +91,12 @@ fn owed_hook_file(kubelet: &Kubelet, uid: &str) -> PathBuf {
 async fn prepare_pod(
     kubelet: &Kubelet,
     call: &Call,
-    handle: &str,
+    handles: &[String],
     model: &PodModel,
     running: &[Container],
 ) -> Result<()> {
     let uid = model.pod.uid();
-    let name = hook_container(kubelet, model, handle)?;
+    let name = hook_container(kubelet, model, handles)?;
     let container = running.iter().find(|it| it.labels.get(labels::CONTAINER) == Some(&name));
 
     // The files of a database that keeps crashing are worth a backup too.
@@ -120,14 +116,15 @@ async fn prepare_pod(
     call.wait(pre_hook.run(kubelet, uid)).await?.context("the pre-hook failed")
 }
 
-/// Returns the container that the annotation names, or else the first that mounts the volume.
-fn hook_container(kubelet: &Kubelet, model: &PodModel, handle: &str) -> Result<String> {
+/// Returns the container that the annotation names, or else the first that mounts one of the volumes.
+fn hook_container(kubelet: &Kubelet, model: &PodModel, handles: &[String]) -> Result<String> {
     if let Some(name) = model.pod.annotation(HOOK_CONTAINER) {
         ensure!(model.unit(name).is_some(), "{HOOK_CONTAINER} names none of its containers");
         return Ok(name.to_owned());
     }
 
-    let mut records = live::mounts(kubelet, handle);
+    let mut records: Vec<_> =
+        handles.iter().flat_map(|handle| live::mounts(kubelet, handle)).collect();
     records.retain(|record| record.pod == model.pod.uid());
 
     let containers = &model.spec().containers;

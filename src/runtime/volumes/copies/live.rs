@@ -1,30 +1,30 @@
-//! Inspects, replaces and retires the live data of a volume, under the lock that pods take to mount it.
+//! Inspects and retires the live data of volumes, under the locks that pods take to mount them.
+//!
+//! The data of a failed disk is missing to [`inspect`], so that the volume can go on elsewhere. To everything
+//! else it is an error: it may be the newest copy once the disk is repaired.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use jiff::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::call::Call;
-use super::promotion::{self, Promotion};
-use super::store::{IMAGE, Pinned, Store};
-use super::{image, slots, space};
+use super::{description, inventory, promotion, space};
 use crate::model::local_path::DRIVER;
-use crate::model::volume_copies::{Candidate, Keep, LiveData, Slot};
+use crate::model::volume_copies::{Keep, LiveData, Slot};
 use crate::runtime::Kubelet;
 use crate::runtime::volumes::local_path::Volume;
 use crate::runtime::volumes::record::{MountRecord, csi_unique_volume_name};
-use crate::runtime::volumes::{presence, system};
+use crate::runtime::volumes::{disk_failure, presence, system};
 use crate::volume_data::job::Origin;
 
 /// How long the node may take to release the volume of a pod that the leader has seen go.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(in crate::runtime::volumes) const IN_USE: &str = "a pod on the node still uses the volume";
 
-pub(super) async fn lock(kubelet: &Kubelet, handle: &str) -> OwnedMutexGuard<()> {
+async fn lock(kubelet: &Kubelet, handle: &str) -> OwnedMutexGuard<()> {
     kubelet.volumes.acquire_named_lock(&csi_unique_volume_name(DRIVER, handle)).await
 }
 
@@ -34,21 +34,38 @@ pub(in crate::runtime::volumes) fn mounts(kubelet: &Kubelet, handle: &str) -> Ve
     kubelet.volumes.records.filter(|record| record.state.path.is_some() && record.id() == id)
 }
 
+/// Locks the volumes in the order of their handles, so that two sets cannot wait for each other.
+pub(super) async fn lock_all(kubelet: &Kubelet, volumes: &[Origin]) -> Vec<OwnedMutexGuard<()>> {
+    let handles: BTreeSet<&String> = volumes.iter().map(|volume| &volume.handle).collect();
+
+    let mut locks = Vec::new();
+    for handle in handles {
+        locks.push(lock(kubelet, handle).await);
+    }
+    locks
+}
+
 pub(super) async fn lock_when_unused(
     kubelet: &Kubelet,
     call: &Call,
-    handle: &str,
-) -> Result<OwnedMutexGuard<()>> {
+    volumes: &[Origin],
+) -> Result<Vec<OwnedMutexGuard<()>>> {
     let deadline = Instant::now() + UNMOUNT_TIMEOUT;
     let mut changes = kubelet.volumes.changed.subscribe();
 
     loop {
-        let lock = call.wait(lock(kubelet, handle)).await?;
-        if mounts(kubelet, handle).is_empty() {
-            return Ok(lock);
+        let locks = call.wait(lock_all(kubelet, volumes)).await?;
+        let mut is_used = false;
+        for volume in volumes {
+            // A pod whose data went missing after its mount waits for a promotion, not the reverse.
+            is_used |= !mounts(kubelet, &volume.handle).is_empty()
+                && find(kubelet, volume).await?.is_present;
+        }
+        if !is_used {
+            return Ok(locks);
         }
 
-        drop(lock);
+        drop(locks);
         ensure!(call.wait(timeout_at(deadline, changes.changed())).await?.is_ok(), IN_USE);
     }
 }
@@ -65,118 +82,43 @@ pub(super) async fn unmount_if_unused(kubelet: &Kubelet, handle: &str) {
 }
 
 pub(super) async fn inspect(kubelet: &Kubelet, origin: &Origin) -> Result<LiveData> {
+    let storage = kubelet.volumes.storage_dir.clone();
+    let mount_point = Volume::new(kubelet, &origin.handle).mount_point;
+    let probed = system::run_on_blocking_thread(move || {
+        disk_failure::probe_with_sync(&storage)?;
+        Ok(disk_failure::probe_with_sync(&mount_point)?)
+    });
+
+    match probed.await.and(find(kubelet, origin).await) {
+        Err(error) if disk_failure::is_cause_of(&error) => {
+            tracing::warn!(volume = origin.handle, "the volume's disk has failed: {error:#}");
+            Ok(LiveData { knows_lineage: true, ..LiveData::default() })
+        }
+        found => found,
+    }
+}
+
+/// Fails if the data cannot be read.
+pub(super) async fn find(kubelet: &Kubelet, origin: &Origin) -> Result<LiveData> {
     let volume = Volume::new(kubelet, &origin.handle);
     // As for pods, a mounted image keeps its data whatever became of its file.
     let is_mounted = origin.enforce_size && system::is_mounted(&volume.mount_point).await?;
 
     let origin = origin.clone();
-    let inspected = kubelet.volumes.copies.with_lock(move |store| {
+    let found = kubelet.volumes.copies.with_lock(move |store| {
         promotion::recover(store)?;
-        if !is_mounted && !presence::is_intact(volume.data(origin.enforce_size))? {
-            return Ok(LiveData::default());
-        }
+        let directory = inventory::directory(store, &origin)?;
+        let is_present = is_mounted || directory.is_some();
 
-        Ok(LiveData { is_present: true, token: promotion::last_token(store, &origin.handle)? })
+        Ok(LiveData {
+            is_present,
+            token: promotion::last_token(store, &origin.handle)?.filter(|_| is_present),
+            directory,
+            standby: inventory::standby_in(&store.slot_dir(Slot::Replica, &origin.handle)),
+            knows_lineage: true,
+        })
     });
-    inspected.await
-}
-
-pub(super) async fn promote(
-    kubelet: &Kubelet,
-    call: &Call,
-    origin: &Origin,
-    from: &Candidate,
-    token: String,
-    displaced: Keep,
-) -> Result<()> {
-    let store = &kubelet.volumes.copies;
-    let reserved = slots::reserve_candidate(kubelet, call, &origin.handle, from).await?;
-    if inspect(kubelet, origin).await?.token.as_ref() == Some(&token) {
-        return Ok(());
-    }
-
-    let mut copy = reserved.data(kubelet, call).await?;
-    let is_image = copy.ends_with(IMAGE);
-    ensure!(origin.enforce_size || !is_image, "the copy needs a StorageClass with enforceSize");
-
-    let scratch = store.with_lock(Store::new_scratch).await?;
-    if origin.enforce_size && !is_image {
-        image::build(kubelet, call, &copy, &scratch.join(IMAGE), origin.capacity_bytes).await?;
-        copy = scratch.join(IMAGE);
-    }
-
-    let _lock = lock_to_replace(kubelet, call, origin).await?;
-    let volume = Volume::new(kubelet, &origin.handle);
-    kubelet.volumes.readers.stop(&origin.handle).await;
-    volume.unmount().await?;
-
-    // The claim may have grown since the image was kept.
-    if is_image && matches!(from, Candidate::Kept(_)) {
-        volume.resize_at_next_mount().await?;
-    }
-
-    let replacement = Replacement {
-        handle: origin.handle.clone(),
-        live: volume.data(origin.enforce_size).to_owned(),
-        copy,
-        copy_dir: reserved.dir.clone(),
-        token,
-        displaced,
-    };
-    let now = kubelet.clock.now();
-    store.with_lock(move |store| replacement.apply(store, now)).await
-}
-
-/// A pod whose data went missing after it had mounted the volume waits for the promotion, not the reverse.
-async fn lock_to_replace(
-    kubelet: &Kubelet,
-    call: &Call,
-    origin: &Origin,
-) -> Result<OwnedMutexGuard<()>> {
-    let lock = call.wait(lock(kubelet, &origin.handle)).await?;
-    if !inspect(kubelet, origin).await?.is_present {
-        return Ok(lock);
-    }
-
-    drop(lock);
-    lock_when_unused(kubelet, call, &origin.handle).await
-}
-
-struct Replacement {
-    handle: String,
-    live: PathBuf,
-    copy: PathBuf,
-    copy_dir: Pinned,
-    token: String,
-    displaced: Keep,
-}
-
-impl Replacement {
-    fn apply(self, store: &Store, now: Timestamp) -> Result<()> {
-        presence::mark_restored(&self.copy)?;
-
-        // An empty directory that stands for missing data must not become a copy that can be restored.
-        let mut displaced = None;
-        if presence::is_intact(&self.live)? {
-            let kept = store.prepare_kept(&self.live, &self.displaced, now)?;
-            displaced = Some(relative(store, &kept)?);
-        } else {
-            store.discard(&self.live)?;
-        }
-
-        let promotion = Promotion {
-            token: self.token,
-            copy: relative(store, &self.copy)?,
-            copy_dir: relative(store, &self.copy_dir)?,
-            live: relative(store, &self.live)?,
-            displaced,
-        };
-        promotion.run(store, &self.handle)
-    }
-}
-
-fn relative(store: &Store, path: &Path) -> Result<PathBuf> {
-    Ok(path.strip_prefix(&store.storage)?.to_owned())
+    found.await
 }
 
 pub(super) async fn retire(kubelet: &Kubelet, call: &Call, keep: Keep) -> Result<()> {
@@ -203,15 +145,18 @@ pub(in crate::runtime::volumes) async fn remove(
         space::relieve_shortage(kubelet).await;
     }
 
-    let places = [volume.directory.clone(), volume.image.clone()];
     let handle = handle.to_owned();
     let now = kubelet.clock.now();
     let kept = kubelet.volumes.copies.with_lock(move |store| {
-        for data in &places {
-            if let Some(keep) = &keep
-                && presence::is_intact(data)?
+        promotion::recover(store)?;
+        for place in description::places(&handle) {
+            let data = store.live_path(&place);
+            if presence::is_intact(&data)?
+                && let Some(keep) = &keep
             {
-                store.keep_if_room(data, keep, now)?;
+                let copy = description::provenance(store, &place)?.into_kept(keep, now);
+                store.keep_if_room(&data, copy)?;
+                tracing::info!(volume = handle, reason = ?keep.reason, "retired the volume's data");
             }
         }
 
@@ -220,7 +165,7 @@ pub(in crate::runtime::volumes) async fn remove(
         if keep.is_none() && !store.is_pinned(&incoming) {
             store.discard(&incoming)?;
         }
-        promotion::forget_token(store, &handle)
+        description::forget(store, &handle)
     });
     kept.await?;
 

@@ -24,7 +24,7 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(60);
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Reader {
-    pub handle: String,
+    pub handles: Vec<String>,
     /// The freezer cgroups that the job has, by pod uid.
     pub cgroups: Mutex<BTreeMap<String, PathBuf>>,
     /// Cancelled once the job no longer reads the live data.
@@ -33,6 +33,10 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    fn reads(&self, handle: &str) -> bool {
+        self.handles.iter().any(|own| own == handle)
+    }
+
     fn can_freeze(&self, pod: &str) -> bool {
         self.cgroups.lock().contains_key(pod)
     }
@@ -42,7 +46,7 @@ impl Reader {
 pub(in crate::runtime) struct Readers(Mutex<Vec<Weak<Reader>>>);
 
 impl Readers {
-    /// Registers a job until the result is dropped. The caller holds the volume's lock.
+    /// Registers a job until the result is dropped. The caller holds the volumes' locks.
     pub(super) fn add(&self, reader: Reader) -> Arc<Reader> {
         let reader = Arc::new(reader);
         let mut readers = self.0.lock();
@@ -59,12 +63,12 @@ impl Readers {
     }
 
     pub fn is_reading(&self, handle: &str) -> bool {
-        self.active().iter().any(|reader| reader.handle == handle)
+        self.active().iter().any(|reader| reader.reads(handle))
     }
 
     /// Ends the jobs that still read a volume. The caller holds the volume's lock.
     pub(super) async fn stop(&self, handle: &str) {
-        for reader in self.active().iter().filter(|reader| reader.handle == handle) {
+        for reader in self.active().iter().filter(|reader| reader.reads(handle)) {
             reader.interrupt.raise("the volume was replaced, moved or deleted during the copy");
             reader.point_in_time.cancelled().await;
         }
@@ -94,7 +98,7 @@ impl Readers {
     /// Waits until a container of `pod` may start on the volume. The pod matters more than a long job, which
     /// fails if it cannot freeze the pod.
     pub async fn admit_container(&self, pod: &str, handle: &str) {
-        for reader in self.active().iter().filter(|reader| reader.handle == handle) {
+        for reader in self.active().iter().filter(|reader| reader.reads(handle)) {
             if reader.can_freeze(pod) {
                 continue;
             }
@@ -124,7 +128,7 @@ mod tests {
         // Like a real job, this one stops reading when it is interrupted.
         let token = CancellationToken::new();
         let reader = readers.add(Reader {
-            handle: "pvc-1".to_owned(),
+            handles: vec!["pvc-1".to_owned()],
             cgroups: Mutex::new([("known".to_owned(), cgroup.path().to_owned())].into()),
             point_in_time: token.child_token(),
             interrupt: Interrupt::new(token),

@@ -1,6 +1,6 @@
-//! Runs a job that reads one point in time of a volume's live data.
+//! Runs a job that reads one point in time of the live data of a set of volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -8,81 +8,121 @@ use bytes::Bytes;
 
 use super::call::Call;
 use super::hooks::Hooks;
-use super::live;
 use super::readers::Reader;
 use super::store::Store;
+use super::{description, live, space};
 use crate::runtime::engine::{Container, State};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::volumes::local_path::Volume;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Kubelet, cgroups, labels};
-use crate::volume_data::job::{Job, Origin, Source};
+use crate::volume_data::job::{Backup, Job, Member, Origin, Repository, Source};
 
-/// The running containers of a volume's pods, by pod uid.
+/// The running containers of the volumes' pods, by pod uid.
 type RunningPods = BTreeMap<String, Vec<Container>>;
+
+/// Where the data goes.
+pub(super) enum Purpose {
+    Backup { repository: Repository, is_manual: bool, previous: Vec<Backup> },
+    Send,
+}
 
 pub(super) async fn read(
     kubelet: &Kubelet,
     call: &Call,
-    origin: &Origin,
-    make_job: impl FnOnce(Source) -> Job,
+    volumes: &[Origin],
+    purpose: Purpose,
 ) -> Result<Bytes> {
+    let result = run_job(kubelet, call, volumes, purpose).await;
+    close(kubelet, volumes).await;
+    result
+}
+
+pub(super) async fn measure(kubelet: &Kubelet, call: &Call, volume: &Origin) -> Result<u64> {
+    let volumes = std::slice::from_ref(volume);
+    let locks = call.wait(live::lock_all(kubelet, volumes)).await?;
+    let directory = open(kubelet, volume).await?;
+
+    // Containers cannot start under the lock, and only an image needs it, to stay mounted.
+    let locks = volume.enforce_size.then_some(locks);
+    let bytes = space::measure(directory).await;
+    drop(locks);
+
+    close(kubelet, volumes).await;
+    bytes
+}
+
+/// Returns the directory with the volume's files. The caller holds its lock, and calls [`close`] later.
+async fn open(kubelet: &Kubelet, origin: &Origin) -> Result<PathBuf> {
     let volume = Volume::new(kubelet, &origin.handle);
-    let lock = call.wait(live::lock(kubelet, &origin.handle)).await?;
     ensure!(
-        live::inspect(kubelet, origin).await?.is_present,
+        live::find(kubelet, origin).await?.is_present,
         "the data in {} is missing, so it was not copied",
         volume.data(origin.enforce_size).display()
     );
 
-    let directory = match origin.enforce_size {
-        true => volume.mount_for_job().await?,
-        false => volume.directory,
-    };
-    let reading = call.point_in_time.clone().drop_guard();
-    let reader = kubelet.volumes.readers.add(Reader {
-        handle: origin.handle.clone(),
-        cgroups: Default::default(),
-        point_in_time: call.point_in_time.clone(),
-        interrupt: call.interrupt.clone(),
-    });
-    drop(lock);
+    let expected = origin.clone();
+    let store = &kubelet.volumes.copies;
+    store.with_lock(move |store| description::ensure_generation(store, &expected)).await?;
 
-    let result = run_job(kubelet, call, &reader, directory, make_job).await;
-    drop(reading);
+    if origin.enforce_size { volume.mount_for_job().await } else { Ok(volume.directory) }
+}
 
-    if origin.enforce_size {
-        live::unmount_if_unused(kubelet, &origin.handle).await;
+async fn close(kubelet: &Kubelet, volumes: &[Origin]) {
+    for volume in volumes {
+        if volume.enforce_size {
+            live::unmount_if_unused(kubelet, &volume.handle).await;
+        }
     }
-    result
 }
 
 async fn run_job(
     kubelet: &Kubelet,
     call: &Call,
-    reader: &Reader,
-    directory: PathBuf,
-    make_job: impl FnOnce(Source) -> Job,
+    volumes: &[Origin],
+    purpose: Purpose,
 ) -> Result<Bytes> {
-    // This comes first, because scratch files tell the next start of clusterd to look for frozen pods.
-    let scratch = kubelet.volumes.copies.with_lock(Store::new_scratch).await?;
-
-    let pods = call.wait(running_pods(kubelet, &reader.handle)).await??;
-    let freezers = freezers(kubelet, &pods).await?;
-    let cgroups = freezers.values().cloned().collect();
-    *reader.cgroups.lock() = freezers;
-
-    let job = make_job(Source { directory, scratch: scratch.to_path_buf(), cgroups });
-    if !matches!(job, Job::Backup { .. }) {
-        return call.run(&job).await;
+    let locks = call.wait(live::lock_all(kubelet, volumes)).await?;
+    let mut sources = Vec::new();
+    let mut pins = Vec::new();
+    for volume in volumes {
+        let directory = open(kubelet, volume).await?;
+        // Scratch files also tell the next start of clusterd to look for frozen pods.
+        let scratch = kubelet.volumes.copies.with_lock(Store::new_scratch).await?;
+        sources.push(Source { directory, scratch: scratch.to_path_buf(), cgroups: Vec::new() });
+        pins.push(scratch);
     }
 
+    let _reading = call.point_in_time.clone().drop_guard();
+    let reader = kubelet.volumes.readers.add(Reader {
+        handles: volumes.iter().map(|volume| volume.handle.clone()).collect(),
+        cgroups: Default::default(),
+        point_in_time: call.point_in_time.clone(),
+        interrupt: call.interrupt.clone(),
+    });
+    drop(locks);
+
+    let pods = call.wait(running_pods(kubelet, &reader.handles)).await??;
+    let freezers = freezers(kubelet, &pods).await?;
+    for source in &mut sources {
+        source.cgroups = freezers.values().cloned().collect();
+    }
+    *reader.cgroups.lock() = freezers;
+
+    let reserve = space::reserve(kubelet)?;
+    let Purpose::Backup { repository, is_manual, previous } = purpose else {
+        return call.run(&Job::Send { sources }, reserve).await;
+    };
+    let members = sources.into_iter().zip(volumes.to_vec());
+    let volumes = members.map(|(source, origin)| Member { source, origin }).collect();
+    let job = Job::Backup { repository, volumes, is_manual, previous };
+
     let mut hooks = Hooks::default();
-    let prepared = hooks.run_pre_hooks(kubelet, call, &reader.handle, &pods).await;
+    let prepared = hooks.run_pre_hooks(kubelet, call, &reader.handles, &pods).await;
     let backup = async {
         let _reading = call.point_in_time.clone().drop_guard();
         prepared?;
-        call.run(&job).await
+        call.run(&job, reserve).await
     };
     let post_hooks = async {
         call.point_in_time.cancelled().await;
@@ -93,15 +133,18 @@ async fn run_job(
 }
 
 /// A pod without a sandbox is left out. It has yet to pass `Readers::admit_container`.
-async fn running_pods(kubelet: &Kubelet, handle: &str) -> Result<RunningPods> {
+async fn running_pods(kubelet: &Kubelet, handles: &[String]) -> Result<RunningPods> {
+    let records = handles.iter().flat_map(|handle| live::mounts(kubelet, handle));
+    let uids: BTreeSet<String> = records.map(|record| record.pod).collect();
+
     let mut pods = RunningPods::new();
-    for record in live::mounts(kubelet, handle) {
-        let listed = kubelet.engine.list(labels::POD_UID, &record.pod).await;
+    for uid in uids {
+        let listed = kubelet.engine.list(labels::POD_UID, &uid).await;
         let mut containers = listed.context("cannot find the containers that use the volume")?;
 
         containers.retain(|container| matches!(container.state, State::Running { .. }));
         if !containers.is_empty() {
-            pods.insert(record.pod, containers);
+            pods.insert(uid, containers);
         }
     }
 

@@ -1,5 +1,7 @@
 //! The node service: checks each request of the leader, and runs it in a task of its own.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -7,16 +9,16 @@ use http_body_util::{BodyExt, StreamBody};
 use serde::Serialize;
 
 use super::call::Call;
-use super::store::Store;
-use super::{live, reading, slots};
+use super::reading::{self, Purpose};
+use super::{description, inventory, live, replacement, slots, space};
 use crate::client::fan_out::StreamingNodeService;
 use crate::client::node::NodeBody;
 use crate::model::local_path::is_valid_volume_handle;
-use crate::model::volume_copies::{Candidate, Keep, Request, SERVICE_PATH};
+use crate::model::volume_copies::{Candidate, Keep, Promotion, Request, SERVICE_PATH, Slot};
 use crate::object::Status;
 use crate::runtime::{Kubelet, SharedKubelet};
 use crate::volume_data::frames::{self, Frame, Frames};
-use crate::volume_data::job::Job;
+use crate::volume_data::job::{Backup, Origin};
 
 pub(in crate::runtime) struct VolumeService(pub SharedKubelet);
 
@@ -48,6 +50,7 @@ async fn serve(kubelet: &Kubelet, call: &Call, mut input: Frames) -> Result<Byte
         bail!("the node does not understand the request: upgrade it to the masters' release");
     };
     validate(&request)?;
+    let is_query = matches!(request, Request::Inventory | Request::Inspect { .. } | Request::Room);
 
     let result = tokio::select! {
         result = dispatch(kubelet, call, request) => result,
@@ -55,69 +58,142 @@ async fn serve(kubelet: &Kubelet, call: &Call, mut input: Frames) -> Result<Byte
     };
 
     // There may be scratch files to erase, and another inventory to publish.
-    kubelet.volumes.changed.send_replace(());
+    if !is_query {
+        kubelet.volumes.changed.send_replace(());
+    }
     result
 }
 
 async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<Bytes> {
+    let store = &kubelet.volumes.copies;
     match request {
-        Request::Inventory => to_json(kubelet.volumes.copies.with_lock(Store::inventory).await),
+        Request::Inventory => to_json(store.with_lock(inventory::report).await),
         Request::Inspect { volume } => to_json(live::inspect(kubelet, &volume).await),
+        Request::Room => to_json(space::room(kubelet).await),
+        Request::Measure { volume, copy } => to_json(match copy {
+            Some(copy) => slots::measure(kubelet, call, &volume.handle, &copy).await,
+            None => reading::measure(kubelet, call, &volume).await,
+        }),
+
         Request::Backup { volume, repository, is_manual } => {
-            reading::read(kubelet, call, &volume, |source| Job::Backup {
-                repository,
-                source,
-                origin: volume.clone(),
-                is_manual,
-            })
-            .await
+            let purpose = Purpose::Backup { repository, is_manual, previous: Vec::new() };
+            let json = reading::read(kubelet, call, &[volume], purpose).await?;
+            let [backup]: [Backup; 1] = serde_json::from_slice(&json)?;
+            to_json(Ok(backup))
         }
-        Request::Send { volume, is_final } => {
-            if is_final {
-                drop(live::lock_when_unused(kubelet, call, &volume.handle).await?);
-            }
-            reading::read(kubelet, call, &volume, |source| Job::Send { source }).await
+        Request::BackupSet { volumes, repository, is_manual, previous } => {
+            let purpose = Purpose::Backup { repository, is_manual, previous };
+            reading::read(kubelet, call, &volumes, purpose).await
         }
-        Request::SendKept { id } => slots::send_kept(kubelet, call, &id).await,
+        Request::Send { volume, is_final } => send(kubelet, call, &[volume], is_final).await,
+        Request::SendSet { volumes, is_final } => send(kubelet, call, &volumes, is_final).await,
+        Request::SendKept { id } => slots::send(kubelet, call, store.kept_dir(&id), None).await,
+        Request::SendReplica { volume, time } => {
+            let dir = store.slot_dir(Slot::Replica, &volume.handle);
+            slots::send(kubelet, call, dir, Some(time)).await
+        }
+
         Request::Restore { volume, repository, id } => {
             slots::restore(kubelet, call, &volume, repository, id).await
         }
-        Request::Receive { volume, slot } => slots::receive(kubelet, call, &volume, slot).await,
+        Request::Receive { volume, slot } => match slot {
+            Slot::Incoming => slots::receive_incoming(kubelet, call, &volume).await,
+            Slot::Replica => slots::receive_replicas(kubelet, call, &[volume]).await,
+        },
+        Request::ReceiveSet { volumes } => slots::receive_replicas(kubelet, call, &volumes).await,
+
         Request::Promote { volume, from, token, displaced } => {
-            to_json(live::promote(kubelet, call, &volume, &from, token, displaced).await)
+            let members = vec![Promotion { volume, from, displaced }];
+            to_json(replacement::promote(kubelet, call, members, token).await)
+        }
+        Request::PromoteSet { members, token } => {
+            to_json(replacement::promote(kubelet, call, members, token).await)
+        }
+        Request::Describe { volume, former } => {
+            let written =
+                store.with_lock(move |store| description::write(store, &volume, former.as_deref()));
+            to_json(written.await)
+        }
+        Request::Preserve { id } => {
+            to_json(store.with_lock(move |store| store.preserve(&id)).await)
         }
         Request::Retire(keep) => to_json(live::retire(kubelet, call, keep).await),
         Request::RetireReplica(keep) => to_json(slots::retire_replica(kubelet, call, keep).await),
     }
 }
 
+async fn send(kubelet: &Kubelet, call: &Call, volumes: &[Origin], is_final: bool) -> Result<Bytes> {
+    if is_final {
+        drop(live::lock_when_unused(kubelet, call, volumes).await?);
+    }
+    reading::read(kubelet, call, volumes, Purpose::Send).await
+}
+
 fn to_json(result: Result<impl Serialize>) -> Result<Bytes> {
     Ok(serde_json::to_vec(&result?)?.into())
 }
 
-/// Checks the names that become parts of paths or of restic's arguments.
+/// Checks the names that become parts of paths or of restic's arguments. With a repeated name, a request
+/// would wait for its own lock.
 fn validate(request: &Request) -> Result<()> {
-    match request {
-        Request::SendKept { id }
-        | Request::Promote { from: Candidate::Kept(id), .. }
-        | Request::Restore { id, .. } => {
-            let is_hexadecimal = id.bytes().all(|digit| digit.is_ascii_hexdigit());
-            ensure!(is_hexadecimal && (8..=64).contains(&id.len()), "{id:?} is not a backup's ID");
-        }
-        _ => {}
+    let mut ids = BTreeSet::new();
+    for id in named_copies(request) {
+        let is_hexadecimal = id.bytes().all(|digit| digit.is_ascii_hexdigit());
+        ensure!(is_hexadecimal && (8..=64).contains(&id.len()), "{id:?} is not a backup's ID");
+        ensure!(ids.insert(id), "the request names the copy {id} twice");
     }
 
-    let handle = match request {
-        Request::Inventory | Request::SendKept { .. } => return Ok(()),
+    let Some(volumes) = named_volumes(request) else { return Ok(()) };
+    ensure!(!volumes.is_empty(), "the request names no volume");
+
+    let mut handles = BTreeSet::new();
+    for Origin { handle, .. } in volumes {
+        ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
+        ensure!(handles.insert(handle), "the request names the volume {handle} twice");
+    }
+    Ok(())
+}
+
+fn named_copies(request: &Request) -> Vec<&String> {
+    match request {
+        Request::SendKept { id }
+        | Request::Preserve { id }
+        | Request::Promote { from: Candidate::Kept(id), .. }
+        | Request::Measure { copy: Some(Candidate::Kept(id)), .. }
+        | Request::Restore { id, .. } => vec![id],
+        Request::BackupSet { previous, .. } => previous.iter().map(|backup| &backup.id).collect(),
+        Request::PromoteSet { members, .. } => {
+            let kept = members.iter().filter_map(|member| match &member.from {
+                Candidate::Kept(id) => Some(id),
+                Candidate::Slot(_) => None,
+            });
+            kept.collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Returns `None` for a request that needs no volume.
+fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
+    match request {
+        Request::Inventory
+        | Request::Room
+        | Request::SendKept { .. }
+        | Request::Preserve { .. } => None,
         Request::Inspect { volume }
         | Request::Backup { volume, .. }
         | Request::Restore { volume, .. }
         | Request::Send { volume, .. }
+        | Request::SendReplica { volume, .. }
         | Request::Receive { volume, .. }
         | Request::Promote { volume, .. }
+        | Request::Describe { volume, .. }
+        | Request::Measure { volume, .. }
         | Request::Retire(Keep { origin: volume, .. })
-        | Request::RetireReplica(Keep { origin: volume, .. }) => &volume.handle,
-    };
-    ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
-    Ok(())
+        | Request::RetireReplica(Keep { origin: volume, .. }) => Some(vec![volume]),
+        Request::BackupSet { volumes, .. }
+        | Request::SendSet { volumes, .. }
+        | Request::ReceiveSet { volumes } => Some(volumes.iter().collect()),
+        Request::PromoteSet { members, .. } => Some(members.iter().map(|it| &it.volume).collect()),
+    }
 }

@@ -1,21 +1,27 @@
 //! The requests about copies that no pod uses: slots and kept copies.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use jiff::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
 use super::call::Call;
-use super::image;
-use super::store::{self, DATA, IMAGE, Pinned, RECORD, SlotRecord, Store};
+use super::store::{self, DATA, IMAGE, Pinned, Provenance, RECORD, SlotRecord, Store, WORK};
+use super::{image, inventory, promotion, space};
 use crate::model::volume_copies::{Candidate, Keep, Slot};
 use crate::runtime::Kubelet;
-use crate::runtime::volumes::system;
-use crate::volume_data::job::{Job, Origin, Repository, Source};
+use crate::runtime::volumes::disk_failure;
+use crate::volume_data::job::{Copied, Destination, Job, Origin, Repository, Reserve, Source};
 
-/// The part of a slot that belongs to the `Receive` job.
-const WORK: &str = "work";
+pub(super) struct Complete {
+    /// The copy's directory or image.
+    pub data: PathBuf,
+    /// The point in time of a replica.
+    pub time: Option<Timestamp>,
+}
 
 /// The exclusive use of a copy's directory, which need not exist.
 pub(super) struct Reserved {
@@ -23,7 +29,8 @@ pub(super) struct Reserved {
     _lock: OwnedMutexGuard<()>,
 }
 
-async fn reserve(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Result<Reserved> {
+/// A request reserves its directories in the order of their paths, so that two cannot wait for each other.
+pub(super) async fn reserve(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Result<Reserved> {
     let manager = &kubelet.volumes;
 
     // The connection of a leader whose host has died stays open for longer than a failover may take.
@@ -32,7 +39,14 @@ async fn reserve(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Result<Reserve
     }
 
     let lock = call.wait(manager.acquire_named_lock(&dir.to_string_lossy())).await?;
-    Ok(Reserved { dir: manager.copies.pin(&dir), _lock: lock })
+    let reserved = Reserved { dir: manager.copies.pin(&dir), _lock: lock };
+
+    // An interrupted promotion may have the copy. The lock also waits for an upkeep that missed the pin.
+    let recovered = manager.copies.with_lock(move |store| {
+        disk_failure::probe(&dir).with_context(|| format!("cannot read {}", dir.display()))?;
+        promotion::recover(store)
+    });
+    recovered.await.map(|()| reserved)
 }
 
 /// Reserves a slot until another request asks for it.
@@ -45,43 +59,37 @@ async fn reserve_to_fill(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Result
     Ok(reserved)
 }
 
-pub(super) async fn reserve_candidate(
-    kubelet: &Kubelet,
-    call: &Call,
-    handle: &str,
-    candidate: &Candidate,
-) -> Result<Reserved> {
-    let dir = match candidate {
+pub(super) fn candidate_dir(kubelet: &Kubelet, handle: &str, candidate: &Candidate) -> PathBuf {
+    match candidate {
         Candidate::Slot(slot) => kubelet.volumes.copies.slot_dir(*slot, handle),
         Candidate::Kept(id) => kubelet.volumes.copies.kept_dir(id),
-    };
-    reserve(kubelet, call, dir).await
+    }
 }
 
 impl Reserved {
-    /// Returns the directory or the image of the copy, if that is complete.
-    async fn find_data(&self, kubelet: &Kubelet, call: &Call) -> Result<Option<PathBuf>> {
-        // The lock waits for an upkeep that has not seen the pin.
-        let record = self.dir.join(RECORD);
-        if !kubelet.volumes.copies.with_lock(move |_| Ok(record.try_exists()?)).await? {
+    async fn find_complete(&self, call: &Call) -> Result<Option<Complete>> {
+        if !tokio::fs::try_exists(self.dir.join(RECORD)).await? {
             return Ok(None);
         }
 
         let replica = self.dir.join(WORK);
         if !tokio::fs::try_exists(&replica).await? {
-            return store::data_in(&self.dir);
+            return Ok(store::data_in(&self.dir)?.map(|data| Complete { data, time: None }));
         }
 
+        // A committed update has had its space checked, and the copy is unusable until it is applied.
         let data = replica.join(DATA);
-        let settled = call.run(&Job::Settle { replica }).await;
+        let settled = call.run(&Job::Settle { replica }, Reserve::default()).await;
         if !call.interrupt.is_raised() && !tokio::fs::try_exists(&data).await? {
             return Ok(None);
         }
-        settled.map(|_| Some(data))
+
+        let copied: Copied = serde_json::from_slice(&settled?)?;
+        Ok(Some(Complete { data, time: Some(copied.time) }))
     }
 
-    pub async fn data(&self, kubelet: &Kubelet, call: &Call) -> Result<PathBuf> {
-        let data = self.find_data(kubelet, call).await?;
+    pub async fn complete(&self, call: &Call) -> Result<Complete> {
+        let data = self.find_complete(call).await?;
         data.with_context(|| format!("there is no complete copy in {}", self.dir.display()))
     }
 }
@@ -101,26 +109,48 @@ pub(super) async fn restore(
     .await
 }
 
-pub(super) async fn receive(
+pub(super) async fn receive_incoming(
     kubelet: &Kubelet,
     call: &Call,
     origin: &Origin,
-    slot: Slot,
 ) -> Result<Bytes> {
-    if slot == Slot::Incoming {
-        return fill_incoming(kubelet, call, origin, |work| Job::Receive { replica: work.into() })
-            .await;
-    }
+    fill_incoming(kubelet, call, origin, |work| Job::Receive {
+        replicas: vec![destination(work.to_owned(), origin)],
+    })
+    .await
+}
 
+pub(super) async fn receive_replicas(
+    kubelet: &Kubelet,
+    call: &Call,
+    volumes: &[Origin],
+) -> Result<Bytes> {
     let store = &kubelet.volumes.copies;
-    let reserved = reserve_to_fill(kubelet, call, store.slot_dir(slot, &origin.handle)).await?;
+    let dirs: BTreeSet<_> =
+        volumes.iter().map(|it| store.slot_dir(Slot::Replica, &it.handle)).collect();
+    let mut reservations = Vec::new();
+    for dir in dirs {
+        reservations.push(reserve_to_fill(kubelet, call, dir).await?);
+    }
+    let keep_free = space::reserve_with_images(kubelet, volumes).await?;
 
-    let dir = reserved.dir.clone();
-    let record = SlotRecord { origin: origin.clone(), time: kubelet.clock.now() };
-    store.with_lock(move |store| prepare_replica(store, &dir, &record)).await?;
+    let mut replicas = Vec::new();
+    for volume in volumes {
+        let dir = store.slot_dir(Slot::Replica, &volume.handle);
+        replicas.push(destination(dir.join(WORK), volume));
+
+        // The record is written before the data, which may never arrive.
+        let origin = Origin { lineage: None, ..volume.clone() };
+        let record = SlotRecord { origin, time: kubelet.clock.now() };
+        store.with_lock(move |store| prepare_replica(store, &dir, &record)).await?;
+    }
     kubelet.volumes.changed.send_replace(());
 
-    call.run(&Job::Receive { replica: reserved.dir.join(WORK) }).await
+    call.run(&Job::Receive { replicas }, keep_free).await
+}
+
+fn destination(directory: PathBuf, volume: &Origin) -> Destination {
+    Destination { directory, lineage: volume.lineage.as_deref().cloned() }
 }
 
 fn prepare_replica(store: &Store, dir: &Path, record: &SlotRecord) -> Result<()> {
@@ -147,10 +177,11 @@ async fn fill_incoming(
     let reserved = reserve_to_fill(kubelet, call, dir.clone()).await?;
 
     store.with_lock(move |store| store.discard(&dir)).await?;
-    kubelet.volumes.changed.send_replace(());
+    call.wait(space::erase_discarded(kubelet)).await?;
+    let keep_free = space::reserve_with_images(kubelet, std::slice::from_ref(origin)).await?;
 
     let work = store.with_lock(Store::new_scratch).await?;
-    let result = call.run(&make_job(&work)).await?;
+    let result = call.run(&make_job(&work), keep_free).await?;
 
     // The pods still run, which they no longer do at the promotion.
     let name = if origin.enforce_size { IMAGE } else { DATA };
@@ -168,23 +199,43 @@ async fn fill_incoming(
     filled.await.map(|()| result)
 }
 
-pub(super) async fn send_kept(kubelet: &Kubelet, call: &Call, id: &str) -> Result<Bytes> {
-    let store = &kubelet.volumes.copies;
-    let reserved = reserve(kubelet, call, store.kept_dir(id)).await?;
-    let directory = reserved.data(kubelet, call).await?;
+/// Sends the copy in `dir`: a kept copy, or the replica of `time`.
+pub(super) async fn send(
+    kubelet: &Kubelet,
+    call: &Call,
+    dir: PathBuf,
+    time: Option<Timestamp>,
+) -> Result<Bytes> {
+    let reserved = reserve(kubelet, call, dir).await?;
+    let copy = reserved.complete(call).await?;
+    ensure!(copy.time == time, "the standby copy has been updated since it was chosen: try again");
 
-    let scratch = store.with_lock(Store::new_scratch).await?;
-    let mut source = Source { directory, scratch: scratch.to_path_buf(), cgroups: Vec::new() };
-    if source.directory.ends_with(DATA) {
-        return call.run(&Job::Send { source }).await;
+    let keep_free = space::reserve(kubelet)?;
+    let scratch = kubelet.volumes.copies.with_lock(Store::new_scratch).await?;
+    let opened = image::Opened::new(kubelet, copy.data).await?;
+
+    let directory = opened.directory.clone();
+    let source = Source { directory, scratch: scratch.to_path_buf(), cgroups: Vec::new() };
+    let result = call.run(&Job::Send { sources: vec![source] }, keep_free).await;
+    opened.close().await.and(result)
+}
+
+pub(super) async fn measure(
+    kubelet: &Kubelet,
+    call: &Call,
+    handle: &str,
+    copy: &Candidate,
+) -> Result<u64> {
+    let dir = candidate_dir(kubelet, handle, copy);
+    // A reservation would interrupt the replica's update.
+    if *copy == Candidate::Slot(Slot::Replica) {
+        return call.wait(space::measure(dir.join(WORK).join(DATA))).await?;
     }
 
-    let mount_point = image::mount(kubelet, &source.directory).await?;
-    source.directory = mount_point.join(DATA);
-    let result = call.run(&Job::Send { source }).await;
-
-    system::unmount(&mount_point).await?;
-    result
+    let reserved = reserve(kubelet, call, dir).await?;
+    let opened = image::Opened::new(kubelet, reserved.complete(call).await?.data).await?;
+    let bytes = space::measure(opened.directory.clone()).await;
+    opened.close().await.and(bytes)
 }
 
 pub(super) async fn retire_replica(kubelet: &Kubelet, call: &Call, keep: Keep) -> Result<()> {
@@ -192,15 +243,18 @@ pub(super) async fn retire_replica(kubelet: &Kubelet, call: &Call, keep: Keep) -
     let dir = store.slot_dir(Slot::Replica, &keep.origin.handle);
     let reserved = reserve(kubelet, call, dir.clone()).await?;
 
-    let data = match keep.seconds {
+    let copy = match keep.seconds {
         Some(0) => None,
-        _ => reserved.find_data(kubelet, call).await?,
+        _ => reserved.find_complete(call).await?,
     };
 
     let now = kubelet.clock.now();
     let retired = store.with_lock(move |store| {
-        if let Some(data) = data {
-            store.keep_if_room(&data, &keep, now)?;
+        if let Some(copy) = copy {
+            let origin = inventory::standby_in(&dir).map(|standby| standby.origin);
+            let provenance = Provenance { origin, copied: copy.time };
+            store.keep_if_room(&copy.data, provenance.into_kept(&keep, now))?;
+            tracing::info!(volume = keep.origin.handle, "retired the volume's standby copy");
         }
         store.discard(&dir)
     });

@@ -1,11 +1,15 @@
-//! Gives up kept copies with a time limit, oldest first, when the storage disk needs their space.
+//! Shares the storage disk between pods and copies.
+//!
+//! As the disk fills, first new copies are refused, then kept copies give way, oldest first, and only then
+//! are pods evicted. So no copy causes either of the later steps.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 
+use super::inventory;
 use super::store::Store;
 use crate::model::volume_copies::KeptCopy;
 use crate::reconcile::EventType;
@@ -15,10 +19,16 @@ use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::machine::{self, Disk};
 use crate::runtime::volumes::local_path::disk_image_size;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::runtime::volumes::tree;
+use crate::runtime::volumes::{disk_failure, tree};
+use crate::volume_data::job::{Origin, Reserve};
 
 /// Copies go while this much of the disk is still free above the eviction thresholds.
 const MARGIN_PERCENT: u64 = 2;
+/// New copies stop a hundredth of the disk before that, up to this much, since jobs check only now and then.
+const SLACK_BYTES_MAX: u64 = 256 << 20;
+const SLACK_INODES: u64 = 64;
+/// However low the thresholds are, new copies leave a twentieth of the disk to pods, up to this much.
+const FLOOR_BYTES_MAX: u64 = 2 << 30;
 
 /// Returns when the disk has enough space, or no copy is left to remove.
 pub(in crate::runtime) async fn relieve_shortage(kubelet: &Kubelet) {
@@ -35,21 +45,111 @@ pub(in crate::runtime) fn is_short(kubelet: &Kubelet) -> bool {
     }
     let Some(disk) = machine::disk(&store.storage) else { return false };
 
-    let holds_images = device(&store.storage) == device(&kubelet.image_directory());
-    is_below(kubelet, &disk, Signal::NodeFs, Signal::NodeFsInodes)
-        || (holds_images && is_below(kubelet, &disk, Signal::ImageFs, Signal::ImageFsInodes))
+    let level = shortage_level(kubelet, &disk);
+    disk.available < level.bytes || disk.inodes_free < level.inodes
+}
+
+/// Returns what a job must leave free.
+pub(super) fn reserve(kubelet: &Kubelet) -> Result<Reserve> {
+    let disk = storage_disk(kubelet)?;
+    let level = shortage_level(kubelet, &disk);
+
+    let slack = (disk.capacity / 100).min(SLACK_BYTES_MAX);
+    let floor = (disk.capacity / 20).min(FLOOR_BYTES_MAX);
+    Ok(Reserve { bytes: (level.bytes + slack).max(floor), inodes: level.inodes + SLACK_INODES })
+}
+
+/// Returns what a job that fills slots of `volumes` must leave free. That includes the images that they and
+/// the standby copies need to become live data.
+pub(super) async fn reserve_with_images(kubelet: &Kubelet, volumes: &[Origin]) -> Result<Reserve> {
+    let mut others = kubelet.volumes.copies.with_lock(inventory::standbys).await?;
+    others.retain(|other| volumes.iter().all(|volume| volume.handle != other.origin.handle));
+
+    let all = others.iter().map(|other| &other.origin).chain(volumes);
+    let images = all.filter(|volume| volume.enforce_size);
+    let bytes = images.map(|it| disk_image_size(it.capacity_bytes)).fold(0, u64::saturating_add);
+
+    // A job that finds nothing to write would not notice.
+    if volumes.iter().any(|volume| volume.enforce_size) {
+        require_for_images(kubelet, bytes).await?;
+    }
+
+    let reserve = reserve(kubelet)?;
+    Ok(Reserve { bytes: reserve.bytes.saturating_add(bytes), ..reserve })
+}
+
+pub(super) async fn require_for_images(kubelet: &Kubelet, bytes: u64) -> Result<()> {
+    let reserve = reserve(kubelet)?;
+    if room_above(kubelet, reserve)? < bytes {
+        erase_discarded(kubelet).await;
+    }
+
+    let room = room_above(kubelet, reserve)?;
+    ensure!(
+        bytes <= room,
+        "the disk is too full: volumes with enforceSize need {} MiB for their images, and copies may take \
+         {} MiB more; free some space on the node",
+        bytes >> 20,
+        room >> 20
+    );
+    Ok(())
+}
+
+/// Returns the bytes that new copies may take.
+pub(super) async fn room(kubelet: &Kubelet) -> Result<u64> {
+    erase_discarded(kubelet).await;
+    room_above(kubelet, reserve_with_images(kubelet, &[]).await?)
+}
+
+/// What cannot be erased only leaves less room.
+pub(super) async fn erase_discarded(kubelet: &Kubelet) {
+    log_failure(kubelet.volumes.copies.erase_discarded().await);
+}
+
+fn room_above(kubelet: &Kubelet, reserve: Reserve) -> Result<u64> {
+    let disk = storage_disk(kubelet)?;
+    let lacks_inodes = disk.inodes > 0 && disk.inodes_free < reserve.inodes;
+    Ok(if lacks_inodes { 0 } else { disk.available.saturating_sub(reserve.bytes) })
+}
+
+/// Returns the disk space of the files in `directory`.
+pub(super) async fn measure(directory: PathBuf) -> Result<u64> {
+    let failure = format!("cannot measure {}", directory.display());
+    let usage = run_on_blocking_thread(move || tree::disk_usage(&directory)).await;
+    Ok(usage.context(failure)?.bytes)
+}
+
+/// The storage directory does not exist before the node's first volume.
+fn storage_or_parent(kubelet: &Kubelet) -> &Path {
+    let storage = &kubelet.volumes.storage_dir;
+    storage.ancestors().find(|dir| !matches!(dir.try_exists(), Ok(false))).unwrap_or(storage)
+}
+
+fn storage_disk(kubelet: &Kubelet) -> Result<Disk> {
+    let dir = storage_or_parent(kubelet);
+    disk_failure::probe(dir)
+        .with_context(|| format!("the disk of {} has failed", dir.display()))?;
+    machine::disk(dir).with_context(|| format!("cannot find the free space of {}", dir.display()))
 }
 
 fn device(path: &Path) -> Option<u64> {
     or_log(path.metadata(), path).map(|metadata| metadata.dev())
 }
 
-fn is_below(kubelet: &Kubelet, disk: &Disk, bytes: Signal, inodes: Signal) -> bool {
-    disk.available < reserve(kubelet, bytes, disk.capacity)
-        || (disk.inodes > 0 && disk.inodes_free < reserve(kubelet, inodes, disk.inodes))
+/// Returns the free space below which kept copies give way.
+fn shortage_level(kubelet: &Kubelet, disk: &Disk) -> Reserve {
+    let mut bytes = level_of(kubelet, Signal::NodeFs, disk.capacity);
+    let mut inodes = level_of(kubelet, Signal::NodeFsInodes, disk.inodes);
+    if device(storage_or_parent(kubelet)) == device(&kubelet.image_directory()) {
+        bytes = bytes.max(level_of(kubelet, Signal::ImageFs, disk.capacity));
+        inodes = inodes.max(level_of(kubelet, Signal::ImageFsInodes, disk.inodes));
+    }
+
+    // Btrfs reports no inodes, because it has no limit.
+    Reserve { bytes, inodes: inodes.min(disk.inodes) }
 }
 
-fn reserve(kubelet: &Kubelet, signal: Signal, capacity: u64) -> u64 {
+fn level_of(kubelet: &Kubelet, signal: Signal, capacity: u64) -> u64 {
     let signed = i64::try_from(capacity).unwrap_or(i64::MAX);
     let thresholds = kubelet.options.eviction.thresholds();
     let own = thresholds.iter().filter(|threshold| threshold.signal == signal);
@@ -58,7 +158,7 @@ fn reserve(kubelet: &Kubelet, signal: Signal, capacity: u64) -> u64 {
     highest.unsigned_abs() + capacity / 100 * MARGIN_PERCENT
 }
 
-/// Frees the space that `image` lacks for `capacity`, if the copies have that much.
+/// Frees the space that the `image` of a pod's volume lacks for `capacity`, if the copies have that much.
 pub(in crate::runtime) async fn make_room_for_image(
     kubelet: &Kubelet,
     image: &Path,
@@ -78,8 +178,7 @@ async fn make_room(kubelet: &Kubelet, bytes: u64) -> Result<()> {
     // A claim that can never fit must not cost other namespaces their copies.
     let mut freeable = 0;
     for copy in store.with_lock(expendable).await? {
-        let dir = store.kept_dir(&copy.id);
-        freeable += run_on_blocking_thread(move || tree::disk_usage(&dir)).await?.bytes;
+        freeable += measure(store.kept_dir(&copy.id)).await?;
 
         if freeable >= lacking(store, bytes) {
             return remove_while(kubelet, &|| lacking(store, bytes) > 0).await;

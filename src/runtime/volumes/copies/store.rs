@@ -5,6 +5,7 @@
 //! | `kept/ID/`, `incoming/HANDLE/` | `copy.json`, and the directory `data` or the image `data.img` |
 //! | `replica/HANDLE/` | `copy.json`, and the directory `work` of the `Receive` job |
 //! | `promoted/HANDLE` | the token of the volume's last promotion |
+//! | `live/HANDLE` | the description of the volume's live data |
 //! | `scratch/NAME/` | the temporary files of a request, or discarded data that is still to be erased |
 //!
 //! A record is written before its data arrives, and data is discarded by a rename. So a kill can leave a
@@ -24,7 +25,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::volume_copies::{Inventory, Keep, KeptCopy, Slot};
+use crate::model::volume_copies::{Keep, KeptCopy, Slot};
 use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::host;
 use crate::runtime::volumes::system::{remove_file, run_on_blocking_thread};
@@ -37,11 +38,14 @@ pub(super) const KEPT: &str = "kept";
 pub(super) const INCOMING: &str = "incoming";
 pub(super) const REPLICA: &str = "replica";
 pub(super) const PROMOTED: &str = "promoted";
+pub(super) const LIVE: &str = "live";
 const SCRATCH: &str = "scratch";
 
 pub(super) const RECORD: &str = "copy.json";
 pub(super) const DATA: &str = "data";
 pub(super) const IMAGE: &str = "data.img";
+/// The part of a slot that belongs to the `Receive` job.
+pub(super) const WORK: &str = "work";
 const FORMAT_VERSION: u32 = 1;
 
 #[derive(Deserialize, Serialize)]
@@ -54,6 +58,43 @@ struct Versioned<T> {
 pub(super) struct SlotRecord {
     pub origin: Origin,
     pub time: Timestamp,
+}
+
+/// What is stored with data that becomes a kept copy.
+#[derive(Default)]
+pub(super) struct Provenance {
+    pub origin: Option<Origin>,
+    /// The point in time of a standby copy.
+    pub copied: Option<Timestamp>,
+}
+
+impl Provenance {
+    /// Returns the copy's record, without an ID. The leader knows the volume as it is now, and this data may
+    /// be older, so the lineage in `keep` never counts.
+    pub fn into_kept(self, keep: &Keep, now: Timestamp) -> KeptCopy {
+        let mut origin = Origin { lineage: None, ..keep.origin.clone() };
+        // A leader of release 0.2.0 has stored none of the three.
+        if let Some(stored) = self.origin
+            && (stored.lineage.is_some()
+                || !stored.labels.is_empty()
+                || !stored.annotations.is_empty())
+        {
+            origin.lineage = stored.lineage;
+            origin.labels = stored.labels;
+            origin.annotations = stored.annotations;
+        }
+
+        let lifetime = keep.seconds.map(Duration::from_secs);
+        let expires = lifetime.map(|lifetime| now.checked_add(lifetime).unwrap_or(Timestamp::MAX));
+        KeptCopy {
+            id: String::new(),
+            origin,
+            reason: keep.reason,
+            time: now,
+            expires,
+            copied: self.copied,
+        }
+    }
 }
 
 /// Its methods do blocking I/O, and belong in [`Store::with_lock`] unless they only compute a path.
@@ -77,7 +118,7 @@ impl Store {
     }
 
     /// Runs steps that nobody may see half done. Once begun, they finish even if the future is dropped.
-    pub(super) async fn with_lock<T: Send + 'static>(
+    pub(in crate::runtime::volumes) async fn with_lock<T: Send + 'static>(
         self: &Arc<Self>,
         steps: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -91,6 +132,12 @@ impl Store {
 
     pub(super) fn area(&self, name: &str) -> PathBuf {
         self.storage.join(COPIES).join(name)
+    }
+
+    /// Returns the directory or the image in which a volume has its live data.
+    pub(super) fn live_path(&self, volume: &Origin) -> PathBuf {
+        let extension = if volume.enforce_size { "img" } else { "" };
+        self.storage.join(&volume.handle).with_extension(extension)
     }
 
     pub(super) fn kept_dir(&self, id: &str) -> PathBuf {
@@ -117,7 +164,7 @@ impl Store {
     }
 
     pub(super) fn is_expendable(&self, copy: &KeptCopy) -> bool {
-        copy.expires.is_some() && !self.is_pinned(&self.kept_dir(&copy.id))
+        copy.gives_way() && !self.is_pinned(&self.kept_dir(&copy.id))
     }
 
     /// Creates an empty directory, which the upkeep erases once it is no longer pinned. Its name is new, so
@@ -149,16 +196,16 @@ impl Store {
         Ok(copies)
     }
 
-    pub(super) fn inventory(&self) -> Result<Inventory> {
-        let dirs = entries(&self.area(REPLICA))?;
-        let records = dirs.iter().filter_map(|dir| or_log(read_record(&dir.join(RECORD)), dir));
-        let replicas = records.map(|record: SlotRecord| record.origin).collect();
+    /// Removes the time limit of a kept copy.
+    pub(super) fn preserve(&self, id: &str) -> Result<()> {
+        let copy = self.kept()?.into_iter().find(|copy| copy.id == id);
+        let copy = copy.with_context(|| format!("the node no longer has the kept copy {id}"))?;
 
-        Ok(Inventory { kept: self.kept()?, replicas })
+        write_record(&self.kept_dir(id).join(RECORD), &KeptCopy { expires: None, ..copy })
     }
 
-    /// Records a new kept copy, and returns the path to which `data` is to be renamed.
-    pub(super) fn prepare_kept(&self, data: &Path, keep: &Keep, now: Timestamp) -> Result<PathBuf> {
+    /// Records a kept copy under a new ID, and returns the path to which `data` is to be renamed.
+    pub(super) fn prepare_kept(&self, data: &Path, copy: KeptCopy) -> Result<PathBuf> {
         let id = loop {
             let id = ids::hex(&rand::random::<[u8; 4]>());
             if !self.kept_dir(&id).try_exists()? {
@@ -166,21 +213,17 @@ impl Store {
             }
         };
         let dir = self.kept_dir(&id);
-
-        let lifetime = keep.seconds.map(Duration::from_secs);
-        let expires = lifetime.map(|lifetime| now.checked_add(lifetime).unwrap_or(Timestamp::MAX));
-        let copy =
-            KeptCopy { id, origin: keep.origin.clone(), reason: keep.reason, time: now, expires };
-        write_record(&dir.join(RECORD), &copy)?;
+        write_record(&dir.join(RECORD), &KeptCopy { id, ..copy })?;
 
         Ok(dir.join(if data.is_dir() { DATA } else { IMAGE }))
     }
 
-    /// Turns a directory or an image into a kept copy. On a full disk, data with a time limit would be the
-    /// next to go, so it stays in its place for the caller to erase.
-    pub(super) fn keep_if_room(&self, data: &Path, keep: &Keep, now: Timestamp) -> Result<()> {
-        match self.prepare_kept(data, keep, now).and_then(|kept| rename(data, &kept)) {
-            Err(error) if is_disk_full(&error) && keep.seconds.is_some() => {
+    /// Turns a directory or an image into a kept copy. On a full disk, a copy that gives way would be the
+    /// next to go, so its data stays in its place for the caller to erase.
+    pub(super) fn keep_if_room(&self, data: &Path, copy: KeptCopy) -> Result<()> {
+        let gives_way = copy.gives_way();
+        match self.prepare_kept(data, copy).and_then(|kept| rename(data, &kept)) {
+            Err(error) if is_disk_full(&error) && gives_way => {
                 tracing::warn!(path = %data.display(), "the disk is too full to keep unused data");
                 Ok(())
             }
@@ -219,7 +262,7 @@ impl Store {
 
     /// Removes the directories that hold nothing, so that `uninstall` does not take them for user data.
     pub(super) fn remove_empty_areas(&self) -> Result<()> {
-        for area in [KEPT, INCOMING, REPLICA, PROMOTED, SCRATCH, ""] {
+        for area in [KEPT, INCOMING, REPLICA, PROMOTED, LIVE, SCRATCH, ""] {
             let dir = self.area(area);
             if let Err(error) = fs::remove_dir(&dir)
                 && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
@@ -299,7 +342,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
     synced.with_context(|| format!("cannot sync {}", dir.display()))
 }
 
-fn parent(path: &Path) -> &Path {
+pub(super) fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::promotion::{self, Promotion};
-use super::store::{DATA, RECORD, Store};
+use super::store::{DATA, Provenance, RECORD, Store};
 use super::upkeep::{self, NAMESPACE_COPIES_MAX, NODE_COPIES_MAX};
+use super::{description, inventory};
 use crate::model::volume_copies::{Keep, KeepReason, KeptCopy};
 use crate::volume_data::job::Origin;
 
@@ -16,8 +17,8 @@ fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-fn keep(seconds: Option<u64>) -> Keep {
-    Keep { origin: Origin::default(), reason: KeepReason::Deleted, seconds }
+fn kept(reason: KeepReason, seconds: Option<u64>, time: i64) -> KeptCopy {
+    Provenance::default().into_kept(&Keep { origin: Origin::default(), reason, seconds }, at(time))
 }
 
 fn fill(dir: &Path, rows: &str) {
@@ -25,34 +26,108 @@ fn fill(dir: &Path, rows: &str) {
     fs::write(dir.join("rows"), rows).unwrap();
 }
 
+/// Creates a volume and a copy that is to replace it.
+fn prepare_promotion(store: &Store, handle: &str) -> Promotion {
+    let live = store.storage.join(handle);
+    let copy_dir = Path::new(".slots").join(handle);
+    fill(&live, "old");
+    fill(&store.storage.join(&copy_dir).join(DATA), "new");
+
+    Promotion {
+        token: "t".to_owned(),
+        copy: copy_dir.join(DATA),
+        copy_dir,
+        live: handle.into(),
+        displaced: Some(store.prepare_kept(&live, kept(KeepReason::Replaced, None, 0)).unwrap()),
+    }
+}
+
 #[test]
-fn a_promotion_that_is_killed_after_any_step_is_complete_or_undone() {
-    let steps = [Promotion::displace, Promotion::install];
-    for count in 0..=steps.len() {
+fn a_promotion_that_is_killed_after_any_step_is_complete_or_undone_for_the_whole_set() {
+    let steps = [Promotion::write_plan, Promotion::displace, Promotion::install, Promotion::finish];
+    let handles = ["data", "wal"];
+    for count in 0..=8 {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::new(dir.path().to_owned());
-        let live = dir.path().join("pvc-1");
-        fill(&live, "old");
-        fill(&dir.path().join("slot/data"), "new");
+        let set = handles.map(|handle| prepare_promotion(&store, handle));
 
-        let promotion = Promotion {
-            token: "t".to_owned(),
-            copy: "slot/data".into(),
-            copy_dir: "slot".into(),
-            live: "pvc-1".into(),
-            displaced: Some(store.prepare_kept(&live, &keep(None), at(0)).unwrap()),
-        };
-        promotion.write_plan(&store, "pvc-1").unwrap();
-        steps[..count].iter().for_each(|step| step(&promotion, &store).unwrap());
+        (0..count).for_each(|step| steps[step / 2](&set[step % 2], &store).unwrap());
         upkeep::sweep(&store, at(0)).unwrap();
 
-        let is_done = count == steps.len();
-        let rows = fs::read_to_string(live.join("rows")).unwrap();
-        assert_eq!(rows, if is_done { "new" } else { "old" });
-        assert_eq!(promotion::last_token(&store, "pvc-1").unwrap().is_some(), is_done);
-        assert_eq!(store.kept().unwrap().len(), usize::from(is_done));
-        assert_eq!(dir.path().join("slot/data/rows").exists(), !is_done);
+        let is_done = count >= 6;
+        assert_eq!(store.kept().unwrap().len(), if is_done { 2 } else { 0 });
+        for (handle, member) in handles.iter().zip(&set) {
+            let rows = fs::read_to_string(dir.path().join(handle).join("rows")).unwrap();
+            assert_eq!(rows, if is_done { "new" } else { "old" });
+            assert_eq!(promotion::last_token(&store, handle).unwrap().is_some(), is_done);
+            assert_eq!(dir.path().join(&member.copy).join("rows").exists(), !is_done);
+        }
     }
+}
+
+#[test]
+fn a_description_counts_only_for_the_data_that_it_was_written_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path().to_owned());
+    let [volume, _] = description::places("pvc-1");
+    let live = store.live_path(&volume);
+    assert!(description::write(&store, &volume, None).is_err());
+
+    let promotion = prepare_promotion(&store, "pvc-1");
+    description::write(&store, &volume, None).unwrap();
+    fill(&live, "written by a pod");
+    assert!(description::read(&store, &volume).unwrap().is_some());
+
+    // Release 0.2.0 has retired this very directory and promoted it again.
+    super::store::write_record(&dir.path().join(".copies/promoted/pvc-1"), &promotion).unwrap();
+    assert_eq!(description::read(&store, &volume).unwrap(), None);
+
+    description::write(&store, &volume, None).unwrap();
+    fs::rename(&live, dir.path().join(".away")).unwrap();
+    fill(&live, "put there by a person");
+    assert_eq!(description::read(&store, &volume).unwrap(), None);
+
+    fs::remove_dir_all(&live).unwrap();
+    description::forget_orphans(&store).unwrap();
+    store.remove_empty_areas().unwrap();
+    assert!(!store.area("live").exists() && !store.area("promoted").exists());
+}
+
+#[test]
+fn the_inventory_has_all_data_and_its_digest_ignores_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path().to_owned());
+    fill(&dir.path().join("lost+found"), "1");
+    fs::create_dir(dir.path().join("empty")).unwrap();
+    fs::write(dir.path().join("notes"), "1").unwrap();
+    assert_eq!(inventory::digest(&store).unwrap(), None);
+
+    fill(&dir.path().join("a"), "1");
+    fs::write(dir.path().join("b.img"), "123").unwrap();
+    let listed = inventory::report(&store).unwrap().directories;
+    let found = listed.iter().map(|it| (it.origin.handle.as_str(), it.origin.capacity_bytes));
+    assert_eq!(Vec::from_iter(found), [("a", 0), ("b", 3)]);
+
+    let digest = inventory::digest(&store).unwrap().unwrap();
+    fs::File::open(dir.path().join("a")).unwrap().set_modified(at(1 << 32).into()).unwrap();
+    assert_eq!(inventory::digest(&store).unwrap(), Some(digest));
+}
+
+#[test]
+fn replaced_data_never_gives_way_and_expires_unless_it_is_preserved() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path().to_owned());
+    let live = dir.path().join("pvc-1");
+    for time in [0, 1] {
+        fill(&live, "1");
+        store.keep_if_room(&live, kept(KeepReason::Replaced, Some(10), time)).unwrap();
+    }
+    let first = store.kept().unwrap().remove(0);
+    assert!(!store.is_expendable(&first));
+
+    store.preserve(&first.id).unwrap();
+    upkeep::sweep(&store, at(50)).unwrap();
+    assert_eq!(store.kept().unwrap(), [KeptCopy { expires: None, ..first }]);
 }
 
 #[tokio::test]
@@ -62,7 +137,7 @@ async fn copies_expire_unless_they_are_in_use_or_have_no_limit() {
     let live = dir.path().join("pvc-1");
     for (time, seconds) in [(0, Some(10)), (1, Some(10)), (2, Some(100)), (3, None)] {
         fill(&live, "1");
-        store.keep_if_room(&live, &keep(seconds), at(time)).unwrap();
+        store.keep_if_room(&live, kept(KeepReason::Deleted, seconds, time)).unwrap();
     }
     let copies = store.kept().unwrap();
 
@@ -71,11 +146,11 @@ async fn copies_expire_unless_they_are_in_use_or_have_no_limit() {
     assert_eq!(store.kept().unwrap(), copies[1..]);
 
     drop(in_use);
-    assert!(upkeep::sweep(&store, at(1 << 30)).unwrap().has_copies);
+    assert!(upkeep::sweep(&store, at(1 << 30)).unwrap().digest.is_some());
     assert_eq!(store.kept().unwrap(), copies[3..]);
 
     fs::remove_dir_all(store.kept_dir(&copies[3].id).join(DATA)).unwrap();
-    assert!(!upkeep::sweep(&store, at(1 << 30)).unwrap().has_copies);
+    assert!(upkeep::sweep(&store, at(1 << 30)).unwrap().digest.is_none());
     store.erase_discarded().await.unwrap();
     store.remove_empty_areas().unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -106,6 +181,7 @@ fn copies_of(namespace: usize, count: usize) -> impl Iterator<Item = KeptCopy> {
         reason: KeepReason::Deleted,
         time: at(0),
         expires: Some(at(1)),
+        copied: None,
     })
 }
 

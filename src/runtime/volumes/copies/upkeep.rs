@@ -9,20 +9,21 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use super::store::{self, INCOMING, KEPT, RECORD, SlotRecord, Store};
-use super::{hooks, live, promotion, space};
+use super::{description, hooks, inventory, live, promotion, space};
 use crate::client::PatchKind;
-use crate::model::volume_copies::{INVENTORY_DIGEST, Inventory, KeptCopy};
+use crate::model::volume_copies::{INVENTORY_DIGEST, KeptCopy};
 use crate::reconcile::Object;
 use crate::runtime::optional_io::or_log;
+use crate::runtime::volumes::disk_failure;
 use crate::runtime::volumes::local_path::MOUNT_POINTS;
 use crate::runtime::volumes::state::write_options;
-use crate::runtime::{Kubelet, SharedKubelet, cgroups, csi};
+use crate::runtime::{Kubelet, SharedKubelet, cgroups};
 use crate::stdx::tasks::RESTART;
 
-/// How often a node with copies looks at them and at its disk. Neither announces a change.
+/// How often a node looks at its storage directory and its free space. Neither announces a change.
 const INTERVAL: Duration = Duration::from_secs(10);
 const INCOMING_LIFETIME: SignedDuration = SignedDuration::from_hours(24);
-/// The limits of kept copies that expire. The leader has an API object for each.
+/// The limits of kept copies that give way. The leader has an API object for each.
 pub(super) const NAMESPACE_COPIES_MAX: usize = 200;
 pub(super) const NODE_COPIES_MAX: usize = 1000;
 
@@ -73,26 +74,36 @@ async fn run(kubelet: SharedKubelet) -> Result<()> {
             kubelet.volumes.changed.send_replace(());
         }
 
-        store.erase_discarded().await?;
-        space::relieve_shortage(&kubelet).await;
-        store.with_lock(Store::remove_empty_areas).await?;
+        if swept.is_readable {
+            store.erase_discarded().await?;
+            space::relieve_shortage(&kubelet).await;
+            store.with_lock(Store::remove_empty_areas).await?;
+        }
 
         tokio::select! {
             changed = changes.changed() => changed?,
-            () = tokio::time::sleep(INTERVAL), if swept.has_copies => {}
+            () = tokio::time::sleep(INTERVAL) => {}
         }
     }
 }
 
+#[derive(Default)]
 pub(super) struct Swept {
     surplus: Vec<KeptCopy>,
-    digest: Option<String>,
-    pub has_copies: bool,
+    pub digest: Option<String>,
+    /// False without a storage directory, and on a failed disk.
+    is_readable: bool,
 }
 
 /// Discards what has expired, has lost its data, or exceeds the limits.
 pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
+    if !store.storage.exists() || disk_failure::probe(&store.storage).is_err() {
+        store.has_expendable.store(false, Ordering::Relaxed);
+        return Ok(Swept::default());
+    }
+
     promotion::recover(store)?;
+    description::forget_orphans(store)?;
 
     let incoming = store::entries(&store.area(INCOMING))?;
     for dir in incoming.iter().filter(|dir| !store.is_pinned(dir)) {
@@ -109,19 +120,20 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
         }
     }
 
-    let mut inventory = store.inventory()?;
-    let limited = inventory.kept.iter().filter(|copy| store.is_expendable(copy)).cloned();
-    let (expired, current): (Vec<_>, Vec<_>) = limited.partition(|copy| copy.expires <= Some(now));
+    let unused =
+        store.kept()?.into_iter().filter(|copy| !store.is_pinned(&store.kept_dir(&copy.id)));
+    let (expired, mut current): (Vec<_>, Vec<_>) =
+        unused.partition(|copy| copy.expires.is_some_and(|time| time <= now));
+    current.retain(KeptCopy::gives_way);
     store.has_expendable.store(!current.is_empty(), Ordering::Relaxed);
 
     let surplus = surplus(current);
     for copy in expired.iter().chain(&surplus) {
         store.discard(&store.kept_dir(&copy.id))?;
-        inventory.kept.retain(|other| other.id != copy.id);
+        tracing::info!(copy = copy.id, volume = copy.origin.handle, "removed a kept copy");
     }
 
-    let digest = digest(&inventory)?;
-    Ok(Swept { has_copies: digest.is_some() || !incoming.is_empty(), digest, surplus })
+    Ok(Swept { surplus, digest: inventory::digest(store)?, is_readable: true })
 }
 
 /// Returns those of `copies`, which are sorted by age, that exceed the limits. It is always the namespace
@@ -142,21 +154,11 @@ pub(super) fn surplus(copies: Vec<KeptCopy>) -> Vec<KeptCopy> {
     surplus
 }
 
-fn digest(inventory: &Inventory) -> Result<Option<String>> {
-    if *inventory == Inventory::default() {
-        return Ok(None);
-    }
-
-    let mut digest = csi::sha256_hex(&[&serde_json::to_string(inventory)?]);
-    digest.truncate(16);
-    Ok(Some(digest))
-}
-
 /// Updates the Node's annotation. It is apart from the removal of copies, which needs no master.
 pub(in crate::runtime) async fn publish_digest(kubelet: &Kubelet) -> Result<()> {
     let _turn = kubelet.volumes.acquire_named_lock("copies/digest").await;
     let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
-    let digest = kubelet.volumes.copies.with_lock(|store| digest(&store.inventory()?)).await?;
+    let digest = kubelet.volumes.copies.with_lock(inventory::digest).await?;
     if node.annotation(INVENTORY_DIGEST) == digest.as_deref() {
         return Ok(());
     }

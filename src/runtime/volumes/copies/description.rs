@@ -1,0 +1,148 @@
+//! The record of what a volume's live data is: its claim and its lineage, as the leader has described them.
+//!
+//! The record cannot be in the data, which belongs to pods. It names the data instead, and counts as absent
+//! once anything else is in that place. So whoever replaces the data need not know of the record.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::promotion;
+use super::store::{self, LIVE, PROMOTED, Provenance, Store};
+use crate::runtime::volumes::presence;
+use crate::runtime::volumes::system::remove_file;
+use crate::volume_data::job::Origin;
+
+#[derive(Deserialize, Serialize)]
+struct Record {
+    origin: Origin,
+    data: Identity,
+}
+
+/// It has no device number and no node name, which can change while the data stays.
+#[derive(PartialEq, Deserialize, Serialize)]
+struct Identity {
+    /// A kept copy that is promoted again still has its inode.
+    token: Option<String>,
+    inode: u64,
+    /// A new directory often gets the inode of the one that was just removed.
+    born: Option<Timestamp>,
+}
+
+/// Returns `None` if the data is missing.
+fn identify(store: &Store, volume: &Origin) -> Result<Option<Identity>> {
+    let path = store.live_path(volume);
+    if !presence::is_intact(&path)? {
+        return Ok(None);
+    }
+
+    let metadata =
+        fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Some(Identity {
+        token: promotion::last_token(store, &volume.handle)?,
+        inode: metadata.ino(),
+        born: metadata.created().ok().and_then(|time| time.try_into().ok()),
+    }))
+}
+
+fn record_path(store: &Store, volume: &Origin) -> PathBuf {
+    store.area(LIVE).join(&volume.handle)
+}
+
+fn generation_id(volume: &Origin) -> Option<&str> {
+    volume.lineage.as_ref().map(|lineage| lineage.generation.id.as_str())
+}
+
+/// Returns the description of the data that is now in the place of `volume`.
+pub(in crate::runtime::volumes) fn read(store: &Store, volume: &Origin) -> Result<Option<Origin>> {
+    let path = record_path(store, volume);
+    let record = match store::read_record::<Record>(&path) {
+        // One that is damaged, or of a later release, says nothing, and the leader replaces it.
+        Err(error) if error.kind() == ErrorKind::NotFound || error.raw_os_error().is_none() => {
+            return Ok(None);
+        }
+        record => record.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+
+    Ok((identify(store, volume)? == Some(record.data)).then_some(record.origin))
+}
+
+pub(super) fn provenance(store: &Store, volume: &Origin) -> Result<Provenance> {
+    Ok(Provenance { origin: read(store, volume)?, copied: None })
+}
+
+pub(super) fn write(store: &Store, volume: &Origin, former: Option<&str>) -> Result<()> {
+    promotion::recover(store)?;
+    let path = store.live_path(volume);
+    let data = identify(store, volume)?;
+    let data = data.with_context(|| format!("the data in {} is missing", path.display()))?;
+
+    let stored = read(store, volume)?;
+    if stored.as_ref() == Some(volume) {
+        return Ok(());
+    }
+
+    let generation = generation_id(volume);
+    ensure!(
+        [former, generation].contains(&stored.as_ref().and_then(generation_id)),
+        "the data in {} is of another generation than the leader has seen",
+        path.display()
+    );
+
+    store::write_record(&record_path(store, volume), &Record { origin: volume.clone(), data })?;
+    tracing::info!(volume = volume.handle, generation, "recorded the lineage of the volume's data");
+    Ok(())
+}
+
+/// Fails if `volume` has a lineage, and the live data is not of that generation.
+pub(super) fn ensure_generation(store: &Store, volume: &Origin) -> Result<()> {
+    let Some(expected) = generation_id(volume) else { return Ok(()) };
+    ensure!(
+        read(store, volume)?.as_ref().and_then(generation_id) == Some(expected),
+        "the data in {} is of another generation than the volume: see `kubectl describe pvc`",
+        store.live_path(volume).display()
+    );
+    Ok(())
+}
+
+/// Removes the description and the promotion's token, durably: an emptied directory keeps its identity.
+pub(in crate::runtime::volumes) fn forget(store: &Store, handle: &str) -> Result<()> {
+    for path in [LIVE, PROMOTED].map(|area| store.area(area).join(handle)) {
+        if path.try_exists()? {
+            remove_file(&path)?;
+            store::sync_parent(&path)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Removes the records whose data is gone, which `uninstall` would take for a user's data.
+pub(super) fn forget_orphans(store: &Store) -> Result<()> {
+    for area in [LIVE, PROMOTED] {
+        for record in store::entries(&store.area(area))? {
+            let Some(handle) = record.file_name().and_then(|name| name.to_str()) else { continue };
+
+            let mut places = places(handle).into_iter().map(|place| store.live_path(&place));
+            if places.all(|path| matches!(presence::is_intact(&path), Ok(false))) {
+                forget(store, handle)?;
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Names the directory and the image in which a volume can have its data.
+pub(super) fn places(handle: &str) -> [Origin; 2] {
+    [false, true].map(|enforce_size| Origin {
+        handle: handle.to_owned(),
+        enforce_size,
+        ..Origin::default()
+    })
+}

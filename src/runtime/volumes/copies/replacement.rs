@@ -1,0 +1,138 @@
+//! Makes copies the live data of a set of volumes.
+//!
+//! Whatever is slow or likely to fail comes first, and changes no live data. Then [`promotion`] renames the
+//! copies while no pod can mount any of the volumes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use jiff::Timestamp;
+
+use super::call::Call;
+use super::slots::{self, Complete, Reserved};
+use super::store::{IMAGE, Store};
+use super::{description, image, live, promotion};
+use crate::model::volume_copies::{Candidate, Promotion};
+use crate::runtime::Kubelet;
+use crate::runtime::volumes::local_path::Volume;
+use crate::runtime::volumes::presence;
+
+struct Replacement {
+    member: Promotion,
+    reserved: Reserved,
+    copy: Complete,
+}
+
+pub(super) async fn promote(
+    kubelet: &Kubelet,
+    call: &Call,
+    members: Vec<Promotion>,
+    token: String,
+) -> Result<()> {
+    let store = &kubelet.volumes.copies;
+    let mut set = settle(kubelet, call, members, &token).await?;
+    if set.is_empty() {
+        return Ok(());
+    }
+
+    let scratch = store.with_lock(Store::new_scratch).await?;
+    for Replacement { member: Promotion { volume, .. }, copy, .. } in &mut set {
+        let is_image = copy.data.ends_with(IMAGE);
+        ensure!(volume.enforce_size || !is_image, "the copy needs a StorageClass with enforceSize");
+
+        if volume.enforce_size && !is_image {
+            let image = scratch.join(&volume.handle);
+            image::build(kubelet, call, &copy.data, &image, volume.capacity_bytes).await?;
+            copy.data = image;
+        }
+    }
+
+    let volumes: Vec<_> = set.iter().map(|it| it.member.volume.clone()).collect();
+    let _locks = live::lock_when_unused(kubelet, call, &volumes).await?;
+    for Replacement { member, copy, .. } in &set {
+        let volume = Volume::new(kubelet, &member.volume.handle);
+        kubelet.volumes.readers.stop(&member.volume.handle).await;
+        volume.unmount().await?;
+
+        // The claim may have grown since the image was kept.
+        if copy.data.ends_with(IMAGE) && matches!(member.from, Candidate::Kept(_)) {
+            volume.resize_at_next_mount().await?;
+        }
+    }
+
+    let now = kubelet.clock.now();
+    let promoted = store.with_lock(move |store| {
+        promotion::recover(store)?;
+        let plans: Result<Vec<_>> = set.iter().map(|it| it.plan(store, &token, now)).collect();
+        promotion::run(store, &plans?)?;
+
+        for Replacement { member, .. } in &set {
+            tracing::info!(volume = member.volume.handle, from = ?member.from, "promoted a copy");
+        }
+        Ok(())
+    });
+    promoted.await
+}
+
+/// Finds the copies of the members that `token` has not promoted yet.
+async fn settle(
+    kubelet: &Kubelet,
+    call: &Call,
+    mut members: Vec<Promotion>,
+    token: &str,
+) -> Result<Vec<Replacement>> {
+    // All are reserved first, or a transfer could update one after another has been settled.
+    members.sort_by_cached_key(|it| slots::candidate_dir(kubelet, &it.volume.handle, &it.from));
+    let mut reservations = Vec::new();
+    for member in &members {
+        let dir = slots::candidate_dir(kubelet, &member.volume.handle, &member.from);
+        reservations.push(slots::reserve(kubelet, call, dir).await?);
+    }
+
+    let mut set = Vec::new();
+    for (member, reserved) in members.into_iter().zip(reservations) {
+        if live::find(kubelet, &member.volume).await?.token.as_deref() != Some(token) {
+            let copy = reserved.complete(call).await?;
+            set.push(Replacement { member, reserved, copy });
+        }
+    }
+
+    let times: BTreeSet<Timestamp> = set.iter().filter_map(|it| it.copy.time).collect();
+    ensure!(
+        times.len() <= 1,
+        "the standby copies are of different points in time, {times:?}: wait for their next update, or \
+         restore a backup"
+    );
+    Ok(set)
+}
+
+impl Replacement {
+    fn plan(&self, store: &Store, token: &str, now: Timestamp) -> Result<promotion::Promotion> {
+        let live = store.live_path(&self.member.volume);
+        presence::mark_restored(&self.copy.data)?;
+
+        // An empty directory that stands for missing data must not become a copy that can be restored.
+        let mut displaced = None;
+        if presence::is_intact(&live)? {
+            let provenance = description::provenance(store, &self.member.volume)?;
+            let kept =
+                store.prepare_kept(&live, provenance.into_kept(&self.member.displaced, now))?;
+            displaced = Some(relative(store, &kept)?);
+        } else {
+            store.discard(&live)?;
+        }
+
+        Ok(promotion::Promotion {
+            token: token.to_owned(),
+            copy: relative(store, &self.copy.data)?,
+            copy_dir: relative(store, &self.reserved.dir)?,
+            live: relative(store, &live)?,
+            displaced,
+        })
+    }
+}
+
+fn relative(store: &Store, path: &Path) -> Result<PathBuf> {
+    Ok(path.strip_prefix(&store.storage)?.to_owned())
+}
