@@ -45,8 +45,9 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum interval between flushes of a cache file. It is short because a node that restarts without a
 /// reachable master overwrites its kernel network rules from the cache, even if the cache is older.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
-/// Backoff between attempts to reach an unavailable server.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+/// Backoff between attempts to reach an unavailable server. Its maximum is short, because a node that comes
+/// back from a partition may be running pods that have been replaced.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Interval between scans for unused cache files.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a cache file must be unused before it is removed. A watcher that cannot reach a server
@@ -79,9 +80,9 @@ struct CacheDir {
 struct WatchRetries {
     /// Held for one delay and one attempt. It is fair, so a resource that keeps failing blocks no other.
     turn: tokio::sync::Mutex<()>,
-    /// The number of turns since a watch was last established.
+    /// The number of turns since a server last answered.
     failures: AtomicU32,
-    watch_established: Notify,
+    server_answered: Notify,
 }
 
 struct FileUsage {
@@ -125,16 +126,19 @@ impl CachingClient {
         Ok(Self { inner, cache })
     }
 
-    /// Requests a watch from the server. Success ends the backoff of all other watchers.
+    /// Requests a watch from the server. Its answer ends the backoff of all other watchers, unless it is
+    /// overloaded. A refusal counts: after a failover, a node gets one for each claim that it has lost.
     async fn request_watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let watch = self.inner.watch(target, options).await?;
-        self.cache.retries.failures.store(0, Ordering::Relaxed);
-        self.cache.retries.watch_established.notify_waiters();
-        Ok(watch)
+        let response = self.inner.watch(target, options).await;
+        if !response.as_ref().is_err_and(|status| is_retryable(status) || status.code == 429) {
+            self.cache.retries.failures.store(0, Ordering::Relaxed);
+            self.cache.retries.server_answered.notify_waiters();
+        }
+        response
     }
 
     /// Retries a watch until the server is available. Watchers take turns, which avoids load and log
-    /// noise, and all proceed as soon as any watch is established.
+    /// noise, and all proceed as soon as any of them gets an answer.
     async fn wait_for_server(
         &self,
         target: &Target,
@@ -153,7 +157,7 @@ impl CachingClient {
             };
             let _turn = tokio::select! {
                 turn = next_turn => Some(turn),
-                () = retries.watch_established.notified() => None,
+                () = retries.server_answered.notified() => None,
             };
 
             match self.request_watch(target, options).await {

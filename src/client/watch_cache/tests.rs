@@ -90,8 +90,27 @@ async fn an_established_watch_ends_the_backoff_of_the_others() {
     assert!(tokio::time::timeout(Duration::from_secs(15), &mut resumed).await.is_err());
     network.set_offline(false);
     let _established = start_watch(&client).await;
-    // In simulated time, the next retry is still at least 7 s away.
+    // In simulated time, the next retry is still more than 1 s away.
     assert!(matches!(tokio::time::timeout(Duration::from_secs(1), resumed).await, Ok(Ok(_))));
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_watches_do_not_delay_each_other_after_an_outage() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = FlakyClient::new(FakeServer::new(SystemClock::shared()).client());
+    let tasks = Tasks::new();
+    let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
+    let target = Target::all(&config_maps_gvr(), "default");
+    let refused = ListOptions { resource_version: "invalid".to_owned(), ..ListOptions::default() };
+
+    network.set_offline(true);
+    let mut watches = futures::future::join_all((0..100).map(|_| client.watch(&target, &refused)));
+    assert!(tokio::time::timeout(Duration::from_secs(70), &mut watches).await.is_err());
+
+    // The time is simulated.
+    network.set_offline(false);
+    assert!(tokio::time::timeout(Duration::from_secs(6), watches).await.is_ok());
     tasks.shutdown().await;
 }
 
