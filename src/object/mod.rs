@@ -6,6 +6,7 @@
 //! objects serialize to equal bytes.
 
 pub(crate) mod annotations;
+pub(crate) mod backup_hooks;
 pub(crate) mod cel;
 mod compat;
 pub(crate) mod csi_migration;
@@ -31,6 +32,7 @@ pub mod quantity;
 pub(crate) mod queue;
 pub mod quota;
 pub(crate) mod raw_json;
+pub(crate) mod rehearsal;
 pub(crate) mod rollout;
 pub mod schedule;
 pub mod schema;

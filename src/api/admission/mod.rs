@@ -3,6 +3,7 @@
 //! Order matters, because later plug-ins check what earlier ones set. It follows upstream
 //! (`kubeapiserver/options/plugins.go`).
 
+mod backup_hooks;
 mod certificates;
 pub(crate) mod chain;
 mod device_claims;

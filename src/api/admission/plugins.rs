@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use super::{
-    Plugin, certificates, device_claims, federation, helm, ingress_class, limit_ranger,
-    namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security, priority,
-    runtime_class, service_account, storage_class, storage_protection, toleration_seconds,
+    Plugin, backup_hooks, certificates, device_claims, federation, helm, ingress_class,
+    limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
+    priority, runtime_class, service_account, storage_class, storage_protection,
+    toleration_seconds,
 };
 use crate::api::authz::Authorizer;
 use crate::api::authz::rbac::Rbac;
@@ -43,6 +44,7 @@ pub fn plugins(
             authorizer: authorizer.clone(),
         }),
         Arc::new(federation::PropagatedWorkloads(objects())),
+        Arc::new(backup_hooks::BackupHookAccess(authorizer.clone())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
