@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio_util::codec::Decoder;
 
 use super::frames::{Frame, FrameDecoder};
-use super::job::{Job, Progress};
+use super::job::{Order, Progress};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// The capacity of a pipe.
@@ -29,7 +29,7 @@ impl Input {
         Self { source: Box::new(source), undecoded: BytesMut::new(), data: Bytes::new() }
     }
 
-    pub(crate) fn read_job(&mut self) -> io::Result<Job> {
+    pub(crate) fn read_order(&mut self) -> io::Result<Order> {
         let Some(Frame::Request(json)) = self.next_frame()? else {
             return Err(io::Error::new(ErrorKind::InvalidData, "the worker received no request"));
         };
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn an_invalid_request_is_not_quoted() {
         let request = Frame::request(&"hunter2").unwrap().encode().unwrap();
-        let error = Input::new(request.reader()).read_job().unwrap_err();
+        let error = Input::new(request.reader()).read_order().unwrap_err();
         assert_eq!(error.to_string(), "the worker's request is invalid at column 9");
     }
 }

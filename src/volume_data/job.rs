@@ -1,25 +1,30 @@
 //! What a worker process can be asked to do, and its results.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::lineage::Lineage;
+
 /// The work of one child process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Job {
-    /// Stores one point in time of a directory. Results in a [`Backup`].
-    Backup { repository: Repository, source: Source, origin: Origin, is_manual: bool },
+    /// Stores one point in time of some volumes. Results in a [`Backup`] of each, all with the same time. If
+    /// every volume is provably as its backup in `previous` has it, those are the result.
+    Backup { repository: Repository, volumes: Vec<Member>, is_manual: bool, previous: Vec<Backup> },
     /// Creates the directory `target` from a backup, and syncs it. After a failure, `target` is incomplete.
     Restore { repository: Repository, id: String, target: PathBuf },
-    /// Sends one point in time of a directory to a `Receive` job, with which it exchanges data frames.
+    /// Sends one point in time of some directories to a `Receive` job, with which it exchanges data frames.
     /// Results in a [`Copied`].
-    Send { source: Source },
-    /// Updates `replica/data`, and keeps its own state beside it. Whenever it is interrupted, `Settle` yields
-    /// either the earlier complete copy or the new one. Results in a [`Copied`].
-    Receive { replica: PathBuf },
+    Send { sources: Vec<Source> },
+    /// Updates a replica for each source. Whenever it is interrupted, `Settle` yields either the earlier
+    /// complete copy for all of them, or the new one for all. They must be on one file system. Results in a
+    /// [`Copied`].
+    Receive { replicas: Vec<Destination> },
     /// Finishes or discards an interrupted `Receive`. Results in a [`Copied`], and fails if the replica has
     /// never been complete.
     Settle { replica: PathBuf },
@@ -27,12 +32,58 @@ pub(crate) enum Job {
     Seed { repository: Repository },
     /// Results in all complete [`Backup`]s.
     List { repository: Repository },
-    /// Removes these backups, and the remains of interrupted ones. With `prune`, it also frees their space.
-    /// No other job may use the repository meanwhile.
-    Forget { repository: Repository, ids: Vec<String>, prune: bool },
+    /// Removes these backups, and the remains of the owner's interrupted ones. With `prune`, it also frees
+    /// their space. No other job of this cluster may use the repository meanwhile. Results in false if
+    /// another's lock was in the way.
+    Forget { repository: Repository, owner: Owner, ids: Vec<String>, prune: bool },
     /// Checks the repository's structure, and reads one of `parts` parts of its data, counted from 1. Backups
     /// may run meanwhile.
     Check { repository: Repository, part: u32, parts: u32 },
+}
+
+/// The first frame that a worker reads.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Order {
+    pub job: Job,
+    pub reserve: Reserve,
+}
+
+/// The cluster that tidies a repository.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Owner {
+    pub cluster: String,
+    /// The clusters that it has taken over from.
+    pub predecessors: Vec<String>,
+}
+
+/// One of the volumes of a backup.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Member {
+    pub source: Source,
+    pub origin: Origin,
+}
+
+/// A replica to update.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Destination {
+    /// The copy is `data` in this directory, and the job keeps its own state beside it.
+    pub directory: PathBuf,
+    /// It is committed together with the data.
+    pub lineage: Option<Lineage>,
+}
+
+/// What a complete replica holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReplicaState {
+    pub time: Timestamp,
+    pub lineage: Option<Lineage>,
+}
+
+/// What a job must leave free on the node's storage disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Reserve {
+    pub bytes: u64,
+    pub inodes: u64,
 }
 
 /// A directory to read, which pods may be changing.
@@ -101,10 +152,17 @@ pub(crate) struct Origin {
     pub access_mode: String,
     pub capacity_bytes: i64,
     pub enforce_size: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// `None` if release 0.2.0 wrote the data, or may have replaced it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Box<Lineage>>,
 }
 
 /// A complete backup: a restic snapshot of one point in time.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Backup {
     /// The snapshot's full ID.
@@ -114,6 +172,10 @@ pub(crate) struct Backup {
     pub is_manual: bool,
     /// The sum of the files' sizes.
     pub bytes: u64,
+    /// The disk space that a restore needs, without holes. Release 0.2.0 did not record it.
+    pub disk_bytes: Option<u64>,
+    /// Identifies the state of the volume, if nothing was writing to it.
+    pub fingerprint: Option<String>,
 }
 
 /// A complete copy on another node.

@@ -13,7 +13,7 @@ use tokio::net::unix::pipe;
 use tokio_util::codec::FramedRead;
 
 use super::frames::{Frame, FrameDecoder, Frames};
-use super::job::Job;
+use super::job::{Job, Order, Reserve};
 use super::{freezer, limits, worker};
 use crate::stdx::blocking::spawn_blocking;
 
@@ -21,15 +21,15 @@ use crate::stdx::blocking::spawn_blocking;
 ///
 /// The data frames of `input` are forwarded while the result is polled. The end of `input` cancels the job,
 /// and so does dropping the result.
-pub(crate) fn start(job: &Job, input: Frames) -> io::Result<Frames> {
+pub(crate) fn start(job: &Job, reserve: Reserve, input: Frames) -> io::Result<Frames> {
     // After an upgrade, the executable's path may hold another version.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("clusterd").arg(worker::COMMAND);
-    start_command(command, job, input)
+    start_command(command, &Order { job: job.clone(), reserve }, input)
 }
 
-fn start_command(mut command: Command, job: &Job, input: Frames) -> io::Result<Frames> {
-    let request = Frame::request(job)?;
+fn start_command(mut command: Command, order: &Order, input: Frames) -> io::Result<Frames> {
+    let request = Frame::request(order)?;
     let (to_worker, stdin) = pipe::pipe()?;
     let (stdout, from_worker) = pipe::pipe()?;
 
@@ -38,7 +38,7 @@ fn start_command(mut command: Command, job: &Job, input: Frames) -> io::Result<F
     let child = command.process_group(0).spawn()?;
 
     let running = Running {
-        process: Some(Process { child, cgroups: worker::cgroups(job).to_vec() }),
+        process: Some(Process { child, cgroups: worker::cgroups(&order.job) }),
         forwarding: forward(request, input, to_worker).boxed().fuse(),
         output: FramedRead::new(from_worker, FrameDecoder),
     };
@@ -166,12 +166,12 @@ mod tests {
         command
     }
 
-    fn job() -> Job {
-        Job::Settle { replica: "replica".into() }
+    fn order() -> Order {
+        Order { job: Job::Settle { replica: "replica".into() }, reserve: Reserve::default() }
     }
 
     async fn failure(script: &str, input: Frames) -> String {
-        let frames = start_command(shell(script), &job(), input).unwrap();
+        let frames = start_command(shell(script), &order(), input).unwrap();
         match &frames.try_collect::<Vec<_>>().await.unwrap()[..] {
             [Frame::Failed(message)] => message.clone(),
             _ => panic!("{script} did not just fail"),
@@ -198,9 +198,9 @@ mod tests {
 
         let data = Frame::Data(vec![1; 1 << 20].into());
         let input = stream::repeat(data.clone()).map(Ok).boxed();
-        let frames = start_command(command, &job(), input).unwrap();
+        let frames = start_command(command, &order(), input).unwrap();
         let echoed: Vec<_> = frames.take(3).try_collect().await.unwrap();
-        assert!(echoed == [Frame::request(&job()).unwrap(), data.clone(), data]);
+        assert!(echoed == [Frame::request(&order()).unwrap(), data.clone(), data]);
 
         assert_eq!(stderr.read(&mut [0]).unwrap(), 0);
     }

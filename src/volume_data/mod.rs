@@ -7,11 +7,13 @@
 pub(crate) mod capture;
 pub(crate) mod channel;
 pub(crate) mod creation;
+mod deadline;
 pub(crate) mod frames;
 pub(crate) mod freezer;
 pub(crate) mod job;
 pub(crate) mod launch;
 mod limits;
+pub(crate) mod lineage;
 pub(crate) mod restic;
 pub(crate) mod transfer;
 pub(crate) mod tree;

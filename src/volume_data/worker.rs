@@ -4,15 +4,18 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use rustix::process::{self, Signal};
 
 use super::channel::{Input, Output};
 use super::frames::Frame;
-use super::job::Job;
-use super::{freezer, limits, restic, transfer};
+use super::job::{Job, Order};
+use super::tree::space;
+use super::{deadline, freezer, limits, restic, transfer};
 
 pub(crate) const COMMAND: &str = "volume-worker";
+const DEADLINE_CHECK_MILLIS: i32 = 10_000;
 
 /// Runs the job that standard input requests. It fails only if it cannot send the job's outcome.
 pub(crate) fn main() -> io::Result<()> {
@@ -29,38 +32,40 @@ fn serve(output: &Output) -> anyhow::Result<Frame> {
     limits::confine()?;
 
     let mut input = Input::new(io::stdin());
-    let job = input.read_job()?;
+    let Order { job, reserve } = input.read_order()?;
+    space::set_reserve(reserve);
 
-    let cgroups = cgroups(&job).to_vec();
-    std::thread::Builder::new().spawn(move || end_with_caller(&cgroups))?;
+    let cgroups = cgroups(&job);
+    let caller = output.clone();
+    std::thread::Builder::new().spawn(move || supervise(&cgroups, &caller))?;
 
     run(job, input, output)
 }
 
 fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
     let done = match job {
-        Job::Backup { repository, source, origin, is_manual } => {
-            Frame::done(&restic::backup(&repository, &source, &origin, is_manual, output)?)
+        Job::Backup { repository, volumes, is_manual, previous } => {
+            Frame::done(&restic::backup(&repository, &volumes, is_manual, &previous, output)?)
         }
         Job::Restore { repository, id, target } => {
             Frame::done(&restic::restore(&repository, &id, &target, output)?)
         }
         Job::Seed { repository } => Frame::done(&restic::seed(&repository.password)?),
         Job::List { repository } => Frame::done(&restic::list(&repository)?),
-        Job::Forget { repository, ids, prune } => {
-            Frame::done(&restic::forget(&repository, &ids, prune)?)
+        Job::Forget { repository, owner, ids, prune } => {
+            Frame::done(&restic::forget(&repository, &owner, &ids, prune)?)
         }
         Job::Check { repository, part, parts } => {
             Frame::done(&restic::check(&repository, part, parts)?)
         }
-        Job::Send { source } => {
-            let sent = transfer::send(&source, &mut input, &mut output.clone(), &mut |progress| {
+        Job::Send { sources } => {
+            let sent = transfer::send(&sources, &mut input, &mut output.clone(), &mut |progress| {
                 output.report(progress)
             });
             Frame::done(&sent?)
         }
-        Job::Receive { replica } => {
-            Frame::done(&transfer::receive(&replica, &mut input, &mut output.clone())?)
+        Job::Receive { replicas } => {
+            Frame::done(&transfer::receive(&replicas, &mut input, &mut output.clone())?)
         }
         Job::Settle { replica } => Frame::done(&transfer::settle(&replica)?),
     };
@@ -68,25 +73,42 @@ fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
 }
 
 /// Returns the cgroups that a job may freeze.
-pub(super) fn cgroups(job: &Job) -> &[PathBuf] {
+pub(super) fn cgroups(job: &Job) -> Vec<PathBuf> {
     match job {
-        Job::Backup { source, .. } | Job::Send { source } => &source.cgroups,
-        _ => &[],
+        Job::Backup { volumes, .. } => {
+            volumes.iter().flat_map(|it| it.source.cgroups.clone()).collect()
+        }
+        Job::Send { sources } => sources.iter().flat_map(|it| it.cgroups.clone()).collect(),
+        _ => Vec::new(),
     }
 }
 
-/// Waits until the caller closes standard input or dies, and then ends this process, whatever it is doing.
-fn end_with_caller(cgroups: &[PathBuf]) {
+/// Returns when the caller closes standard input or dies, and fails at the job's deadline.
+fn wait_for_caller() -> Result<(), deadline::Overdue> {
+    let started = Instant::now();
+
     // Unlike a read, this sees the end of a pipe that still holds data.
     let mut stdin = libc::pollfd { fd: libc::STDIN_FILENO, events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: the pointer is to one `pollfd`, which outlives the call.
     #[allow(unsafe_code)]
-    while unsafe { libc::poll(&mut stdin, 1, -1) } < 1 {}
+    while unsafe { libc::poll(&mut stdin, 1, DEADLINE_CHECK_MILLIS) } < 1 {
+        deadline::check(started.elapsed())?;
+    }
+    Ok(())
+}
+
+/// Ends this process with its caller or at its deadline, whatever it is doing.
+fn supervise(cgroups: &[PathBuf], output: &Output) {
+    let waited = wait_for_caller();
 
     freezer::forbid_freezing();
     for cgroup in cgroups {
         // Nobody is left to hear of a failure.
         let _ = freezer::thaw(cgroup);
+    }
+
+    if let Err(overdue) = waited {
+        let _ = output.send(&Frame::Failed(overdue.to_string()));
     }
 
     // restic has asked the kernel for a signal at its parent's death.

@@ -1,11 +1,14 @@
-//! Fixes one point in time of a directory that pods are writing to.
+//! Fixes one point in time of some directories that pods are writing to.
 //!
-//! 1. [`Baseline::take`] lists the directory. The caller then reads the files while the pods run.
-//! 2. [`Baseline::capture`] copies the files that changed meanwhile to the scratch directory, pauses the
-//!    pods, lists the directory again and brings those copies up to date.
+//! 1. [`Baselines::take`] lists the directories. The caller then reads the files while the pods run.
+//! 2. [`Baselines::capture`] copies the files that changed meanwhile to the scratch directories, pauses the
+//!    pods, lists the directories again and brings those copies up to date.
 //!
 //! The point in time consists of that last listing, the staged copies, and what the caller read of all
 //! other files. To a database it looks like a crash of its processes.
+//!
+//! The directories are always listed as of one moment. So the pause is left out only if all were quiet at
+//! once, and not if each was quiet while a pod wrote to another.
 
 mod mappings;
 mod patch;
@@ -22,9 +25,10 @@ use jiff::Timestamp;
 
 use self::stage::Stage;
 use self::survey::Survey;
+use super::deadline;
 use super::freezer::Pause;
 use super::job::Source;
-use super::tree::{Listing, Root};
+use super::tree::{Listing, Root, Size};
 
 /// Well below the 30 s after which a default liveness probe restarts a container.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -51,19 +55,31 @@ enum Error {
     TooMuchNewData,
 }
 
-/// The state of a directory before the caller reads its files.
-pub(crate) struct Baseline {
-    root: Root,
-    source: Source,
-    survey: Survey,
+/// The state of a job's directories before the caller reads their files.
+pub(crate) struct Baselines {
+    pub volumes: Vec<Baseline>,
+    cgroups: Vec<PathBuf>,
+    /// What the latest listings refer to.
+    moment: Timestamp,
 }
 
-/// One point in time.
-pub(crate) struct Capture {
-    pub listing: Listing,
+pub(crate) struct Baseline {
+    root: Root,
+    survey: Survey,
+    stage: Stage,
+}
+
+pub(crate) struct PointInTime {
+    pub volumes: Vec<Capture>,
     pub time: Timestamp,
     /// The longest pause. It is zero if no file changed.
     pub paused: Duration,
+}
+
+/// One directory at a [`PointInTime`].
+pub(crate) struct Capture {
+    pub listing: Listing,
+    pub size: Size,
     stage: Stage,
 }
 
@@ -77,12 +93,6 @@ impl Capture {
 }
 
 impl Baseline {
-    pub(crate) fn take(source: &Source) -> io::Result<Self> {
-        let root = Root::open(&source.directory)?;
-        let survey = Survey::first(&root, !source.cgroups.is_empty())?;
-        Ok(Self { root, source: source.clone(), survey })
-    }
-
     pub(crate) fn root(&self) -> &Root {
         &self.root
     }
@@ -91,9 +101,13 @@ impl Baseline {
         &self.survey.walk.listing
     }
 
-    /// The time at which the directory was exactly as listed, unless it is being written to.
-    pub(crate) fn quiet_at(&self) -> Option<Timestamp> {
-        self.survey.is_quiet().then_some(self.survey.walk.started)
+    pub(crate) fn size(&self) -> Size {
+        self.survey.walk.size
+    }
+
+    /// Whether the directory was exactly as listed, and any later change will show in a listing.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.survey.is_quiet()
     }
 
     /// Whether a file is going to be staged in any case, so that the caller need not read it.
@@ -105,20 +119,50 @@ impl Baseline {
     pub(crate) fn mark_unread(&mut self, index: usize) {
         self.survey.needs_copy[index] = self.listing()[index].metadata.is_file();
     }
+}
 
-    /// Fixes the point in time. It uses the directory `staged` in the scratch directory.
-    pub(crate) fn capture(mut self) -> io::Result<Capture> {
-        let mut stage = Stage::create(self.source.scratch.join("staged"))?;
+impl Baselines {
+    /// It also sets the job's deadline.
+    pub(crate) fn take(sources: &[Source]) -> io::Result<Self> {
+        let cgroups: Vec<_> = sources.iter().flat_map(|it| it.cgroups.clone()).collect();
+        let moment = Timestamp::now();
+
+        // A failing disk can hang before the sizes are known.
+        deadline::allow([Size::default()]);
+
+        let mut volumes = Vec::new();
+        for source in sources {
+            let root = Root::open(&source.directory)?;
+            let survey = Survey::first(&root, !cgroups.is_empty(), moment)?;
+            volumes.push(Baseline {
+                root,
+                survey,
+                stage: Stage::new(source.scratch.join("staged")),
+            });
+        }
+
+        deadline::allow(volumes.iter().map(Baseline::size));
+        Ok(Self { volumes, cgroups, moment })
+    }
+
+    /// The time at which all directories were exactly as listed, unless one is being written to.
+    pub(crate) fn quiet_at(&self) -> Option<Timestamp> {
+        self.volumes.iter().all(Baseline::is_quiet).then_some(self.moment)
+    }
+
+    /// Fixes the point in time. It uses the directory `staged` in each scratch directory.
+    pub(crate) fn capture(mut self) -> io::Result<PointInTime> {
+        self.volumes.iter().try_for_each(|volume| volume.stage.create_directory())?;
         let mut paused = Duration::ZERO;
 
         for attempt in 1..=ATTEMPTS {
-            self.copy_while_running(&mut stage)?;
-            if self.survey.is_quiet() {
+            self.copy_while_running()?;
+            if self.quiet_at().is_some() {
                 break;
             }
 
-            let pause = Pause::begin(&self.source.cgroups, PAUSE_MAX)?;
-            let obstacle = self.copy_in_pause(&mut stage, &pause, attempt == ATTEMPTS)?;
+            let pause = Pause::begin(&self.cgroups, PAUSE_MAX)?;
+            let obstacle = self.copy_in_pause(&pause, attempt == ATTEMPTS)?;
             paused = paused.max(pause.elapsed());
 
             match obstacle {
@@ -129,28 +173,45 @@ impl Baseline {
             }
         }
 
-        stage.remove_unused(&self.survey)?;
-        let walk = self.survey.walk;
-        Ok(Capture { listing: walk.listing, time: walk.started, paused, stage })
+        let mut volumes = Vec::new();
+        for Baseline { survey, mut stage, .. } in self.volumes {
+            stage.remove_unused(&survey)?;
+            volumes.push(Capture { listing: survey.walk.listing, size: survey.walk.size, stage });
+        }
+        Ok(PointInTime { volumes, time: self.moment, paused })
+    }
+
+    fn list_again(&mut self) -> io::Result<()> {
+        self.moment = Timestamp::now();
+        for volume in &mut self.volumes {
+            volume.survey.repeat(&volume.root, self.moment)?;
+        }
+
+        deadline::allow(self.volumes.iter().map(Baseline::size));
+        Ok(())
+    }
+
+    fn has_much_new_data(&self) -> bool {
+        let new_bytes = self.volumes.iter().map(|it| it.stage.new_bytes(&it.survey));
+        new_bytes.fold(0, u64::saturating_add) > NEW_BYTES_IN_PAUSE
     }
 
     /// Stages the changed files, and repeats that while it takes long enough for many others to change.
-    fn copy_while_running(&mut self, stage: &mut Stage) -> io::Result<()> {
+    fn copy_while_running(&mut self) -> io::Result<()> {
         for _ in 0..ROUNDS_BEFORE_PAUSE_MAX {
-            self.survey.repeat(&self.root)?;
-            if self.survey.is_quiet() {
-                break;
+            self.list_again()?;
+            let takes_long = self.has_much_new_data();
+
+            let busy = self.volumes.iter_mut().filter(|volume| !volume.is_quiet());
+            for Baseline { root, survey, stage } in busy {
+                survey.find_mappings()?;
+                stage.remove_unused(survey)?;
+                for index in survey.files_to_copy() {
+                    stage.copy_live(root, survey, index)?;
+                }
             }
 
-            self.survey.find_mappings()?;
-            stage.remove_unused(&self.survey)?;
-            let new_bytes = stage.new_bytes(&self.survey);
-
-            for index in self.survey.files_to_copy() {
-                stage.copy_live(&self.root, &self.survey, index)?;
-            }
-
-            if new_bytes <= NEW_BYTES_IN_PAUSE {
+            if !takes_long {
                 break;
             }
         }
@@ -159,28 +220,26 @@ impl Baseline {
     }
 
     /// Returns what kept this pause from giving a point in time, if anything did.
-    fn copy_in_pause(
-        &mut self,
-        stage: &mut Stage,
-        pause: &Pause,
-        is_last_attempt: bool,
-    ) -> io::Result<Option<Error>> {
-        self.survey.repeat(&self.root)?;
-        if let Some(path) = &self.survey.walk.disturbed_at {
+    fn copy_in_pause(&mut self, pause: &Pause, is_last_attempt: bool) -> io::Result<Option<Error>> {
+        self.list_again()?;
+        if let Some(path) = self.volumes.iter().find_map(|it| it.survey.walk.disturbed_at.as_ref())
+        {
             return Ok(Some(Error::OutsideWriter(PathBuf::from(".").join(path))));
         }
 
-        if !is_last_attempt && stage.new_bytes(&self.survey) > NEW_BYTES_IN_PAUSE {
+        if !is_last_attempt && self.has_much_new_data() {
             return Ok(Some(Error::TooMuchNewData));
         }
 
-        for index in self.survey.files_to_copy() {
-            if pause.is_overdue() {
-                return Ok(Some(Error::PauseTooLong));
-            }
+        for Baseline { root, survey, stage } in &mut self.volumes {
+            for index in survey.files_to_copy() {
+                if pause.is_overdue() {
+                    return Ok(Some(Error::PauseTooLong));
+                }
 
-            if !stage.copy_paused(&self.root, &self.survey, index)? {
-                return Ok(Some(Error::OutsideWriter(self.listing().path(index))));
+                if !stage.copy_paused(root, survey, index)? {
+                    return Ok(Some(Error::OutsideWriter(survey.walk.listing.path(index))));
+                }
             }
         }
 

@@ -31,13 +31,13 @@ struct Staged {
 }
 
 impl Stage {
-    pub(super) fn create(directory: PathBuf) -> io::Result<Self> {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)
-            .at("create", &directory)?;
-        Ok(Self { directory, copies: HashMap::new(), has_reflinks: false })
+    pub(super) fn new(directory: PathBuf) -> Self {
+        Self { directory, copies: HashMap::new(), has_reflinks: false }
+    }
+
+    pub(super) fn create_directory(&self) -> io::Result<()> {
+        let directory = &self.directory;
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).at("create", directory)
     }
 
     pub(super) fn find(&self, entry: &Entry) -> Option<PathBuf> {

@@ -9,8 +9,10 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use super::mappings::mapped_inodes;
-use crate::volume_data::tree::{At, Entry, Root, Walk, blocks, walk};
+use crate::volume_data::tree::{At, Entry, Root, Walk, blocks, walk_since};
 
 /// How long a direct or asynchronous write is assumed to take at most. Another process cannot wait for one.
 const DIRECT_WRITE_MAX: Duration = Duration::from_secs(2);
@@ -28,9 +30,9 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn first(root: &Root, has_pods: bool) -> io::Result<Self> {
+    pub(super) fn first(root: &Root, has_pods: bool, moment: Timestamp) -> io::Result<Self> {
         let is_in_memory = rustix::fs::fstatfs(root)?.f_type == libc::TMPFS_MAGIC;
-        let walk = walk(root, None)?;
+        let walk = walk_since(root, None, moment)?;
         let mapped = mapped_inodes()?;
         let mut survey = Self { walk, needs_copy: Vec::new(), mapped, has_pods, is_in_memory };
 
@@ -44,8 +46,8 @@ impl Survey {
     }
 
     /// Walks the directory again.
-    pub(super) fn repeat(&mut self, root: &Root) -> io::Result<()> {
-        let next = walk(root, Some(&self.walk))?;
+    pub(super) fn repeat(&mut self, root: &Root, moment: Timestamp) -> io::Result<()> {
+        let next = walk_since(root, Some(&self.walk), moment)?;
         let counterparts = next.listing.counterparts(&self.walk.listing);
 
         let mut needs_copy = Vec::with_capacity(counterparts.len());

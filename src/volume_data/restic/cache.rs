@@ -32,7 +32,9 @@ impl Cache {
         }
 
         lock.lock_shared()?;
-        space::require(&lock, 0, 1)?;
+        if !space::has_room_for_cache(&lock, bytes_max)? {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         Ok(Self { _lock: lock })
     }
 }

@@ -34,6 +34,12 @@ pub(crate) enum Error {
     NotRead(String),
     #[error("restic could not read the new snapshot back; try again, and check the repository")]
     NotCompared,
+    #[error(
+        "the sparse files of claim {claim:?} have {} GiB of holes, which restic would have to read, and \
+         the limit for its amount of data is {} GiB; shrink those files, or turn its backups off",
+        .bytes >> 30, .limit >> 30
+    )]
+    TooSparse { claim: String, bytes: u64, limit: u64 },
     #[error(transparent)]
     Io(#[from] io::Error),
 }

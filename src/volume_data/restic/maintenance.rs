@@ -2,28 +2,65 @@
 
 use std::collections::HashSet;
 
+use jiff::{SignedDuration, Timestamp};
+
 use super::error::{Cause, Result};
 use super::locks;
 use super::program::Restic;
+use super::sealing::Sealer;
 use super::snapshots::{self, Snapshot};
-use crate::volume_data::job::{Backup, Repository};
+use crate::volume_data::job::{Backup, Owner, Repository};
 
 /// Keeps a command line well below the kernel's limit.
 const IDS_PER_COMMAND: usize = 1000;
+/// A provisional snapshot of release 0.2.0 may belong to another cluster's running backup.
+const UNOWNED_AGE_MIN: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) fn list(repository: &Repository) -> Result<Vec<Backup>> {
-    let snapshots = snapshots::load(&Restic::new(repository)?)?;
-    Ok(snapshots.iter().filter_map(Snapshot::backup).collect())
+    let restic = Restic::new(repository)?;
+    let mut sealer = Sealer::new(&restic);
+
+    let mut backups = Vec::new();
+    for snapshot in snapshots::load(&restic)? {
+        let Some(mut backup) = snapshot.backup() else { continue };
+        if let Some(sealed) = snapshot.tag("annotations") {
+            backup.origin.annotations = sealer.open(&sealed)?;
+        }
+        backups.push(backup);
+    }
+    Ok(backups)
 }
 
-pub(crate) fn forget(repository: &Repository, ids: &[String], prune: bool) -> Result<()> {
-    let restic = Restic::new(repository)?;
+/// Returns false if another cluster or program is using the repository.
+pub(crate) fn forget(
+    repository: &Repository,
+    owner: &Owner,
+    ids: &[String],
+    prune: bool,
+) -> Result<bool> {
+    match remove(repository, owner, ids, prune) {
+        Err(error) if error.is(Cause::Locked) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+/// Whether no running job needs a provisional snapshot. Those of no known cluster wait for a prune.
+fn is_left_over(snapshot: &Snapshot, owner: &Owner, prune: bool) -> bool {
+    match snapshot.tag("cluster") {
+        Some(cluster) => cluster == owner.cluster || owner.predecessors.contains(&cluster),
+        None => prune && Timestamp::now().duration_since(snapshot.time) > UNOWNED_AGE_MIN,
+    }
+}
+
+fn remove(repository: &Repository, owner: &Owner, ids: &[String], prune: bool) -> Result<()> {
+    let restic = Restic::for_cluster(repository, &owner.cluster)?;
     let ids: HashSet<_> = ids.iter().collect();
     let (named, others): (Vec<_>, Vec<_>) =
         snapshots::load(&restic)?.into_iter().partition(|it| ids.contains(&it.id));
 
-    let parents = snapshots::parents(&others);
-    let remains = others.iter().filter(|it| it.is_provisional() && !parents.contains(&&*it.id));
+    let parents: HashSet<_> = snapshots::parents(&others).into_iter().map(|it| &it.id).collect();
+    let remains = others.iter().filter(|it| it.is_provisional() && !parents.contains(&it.id));
+    let remains = remains.filter(|it| is_left_over(it, owner, prune));
     let unwanted: Vec<_> = named.iter().chain(remains).map(|it| it.id.as_str()).collect();
     for batch in unwanted.chunks(IDS_PER_COMMAND) {
         run_locked(&restic, &[&["forget"], batch].concat())?;

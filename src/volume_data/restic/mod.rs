@@ -5,7 +5,7 @@
 mod backup;
 mod cache;
 mod error;
-mod key_file;
+mod holder;
 mod link_targets;
 mod live_mount;
 mod locks;
@@ -13,6 +13,7 @@ mod maintenance;
 mod process;
 mod program;
 mod restore;
+mod sealing;
 mod seed;
 mod snapshots;
 #[cfg(test)]

@@ -16,7 +16,8 @@ use crate::stdx::memory::private_bytes;
 use crate::volume_data::limits;
 use crate::volume_data::tree::At;
 
-const TICK: Duration = Duration::from_millis(500);
+/// A restore looks at the free space this often.
+const TICK: Duration = Duration::from_millis(50);
 /// The time that an interrupted restic gets to remove its lock.
 const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// With restic's backoff, this many failures of one request take 10 to 30 seconds.

@@ -10,6 +10,7 @@ use rustix::process::{self as system, Signal};
 
 use super::cache::{self, CACHE_DIRECTORY, Cache};
 use super::error::{Cause, Error, Result};
+use super::holder::Holder;
 use super::process::{self, Observer};
 use crate::stdx::files::memory_file;
 use crate::volume_data::job::{Location, Repository};
@@ -25,10 +26,6 @@ const THREADS_MAX: usize = 2;
 const QUERY_PATIENCE: Duration = Duration::from_secs(60);
 const WORK_PATIENCE: Duration = Duration::from_secs(300);
 
-/// restic sees its host's name with this prefix, which tells clusterd's locks from an operator's.
-pub(super) const HOST_PREFIX: &str = "clusterd-worker.";
-const HOST_BYTES_MAX: usize = 64;
-
 /// Other variables may hold clusterd's secrets, or select another repository.
 const INHERITED_VARIABLES: &[&str] =
     &["PATH", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
@@ -37,16 +34,23 @@ pub(super) struct Restic<'a> {
     repository: &'a Repository,
     /// The 14 of 0.14.
     pub minor_version: u32,
+    pub holder: Holder,
     memory_bytes: u64,
     cache: Option<Cache>,
     ca_file: Option<String>,
 }
 
 impl<'a> Restic<'a> {
+    /// For jobs that take no lock.
     pub(super) fn new(repository: &'a Repository) -> Result<Self> {
+        Self::for_cluster(repository, "")
+    }
+
+    pub(super) fn for_cluster(repository: &'a Repository, cluster: &str) -> Result<Self> {
         let mut restic = Self {
             repository,
             minor_version: installed_minor_version()?,
+            holder: Holder::new(cluster, &rustix::system::uname().nodename().to_string_lossy()),
             memory_bytes: limits::memory_bytes()?,
             cache: None,
             ca_file: None,
@@ -71,7 +75,21 @@ impl<'a> Restic<'a> {
     }
 
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(PROGRAM);
+        self.command_on(&self.holder.name, PROGRAM, arguments)
+    }
+
+    /// Removes the locks with this host name, and those that restic itself takes for abandoned.
+    ///
+    /// restic cannot remove a named lock. But it removes those of its own host whose processes it does not
+    /// find, and in a new PID namespace it finds none.
+    pub(super) fn unlock_host(&self, host: &str) -> Result<()> {
+        let mut command =
+            self.command_on(host, "unshare", &["--pid", "--kill-child", PROGRAM, "unlock"]);
+        self.run(&mut command, &mut |_| Ok(()))
+    }
+
+    fn command_on(&self, host: &str, program: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program);
         command.args(arguments).env_clear();
         command.envs(std::env::vars_os().filter(|(name, _)| {
             INHERITED_VARIABLES.iter().any(|inherited| name.eq_ignore_ascii_case(inherited))
@@ -84,7 +102,7 @@ impl<'a> Restic<'a> {
         command.env("GOMAXPROCS", threads.min(THREADS_MAX).to_string());
 
         self.select_repository(&mut command);
-        tie_to_worker(&mut command);
+        tie_to_worker(&mut command, host.to_owned());
         command
     }
 
@@ -146,17 +164,9 @@ fn repeat_if_overtaken<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     attempt()
 }
 
-/// The host name in the locks that this host's workers take.
-pub(super) fn lock_host() -> String {
-    let names = rustix::system::uname();
-    let name = format!("{HOST_PREFIX}{}", names.nodename().to_string_lossy());
-    name.chars().filter(char::is_ascii).take(HOST_BYTES_MAX).collect()
-}
-
-/// Makes the process die with the thread that starts it, and see [`lock_host`] as its host's name.
-fn tie_to_worker(command: &mut Command) {
+/// Makes the process die with the thread that starts it, and see `host` as its host's name.
+fn tie_to_worker(command: &mut Command, host: String) {
     let worker = system::getpid();
-    let host = lock_host();
 
     // SAFETY: the closure only makes system calls, and a new UTS namespace affects no descriptor.
     #[allow(unsafe_code)]

@@ -1,4 +1,7 @@
 //! Creates a directory from a backup.
+//!
+//! A backup that cannot fit is refused before anything is written. restic is stopped if the disk nears its
+//! reserve all the same, because pods write too, or because the size was not known.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -12,9 +15,10 @@ use super::program::Restic;
 use super::snapshots::{self, VOLUME};
 use crate::stdx::ids;
 use crate::volume_data::channel::Output;
+use crate::volume_data::deadline;
 use crate::volume_data::job::{Backup, Progress, Repository};
 use crate::volume_data::tree::blocks::{self, BLOCK_BYTES};
-use crate::volume_data::tree::{At, Listing, Root, walk};
+use crate::volume_data::tree::{At, Listing, Root, Size, space, walk};
 
 const SPARSE_SINCE: u32 = 15;
 const PROGRESS_SINCE: u32 = 16;
@@ -39,7 +43,11 @@ pub(crate) fn restore(
 
     // It is inside the target, so that the caller's removal of that leaves nothing behind.
     let unpacked = target.join(format!("restore-{}", ids::suffix(16)));
-    unpack(&restic, &backup, &unpacked, output)?;
+    if let Err(error) = unpack(&restic, &backup, &root, &unpacked, output) {
+        // The space is needed back at once.
+        let _ = fs::remove_dir_all(&unpacked);
+        return Err(error);
+    }
 
     let volume_path = unpacked.join(VOLUME);
     let volume = Root::open(&volume_path)?;
@@ -61,12 +69,39 @@ pub(crate) fn restore(
     Ok(output.report(progress(&backup, backup.bytes))?)
 }
 
-fn unpack(restic: &Restic<'_>, backup: &Backup, directory: &Path, output: &Output) -> Result<()> {
+fn expected_disk_bytes(restic: &Restic<'_>, backup: &Backup) -> u64 {
+    if restic.minor_version < SPARSE_SINCE {
+        return backup.bytes.max(backup.disk_bytes.unwrap_or(0));
+    }
+
+    // What exceeds the claim in a backup of release 0.2.0 may be holes.
+    backup.disk_bytes.unwrap_or(backup.bytes.min(backup.origin.capacity_bytes.unsigned_abs()))
+}
+
+fn unpack(
+    restic: &Restic<'_>,
+    backup: &Backup,
+    disk: &Root,
+    directory: &Path,
+    output: &Output,
+) -> Result<()> {
+    let expected = expected_disk_bytes(restic, backup);
+    space::require(disk, expected, 1)?;
+    deadline::allow([Size { disk_bytes: expected.max(backup.bytes), ..Size::default() }]);
+
     let mut command = restic.command(&["restore", "--no-lock", "--json", &backup.id]);
     command.arg("--target").arg(directory);
     command.args((restic.minor_version >= SPARSE_SINCE).then_some("--sparse"));
 
+    let mut last_written = 0;
     let result = restic.run(&mut command, &mut |event| {
+        if let Event::Written(written) = event {
+            // Beyond the expected size, there must be room for what restic writes until it can be stopped.
+            let step = written.saturating_sub(last_written.max(expected));
+            space::require(disk, (2 * step).max(1), 1)?;
+            last_written = written;
+        }
+
         let bytes = match event {
             Event::Processed(bytes) => bytes,
             Event::Written(bytes) if restic.minor_version < PROGRESS_SINCE => bytes,

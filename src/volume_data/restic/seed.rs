@@ -6,7 +6,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use super::error::Result;
-use super::key_file;
 use super::program::Restic;
 use crate::stdx::ids;
 use crate::volume_data::job::{Location, Repository, Seed};
@@ -27,13 +26,8 @@ fn initialize(directory: &Path, password: &str) -> Result<Seed> {
     let restic = Restic::new(&repository)?;
     restic.query(&["init"])?;
 
-    let key = if key_file::is_random(password) {
-        let master_key = restic.query(&["cat", "masterkey"])?;
-        key_file::without_stretching(password, master_key.as_bytes())?
-    } else {
-        let keys = directory.join("keys");
-        read_only_file(&keys).at("read", &keys)?
-    };
+    let keys = directory.join("keys");
+    let key = read_only_file(&keys).at("read", &keys)?;
 
     let config = directory.join("config");
     Ok(Seed { config: fs::read(&config).at("read", &config)?, key })

@@ -11,8 +11,9 @@ use serde::Deserialize;
 use super::error::{Error, Result};
 use super::locks;
 use super::program::Restic;
-use crate::stdx::percent;
-use crate::volume_data::job::{Backup, Origin};
+use super::sealing::Sealer;
+use crate::stdx::{ids, percent};
+use crate::volume_data::job::{Backup, Member, Origin};
 
 /// The directory in a snapshot that holds the volume. A snapshot's own root has no owner or mode.
 pub(super) const VOLUME: &str = "volume";
@@ -39,18 +40,35 @@ impl Pass {
     }
 }
 
-/// What the snapshots of one job share.
-pub(super) struct Label<'a> {
-    pub job: String,
-    pub origin: &'a Origin,
-    pub is_manual: bool,
+/// What the snapshots of one volume in one job share.
+pub(super) struct Label {
+    /// Each volume has its own, since it ties a view to its live pass.
+    job: String,
+    host: String,
+    tags: Vec<String>,
 }
 
-impl Label<'_> {
-    /// The options of `restic backup` for a provisional snapshot.
-    pub(super) fn options(&self, restic: &Restic<'_>, pass: Pass, bytes: u64) -> Vec<String> {
-        let origin = self.origin;
-        let tags = [
+/// What one snapshot holds. The fields are those of a [`Backup`].
+pub(super) struct Contents {
+    pub pass: Pass,
+    pub bytes: u64,
+    pub disk_bytes: u64,
+    pub fingerprint: Option<String>,
+}
+
+fn tag_option(key: &str, value: &str) -> String {
+    format!("--tag={key}={}", percent::encode(value))
+}
+
+/// Formats a time as restic's options take it.
+pub(super) fn format_time(time: Timestamp) -> String {
+    time.strftime("%F %T%.f").to_string()
+}
+
+impl Label {
+    pub(super) fn new(origin: &Origin, is_manual: bool, sealer: &mut Sealer<'_>) -> Result<Self> {
+        let job = ids::suffix(16);
+        let mut tags = vec![
             ("namespace", origin.namespace.clone()),
             ("claim", origin.claim.clone()),
             ("handle", origin.handle.clone()),
@@ -59,45 +77,71 @@ impl Label<'_> {
             ("access", origin.access_mode.clone()),
             ("capacity", origin.capacity_bytes.to_string()),
             ("enforce-size", origin.enforce_size.to_string()),
-            ("manual", self.is_manual.to_string()),
-            ("bytes", bytes.to_string()),
-            ("job", self.job.clone()),
-            ("pass", pass.name().to_owned()),
+            ("manual", is_manual.to_string()),
+            ("job", job.clone()),
         ];
 
+        if let Some(lineage) = &origin.lineage {
+            tags.push(("cluster", lineage.cluster.clone()));
+            tags.push(("lineage", serde_json::to_string(lineage)?));
+        }
+        if !origin.labels.is_empty() {
+            tags.push(("labels", serde_json::to_string(&origin.labels)?));
+        }
+        if !origin.annotations.is_empty() {
+            tags.push(("annotations", sealer.seal(&origin.annotations)?));
+        }
+
+        let tags = tags.iter().map(|(key, value)| tag_option(key, value)).collect();
+        Ok(Self { job, host: format!("{}/{}", origin.namespace, origin.claim), tags })
+    }
+
+    /// The options of `restic backup` for a provisional snapshot.
+    pub(super) fn options(&self, restic: &Restic<'_>, contents: &Contents) -> Vec<String> {
         let mut options = vec![format!("--tag={FORMAT_TAG}")];
-        options.extend(tags.map(|(key, value)| format!("--tag={key}={}", percent::encode(&value))));
+        options.extend_from_slice(&self.tags);
+        options.push(tag_option("pass", contents.pass.name()));
+        options.push(tag_option("bytes", &contents.bytes.to_string()));
+        options.push(tag_option("disk-bytes", &contents.disk_bytes.to_string()));
+        options.extend(contents.fingerprint.iter().map(|it| tag_option("fingerprint", it)));
 
         if restic.minor_version >= REWRITE_SINCE {
             options.push(format!("--host={PROVISIONAL}"));
         } else {
-            options.extend([format!("--host={}", self.host()), format!("--tag={PROVISIONAL}")]);
+            options.extend([format!("--host={}", self.host), format!("--tag={PROVISIONAL}")]);
         }
         options
     }
 
-    fn host(&self) -> String {
-        format!("{}/{}", self.origin.namespace, self.origin.claim)
+    /// Makes the provisional snapshot `id` a backup of the point in time `time`. That gives it another ID.
+    pub(super) fn accept(&self, restic: &Restic<'_>, id: &str, time: Timestamp) -> Result<()> {
+        let mut command = if restic.minor_version >= REWRITE_SINCE {
+            restic.command(&[
+                "rewrite",
+                "--new-host",
+                &self.host,
+                "--new-time",
+                &format_time(time),
+                id,
+            ])
+        } else {
+            // This restic cannot change a snapshot's own time.
+            let time = format!("--add=time={time}");
+            restic.command(&["tag", "--no-lock", "--remove", PROVISIONAL, &time, id])
+        };
+        locks::run_when_free(restic, &mut command, &mut |_| Ok(()))
     }
 
-    /// Makes a backup of the provisional snapshot `id`. That gives it another ID.
-    pub(super) fn accept(&self, restic: &Restic<'_>, id: &str) -> Result<Backup> {
-        let mut command = if restic.minor_version >= REWRITE_SINCE {
-            restic.command(&["rewrite", "--new-host", &self.host(), id])
-        } else {
-            restic.command(&["tag", "--no-lock", "--remove", PROVISIONAL, id])
-        };
-        locks::run(restic, &mut command, &mut |_| Ok(()))?;
-
-        let snapshots = load_tagged(restic, "job", &self.job)?;
-        snapshots.iter().find_map(Snapshot::backup).ok_or(Error::SnapshotLost)
+    pub(super) fn find_backup(&self, snapshots: &[Snapshot]) -> Result<Backup> {
+        let mut own = snapshots.iter().filter(|it| it.tag("job").as_ref() == Some(&self.job));
+        own.find_map(Snapshot::backup).ok_or(Error::SnapshotLost)
     }
 }
 
 #[derive(Deserialize)]
 pub(super) struct Snapshot {
     pub id: String,
-    time: Timestamp,
+    pub time: Timestamp,
     #[serde(default)]
     hostname: String,
     #[serde(default)]
@@ -105,7 +149,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    fn tag(&self, key: &str) -> Option<String> {
+    pub(super) fn tag(&self, key: &str) -> Option<String> {
         let value = self.tags.iter().find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='));
         value.map(percent::decode)
     }
@@ -118,6 +162,7 @@ impl Snapshot {
         self.tag("pass").is_some_and(|pass| pass == Pass::Live.name())
     }
 
+    /// Leaves out the annotations, which need a [`Sealer`].
     pub(super) fn backup(&self) -> Option<Backup> {
         if self.is_provisional() {
             return None;
@@ -132,44 +177,69 @@ impl Snapshot {
             access_mode: self.tag("access")?,
             capacity_bytes: self.tag("capacity")?.parse().ok()?,
             enforce_size: self.tag("enforce-size")?.parse().ok()?,
+            labels: self
+                .tag("labels")
+                .and_then(|it| serde_json::from_str(&it).ok())
+                .unwrap_or_default(),
+            lineage: self.tag("lineage").and_then(|it| serde_json::from_str(&it).ok()),
+            ..Origin::default()
         };
         Some(Backup {
             id: self.id.clone(),
-            time: self.time,
+            time: self.tag("time").and_then(|it| it.parse().ok()).unwrap_or(self.time),
             origin,
             is_manual: self.tag("manual")?.parse().ok()?,
             bytes: self.tag("bytes")?.parse().ok()?,
+            disk_bytes: self.tag("disk-bytes").and_then(|it| it.parse().ok()),
+            fingerprint: self.tag("fingerprint"),
         })
     }
 }
 
 /// Returns clusterd's snapshots, oldest first.
 pub(super) fn load(restic: &Restic<'_>) -> Result<Vec<Snapshot>> {
-    load_matching(restic, FORMAT_TAG)
+    load_matching(restic, &[format!("--tag={FORMAT_TAG}")])
 }
 
-pub(super) fn load_tagged(restic: &Restic<'_>, key: &str, value: &str) -> Result<Vec<Snapshot>> {
-    load_matching(restic, &format!("{FORMAT_TAG},{key}={}", percent::encode(value)))
+pub(super) fn load_volumes(restic: &Restic<'_>, volumes: &[Member]) -> Result<Vec<Snapshot>> {
+    let handles = volumes.iter().map(|volume| tag_option("handle", &volume.origin.handle));
+    let filters: Vec<_> = handles.map(|handle| format!("{handle},{FORMAT_TAG}")).collect();
+    load_matching(restic, &filters)
 }
 
-fn load_matching(restic: &Restic<'_>, tags: &str) -> Result<Vec<Snapshot>> {
-    let json = restic.query(&["snapshots", "--json", "--tag", tags])?;
+/// Returns the snapshots that match any filter.
+fn load_matching(restic: &Restic<'_>, filters: &[String]) -> Result<Vec<Snapshot>> {
+    let mut arguments = vec!["snapshots", "--json"];
+    arguments.extend(filters.iter().map(String::as_str));
+
+    let json = restic.query(&arguments)?;
     let mut snapshots: Vec<Snapshot> = serde_json::from_str(&json)?;
     snapshots.sort_unstable_by_key(|snapshot| snapshot.time);
     Ok(snapshots)
 }
 
-/// For each volume, the ID of the snapshot by which its next backup recognizes unchanged files.
+/// For each volume in each cluster, the snapshot by which its next backup recognizes unchanged files.
 ///
 /// That is the live pass of its newest backup. A view has other inodes than the volume, and a failed job
 /// has not marked the files that it read while they were changing.
-pub(super) fn parents(snapshots: &[Snapshot]) -> Vec<&str> {
+pub(super) fn parents(snapshots: &[Snapshot]) -> Vec<&Snapshot> {
     let complete = snapshots.iter().filter(|it| !it.is_provisional());
-    let newest: HashMap<_, _> = complete.map(|it| (it.tag("handle"), it)).collect();
+    let newest: HashMap<_, _> =
+        complete.map(|it| ([it.tag("handle"), it.tag("cluster")], it)).collect();
 
     let parents = newest.into_values().filter_map(|backup| {
         let mut candidates = std::iter::once(backup).chain(snapshots.iter().rev());
         candidates.find(|it| it.is_live() && it.tag("job") == backup.tag("job"))
     });
-    parents.map(|parent| parent.id.as_str()).collect()
+    parents.collect()
+}
+
+/// Prefers the cluster's own parent. Another saves reading all files after an upgrade or a restore.
+pub(super) fn parent_of<'a>(snapshots: &'a [Snapshot], origin: &Origin) -> Option<&'a str> {
+    let cluster = origin.lineage.as_ref().map(|lineage| lineage.cluster.clone());
+    let mut parents = parents(snapshots);
+    parents.retain(|it| it.tag("handle").as_ref() == Some(&origin.handle));
+
+    let best = parents.into_iter().max_by_key(|it| (it.tag("cluster") == cluster, it.time));
+    best.map(|parent| parent.id.as_str())
 }

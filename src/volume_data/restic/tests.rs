@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use rustix::fs::XattrFlags;
 use tempfile::TempDir;
@@ -13,12 +13,14 @@ use super::backup::BackupJob;
 use super::error::{Cause, Error, Result};
 use super::program::Restic;
 use super::*;
+use crate::stdx::ids;
 use crate::stdx::skip::skipped;
-use crate::stdx::{aead, ids};
-use crate::volume_data::capture::Baseline;
+use crate::volume_data::capture::Baselines;
 use crate::volume_data::channel::Output;
 use crate::volume_data::creation;
-use crate::volume_data::job::{Backup, Location, Origin, Repository, Source};
+use crate::volume_data::job::{Backup, Location, Member, Origin, Owner, Repository, Seed, Source};
+use crate::volume_data::lineage::Lineage;
+use crate::volume_data::tree::testing::Disk;
 use crate::volume_data::tree::{Metadata, Root, walk};
 
 const ODD_FILES: &str = r#"
@@ -38,11 +40,12 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Has a repository that release 0.2.0 made. Its key opens at once, which keeps these tests quick.
     fn new() -> Option<Self> {
-        Self::with_password(&ids::hex(&aead::random::<32>()))
+        Self::with_seed(|_| serde_json::from_str(include_str!("seed-0.2.0.json")).unwrap())
     }
 
-    fn with_password(password: &str) -> Option<Self> {
+    fn with_seed(make_seed: fn(&str) -> Seed) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
         let volume = directory.path().join("data");
         fs::create_dir(&volume).unwrap();
@@ -51,26 +54,26 @@ impl Fixture {
             return None;
         }
 
-        let seed = match seed(password) {
-            Err(Error::NotInstalled) => {
-                skipped("restic is not installed");
-                return None;
-            }
-            seed => seed.unwrap(),
-        };
-
         let files = creation::Directory(directory.path().join("repository"));
+        let location = Location::Directory(files.0.clone());
+        let repository = Repository { location, password: "7f".repeat(32) };
+        if matches!(Restic::new(&repository), Err(Error::NotInstalled)) {
+            skipped("restic is not installed");
+            return None;
+        }
+
+        let seed = make_seed(&repository.password);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(creation::plant(&files, &seed)).unwrap();
 
-        let location = Location::Directory(files.0);
-        let repository = Repository { location, password: password.to_owned() };
         let origin = Origin {
             namespace: "shop".to_owned(),
             claim: "db".to_owned(),
             handle: "a, b=c".to_owned(),
             capacity_bytes: 1 << 30,
             enforce_size: true,
+            labels: [("app".to_owned(), "db".to_owned())].into(),
+            lineage: lineage("own"),
             ..Origin::default()
         };
         Some(Self { directory, volume, repository, origin, output: Output::new(io::sink()) })
@@ -85,28 +88,67 @@ impl Fixture {
         self.directory.path().join(ids::suffix(8))
     }
 
-    fn source(&self) -> Source {
-        Source { directory: self.volume.clone(), scratch: self.new_path(), cgroups: Vec::new() }
+    fn member(&self) -> Member {
+        let source = Source {
+            directory: self.volume.clone(),
+            scratch: self.new_path(),
+            cgroups: Vec::new(),
+        };
+        Member { source, origin: self.origin.clone() }
+    }
+
+    /// Makes volumes of the directories `data` and `log`.
+    fn two_members(&self) -> [Member; 2] {
+        ["data", "log"].map(|name| {
+            let mut member = self.member();
+            member.source.directory.push(name);
+            member.origin.handle = name.to_owned();
+            member
+        })
     }
 
     fn backup(&self) -> Result<Backup> {
-        backup(&self.repository, &self.source(), &self.origin, true, &self.output)
+        Ok(backup(&self.repository, &[self.member()], true, &[], &self.output)?.remove(0))
     }
 
-    fn job<'a>(&'a self, source: &'a Source) -> BackupJob<'a> {
-        BackupJob::new(&self.repository, source, &self.origin, false, &self.output).unwrap()
+    fn job<'a>(&'a self, volumes: &'a [Member]) -> BackupJob<'a> {
+        BackupJob::new(&self.repository, volumes, false, &self.output).unwrap()
     }
 
     /// Runs one script before the live pass, and one after it.
-    fn disturbed_backup(&self, before: &str, after: &str) -> Result<Backup> {
-        let source = self.source();
-        let mut job = self.job(&source);
-        let baseline = Baseline::take(&source)?;
+    fn disturbed_backups(
+        &self,
+        volumes: &[Member],
+        before: &str,
+        after: &str,
+    ) -> Result<Vec<Backup>> {
+        let mut job = self.job(volumes);
+        let baselines = baselines(volumes);
 
         self.shell(before);
-        let live = job.read_live(&baseline, None)?;
+        let live = job.read_live(&baselines)?;
         self.shell(after);
-        job.finish(baseline, live)
+        job.finish(baselines, live)
+    }
+
+    fn disturbed_backup(&self, before: &str, after: &str) -> Result<Backup> {
+        Ok(self.disturbed_backups(&[self.member()], before, after)?.remove(0))
+    }
+
+    fn forget(&self, ids: &[String]) -> bool {
+        let owner = Owner { cluster: "own".to_owned(), predecessors: vec!["lost".to_owned()] };
+        forget(&self.repository, &owner, ids, true).unwrap()
+    }
+
+    /// Starts a backup that lasts until it is waited for.
+    fn hold_lock(&self, cluster: &str) -> Child {
+        let restic = Restic::for_cluster(&self.repository, cluster).unwrap();
+        let mut command = restic.command(&["backup", "--stdin"]);
+        let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+
+        // restic holds its lock by the time that it has read more than a pipe holds.
+        holder.stdin.as_mut().unwrap().write_all(&vec![0; 2 << 20]).unwrap();
+        holder
     }
 
     fn restore(&self, backup: &Backup) -> Result<PathBuf> {
@@ -123,6 +165,15 @@ impl Fixture {
     fn count(&self, part: &str) -> usize {
         self.directory.path().join("repository").join(part).read_dir().unwrap().count()
     }
+}
+
+fn lineage(cluster: &str) -> Option<Box<Lineage>> {
+    Some(Box::new(Lineage { cluster: cluster.to_owned(), ..Lineage::default() }))
+}
+
+fn baselines(volumes: &[Member]) -> Baselines {
+    let sources: Vec<_> = volumes.iter().map(|volume| volume.source.clone()).collect();
+    Baselines::take(&sources).unwrap()
 }
 
 #[derive(Debug, PartialEq)]
@@ -168,6 +219,7 @@ fn all_kinds_of_files_survive_each_way_of_reading_them() {
     let at_rest = fixture.backup().unwrap();
     assert_eq!(at_rest.origin, fixture.origin);
     assert_eq!(at_rest.bytes, (16 << 20) + 12);
+    assert!(at_rest.disk_bytes.unwrap() < 4 << 20);
     let restored = fixture.assert_restores(&at_rest);
     assert!(restored.join("sparse").metadata().unwrap().blocks() < 4096);
 
@@ -175,8 +227,8 @@ fn all_kinds_of_files_survive_each_way_of_reading_them() {
     let changed = fixture.disturbed_backup("", changes).unwrap();
     fixture.assert_restores(&changed);
 
-    let source = fixture.source();
-    let copied = fixture.job(&source).finish(Baseline::take(&source).unwrap(), None).unwrap();
+    let volumes = [fixture.member()];
+    let copied = fixture.job(&volumes).finish(baselines(&volumes), vec![None]).unwrap().remove(0);
     fixture.assert_restores(&copied);
     assert_eq!(list(&fixture.repository).unwrap(), [at_rest, changed, copied]);
 }
@@ -229,22 +281,18 @@ fn forgetting_passes_a_dead_lock_and_keeps_parents_and_foreign_snapshots() {
     fixture.assert_restores(&empty);
     let kept = fixture.disturbed_backup("", "echo new >file").unwrap();
 
-    let restic = Restic::new(&fixture.repository).unwrap();
-    restic.query(&["backup", fixture.volume.to_str().unwrap()]).unwrap();
-
-    // restic holds its lock by the time that it has read more than a pipe holds.
-    let (stdin, mut feed) = io::pipe().unwrap();
-    let mut holder =
-        restic.command(&["backup", "--stdin"]).stdin(stdin).stdout(Stdio::null()).spawn().unwrap();
-    feed.write_all(&vec![0; 2 << 20]).unwrap();
+    let mut killed = fixture.hold_lock("own");
+    let mut other = fixture.hold_lock("copy");
+    killed.kill().unwrap();
+    killed.wait().unwrap();
 
     let ids = [empty.id.clone(), "gone".to_owned()];
-    assert_fails(forget(&fixture.repository, &ids, true), Cause::Locked);
+    assert!(!fixture.forget(&ids));
+    assert_eq!(fixture.count("locks"), 1);
     check(&fixture.repository, 1, 1).unwrap();
 
-    holder.kill().unwrap();
-    holder.wait().unwrap();
-    forget(&fixture.repository, &ids, true).unwrap();
+    assert!(other.wait().unwrap().success());
+    assert!(fixture.forget(&ids));
 
     assert_eq!(fixture.count("snapshots"), 3, "the backup, its live pass and the foreign one");
     assert_eq!(fixture.count("locks"), 0);
@@ -253,21 +301,97 @@ fn forgetting_passes_a_dead_lock_and_keeps_parents_and_foreign_snapshots() {
 }
 
 #[test]
-fn only_a_password_that_could_be_guessed_is_stretched() {
-    for (password, is_stretched) in [("hunter2", true), (&"7f".repeat(32), false)] {
-        let Some(fixture) = Fixture::with_password(password) else { return };
-        assert_eq!(list(&fixture.repository).unwrap(), []);
-        check(&fixture.repository, 1, 1).unwrap();
+fn a_new_repository_opens_only_with_its_password() {
+    let Some(fixture) = Fixture::with_seed(|password| seed(password).unwrap()) else { return };
+    assert_eq!(list(&fixture.repository).unwrap(), []);
 
-        let mut keys = fixture.directory.path().join("repository/keys").read_dir().unwrap();
-        let key = fs::read(keys.next().unwrap().unwrap().path()).unwrap();
-        let key: serde_json::Value = serde_json::from_slice(&key).unwrap();
-        // restic picks its cost by timing this machine, so only our own is known.
-        assert_eq!(key["N"].as_u64().unwrap() > 16, is_stretched, "{key}");
+    let wrong = Repository { password: "7e".repeat(32), ..fixture.repository.clone() };
+    assert_fails(list(&wrong), Cause::WrongPassword);
+}
 
-        let wrong = Repository { password: "7e".repeat(32), ..fixture.repository.clone() };
-        assert_fails(list(&wrong), Cause::WrongPassword);
+#[test]
+fn the_provisional_snapshots_of_other_clusters_stay() {
+    let Some(fixture) = Fixture::new() else { return };
+    for lineage in [lineage("own"), lineage("lost"), lineage("copy"), None] {
+        let mut volumes = [fixture.member()];
+        volumes[0].origin.lineage = lineage;
+        fixture.job(&volumes).read_live(&baselines(&volumes)).unwrap();
     }
+
+    assert!(fixture.forget(&[]));
+    let left = snapshots::load(&Restic::new(&fixture.repository).unwrap()).unwrap();
+    let clusters: Vec<_> = left.iter().map(|snapshot| snapshot.tag("cluster")).collect();
+    assert_eq!(clusters, [Some("copy".to_owned()), None]);
+}
+
+#[test]
+fn a_quiet_and_a_busy_volume_are_listed_with_one_time_and_their_annotations() {
+    let Some(mut fixture) = Fixture::new() else { return };
+    fixture.origin.annotations.insert("token".to_owned(), "hunter2".to_owned());
+    fixture.shell("mkdir data log; echo row >data/f; echo one >log/f");
+
+    let volumes = fixture.two_members();
+    let backups = fixture.disturbed_backups(&volumes, "", "echo two >>log/f").unwrap();
+    assert_eq!(backups[0].time, backups[1].time);
+    assert!(backups[0].fingerprint.is_some() && backups[1].fingerprint.is_none());
+
+    let listed = list(&fixture.repository).unwrap();
+    for (backup, volume) in backups.iter().zip(&volumes) {
+        assert!(listed.contains(backup), "{listed:?}");
+        assert_eq!(contents(&fixture.restore(backup).unwrap()), contents(&volume.source.directory));
+    }
+
+    let tags = Restic::new(&fixture.repository).unwrap().query(&["snapshots", "--json"]).unwrap();
+    assert!(tags.contains("cluster=own") && !tags.contains("hunter2"), "{tags}");
+}
+
+#[test]
+fn only_volumes_that_are_all_unchanged_need_no_repository() {
+    let Some(fixture) = Fixture::new() else { return };
+    let Fixture { repository, output, .. } = &fixture;
+    fixture.shell("mkdir data log; echo 1 >log/f; touch -d @1000 log/f");
+    let volumes = fixture.two_members();
+    let previous = backup(repository, &volumes, false, &[], output).unwrap();
+
+    fixture.shell("rm ../repository/config");
+    assert_eq!(backup(repository, &volumes, false, &previous, output).unwrap(), previous);
+    assert_fails(backup(repository, &volumes, false, &previous[..1], output), Cause::Missing);
+
+    let mut relabelled = volumes.clone();
+    relabelled[0].origin.labels.clear();
+    assert_fails(backup(repository, &relabelled, false, &previous, output), Cause::Missing);
+
+    fixture.shell("echo 2 >log/f; touch -d @1000 log/f");
+    assert_fails(backup(repository, &volumes, false, &previous, output), Cause::Missing);
+}
+
+#[test]
+fn huge_holes_are_refused_whenever_they_appear() {
+    let Some(fixture) = Fixture::new() else { return };
+    for result in [fixture.disturbed_backup("", "truncate -s 1T hole"), fixture.backup()] {
+        assert!(matches!(result, Err(Error::TooSparse { .. })), "{result:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root; scripts/volume-test runs it"]
+fn a_disk_within_its_reserve_is_backed_up_but_not_restored_to() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shell("head -c 4M /dev/urandom >file");
+    let disk = Disk::format("mkfs.ext4");
+    disk.fill_except(12 << 20);
+
+    let mut member = fixture.member();
+    member.source.scratch = disk.path.join("scratch");
+    let id = fixture.disturbed_backups(&[member], "", "touch empty").unwrap().remove(0).id;
+
+    let target = disk.path.join("target");
+    disk.fill_except(17 << 20);
+    let error = restore(&fixture.repository, &id, &target, &fixture.output).unwrap_err();
+    assert!(error.to_string().contains("must stay free"), "{error}");
+
+    disk.fill_except(19 << 20);
+    restore(&fixture.repository, &id, &target, &fixture.output).unwrap();
 }
 
 #[test]

@@ -23,6 +23,13 @@ enum Step {
     Create,
 }
 
+/// The space that it takes to apply some updates.
+#[derive(Default)]
+pub(super) struct Needs {
+    bytes: u64,
+    inodes: u64,
+}
+
 pub(super) struct Update<'a> {
     data: &'a Root,
     present: &'a Listing,
@@ -120,12 +127,11 @@ impl<'a> Update<'a> {
         self.wanted.indices().filter(|&index| self.steps[index] != Step::Keep)
     }
 
-    /// Looks for what would make [`Self::apply`] fail, while the earlier copy is still whole.
-    pub(super) fn rehearse(&self) -> io::Result<()> {
+    /// Looks for what would make [`Self::apply`] fail, while the earlier copy is still whole. It adds to
+    /// the `needs` of the updates that are committed with it.
+    pub(super) fn rehearse(&self, needs: &mut Needs) -> io::Result<()> {
         let scratch = Root::open(self.journal.directory())?;
         let mut tried: Option<&Metadata> = None;
-        let mut bytes = 0;
-        let mut inodes = 0;
 
         for index in self.changed() {
             let entry = &self.wanted[index];
@@ -137,11 +143,11 @@ impl<'a> Update<'a> {
 
             // A block needs new space if it fills a hole, or if the file system never overwrites.
             if let Some(patch) = self.journal.patch(&path) {
-                bytes += patch.metadata().at("inspect", &patch)?.len();
+                needs.bytes += patch.metadata().at("inspect", &patch)?.len();
             }
             if is_new && !entry.metadata.is_file() {
-                bytes += ENTRY_BYTES;
-                inodes += 1;
+                needs.bytes += ENTRY_BYTES;
+                needs.inodes += 1;
             }
 
             // This file system may have lower limits for sizes, link targets and attributes than the
@@ -152,8 +158,7 @@ impl<'a> Update<'a> {
             }
         }
 
-        // An update that only removes files is welcome on a full disk.
-        if bytes == 0 { Ok(()) } else { space::require(self.data, bytes, inodes) }
+        space::require(self.data, needs.bytes, needs.inodes)
     }
 
     /// The result is durable when this returns.

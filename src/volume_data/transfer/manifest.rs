@@ -33,7 +33,7 @@ pub(super) fn file_version(listing: &Listing, index: usize) -> u128 {
     short_hash(&bytes)
 }
 
-pub(super) fn digest(listing: &Listing) -> Digest {
+pub(crate) fn digest(listing: &Listing) -> Digest {
     let mut context = Context::new(&SHA256);
     let mut bytes = Vec::new();
 

@@ -6,6 +6,8 @@
 //!    those that differ. It does so first for the live files, and then for those that its capture staged.
 //! 4. The sender sends the listing of the point in time. The receiver commits its journal, and applies it.
 //!
+//! Several directories take each step together, and have one point in time and one commit.
+//!
 //! Only one side writes at a time, so buffers of any size between the two cannot deadlock.
 
 mod apply;
@@ -17,9 +19,12 @@ mod receive;
 mod replica;
 mod send;
 #[cfg(test)]
+mod set_tests;
+#[cfg(test)]
 mod tests;
 mod wire;
 
+pub(super) use manifest::digest;
 pub(crate) use receive::receive;
-pub(crate) use replica::settle;
+pub(crate) use replica::{peek, settle};
 pub(crate) use send::send;

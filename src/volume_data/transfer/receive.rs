@@ -1,65 +1,135 @@
-//! The job `Receive`.
+//! The job `Receive`. No replica changes until the updates of all are durable and known to fit.
 //!
 //! A path from the sender is never given to the kernel. It is only looked up in the listing of the replica,
 //! and hashed for the name of a file in the journal.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::path::Path;
 
 use jiff::Timestamp;
 
-use super::apply::Update;
+use super::apply::{Needs, Update};
 use super::journal::Journal;
 use super::manifest;
 use super::piece::{BATCH_PIECES_MAX, Block, Piece};
-use super::replica::Replica;
-use super::wire::{Fields, Kind, PROTOCOL_VERSION, Peer, invalid, write_record};
+use super::replica::{self, Replica};
+use super::wire::{Fields, Kind, Peer, greeting, invalid, write_record};
 use crate::stdx::varint;
-use crate::volume_data::job::Copied;
+use crate::volume_data::job::{Copied, Destination};
 use crate::volume_data::tree::{At, Entry, Listing, Root, blocks, space, walk};
 
 const VERSIONS_RECORD_BYTES: usize = 64 << 10;
 
-/// Updates `directory/data` from a `Send` job.
+/// Updates the replicas from a `Send` job.
 pub(crate) fn receive(
-    directory: &Path,
+    destinations: &[Destination],
     input: &mut dyn Read,
     output: &mut dyn Write,
 ) -> io::Result<Copied> {
-    let replica = Replica::create(directory)?;
-    let is_first = !replica.has_been_complete()?;
-    let data = replica.data()?;
-    let present = walk(&data, None)?.listing;
-
-    let mut receiver = Receiver {
-        peer: Peer::new(input, output),
-        journal: replica.begin_journal()?,
-        data,
-        present,
-        batch: Vec::new(),
-        transferred_bytes: 0,
-    };
-    let result = receiver.run(&replica);
+    let replicas = destinations.iter().map(Replica::create).collect::<io::Result<Vec<_>>>()?;
+    let mut peer = Peer::new(input, output);
+    let result = update(&replicas, &mut peer);
 
     // A first copy may take hours, so it is kept for the next attempt, unless it has filled the disk.
-    let may_resume =
-        is_first && result.as_ref().is_err_and(|it| it.kind() != ErrorKind::StorageFull);
-    let discarded = if may_resume { Ok(()) } else { replica.discard_unless_committed() };
+    let may_resume = result.as_ref().is_err_and(|it| it.kind() != ErrorKind::StorageFull);
+    let discarded = replicas.iter().try_for_each(|replica| {
+        if may_resume && !replica.has_been_complete()? {
+            return Ok(());
+        }
+        replica.discard_unless_committed()
+    });
     let copied = result?;
     discarded?;
 
     let mut answer = Vec::new();
     varint::write(&mut answer, copied.transferred_bytes);
-    receiver.peer.write(Kind::Stored, &answer)?;
-    receiver.peer.output.flush()?;
+    peer.write(Kind::Stored, &answer)?;
+    peer.output.flush()?;
     Ok(copied)
 }
 
-struct Receiver<'a> {
-    peer: Peer<'a>,
+fn update(replicas: &[Replica], peer: &mut Peer<'_>) -> io::Result<Copied> {
+    let mut receivers = replicas.iter().map(Receiver::new).collect::<io::Result<Vec<_>>>()?;
+    if let Some(time) = answer_offer(&mut receivers, peer)? {
+        let copied = Copied { time, transferred_bytes: 0 };
+        replica::confirm(replicas, copied)?;
+        return Ok(copied);
+    }
+
+    let time = receive_files(&mut receivers, peer)?;
+    let copied =
+        Copied { time, transferred_bytes: receivers.iter().map(|it| it.transferred_bytes).sum() };
+    let wanted = replicas.iter().map(|_| manifest::read(peer.input));
+    let wanted = wanted.collect::<io::Result<Vec<_>>>()?;
+
+    let mut needs = Needs::default();
+    let mut updates = Vec::new();
+    for (number, Receiver { data, present, journal, .. }) in receivers.iter().enumerate() {
+        let update = Update::plan(data, present, &wanted[number], journal);
+        update.rehearse(&mut needs)?;
+        journal.sync()?;
+        replicas[number].store_listing(&wanted[number])?;
+        updates.push(update);
+    }
+
+    replica::commit(replicas, copied)?;
+    for (update, replica) in updates.iter().zip(replicas) {
+        update.apply()?;
+        replica.finish()?;
+    }
+    Ok(copied)
+}
+
+/// Returns the offered time if all replicas are up to date. Otherwise, it tells the sender what they have.
+fn answer_offer(receivers: &mut [Receiver], peer: &mut Peer<'_>) -> io::Result<Option<Timestamp>> {
+    let record = peer.read()?;
+    let Some(offer) = record.payload(Kind::Offer)?.strip_prefix(&greeting(receivers.len())[..])
+    else {
+        let text =
+            "the two nodes copy volumes in different ways; run one release of clusterd on both";
+        return Err(io::Error::new(ErrorKind::Unsupported, text));
+    };
+
+    let mut offer = Fields(offer);
+    if !offer.is_empty() {
+        let time = offer.time()?;
+        if receivers.iter().all(|it| offer.bytes().is_ok_and(|digest| it.holds(digest))) {
+            return Ok(Some(time));
+        }
+    }
+
+    receivers.iter_mut().try_for_each(|receiver| receiver.send_versions(peer))?;
+    Ok(None)
+}
+
+/// Fills the journals, and returns the point in time.
+fn receive_files(receivers: &mut [Receiver], peer: &mut Peer<'_>) -> io::Result<Timestamp> {
+    let mut volume: usize = 0;
+    loop {
+        let receiver = receivers.get_mut(volume).ok_or_else(|| invalid("a volume is unknown"))?;
+        let record = peer.read()?;
+        if record.is(Kind::Block) {
+            receiver.store_block(record.payload(Kind::Block)?)?;
+            continue;
+        }
+
+        receiver.batch.clear();
+        if record.is(Kind::Commit) {
+            return record.fields(Kind::Commit)?.time();
+        } else if record.is(Kind::Volume) {
+            volume = record.fields(Kind::Volume)?.number()?;
+        } else {
+            receiver.compare(record.fields(Kind::Compare)?, peer)?;
+        }
+    }
+}
+
+/// Fills the journal of one replica.
+struct Receiver {
     journal: Journal,
     data: Root,
+    /// What the last run left in `data`, until the sender has been told.
+    stored: Option<Listing>,
     /// What is in `data`.
     present: Listing,
     batch: Vec<Incoming>,
@@ -75,53 +145,22 @@ struct Incoming {
     patch: Option<File>,
 }
 
-impl Receiver<'_> {
-    fn run(&mut self, replica: &Replica) -> io::Result<Copied> {
-        if let Some(time) = self.answer_offer(replica.listing()?)? {
-            let copied = Copied { time, transferred_bytes: 0 };
-            replica.confirm(copied)?;
-            return Ok(copied);
-        }
-
-        let time = self.receive_files()?;
-        let wanted = manifest::read(self.peer.input)?;
-        let copied = Copied { time, transferred_bytes: self.transferred_bytes };
-
-        let update = Update::plan(&self.data, &self.present, &wanted, &self.journal);
-        update.rehearse()?;
-        self.journal.sync()?;
-        replica.commit(&wanted, copied)?;
-
-        update.apply()?;
-        replica.finish()?;
-        Ok(copied)
+impl Receiver {
+    fn new(replica: &Replica) -> io::Result<Self> {
+        let data = replica.data()?;
+        let present = walk(&data, None)?.listing;
+        let stored = replica.listing()?;
+        let journal = replica.begin_journal()?;
+        Ok(Self { journal, data, stored, present, batch: Vec::new(), transferred_bytes: 0 })
     }
 
-    /// Returns the offered time if the replica is up to date. Otherwise, it tells the sender what it has.
-    fn answer_offer(&mut self, stored: Option<Listing>) -> io::Result<Option<Timestamp>> {
-        let record = self.peer.read()?;
-        let mut offer = record.fields(Kind::Offer)?;
-        if offer.number::<u64>()? != PROTOCOL_VERSION {
-            let text =
-                "the two nodes copy volumes in different ways; run one release of clusterd on both";
-            return Err(io::Error::new(ErrorKind::Unsupported, text));
-        }
-
-        if let Some(stored) = stored {
-            let intact = self.intact_entries(&stored);
-            let is_intact = !intact.contains(&false) && stored.indices() == self.present.indices();
-
-            if is_intact && !offer.is_empty() {
-                let time = offer.time()?;
-                if offer.bytes()? == manifest::digest(&stored).as_ref() {
-                    return Ok(Some(time));
-                }
-            }
-            self.send_versions(&stored, &intact)?;
-        }
-
-        self.peer.write(Kind::Versions, &[])?;
-        Ok(None)
+    /// Whether the replica is exactly what the listing with this digest describes.
+    fn holds(&self, digest: &[u8]) -> bool {
+        self.stored.as_ref().is_some_and(|stored| {
+            manifest::digest(stored).as_ref() == digest
+                && stored.indices() == self.present.indices()
+                && !self.intact_entries(stored).contains(&false)
+        })
     }
 
     /// Finds the entries that are still as the last run left them. Someone may have edited the replica.
@@ -132,35 +171,22 @@ impl Receiver<'_> {
             .collect()
     }
 
-    fn send_versions(&mut self, stored: &Listing, intact: &[bool]) -> io::Result<()> {
+    fn send_versions(&mut self, peer: &mut Peer<'_>) -> io::Result<()> {
+        let stored = self.stored.take().unwrap_or_default();
+        let intact = self.intact_entries(&stored);
+
         let mut versions = Vec::new();
         for index in stored.indices().filter(|&index| intact[index] && stored[index].owns_data()) {
-            versions.extend_from_slice(&manifest::file_version(stored, index).to_be_bytes());
+            versions.extend_from_slice(&manifest::file_version(&stored, index).to_be_bytes());
         }
 
-        versions
-            .chunks(VERSIONS_RECORD_BYTES)
-            .try_for_each(|part| self.peer.write(Kind::Versions, part))
-    }
-
-    /// Fills the journal, and returns the point in time.
-    fn receive_files(&mut self) -> io::Result<Timestamp> {
-        loop {
-            let record = self.peer.read()?;
-            if record.is(Kind::Block) {
-                self.store_block(record.payload(Kind::Block)?)?;
-                continue;
-            }
-
-            self.batch.clear();
-            if record.is(Kind::Commit) {
-                return record.fields(Kind::Commit)?.time();
-            }
-            self.compare(record.fields(Kind::Compare)?)?;
+        for part in versions.chunks(VERSIONS_RECORD_BYTES) {
+            peer.write(Kind::Versions, part)?;
         }
+        peer.write(Kind::Versions, &[])
     }
 
-    fn compare(&mut self, mut request: Fields<'_>) -> io::Result<()> {
+    fn compare(&mut self, mut request: Fields<'_>, peer: &mut Peer<'_>) -> io::Result<()> {
         let mut presence = Vec::new();
         while !request.is_empty() {
             if self.batch.len() == BATCH_PIECES_MAX {
@@ -171,12 +197,12 @@ impl Receiver<'_> {
             presence.push(u8::from(incoming.piece.has_data(&incoming.file)?));
             self.batch.push(incoming);
         }
-        self.peer.write(Kind::Presence, &presence)?;
+        peer.write(Kind::Presence, &presence)?;
 
         for (incoming, _) in self.batch.iter().zip(presence).filter(|(_, present)| *present != 0) {
             // The sender needs the answers so far to get on with its own hashes.
-            self.peer.output.flush()?;
-            self.peer.write(Kind::Hashes, &incoming.piece.hash(&incoming.file)?)?;
+            peer.output.flush()?;
+            peer.write(Kind::Hashes, &incoming.piece.hash(&incoming.file)?)?;
         }
         Ok(())
     }

@@ -3,12 +3,16 @@
 //! | Name | Contents |
 //! |---|---|
 //! | `data/` | The copy. |
-//! | `copy.json` | The version of this layout and the copy's time. Absent until the copy is complete. |
+//! | `copy.json` | The layout's version, and the copy's time and lineage. Absent until it is complete. |
 //! | `listing` | The sender's listing of the copy. Without it, all files are compared. |
 //! | `journal/` | The next update's data, then its `listing`, and last its `copy.json`, which commits it. |
 //!
 //! `data/` changes only while there is a committed journal. An uncommitted one is discarded, except that
 //! the next attempt at a first copy goes on with it: that compares every file, so nothing stale is used.
+//!
+//! Several replicas commit in one step. Each journal gets its state as `prepared.json`, and a hard link
+//! `decision` to one empty file. Giving that file a length commits them all. Each replica then renames its
+//! state to `copy.json`, for which it needs no other, so they agree even after some have been removed.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -22,7 +26,8 @@ use super::durability::{crash_point, sync_file_system, sync_path};
 use super::journal::Journal;
 use super::manifest;
 use crate::stdx::files::{self, AtomicFile};
-use crate::volume_data::job::Copied;
+use crate::volume_data::job::{Copied, Destination, ReplicaState};
+use crate::volume_data::lineage::Lineage;
 use crate::volume_data::tree::{At, Listing, Root, walk};
 
 const FORMAT_VERSION: u32 = 1;
@@ -31,6 +36,8 @@ const DATA: &str = "data";
 const STATE: &str = "copy.json";
 const LISTING: &str = "listing";
 const JOURNAL: &str = "journal";
+const PREPARED: &str = "prepared.json";
+const DECISION: &str = "decision";
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -44,6 +51,9 @@ enum Error {
 struct State {
     version: u32,
     copied: Copied,
+    /// Release 0.2.0 ignores it, and drops it with the data that it describes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lineage: Option<Lineage>,
 }
 
 #[derive(Deserialize)]
@@ -68,18 +78,74 @@ pub(crate) fn settle(directory: &Path) -> io::Result<Copied> {
     Err(io::Error::other(Error::Incomplete(directory.to_owned())))
 }
 
+/// Returns what [`settle`] would yield, without a lock or a write.
+pub(crate) fn peek(directory: &Path) -> io::Result<Option<ReplicaState>> {
+    let data = directory.join(DATA);
+    if !data.try_exists().at("inspect", &data)? {
+        return Ok(None);
+    }
+
+    // The state is sought in the order of its renames, so a running job cannot hide it.
+    let state = match committed_state(&directory.join(JOURNAL))? {
+        None => read_state(&directory.join(STATE))?,
+        state => state,
+    };
+    Ok(state.map(|state| ReplicaState { time: state.copied.time, lineage: state.lineage }))
+}
+
+/// Commits all journals or none. Their contents must be durable.
+pub(super) fn commit(replicas: &[Replica], copied: Copied) -> io::Result<()> {
+    replicas.iter().try_for_each(|replica| sync_path(&replica.directory))?;
+
+    crash_point()?;
+    let shared = match replicas {
+        [] => return Ok(()),
+        [only] => return only.write_state(&only.journal.join(STATE), copied),
+        [first, ..] => first.journal.join(DECISION),
+    };
+
+    let decision = File::create_new(&shared).at("create", &shared)?;
+    for replica in replicas {
+        let link = replica.journal.join(DECISION);
+        if link != shared {
+            fs::hard_link(&shared, &link).at("create", &link)?;
+        }
+
+        // This also syncs the link's directory.
+        replica.write_state(&replica.journal.join(PREPARED), copied)?;
+        crash_point()?;
+    }
+
+    decision.set_len(1).at("write", &shared)?;
+    replicas.iter().try_for_each(Replica::follow_decision)
+}
+
+/// Records that the copies are also those of a later time.
+pub(super) fn confirm(replicas: &[Replica], copied: Copied) -> io::Result<()> {
+    if let [only] = replicas {
+        return only.write_state(&only.directory.join(STATE), copied);
+    }
+
+    // A journal without a listing changes no data.
+    commit(replicas, copied)?;
+    replicas.iter().try_for_each(Replica::finish)
+}
+
 pub(super) struct Replica {
     directory: PathBuf,
     journal: PathBuf,
+    /// That of the next commit.
+    lineage: Option<Lineage>,
     /// A worker that was killed may still be in its last system call.
     _lock: File,
 }
 
 impl Replica {
     /// Opens or creates a replica, and settles it.
-    pub(super) fn create(directory: &Path) -> io::Result<Self> {
+    pub(super) fn create(destination: &Destination) -> io::Result<Self> {
+        let directory = &destination.directory;
         create_directory(directory)?;
-        let replica = Self::lock(directory)?;
+        let replica = Self { lineage: destination.lineage.clone(), ..Self::lock(directory)? };
 
         replica.recover()?;
         create_directory(&directory.join(DATA))?;
@@ -89,7 +155,12 @@ impl Replica {
     fn lock(directory: &Path) -> io::Result<Self> {
         let lock = File::open(directory).at("open", directory)?;
         lock.lock().at("lock", directory)?;
-        Ok(Self { directory: directory.to_owned(), journal: directory.join(JOURNAL), _lock: lock })
+        Ok(Self {
+            directory: directory.to_owned(),
+            journal: directory.join(JOURNAL),
+            lineage: None,
+            _lock: lock,
+        })
     }
 
     pub(super) fn data(&self) -> io::Result<Root> {
@@ -97,7 +168,7 @@ impl Replica {
     }
 
     pub(super) fn has_been_complete(&self) -> io::Result<bool> {
-        Ok(read_state(&self.directory)?.is_some())
+        Ok(read_state(&self.directory.join(STATE))?.is_some())
     }
 
     pub(super) fn listing(&self) -> io::Result<Option<Listing>> {
@@ -116,23 +187,39 @@ impl Replica {
 
     pub(super) fn begin_journal(&self) -> io::Result<Journal> {
         create_directory(&self.journal)?;
+
+        // An interrupted first copy may share its decision with replicas that have no part in this one.
+        let decision = self.journal.join(DECISION);
+        unless_missing(fs::remove_file(&decision)).at("remove", &decision)?;
         Journal::open(self.journal.clone())
     }
 
-    /// Records that the copy is also that of a later time.
-    pub(super) fn confirm(&self, copied: Copied) -> io::Result<()> {
-        write_state(&self.directory, copied)
-    }
-
-    /// The journal's data must be durable.
-    pub(super) fn commit(&self, listing: &Listing, copied: Copied) -> io::Result<()> {
+    /// Adds to the journal what the copy is to become.
+    pub(super) fn store_listing(&self, listing: &Listing) -> io::Result<()> {
         let path = self.journal.join(LISTING);
         let mut file = AtomicFile::create(&path).at("create", &path)?;
-        manifest::write(&mut file, listing).and_then(|()| file.commit()).at("write", &path)?;
-        sync_path(&self.directory)?;
+        manifest::write(&mut file, listing).and_then(|()| file.commit()).at("write", &path)
+    }
 
+    fn write_state(&self, path: &Path, copied: Copied) -> io::Result<()> {
+        let state = State { version: FORMAT_VERSION, copied, lineage: self.lineage.clone() };
+        files::replace(path, &serde_json::to_vec(&state)?).at("write", path)
+    }
+
+    /// Turns a commit of several replicas into one of this replica alone.
+    fn follow_decision(&self) -> io::Result<()> {
+        let state = self.journal.join(STATE);
+        if !is_decided(&self.journal)? || read_state(&state)?.is_some() {
+            return Ok(());
+        }
+
+        // Once one replica has acted on the decision, no power cut may take it from the others.
         crash_point()?;
-        write_state(&self.journal, copied)
+        sync_path(&self.journal.join(DECISION))?;
+
+        let prepared = self.journal.join(PREPARED);
+        unless_missing(fs::rename(&prepared, state)).at("rename", &prepared)?;
+        sync_path(&self.journal)
     }
 
     /// Retires a journal that has been applied.
@@ -149,7 +236,7 @@ impl Replica {
 
     pub(super) fn discard_unless_committed(&self) -> io::Result<()> {
         crash_point()?;
-        if read_state(&self.journal)?.is_none() {
+        if committed_state(&self.journal)?.is_none() {
             unless_missing(fs::remove_dir_all(&self.journal)).at("remove", &self.journal)?;
         }
 
@@ -160,7 +247,8 @@ impl Replica {
     fn recover(&self) -> io::Result<Option<Copied>> {
         // Nothing of a newer layout may be touched.
         let has_been_complete = self.has_been_complete()?;
-        let is_committed = read_state(&self.journal)?.is_some();
+        let is_committed = committed_state(&self.journal)?.is_some();
+        self.follow_decision()?;
 
         match unless_missing(self.data())? {
             None => self.forget_copy()?,
@@ -173,7 +261,7 @@ impl Replica {
         }
 
         self.discard_unless_committed()?;
-        read_state(&self.directory)
+        Ok(read_state(&self.directory.join(STATE))?.map(|state| state.copied))
     }
 
     /// The copy has been moved away, and a new empty directory must not pass for it.
@@ -204,20 +292,23 @@ impl Replica {
     }
 }
 
-fn read_state(directory: &Path) -> io::Result<Option<Copied>> {
-    let path = directory.join(STATE);
-    let Some(json) = unless_missing(fs::read(&path)).at("read", &path)? else { return Ok(None) };
-
-    if serde_json::from_slice::<Versioned>(&json).at("read", &path)?.version > FORMAT_VERSION {
-        return Err(io::Error::other(Error::NewerFormat(path)));
-    }
-    Ok(Some(serde_json::from_slice::<State>(&json).at("read", &path)?.copied))
+fn is_decided(journal: &Path) -> io::Result<bool> {
+    let path = journal.join(DECISION);
+    Ok(unless_missing(path.metadata()).at("inspect", &path)?.is_some_and(|it| it.len() > 0))
 }
 
-fn write_state(directory: &Path, copied: Copied) -> io::Result<()> {
-    let path = directory.join(STATE);
-    let json = serde_json::to_vec(&State { version: FORMAT_VERSION, copied })?;
-    files::replace(&path, &json).at("write", &path)
+fn committed_state(journal: &Path) -> io::Result<Option<State>> {
+    let decided = if is_decided(journal)? { read_state(&journal.join(PREPARED))? } else { None };
+    Ok(read_state(&journal.join(STATE))?.or(decided))
+}
+
+fn read_state(path: &Path) -> io::Result<Option<State>> {
+    let Some(json) = unless_missing(fs::read(path)).at("read", path)? else { return Ok(None) };
+
+    if serde_json::from_slice::<Versioned>(&json).at("read", path)?.version > FORMAT_VERSION {
+        return Err(io::Error::other(Error::NewerFormat(path.to_owned())));
+    }
+    serde_json::from_slice(&json).map(Some).at("read", path)
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! The job `Send`.
+//! The job `Send`. It succeeds only when the receiver has stored one point in time of all volumes, and reads
+//! no live volume after it has reported its pause.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -10,9 +11,9 @@ use jiff::Timestamp;
 
 use super::manifest;
 use super::piece::{BATCH_PIECES_MAX, Block, HASH_BYTES, PIECE_BYTES, Piece};
-use super::wire::{Kind, PROTOCOL_VERSION, Peer, Record, invalid, write_time};
+use super::wire::{Kind, Peer, Record, greeting, invalid, write_time};
 use crate::stdx::varint;
-use crate::volume_data::capture::{Baseline, Capture};
+use crate::volume_data::capture::{Baseline, Baselines, Capture, PointInTime};
 use crate::volume_data::job::{Copied, Progress, Source};
 use crate::volume_data::tree::At;
 use crate::volume_data::tree::blocks::{self, BLOCK_BYTES};
@@ -21,30 +22,43 @@ use crate::volume_data::tree::blocks::{self, BLOCK_BYTES};
 const BATCH_DATA_BYTES: u64 = 64 << 20;
 const BATCH_REQUEST_BYTES: usize = 1 << 20;
 
-/// Sends one point in time of a directory, and returns when the receiver has stored it.
+/// Sends one point in time of some directories, and returns when the receiver has stored it.
 pub(crate) fn send(
-    source: &Source,
+    sources: &[Source],
     input: &mut dyn Read,
     output: &mut dyn Write,
     report: &mut dyn FnMut(Progress) -> io::Result<()>,
 ) -> io::Result<Copied> {
     let peer = Peer::new(input, output);
     let mut sender =
-        Sender { peer, report, progress: Progress::default(), batch: Batch::default() };
-    let mut baseline = Baseline::take(source)?;
+        Sender { peer, report, progress: Progress::default(), volume: 0, batch: Batch::default() };
+    let mut baselines = Baselines::take(sources)?;
 
-    let answer = sender.offer(&baseline)?;
-    if let Some(time) = baseline.quiet_at().filter(|_| answer.is(Kind::Stored)) {
+    let answer = sender.offer(&baselines)?;
+    if let Some(time) = baselines.quiet_at().filter(|_| answer.is(Kind::Stored)) {
+        drop(baselines);
         (sender.report)(Progress { paused_millis: Some(0), ..Progress::default() })?;
         return copied(time, &answer);
     }
 
-    let known = sender.read_versions(answer)?;
-    sender.send_live_files(&mut baseline, known)?;
+    let mut known = vec![sender.read_versions(answer)?];
+    while known.len() < sources.len() {
+        let record = sender.peer.read()?;
+        known.push(sender.read_versions(record)?);
+    }
 
-    let mut capture = baseline.capture()?;
-    sender.send_staged_files(&mut capture)?;
-    sender.commit(&capture)
+    for (number, known) in known.into_iter().enumerate() {
+        sender.select(number)?;
+        sender.send_live_files(&mut baselines.volumes[number], known)?;
+    }
+
+    let mut point = baselines.capture()?;
+    sender.progress.paused_millis = Some(point.paused.as_millis() as u64);
+    for (number, capture) in point.volumes.iter_mut().enumerate() {
+        sender.select(number)?;
+        sender.send_staged_files(capture)?;
+    }
+    sender.commit(&point)
 }
 
 fn copied(time: Timestamp, answer: &Record) -> io::Result<Copied> {
@@ -55,6 +69,8 @@ struct Sender<'a> {
     peer: Peer<'a>,
     report: &'a mut dyn FnMut(Progress) -> io::Result<()>,
     progress: Progress,
+    /// The number of the volume that the receiver adds batches to.
+    volume: usize,
     batch: Batch,
 }
 
@@ -75,12 +91,13 @@ struct Outgoing {
 }
 
 impl Sender<'_> {
-    fn offer(&mut self, baseline: &Baseline) -> io::Result<Record> {
-        let mut offer = Vec::new();
-        varint::write(&mut offer, PROTOCOL_VERSION);
-        if let Some(time) = baseline.quiet_at() {
+    fn offer(&mut self, baselines: &Baselines) -> io::Result<Record> {
+        let mut offer = greeting(baselines.volumes.len());
+        if let Some(time) = baselines.quiet_at() {
             write_time(&mut offer, time);
-            varint::write_bytes(&mut offer, manifest::digest(baseline.listing()).as_ref());
+            for baseline in &baselines.volumes {
+                varint::write_bytes(&mut offer, manifest::digest(baseline.listing()).as_ref());
+            }
         }
 
         self.peer.write(Kind::Offer, &offer)?;
@@ -98,6 +115,16 @@ impl Sender<'_> {
             known.extend(versions.iter().copied().map(u128::from_be_bytes));
             record = self.peer.read()?;
         }
+    }
+
+    fn select(&mut self, volume: usize) -> io::Result<()> {
+        if std::mem::replace(&mut self.volume, volume) == volume {
+            return Ok(());
+        }
+
+        let mut number = Vec::new();
+        varint::write(&mut number, volume as u64);
+        self.peer.write(Kind::Volume, &number)
     }
 
     fn send_live_files(&mut self, baseline: &mut Baseline, known: HashSet<u128>) -> io::Result<()> {
@@ -126,7 +153,6 @@ impl Sender<'_> {
         let listing = &capture.listing;
         let staged =
             listing.indices().filter(|&it| listing[it].owns_data() && capture.staged(it).is_some());
-        self.progress.paused_millis = Some(capture.paused.as_millis() as u64);
         self.expect_files(staged.map(|index| listing[index].metadata.size))?;
 
         for index in capture.listing.indices() {
@@ -229,12 +255,14 @@ impl Sender<'_> {
         Ok(())
     }
 
-    fn commit(&mut self, capture: &Capture) -> io::Result<Copied> {
+    fn commit(&mut self, point: &PointInTime) -> io::Result<Copied> {
         let mut time = Vec::new();
-        write_time(&mut time, capture.time);
+        write_time(&mut time, point.time);
         self.peer.write(Kind::Commit, &time)?;
-        manifest::write(&mut self.peer.output, &capture.listing)?;
+        for capture in &point.volumes {
+            manifest::write(&mut self.peer.output, &capture.listing)?;
+        }
 
-        copied(capture.time, &self.peer.read()?)
+        copied(point.time, &self.peer.read()?)
     }
 }

@@ -14,7 +14,7 @@ use super::durability::STEPS_UNTIL_CRASH;
 use super::piece::{BATCH_PIECES_MAX, Block, PIECE_BYTES, Piece};
 use super::wire::{Kind, write_record};
 use super::{manifest, receive, send, settle};
-use crate::volume_data::job::{Copied, Progress, Source};
+use crate::volume_data::job::{Copied, Destination, Progress, Source};
 use crate::volume_data::tree::blocks::BLOCK_BYTES;
 use crate::volume_data::tree::testing::{Description, Disk, change, describe, memory_directory};
 use crate::volume_data::tree::{Root, walk};
@@ -59,12 +59,12 @@ impl Pair {
         let (from_sender, mut to_receiver) = io::pipe()?;
         let (mut from_receiver, mut to_sender) = io::pipe()?;
 
-        let replica = self.replica.clone();
+        let replica = self.destination();
         let receiver = thread::spawn(move || {
             STEPS_UNTIL_CRASH.set(limits.steps);
-            receive(&replica, &mut from_sender.take(limits.bytes), &mut to_sender)
+            receive(&[replica], &mut from_sender.take(limits.bytes), &mut to_sender)
         });
-        let sent = send(&source, &mut from_receiver, &mut to_receiver, &mut |progress| {
+        let sent = send(&[source], &mut from_receiver, &mut to_receiver, &mut |progress| {
             observe(progress);
             Ok(())
         });
@@ -73,6 +73,10 @@ impl Pair {
         let received = receiver.join().unwrap();
         assert_eq!(sent.ok().as_ref(), received.as_ref().ok());
         received
+    }
+
+    fn destination(&self) -> Destination {
+        Destination { directory: self.replica.clone(), lineage: None }
     }
 
     fn copy(&self) -> Copied {
@@ -314,7 +318,8 @@ fn no_stream_writes_outside_the_replica_or_leaves_it_unusable() {
 
     for path in [Path::new("../../outside/f"), Path::new("link/f"), &pair.outside.join("f")] {
         let stream = stream_with_path(path, &pair.volume).unwrap();
-        let error = receive(&pair.replica, &mut stream.as_slice(), &mut io::sink()).unwrap_err();
+        let error =
+            receive(&[pair.destination()], &mut stream.as_slice(), &mut io::sink()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData);
         assert_eq!(settle(&pair.replica).unwrap(), earlier);
     }
@@ -323,7 +328,7 @@ fn no_stream_writes_outside_the_replica_or_leaves_it_unusable() {
     for position in 0..valid.len() {
         let mut stream = valid.clone();
         stream[position] ^= 0x10;
-        let _ = receive(&pair.replica, &mut stream.as_slice(), &mut io::sink());
+        let _ = receive(&[pair.destination()], &mut stream.as_slice(), &mut io::sink());
         settle(&pair.replica).unwrap();
     }
 

@@ -8,16 +8,18 @@ use jiff::Timestamp;
 
 use crate::stdx::varint;
 
-pub(super) const PROTOCOL_VERSION: u64 = 1;
+/// The protocol for one volume, which is the only one of release 0.2.0.
+const SINGLE_PROTOCOL: u64 = 1;
+const SET_PROTOCOL: u64 = 2;
 pub(super) const RECORD_BYTES_MAX: usize = 16 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// The numbers are stored on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// The protocol's version, a time, and the digest of the listing at that time if the volume is quiet.
+    /// The [`greeting`]. If the volumes are quiet, a time and the digests of their listings follow.
     Offer = 1,
-    /// Versions of files that the receiver has. An empty record ends them.
+    /// Versions of files that the receiver has. An empty record ends those of a volume.
     Versions = 2,
     /// A batch of pieces.
     Compare = 3,
@@ -26,12 +28,26 @@ pub(super) enum Kind {
     /// The hashes of the blocks of one piece with data.
     Hashes = 5,
     Block = 6,
-    /// The point in time. Its listing follows.
+    /// The point in time. The listing of each volume follows.
     Commit = 7,
     /// A compressed part of a listing. An empty record ends it.
     Entries = 8,
     /// The copy is complete. Has the number of bytes transferred.
     Stored = 9,
+    /// The number of the volume that the next batches belong to. At first, that is 0.
+    Volume = 10,
+}
+
+/// What both sides must agree on: the protocol's version, and the number of volumes.
+pub(super) fn greeting(volumes: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if volumes == 1 {
+        varint::write(&mut bytes, SINGLE_PROTOCOL);
+    } else {
+        varint::write(&mut bytes, SET_PROTOCOL);
+        varint::write(&mut bytes, volumes as u64);
+    }
+    bytes
 }
 
 #[derive(Debug, thiserror::Error)]

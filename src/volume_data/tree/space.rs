@@ -3,9 +3,12 @@
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 
-/// Copies leave a twentieth of the disk free, but no more than this.
-const RESERVE_BYTES_MAX: u64 = 2 << 30;
-const RESERVE_INODES: u64 = 64;
+use parking_lot::Mutex;
+
+use crate::volume_data::job::Reserve;
+
+/// A worker process runs one job.
+static RESERVE: Mutex<Reserve> = Mutex::new(Reserve { bytes: 0, inodes: 0 });
 
 #[derive(Debug, thiserror::Error)]
 enum Shortage {
@@ -19,16 +22,30 @@ enum Shortage {
     Inodes { free: u64 },
 }
 
+pub(in crate::volume_data) fn set_reserve(reserve: Reserve) {
+    *RESERVE.lock() = reserve;
+}
+
+/// Whether a cache may grow by `bytes`. Its disk may be far smaller than the one that the reserve is for.
+pub(crate) fn has_room_for_cache(on: impl AsFd, bytes: u64) -> io::Result<bool> {
+    let disk = rustix::fs::fstatvfs(on)?;
+    let total = disk.f_blocks.saturating_mul(disk.f_frsize);
+    let needed = RESERVE.lock().bytes.min(total / 5) + bytes.min(total / 20);
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize) >= needed)
+}
+
 /// Fails unless the file system of `on` has room for so many more bytes and files, besides the reserve.
+///
+/// Work that needs no bytes passes even within the reserve, so that a full disk can still be backed up.
 pub(crate) fn require(on: impl AsFd, bytes: u64, files: u64) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(on)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 20).min(RESERVE_BYTES_MAX);
+    let reserve = *RESERVE.lock();
 
     // Btrfs reports no inodes, because it has no limit.
-    let shortage = if free < reserve.saturating_add(bytes) {
-        Shortage::Bytes { free, reserve, needed: bytes }
-    } else if files > 0 && disk.f_files > 0 && disk.f_favail < RESERVE_INODES + files {
+    let shortage = if bytes > free.saturating_sub(reserve.bytes) {
+        Shortage::Bytes { free, reserve: reserve.bytes, needed: bytes }
+    } else if disk.f_files > 0 && files > disk.f_favail.saturating_sub(reserve.inodes) {
         Shortage::Inodes { free: disk.f_favail }
     } else {
         return Ok(());

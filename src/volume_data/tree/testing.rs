@@ -15,6 +15,9 @@ use rand::seq::IndexedRandom;
 use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 use tempfile::TempDir;
 
+use super::space;
+use crate::volume_data::job::Reserve;
+
 /// There are few, so that a name often comes back as something else.
 const NAMES: [&[u8]; 5] = [b"a", b"b", b"-c d\n", b"\xff\xfe", &[b'n'; 255]];
 const ATTRIBUTE: &str = "user.test";
@@ -127,8 +130,10 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// `mkfs` is a command without the device.
+    /// `mkfs` is a command without the device. From now on, all jobs leave 14 MiB free.
     pub(crate) fn format(mkfs: &str) -> Self {
+        space::set_reserve(Reserve { bytes: 14 << 20, inodes: 64 });
+
         let directory = TempDir::new().unwrap();
         run_in(&directory, &format!("truncate -s 320M image; {mkfs} image"));
         run_in(&directory, "mkdir disk; mount -o loop image disk");

@@ -27,10 +27,45 @@ const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const TICK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Each directory is opened from the root, so the time grows with the square of the depth.
 const DEPTH_MAX: usize = 4096;
+/// The unit of `stx_blocks`.
+const SECTOR_BYTES: u64 = 512;
+const PAGE_BYTES: u64 = 4096;
+/// restic reads this many zeros in about a quarter of an hour.
+const HOLE_BYTES_ALLOWED: u64 = 256 << 30;
+const HOLE_BYTES_PER_DISK_BYTE: u64 = 10;
+
+/// How large a tree is. The data of hard links counts once.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub disk_bytes: u64,
+    pub hole_bytes: u64,
+    pub entries: u64,
+}
+
+impl Size {
+    /// The most that a job reads of holes. They cost a pod nothing, and restic cannot skip them.
+    pub(crate) fn hole_bytes_max(self) -> u64 {
+        self.disk_bytes.saturating_mul(HOLE_BYTES_PER_DISK_BYTE).saturating_add(HOLE_BYTES_ALLOWED)
+    }
+
+    fn add(&mut self, entry: &Entry, status: &Statx) {
+        self.entries += 1;
+        if entry.first_link().is_some() {
+            return;
+        }
+
+        // A copy does not get the blocks that are allocated beyond a file's end.
+        let allocated = status.stx_blocks.saturating_mul(SECTOR_BYTES);
+        let used = allocated.min(status.stx_size.next_multiple_of(PAGE_BYTES));
+        self.disk_bytes = self.disk_bytes.saturating_add(used);
+        self.hole_bytes = self.hole_bytes.saturating_add(entry.metadata.size.saturating_sub(used));
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Walk {
     pub listing: Listing,
+    pub size: Size,
     pub started: Timestamp,
     /// A path that changed during the walk. If there is none, the listing shows the tree as of `started`.
     pub disturbed_at: Option<PathBuf>,
@@ -39,18 +74,32 @@ pub(crate) struct Walk {
 /// Lists everything below `root` except mount points. An `earlier` walk saves reading the attributes and link
 /// targets of unchanged entries.
 pub(crate) fn walk(root: &Root, earlier: Option<&Walk>) -> io::Result<Walk> {
+    walk_since(root, earlier, Timestamp::now())
+}
+
+/// Like [`walk`], for a moment that has passed. Undisturbed walks of several trees since the same moment show
+/// them all as they were then.
+pub(crate) fn walk_since(
+    root: &Root,
+    earlier: Option<&Walk>,
+    started: Timestamp,
+) -> io::Result<Walk> {
     let top = Path::new("");
     let directory = root.open_directory(top)?.ok_or(Errno::NOENT).at("open", top)?;
     let name = OsStr::new(".");
 
     // ext4 with 128-byte inodes has only whole seconds.
     let has_nanos = inspect(&directory, name).at("inspect", top)?.stx_ctime.tv_nsec != 0;
-    let started = Timestamp::now();
     wait_for_tick(nanos(started), if has_nanos { 1 } else { NANOS_PER_SECOND });
 
     let status = inspect(&directory, name).at("inspect", top)?;
     let mut walker = Walker {
-        walk: Walk { listing: Listing::default(), started, disturbed_at: None },
+        walk: Walk {
+            listing: Listing::default(),
+            size: Size::default(),
+            started,
+            disturbed_at: None,
+        },
         started_nanos: nanos(started),
         device: device(&status),
         first_links: HashMap::new(),
@@ -167,6 +216,7 @@ impl<'a> Walker<'a> {
             entry.linked_to = if first == index { 0 } else { first };
         }
 
+        self.walk.size.add(&entry, &status);
         self.walk.listing.push(name, entry)?;
         Ok(is_unchanged)
     }

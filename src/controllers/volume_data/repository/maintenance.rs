@@ -1,5 +1,12 @@
 //! Lists the repository, verifies it, and removes the backups that have expired.
+//!
+//! A backup expires in two steps. It leaves the catalog at once. restic removes it as soon as
+//! no job uses the repository, so nothing ever queues behind a slow backup.
+//!
+//! A rehearsal only lists. A restored cluster does not prune until it has taken over, because a prune would
+//! lock its original out for long.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +14,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::RwLockWriteGuard;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{NAMESPACE, access, read_settings};
 use crate::client::{PatchKind, Target, WriteOptions};
@@ -16,14 +24,13 @@ use crate::controllers::volume_data::error::{Error, Result};
 use crate::controllers::volume_data::settings::{BackupSettings, time_between};
 use crate::controllers::volume_data::state::State;
 use crate::controllers::volume_data::volume::fetch_optional;
-use crate::model::volume_copies::origin_of;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::volume_data::creation;
-use crate::volume_data::job::{Job, Location, Repository, Seed};
+use crate::volume_data::job::{Backup, Job, Location, Owner, Repository, Seed};
 
 /// The ConfigMap with the [`Record`], and its key.
 const RECORD: &str = "volume-backup-repository";
@@ -35,9 +42,15 @@ const PARTS: u32 = 7;
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Freeing space rewrites data, so it is done less often than backups are removed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// How long a removal waits for running backups. New backups and restores wait behind it meanwhile.
-const EXCLUSIVE_WAIT: Duration = Duration::from_secs(60);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(120));
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the repository has not been idle for a day, so expired backups still take space; back up less \
+     often, or end the program that `restic list locks` shows"
+)]
+struct NeverIdle;
 
 /// What the next leader needs to know about the repository.
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
@@ -60,6 +73,8 @@ struct Maintenance {
     settings: BackupSettings,
     upkeep: BackgroundJob,
     verification: BackgroundJob,
+    /// The IDs of the backups that have left the catalog, but not yet the repository.
+    expired: HashSet<String>,
     /// When no expired backup was last waiting for its removal.
     tidy_at: Instant,
 }
@@ -73,6 +88,7 @@ pub(in crate::controllers::volume_data) fn start(state: Arc<State>, tasks: &Task
             settings: settings.clone(),
             upkeep: BackgroundJob::new(JobKind::VOLUME_REPOSITORY),
             verification: BackgroundJob::new(JobKind::VOLUME_VERIFICATION),
+            expired: HashSet::new(),
             tidy_at: Instant::now(),
         };
         maintenance.run()
@@ -87,9 +103,9 @@ impl Maintenance {
             self.upkeep.record(&result);
 
             match result {
-                Ok(pause) => {
+                Ok(next_round) => {
                     retry.reset();
-                    sleep(pause).await;
+                    sleep_until(next_round).await;
                 }
                 Err(error) => {
                     self.state.catalog.fail_listing(&error);
@@ -100,26 +116,39 @@ impl Maintenance {
         }
     }
 
-    /// Returns the time until the next round.
-    async fn round(&mut self) -> Result<Duration> {
-        let repository = access(&self.state).await?;
-        let mut record = self.open(&repository).await?;
+    /// Returns the time of the next round.
+    async fn round(&mut self) -> Result<Instant> {
+        let period = self.settings.schedule.period(self.state.clock.now());
+        let pause = period.unwrap_or(Duration::MAX).min(ROUND_INTERVAL_MAX);
 
+        let repository = access(&self.state).await?;
+        if (self.state.identity)().is_rehearsal {
+            self.list(&repository).await?;
+            return Ok(Instant::now() + pause);
+        }
+
+        let mut record = self.open(&repository).await?;
         if self.time_to_verification(&record).is_zero() {
             self.verify(&repository, &mut record).await?;
         }
-        match &record.verification_error {
+
+        let next_round = Instant::now() + pause.min(self.time_to_verification(&record));
+        if let Some(error) = &record.verification_error {
             // In a damaged repository, an expired backup may be the last good one.
-            Some(error) => self.verification.failed(error),
-            None => {
-                self.verification.succeeded_at(record.verified_at);
-                self.remove_expired(&repository, &mut record).await?;
-            }
+            self.expired.clear();
+            self.verification.failed(error);
+            return Ok(next_round);
         }
 
-        let period = self.settings.schedule.period(self.state.clock.now());
-        let pause = period.unwrap_or(Duration::MAX).min(ROUND_INTERVAL_MAX);
-        Ok(pause.min(self.time_to_verification(&record)))
+        self.verification.succeeded_at(record.verified_at);
+        self.expire(&repository).await?;
+        if self.remove_expired(&mut record, next_round).await? {
+            self.expired.clear();
+            self.tidy_at = Instant::now();
+        } else if self.tidy_at.elapsed() >= PRUNE_INTERVAL {
+            return Err(std::io::Error::other(NeverIdle).into());
+        }
+        Ok(next_round)
     }
 
     /// Lists the repository, after creating it if the cluster has never used it.
@@ -159,7 +188,9 @@ impl Maintenance {
     async fn list(&self, repository: &Repository) -> Result<()> {
         self.state.catalog.begin_listing();
         let backups = run_here(&Job::List { repository: repository.clone() }).await?;
-        self.state.catalog.finish_listing(serde_json::from_slice(&backups)?);
+        let mut backups: Vec<Backup> = serde_json::from_slice(&backups)?;
+        backups.retain(|backup| !self.expired.contains(&backup.id));
+        self.state.catalog.finish_listing(backups);
 
         self.wake_claims();
         Ok(())
@@ -197,40 +228,62 @@ impl Maintenance {
         self.save(record).await
     }
 
-    async fn remove_expired(&mut self, repository: &Repository, record: &mut Record) -> Result<()> {
-        let now = self.state.clock.now();
-        let ids = self.expired(now);
-        let prune = now.duration_since(record.pruned_at).unsigned_abs() >= PRUNE_INTERVAL;
-        if ids.is_empty() && !prune {
-            self.tidy_at = Instant::now();
+    async fn expire(&mut self, repository: &Repository) -> Result<()> {
+        let ids = super::expiry::expired(&self.state, &self.settings.retention).await?;
+        if ids.is_empty() {
             return Ok(());
         }
 
-        // A repository that is never idle must not grow forever.
-        let is_overdue = self.tidy_at.elapsed() >= PRUNE_INTERVAL;
-        let patience = if is_overdue { PRUNE_INTERVAL } else { EXCLUSIVE_WAIT };
-        let Ok(exclusive) = timeout(patience, self.state.repository_use.write()).await else {
-            return Ok(());
+        tracing::info!(count = ids.len(), "volume backups have expired");
+        self.expired.extend(ids);
+        self.list(repository).await
+    }
+
+    /// Returns false if the repository was not idle before `deadline`, or if another cluster was using it.
+    async fn remove_expired(&self, record: &mut Record, deadline: Instant) -> Result<bool> {
+        let identity = (self.state.identity)();
+        let is_copy = !identity.ancestors.is_empty() && !identity.has_taken_over;
+
+        let now = self.state.clock.now();
+        let prune =
+            !is_copy && now.duration_since(record.pruned_at).unsigned_abs() >= PRUNE_INTERVAL;
+        if self.expired.is_empty() && !prune {
+            return Ok(true);
+        }
+
+        let Some(exclusive) = self.wait_until_idle(deadline).await else { return Ok(false) };
+        let predecessors = if is_copy { Vec::new() } else { identity.ancestors };
+        let job = Job::Forget {
+            repository: access(&self.state).await?,
+            owner: Owner { cluster: identity.id, predecessors },
+            ids: self.expired.iter().cloned().collect(),
+            prune,
         };
-
-        run_here(&Job::Forget { repository: repository.clone(), ids, prune }).await?;
+        let is_done: bool = serde_json::from_slice(&run_here(&job).await?)?;
         drop(exclusive);
-        self.tidy_at = Instant::now();
 
+        if !is_done {
+            tracing::info!("the backup repository is locked, so expired backups are removed later");
+            return Ok(false);
+        }
+
+        tracing::info!(count = self.expired.len(), prune, "removed expired volume backups");
         if prune {
             record.pruned_at = now;
             self.save(record).await?;
         }
-        self.list(repository).await
+        Ok(true)
     }
 
-    /// Only the backups of existing volumes expire, so a new cluster removes nothing of a lost one.
-    fn expired(&self, now: Timestamp) -> Vec<String> {
-        let volumes = self.state.caches.volumes.list("");
-        let origins = volumes.iter().filter_map(|volume| origin_of(volume));
-        let backups = origins.map(|origin| self.state.catalog.backups_of(&origin));
-
-        backups.flat_map(|backups| self.settings.retention.expired(backups, now)).collect()
+    /// It polls, because new backups and restores would queue behind a waiting writer.
+    async fn wait_until_idle(&self, deadline: Instant) -> Option<RwLockWriteGuard<'_, ()>> {
+        loop {
+            let exclusive = self.state.repository_use.try_write().ok();
+            if exclusive.is_some() || Instant::now() >= deadline {
+                return exclusive;
+            }
+            sleep(IDLE_CHECK_INTERVAL).await;
+        }
     }
 
     async fn load(&self) -> Result<Option<Record>> {
