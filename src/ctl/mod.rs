@@ -19,6 +19,7 @@
 //! | `images` | pushing images to the cluster |
 //! | `migration` | checking and exporting the objects of a k3s cluster |
 //! | `volumes` | starting and following operations on the data of volumes |
+//! | `restore` | restoring a namespace from a snapshot and the copies of its volumes |
 //! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
 
@@ -31,6 +32,7 @@ pub(crate) mod migration;
 mod output;
 mod prometheus;
 mod resource;
+mod restore;
 mod session;
 mod stack;
 mod streaming;

@@ -60,6 +60,7 @@ pub struct Session {
     pub namespace: String,
     /// Whether `namespace` was set with `--namespace`.
     pub namespace_is_explicit: bool,
+    pub(super) is_impersonating: bool,
     kinds: OnceCell<Vec<Kind>>,
 }
 
@@ -158,6 +159,7 @@ impl Session {
             http: self.http.below(&federation::proxy_path(cluster)),
             namespace: self.namespace.clone(),
             namespace_is_explicit: self.namespace_is_explicit,
+            is_impersonating: self.is_impersonating,
             kinds: OnceCell::new(),
         }
     }
@@ -176,6 +178,7 @@ impl Session {
             http: Http::for_command(access, source, agent, Some(warn))?,
             namespace: explicit.unwrap_or(&access.namespace).to_owned(),
             namespace_is_explicit: explicit.is_some(),
+            is_impersonating: !access.impersonate.is_empty(),
             kinds: OnceCell::new(),
         })
     }

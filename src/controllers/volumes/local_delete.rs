@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use serde_json::{Map, Value, json};
 
-use super::local_provision::{ACCOUNT, EPHEMERAL, FINALIZER, volume_node_name};
+use super::local_provision::{ACCOUNT, volume_node_name};
 use super::phases::reclaim_policy;
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, set_finalizer, warning_event,
@@ -18,8 +18,10 @@ use super::{
 use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_valid_volume_handle,
 };
+use crate::model::new_volume::{EPHEMERAL, FINALIZER};
 use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
 use crate::model::volume_copies::{KEEP_PREFIX, Keep, KeepReason, origin_of};
+use crate::model::volume_operations::IMPORTING;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
@@ -151,7 +153,8 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
 /// Returns what the node needs to keep the data for an undelete, unless it is to be erased at once.
 fn keep_request(state: &VolumeControllerState, volume: &PersistentVolume) -> Option<String> {
     let duration = state.data_policy(volume.class()).keep_deleted;
-    if duration.is_zero() || volume.annotation(EPHEMERAL).is_some() {
+    let is_scratch = volume.annotation(EPHEMERAL).or(volume.annotation(IMPORTING)).is_some();
+    if duration.is_zero() || is_scratch {
         return None;
     }
 

@@ -1,32 +1,20 @@
 //! Creates the PersistentVolumes of the built-in provisioner; see [`crate::model::local_path`].
 
-use k8s_openapi::Resource;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use serde_json::json;
 
 use super::{
-    ControllerDefinition, PROVISIONED_BY, PROVISIONER, ReconcilePlan, VolumeControllerState,
-    normal_event, object_own_queue_key, warning_event,
+    ControllerDefinition, PROVISIONER, ReconcilePlan, VolumeControllerState, normal_event,
+    object_own_queue_key, warning_event,
 };
 use crate::client::Target;
-use crate::model::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
-use crate::model::storage::{
-    ClaimOrVolume, SELECTED_NODE, affinity_for_node, csi_source, is_ephemeral, requested_storage,
-    volume_name,
-};
-use crate::model::volume_operations::{RESTORE_FROM, VolumeBackup};
-use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
-use crate::reconcile::change::reference_to;
+use crate::model::local_path::{DRIVER, NODE_ATTRIBUTE};
+use crate::model::new_volume::{self, backup_source};
+use crate::model::storage::{ClaimOrVolume, SELECTED_NODE, csi_source, volume_name};
 use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.
 pub(super) const ACCOUNT: &str = "clusterd-local-path";
-/// The finalizer that keeps a PV until its reclaim policy has been applied, even if the PV is deleted
-/// before its PVC.
-pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
-/// The annotation of a generic ephemeral volume's PV, whose data is not kept after its deletion.
-pub(super) const EPHEMERAL: &str = "volume.clusterd.io/ephemeral";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-provisioner",
@@ -56,7 +44,7 @@ pub(super) fn volume_node_name(volume: &PersistentVolume) -> Option<&str> {
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let claim =
         &*state.claims.get_by_key(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
-    let name = format!("pvc-{}", claim.uid());
+    let name = new_volume::name(claim);
     if claim.is_deleting()
         || !volume_name(claim).is_empty()
         || state.volumes.get("", &name).is_some()
@@ -84,7 +72,10 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
 
     let message = format!("Successfully provisioned volume {name}");
     let changes = [
-        create_volume_change(&name, claim, &class, &node),
+        Change::Create {
+            target: Target::all(&PersistentVolume::gvr(), ""),
+            object: new_volume::manifest(claim, &class, &node),
+        },
         normal_event(claim, "ProvisioningSucceeded", &message),
     ];
     Some(ReconcilePlan {
@@ -106,64 +97,4 @@ fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {
         (!claim.attributes_class().is_empty(), "volumeAttributesClassName is not supported"),
     ];
     checks.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
-}
-
-/// Returns the VolumeBackup that a claim names as its data source.
-fn backup_source(claim: &PersistentVolumeClaim) -> Option<&str> {
-    let source = claim.spec.as_ref()?.data_source_ref.as_ref()?;
-    let is_backup = source.api_group.as_deref() == Some(VolumeBackup::GROUP)
-        && source.kind == VolumeBackup::KIND;
-
-    is_backup.then_some(&source.name)
-}
-
-fn volume_annotations(claim: &PersistentVolumeClaim) -> Value {
-    let mut annotations = json!({PROVISIONED_BY: DRIVER, HAS_HELD_DATA: Usage::Unused.as_str()});
-    if is_ephemeral(claim) {
-        annotations[EPHEMERAL] = "true".into();
-    }
-
-    if let Some(backup) = backup_source(claim).or(claim.annotation(RESTORE_FROM)) {
-        annotations[RESTORE_FROM] = backup.into();
-        // Whatever happens to the restore, the volume must not start empty.
-        annotations[HAS_HELD_DATA] = Usage::Used.as_str().into();
-    }
-    annotations
-}
-
-fn create_volume_change(
-    name: &str,
-    claim: &PersistentVolumeClaim,
-    class: &StorageClass,
-    node: &Node,
-) -> Change {
-    let mut attributes = json!({NODE_ATTRIBUTE: node.name()});
-    if class
-        .parameters
-        .as_ref()
-        .and_then(|all| all.get(ENFORCE_SIZE))
-        .is_some_and(|it| it == "true")
-    {
-        attributes[ENFORCE_SIZE] = "true".into();
-    }
-
-    let mut object = json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolume",
-        "metadata": {"name": name, "finalizers": [FINALIZER],
-            "annotations": volume_annotations(claim)},
-        "spec": {
-            "accessModes": claim.modes(),
-            "capacity": {"storage": requested_storage(claim).to_string()},
-            "claimRef": reference_to(claim),
-            "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": attributes},
-            "nodeAffinity": affinity_for_node(node),
-            "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
-            "storageClassName": class.name(),
-        },
-    });
-    if let Some(options) = &class.mount_options {
-        object["spec"]["mountOptions"] = json!(options);
-    }
-    Change::Create { target: Target::all(&PersistentVolume::gvr(), ""), object }
 }

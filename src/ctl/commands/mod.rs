@@ -37,6 +37,7 @@ mod port_forward;
 mod proxy;
 mod query;
 mod replace;
+mod restore;
 mod rollout;
 mod run;
 mod scale;
@@ -160,6 +161,8 @@ commands! {
     Taint(taint::Taint),
     /// Back up, restore and move the data of local-path volumes
     Volume(volume::Volume),
+    /// Restore a namespace with its objects and volumes
+    Restore(restore::Restore),
     /// Push images from this host's Docker to the cluster, without a registry
     Image(image::Image),
     /// Join, list or remove the members of a federation

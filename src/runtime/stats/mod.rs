@@ -30,8 +30,10 @@ use self::interface::Interface;
 use self::machine::Disk;
 use super::SharedKubelet;
 use super::engine::Usage;
+use crate::model::new_volume::STORAGE_DISK_FIELD;
 use crate::object::time;
 use crate::reconcile::Object;
+use crate::runtime::volumes::copies::summary;
 
 pub use super::compat::summary;
 
@@ -190,6 +192,7 @@ fn node_stats_json(
     if let Some(found) = machine::disk(&kubelet.image_directory()) {
         node["runtime"] = json!({"imageFs": disk_stats_json(found, now), "containerFs": disk_stats_json(found, now)});
     }
+    node[STORAGE_DISK_FIELD] = json!(summary::storage_disk(kubelet));
     node["rlimit"] = json!({"time": now, "maxpid": machine::pid_max(), "curproc": usage.pids});
     node
 }

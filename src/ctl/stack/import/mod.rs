@@ -1,33 +1,40 @@
 //! `ctl volume import`: copies a volume of the local Docker, or a directory, into a new claim.
 //!
-//! A pod keeps the claim mounted on this machine, whatever its storage class, and the copy is made on the
-//! host. The claim joins its stack only when it is complete, so `deploy` never uses a partial copy.
+//! The files go into the empty volume of a [`Staging`] claim, which the users of the destination's namespace
+//! cannot reach. So no pod sees a partial copy, or can place a link for the copy to follow. Meanwhile the new
+//! claim is Pending, and one write to the PersistentVolume then gives it the complete data.
 
 mod directory;
 mod docker;
+mod space;
+mod staging;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ServiceAccount};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
 use self::docker::Volume;
+use self::space::{Limits, Size};
+use self::staging::Staging;
 use super::convert::{external_name, object_name};
 use super::objects::{self, POLL_INTERVAL, Stack};
 use super::{STACK_LABEL, local_node};
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
-use crate::reconcile::Object;
-use crate::stdx::{duration, ids};
-
-/// Every node has this image without a registry.
-const HOLDER_IMAGE: &str = "clusterd/sample:v1";
-const MOUNT_PATH: &str = "/claim";
+use crate::ctl::volumes::objects::get;
+use crate::model::new_volume::{self, IMPORT_NAMESPACE};
+use crate::model::storage::{ClaimOrVolume, requested_storage, volume_name};
+use crate::model::volume_operations::IMPORTING;
+use crate::object::meta;
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::blocking::spawn_blocking;
+use crate::stdx::duration;
 
 /// Arguments of `ctl volume import`.
 #[derive(Args, Debug)]
@@ -56,14 +63,13 @@ pub(crate) struct Import {
     timeout: Duration,
 }
 
-/// The claim that gets the files, and the pod that mounts it meanwhile.
+/// The claim that gets the files.
 struct Destination<'a> {
     session: &'a Session,
     namespace: String,
     claim: String,
     stack: Option<String>,
     node: String,
-    pod: String,
 }
 
 impl Import {
@@ -78,18 +84,26 @@ impl Import {
 
         let destination = self.destination(session, &volume).await?;
         let Destination { namespace, claim, .. } = &destination;
+        destination.unfinished_claim().await?;
         Stack { session, name: "", namespace }.create_namespace().await?;
-        self.create_claim(&destination).await?;
+
+        let key = ObjectKey::new(namespace, claim);
+        let spec = json!({
+            "accessModes": [self.access_mode],
+            "resources": {"requests": {"storage": self.size}},
+            "storageClassName": self.storage_class,
+        });
+        Staging::remove_earlier(session, &key).await?;
+        let mut staging = Staging::create(session, &key, spec).await?;
 
         notice!("Copying {} to the claim {claim} in the namespace {namespace}", volume.name);
         let result = tokio::select! {
-            result = destination.fill(&volume, self.timeout) => result,
+            result = destination.fill(&mut staging, &volume, self.timeout) => result,
             _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
         };
 
-        destination.delete(&destination.pod_target()).await;
-        if result.is_err() {
-            destination.delete(&destination.claim_target()).await;
+        if let Err(error) = destination.clean_up(&staging).await {
+            notice!("Warning: cannot remove the claim {}: {error:#}", staging.claim.key());
         }
         result?;
 
@@ -118,32 +132,7 @@ impl Import {
         ensure!(exists, "--local-node: there is no node {node:?}; see `ctl get nodes`");
 
         let claim = self.claim.clone().unwrap_or_else(|| claim_name(volume));
-        let pod = format!("import-{}", ids::uid());
-        Ok(Destination { session, namespace, claim, stack, node, pod })
-    }
-
-    async fn create_claim(&self, destination: &Destination<'_>) -> Result<()> {
-        let Destination { session, namespace, claim, .. } = destination;
-        let object = json!({
-            "apiVersion": "v1",
-            "kind": "PersistentVolumeClaim",
-            "metadata": {"name": claim},
-            "spec": {
-                "accessModes": [self.access_mode],
-                "resources": {"requests": {"storage": self.size}},
-                "storageClassName": self.storage_class,
-            },
-        });
-
-        let claims = Target::all(&PersistentVolumeClaim::gvr(), namespace);
-        match session.http.create(&claims, object, &WriteOptions::default()).await {
-            Ok(_) => Ok(()),
-            Err(status) if status.is_already_exists() => bail!(
-                "the claim {claim} exists in the namespace {namespace}, and is never overwritten; \
-                 delete it, or give another name"
-            ),
-            Err(status) => Err(status.into()),
-        }
+        Ok(Destination { session, namespace, claim, stack, node })
     }
 }
 
@@ -162,99 +151,156 @@ fn claim_name(volume: &Volume) -> String {
 }
 
 impl Destination<'_> {
-    fn claim_target(&self) -> Target {
-        Target::object(&PersistentVolumeClaim::gvr(), &self.namespace, &self.claim)
+    /// Returns the claim if an import has not finished it. Fails if it is any other claim.
+    async fn unfinished_claim(&self) -> Result<Option<PersistentVolumeClaim>> {
+        let Self { session, namespace, claim, .. } = self;
+        let found: Option<PersistentVolumeClaim> = get(&session.http, namespace, claim).await?;
+        ensure!(
+            found.as_ref().is_none_or(is_unfinished),
+            "the claim {claim} exists in the namespace {namespace}, and is never overwritten; \
+             delete it, or give another name"
+        );
+        Ok(found)
     }
 
-    fn pod_target(&self) -> Target {
-        Target::object(&Pod::gvr(), &self.namespace, &self.pod)
-    }
+    async fn fill(
+        &self,
+        staging: &mut Staging<'_>,
+        volume: &Volume,
+        timeout: Duration,
+    ) -> Result<()> {
+        let source = volume.mountpoint.clone();
+        let size = spawn_blocking(move || space::measure(source)).await?;
+        let size = size.with_context(|| format!("cannot measure {}", volume.name))?;
+        let limits = Limits::of_node(self.session, &self.node).await?;
+        self.check_room_for_image(&staging.claim, &limits).await?;
 
-    async fn fill(&self, volume: &Volume, timeout: Duration) -> Result<()> {
-        let mounted = tokio::time::timeout(timeout, self.mount()).await;
+        let mounted = tokio::time::timeout(timeout, staging.mount(&self.node)).await;
         let directory = mounted.with_context(|| {
             format!(
-                "the claim was not mounted on {}; see `ctl events -n {}`",
-                self.node, self.namespace
+                "the claim was not mounted on {}; see `ctl events -n {IMPORT_NAMESPACE}`",
+                self.node
             )
         })??;
+        ensure_empty(&directory)?;
+        limits.check(&directory, size)?;
 
-        volume.copy_to(&directory).await?;
+        let claim = self.create_claim(&staging.claim).await?;
+        tokio::select! {
+            result = volume.copy_to(&directory) => result?,
+            () = limits.exceeded(&directory) => {
+                bail!("the disk of {} has become too full; free some space", directory.display())
+            }
+        }
         volume.ensure_unused().await?;
 
-        if let Some(stack) = &self.stack {
-            let patch = json!({"metadata": {"labels": {STACK_LABEL: stack}}});
-            let options = WriteOptions::default();
-            self.session
-                .http
-                .patch(&self.claim_target(), PatchKind::Merge, patch, &options)
-                .await?;
+        staging.hand_over(&claim).await?;
+        let finished = tokio::time::timeout(timeout, self.finish(&claim, &staging.claim)).await;
+        finished.with_context(|| {
+            format!("the claim was not bound; see `ctl events -n {}`", self.namespace)
+        })?
+    }
+
+    /// A volume with an enforced size takes all of it at its first mount.
+    async fn check_room_for_image(
+        &self,
+        claim: &PersistentVolumeClaim,
+        limits: &Limits,
+    ) -> Result<()> {
+        let Some(storage) = limits.storage().filter(|_| !claim.class().is_empty()) else {
+            return Ok(());
+        };
+        let class: Option<StorageClass> = get(&self.session.http, "", claim.class()).await?;
+        if !class.as_ref().is_some_and(new_volume::enforces_size) {
+            return Ok(());
         }
+
+        limits.check(
+            storage,
+            Size { bytes: requested_storage(claim).units().unsigned_abs(), inodes: 1 },
+        )
+    }
+
+    /// Creates a claim that waits for the staged volume. A workload could otherwise make an empty one.
+    async fn create_claim(&self, staged: &PersistentVolumeClaim) -> Result<PersistentVolumeClaim> {
+        if let Some(earlier) = self.unfinished_claim().await? {
+            self.delete(&earlier).await?;
+            staging::wait_until_gone(self.session, &earlier.target(), earlier.uid()).await?;
+        }
+
+        let mut object = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": self.claim, "annotations": {IMPORTING: staged.annotation(IMPORTING)}},
+            "spec": staged.spec,
+        });
+        if let Some(stack) = &self.stack {
+            meta::set(&mut object, &["metadata", "labels", STACK_LABEL], stack.as_str());
+        }
+
+        let claims = Target::all(&PersistentVolumeClaim::gvr(), &self.namespace);
+        let created = self.session.http.create(&claims, object, &WriteOptions::default()).await?;
+        Ok(PersistentVolumeClaim::from_value(created)?)
+    }
+
+    /// Waits until the claim is bound, and tells its users the volume's node and provisioner.
+    async fn finish(
+        &self,
+        claim: &PersistentVolumeClaim,
+        staged: &PersistentVolumeClaim,
+    ) -> Result<()> {
+        let target = claim.target();
+        while self.session.get(&target).await?["status"]["phase"] != "Bound" {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let mut annotations = staged.metadata.annotations.clone().unwrap_or_default();
+        annotations.retain(|key, _| key.starts_with("volume.") && key.contains(".kubernetes.io/"));
+        let mut patch = json!({"metadata": {"annotations": annotations}});
+        meta::set(&mut patch, &["metadata", "annotations", IMPORTING], ());
+
+        self.session.http.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
         Ok(())
     }
 
-    /// Starts the pod, and returns the claim's directory on this machine.
-    async fn mount(&self) -> Result<PathBuf> {
-        // A new namespace admits pods once it has this account.
-        let account = Target::object(&ServiceAccount::gvr(), &self.namespace, "default");
-        while self.session.get(&account).await.is_err_and(|status| status.is_not_found()) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-
-        let pods = Target::all(&Pod::gvr(), &self.namespace);
-        self.session.http.create(&pods, self.pod_manifest(), &WriteOptions::default()).await?;
-
-        loop {
-            let pod = Pod::from_value(self.session.get(&self.pod_target()).await?)?;
-            let statuses = pod.status.and_then(|status| status.container_statuses);
-            let ready = statuses.into_iter().flatten().find(|status| status.ready);
-            if let Some(id) = ready.and_then(|status| status.container_id) {
-                return docker::mount_source(id.trim_start_matches("docker://"), MOUNT_PATH).await;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns a pod that meets the restricted Pod Security level. It has an affinity instead of a node
-    /// name, because only the scheduler makes a waiting claim get its volume.
-    fn pod_manifest(&self) -> Value {
-        let on_node = json!({"key": "metadata.name", "operator": "In", "values": [self.node]});
-        let required = json!({"nodeSelectorTerms": [{"matchFields": [on_node]}]});
-        let container = json!({
-            "name": "holder",
-            "image": HOLDER_IMAGE,
-            "volumeMounts": [{"name": "claim", "mountPath": MOUNT_PATH}],
-            "securityContext": {
-                "runAsNonRoot": true,
-                "allowPrivilegeEscalation": false,
-                "capabilities": {"drop": ["ALL"]},
-                "seccompProfile": {"type": "RuntimeDefault"},
-            },
-        });
-
-        json!({
-            "apiVersion": "v1",
-            "kind": "Pod",
-            "metadata": {"name": self.pod},
-            "spec": {
-                "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}},
-                // The data is on this node, whichever pods it is reserved for.
-                "tolerations": [{"operator": "Exists"}],
-                "automountServiceAccountToken": false,
-                "terminationGracePeriodSeconds": 1,
-                "containers": [container],
-                "volumes": [{"name": "claim", "persistentVolumeClaim": {"claimName": self.claim}}],
-            },
-        })
-    }
-
-    async fn delete(&self, target: &Target) {
-        if let Err(status) = self.session.http.delete(target, &DeleteOptions::default()).await
-            && !status.is_not_found()
+    /// Removes all that this import has made, except a finished claim and its volume.
+    async fn clean_up(&self, staging: &Staging<'_>) -> Result<()> {
+        let found = get(&self.session.http, &self.namespace, &self.claim).await?;
+        if let Some(claim) = found.filter(is_unfinished)
+            && volume_name(&claim) == volume_name(&staging.claim)
         {
-            notice!("Warning: cannot delete {}: {status}", target.name);
+            self.delete(&claim).await?;
         }
+        staging.remove().await
     }
+
+    /// Fails if the claim has been bound since it was read.
+    async fn delete(&self, claim: &PersistentVolumeClaim) -> Result<()> {
+        let resource_version = claim.metadata.resource_version.clone();
+        let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
+        self.session.http.delete(&claim.target(), &options).await?;
+        Ok(())
+    }
+}
+
+fn is_unfinished(claim: &PersistentVolumeClaim) -> bool {
+    claim.annotation(IMPORTING).is_some() && claim.phase() == "Pending"
+}
+
+/// A static volume may have files, and among them links that the copy would follow.
+fn ensure_empty(directory: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        let is_blank = entry.file_name() == "lost+found"
+            && entry.file_type()?.is_dir()
+            && std::fs::read_dir(entry.path())?.next().is_none();
+        ensure!(
+            is_blank,
+            "the volume in {} has files, and is never overwritten; choose another --storage-class",
+            directory.display()
+        );
+    }
+    Ok(())
 }
 
 #[cfg(test)]

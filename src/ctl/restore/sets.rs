@@ -1,0 +1,125 @@
+//! Chooses the copies for claims that are used together. They are of one point in time, unless the user has
+//! named each of them.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::request::Problem;
+use crate::model::volume_operations::{BackupKind, BackupSpec, Ownership, VolumeBackup};
+use crate::object::time;
+
+/// How far apart the copies of one deletion may be. No pod runs while one of its claims is gone.
+const DELETION_SPAN: Duration = Duration::from_secs(10 * 60);
+
+/// A claim that gets a copy's data.
+pub(super) struct Member<'a> {
+    pub claim: &'a str,
+    /// The handle of its volume in the snapshot.
+    pub handle: String,
+    /// The copies of all volumes that a claim of this name has had.
+    pub copies: Vec<&'a VolumeBackup>,
+    /// The copy that the user or an interrupted run has chosen.
+    pub named: Option<&'a VolumeBackup>,
+}
+
+/// Which copies fit the present state of the claims.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Allowed {
+    Any,
+    /// Present data is replaced. A kept copy may hold the mistake to undo.
+    Backups,
+    /// Other claims of the pod keep their data, which only the last state of these matches.
+    Deleted,
+}
+
+/// Returns a copy for each member: the closest to `time`, or else the newest. Returns `None` if they have no
+/// time in common.
+pub(super) fn choose<'a>(
+    members: &[Member<'a>],
+    allowed: Allowed,
+    time: Option<Timestamp>,
+) -> Option<Vec<&'a VolumeBackup>> {
+    if let Some(named) = members.iter().map(|member| member.named).collect() {
+        return Some(named);
+    }
+
+    let mut anchors: Vec<_> = members.iter().filter_map(|member| member.named).collect();
+    if anchors.is_empty() {
+        anchors = members.first()?.own_copies();
+    }
+
+    anchors.retain(|copy| match allowed {
+        Allowed::Any => true,
+        Allowed::Backups => matches!(copy.spec.kind, BackupKind::Scheduled | BackupKind::Manual),
+        Allowed::Deleted => copy.spec.kind == BackupKind::Deleted,
+    });
+    anchors.sort_by_key(|copy| std::cmp::Reverse(recency(&copy.spec)));
+    if let Some(time) = time {
+        anchors.sort_by_key(|copy| distance(copy.spec.time, time));
+    }
+
+    anchors.into_iter().find_map(|anchor| members.iter().map(|it| it.copy_beside(anchor)).collect())
+}
+
+/// The cluster's planner marks the newest copy. The rest orders the others: a deleted volume has had no later
+/// data, even if its node has recorded no generation.
+fn recency(copy: &BackupSpec) -> impl Ord + use<> {
+    let last = (copy.kind == BackupKind::Deleted).then_some(u64::MAX);
+    (copy.newest, copy.generation.or(last), copy.time)
+}
+
+fn distance(left: Timestamp, right: Timestamp) -> Duration {
+    left.duration_since(right).unsigned_abs()
+}
+
+impl<'a> Member<'a> {
+    /// Returns the copies of the snapshot's volume. Those of an unrelated cluster are the last resort.
+    pub fn own_copies(&self) -> Vec<&'a VolumeBackup> {
+        let mut copies = self.copies.clone();
+        copies.retain(|copy| copy.spec.volume == self.handle);
+        if copies.iter().any(|copy| copy.spec.ownership != Ownership::Foreign) {
+            copies.retain(|copy| copy.spec.ownership != Ownership::Foreign);
+        }
+        copies
+    }
+
+    /// Returns this claim's copy of the same point in time as `anchor`.
+    fn copy_beside(&self, anchor: &VolumeBackup) -> Option<&'a VolumeBackup> {
+        let anchor = &anchor.spec;
+        let span = if anchor.kind == BackupKind::Deleted { DELETION_SPAN } else { Duration::ZERO };
+
+        let mut copies = self.named.map_or_else(|| self.copies.clone(), |named| vec![named]);
+        copies.retain(|copy| {
+            copy.spec.kind == anchor.kind && copy.spec.ownership == anchor.ownership
+        });
+        let closest = copies.into_iter().min_by_key(|copy| distance(copy.spec.time, anchor.time));
+        closest.filter(|copy| distance(copy.spec.time, anchor.time) <= span)
+    }
+
+    /// Fails if the volume's history has forked, or a later claim of the same name has newer data than
+    /// `chosen`. Only the user knows whether that went on from a restore, or began empty by mistake.
+    pub fn check_newest(&self, chosen: &BackupSpec) -> Result<(), Problem> {
+        let branches = self.own_copies().into_iter().filter(|copy| copy.spec.newest);
+        let branches: Vec<_> = branches.map(|copy| describe(&copy.spec)).collect();
+        if branches.len() > 1 {
+            let claim = self.claim.to_owned();
+            return Err(Problem::Forked { claim, copies: branches.join(" or ") });
+        }
+
+        let others = self.copies.iter().map(|copy| &copy.spec).filter(|copy| {
+            copy.volume != chosen.volume
+                && copy.time > chosen.time
+                && copy.ownership != Ownership::Foreign
+        });
+        let Some(later) = others.max_by_key(|copy| copy.time) else { return Ok(()) };
+
+        let claim = self.claim.to_owned();
+        Err(Problem::NameReused { claim, own: describe(chosen), later: describe(later) })
+    }
+}
+
+pub(super) fn describe(copy: &BackupSpec) -> String {
+    let origin = if copy.ownership == Ownership::Foreign { ", of another cluster" } else { "" };
+    format!("{} ({:?}, {}{origin})", copy.id, copy.kind, time::seconds(copy.time))
+}
