@@ -188,8 +188,11 @@ pub(super) fn stage(object: &Value) -> Stage {
         ("", "LimitRange") => Stage::Limits,
         ("", "ResourceQuota") => Stage::Quotas,
         ("", "Pod" | "ReplicationController") | ("apps" | "batch", _) => Stage::Workloads,
-        ("" | "rbac.authorization.k8s.io" | "networking.k8s.io" | federation::GROUP, _)
-        | ("helm.cattle.io", "HelmChartConfig") => Stage::Configuration,
+        ("" | "rbac.authorization.k8s.io" | "networking.k8s.io" | federation::GROUP, _) => {
+            Stage::Configuration
+        }
+        // It needs its author's RoleBinding, and its chart must not be installed without it.
+        ("helm.cattle.io", "HelmChartConfig") => Stage::Workloads,
         _ => Stage::Custom,
     }
 }
