@@ -3,7 +3,7 @@
 use super::storage::{self, Lookup};
 use crate::object::node_ports::CONFIG_MAP;
 use crate::object::well_known::annotation::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
-use crate::object::{Gvk, Value, meta};
+use crate::object::{Gvk, Value, meta, rehearsal};
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The key that only the settings of a dual-stack cluster have.
@@ -27,7 +27,7 @@ impl NetworkSettings {
     }
 
     fn has_built_in_pod_network(&self) -> bool {
-        !matches!(meta::text(&self.0, &["data", "podNetwork"]), "" | "cni")
+        !matches!(rehearsal::pod_network(&self.0["data"]), "" | "cni")
     }
 }
 

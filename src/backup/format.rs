@@ -315,7 +315,10 @@ impl<R: Read> Reader<R> {
         let Some(derivation) = &self.header.passphrase else { return Ok(Some(part)) };
 
         let cipher = self.cipher.as_mut();
-        let cipher = cipher.context("the snapshot is encrypted: use --passphrase-file")?;
+        let cipher = cipher.context(
+            "the snapshot is encrypted: use --passphrase-file. Unless a passphrase was configured, it is \
+             the file `passphrase` in the directory where the master saved the snapshot",
+)?;
         let number = cipher.next_part_number();
         let mut opened = cipher.key.open(number, &cipher.header, &part);
         if let Some(legacy) = self.legacy_passphrase.take().filter(|_| opened.is_none()) {

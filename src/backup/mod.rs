@@ -8,8 +8,10 @@
 //! | `storage`, `s3`, `chunks` | directory and bucket storage |
 //! | `schedule` | automatic snapshots |
 //! | `stored` | lists and saves snapshots through the API |
+//! | `namespace` | reads one namespace out of a stored snapshot |
 //! | `upgrade` | snapshots before an upgrade |
 //! | `restore` | builds a data directory from a snapshot |
+//! | `identity` | keeps a restored cluster from acting as its original |
 //!
 //! Snapshots are downloaded through the API port, so the usual authentication and authorization apply and
 //! an operator needs only a kubeconfig.
@@ -18,6 +20,8 @@ pub mod s3;
 
 mod chunks;
 pub mod format;
+pub(crate) mod identity;
+pub(crate) mod namespace;
 pub(crate) mod passphrase;
 pub mod restore;
 mod schedule;

@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 
 use super::format::{Header, Passphrase, Reader, SnapshotPart};
+use super::identity;
 use crate::api::masters::files::{self, STORE};
 use crate::api::masters::{ENCRYPTION_PREFIX, records};
 use crate::api::pki::{Shared, make_dir, read_secret, write_secret};
-use crate::object::Value;
+use crate::object::{Value, rehearsal};
 use crate::stdx::format;
 use crate::store::{self, Import, KeyRange, Keyspace};
 
@@ -80,6 +81,7 @@ pub fn restore(
     input: Box<dyn Read + Send>,
     passphrase: Option<&Passphrase>,
     data: &Path,
+    is_rehearsal: bool,
     validate_settings: fn(&Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<(Header, Option<PathBuf>)> {
     format::check_format_version(data)?;
@@ -100,11 +102,12 @@ pub fn restore(
         reader.set_passphrase(passphrase)?;
     }
     let (import, files) = read_snapshot_content(&mut reader)?;
-    let (Some(keys), Some(settings)) = (files.keys, files.settings) else {
+    let (Some(keys), Some(mut settings)) = (files.keys, files.settings) else {
         bail!("the snapshot lacks the cluster's keys or settings");
     };
 
     validate_settings(&settings)?;
+    rehearsal::mark(&mut settings, is_rehearsal);
 
     make_dir(data)?;
     let staging = data.join(RESTORING);
@@ -149,7 +152,14 @@ fn stage_data_dir(
     // Omit the store entries that describe the old masters, which are not members of the new cluster.
     let without = [records::PREFIX, ENCRYPTION_PREFIX]
         .map(|prefix| (Keyspace::Internal, KeyRange::prefix(prefix)));
-    Ok(import.restore(&config, &without)?)
+
+    // The earliest snapshots identify their cluster by its CA.
+    let old = old.unwrap_or(&header.cluster);
+    Ok(import.restore_with(&config, &without, &|view| {
+        let record =
+            identity::of_restored(view, old, &config.cluster_id, rehearsal::is_marked(settings));
+        Some((identity::KEY.into(), record.into()))
+    })?)
 }
 
 /// Moves a committed restore into the data directory. Idempotent.
@@ -283,9 +293,14 @@ mod tests {
         }
         // An empty store directory, like the mount point of an unmounted disk.
         std::fs::create_dir(data.join(STORE)).unwrap();
-        let rejected =
-            restore(reader_from_bytes(snapshot_without_store(&complete)), None, data, |_| Ok(()))
-                .unwrap_err();
+        let rejected = restore(
+            reader_from_bytes(snapshot_without_store(&complete)),
+            None,
+            data,
+            false,
+            |_| Ok(()),
+        )
+        .unwrap_err();
         assert!(rejected.to_string().contains("snapshot is incomplete"), "{rejected}");
         assert!(old.into_iter().all(|name| read(name).as_deref() == Some("old")));
         assert_eq!(
@@ -294,7 +309,7 @@ mod tests {
             "the failed restore left files behind"
         );
 
-        restore(reader_from_bytes(complete.clone()), None, data, |_| Ok(())).unwrap();
+        restore(reader_from_bytes(complete.clone()), None, data, false, |_| Ok(())).unwrap();
         let new = old.map(read);
         assert!(new[..3].iter().all(|text| text.as_deref().is_some_and(|text| text != "old")));
         assert_eq!(new[3], None);
@@ -305,7 +320,8 @@ mod tests {
             restored_master_names(data).unwrap(),
             ["192.0.2.1", "cluster.example.org", "m1"]
         );
-        let again = restore(reader_from_bytes(complete), None, data, |_| Ok(())).unwrap_err();
+        let again =
+            restore(reader_from_bytes(complete), None, data, false, |_| Ok(())).unwrap_err();
         assert!(again.to_string().contains("already contains a cluster"), "{again}");
     }
 

@@ -355,7 +355,7 @@ mod tests {
         for passphrase in [None, plan.passphrase().unwrap()] {
             let input = plan.storage.open(&name).await.unwrap().reader;
             let target = tempfile::tempdir().unwrap();
-            let restored = restore(input, passphrase.as_ref(), target.path(), |_| Ok(()));
+            let restored = restore(input, passphrase.as_ref(), target.path(), false, |_| Ok(()));
             let error = restored.err();
             assert_eq!(error.is_none(), passphrase.is_some(), "{error:?}");
         }

@@ -30,6 +30,8 @@ pub(crate) struct Settings {
     pub(crate) schedule: Option<String>,
     pub(crate) retention: usize,
     pub(crate) passphrase_file: Option<PathBuf>,
+    /// Encrypts the scheduled snapshots, but not manual ones, if there is no other passphrase.
+    pub(crate) generated_passphrase_file: Option<PathBuf>,
 }
 
 /// GET lists the snapshots in this master's snapshot location. POST saves a manual one there.
@@ -55,12 +57,14 @@ impl StoredSnapshots {
 
         let store = &self.source.store;
         let master = records::list(store).remove(&store.member_id()).unwrap_or_default();
+        let generated = self.settings.generated_passphrase_file.as_ref();
         Ok(json!({
             "master": master.name,
             "location": storage.to_string(),
             "schedule": self.settings.schedule,
             "retention": self.settings.retention,
-            "encrypted": self.settings.passphrase_file.is_some(),
+            "encrypted": self.settings.passphrase_file.is_some() || generated.is_some(),
+            "generatedPassphraseFile": generated.map(|file| file.to_string_lossy()),
             "snapshots": snapshots,
         }))
     }

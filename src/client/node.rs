@@ -142,6 +142,12 @@ pub trait PodNetwork: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether pods must reach nothing outside the cluster, as in a rehearsed restore.
+    #[doc(hidden)]
+    fn is_confined(&self) -> bool {
+        false
+    }
+
     /// Returns why no new pod can be attached, which makes the node NotReady.
     fn not_ready_reason(&self) -> Option<String> {
         None

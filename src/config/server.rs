@@ -56,6 +56,9 @@ pub(crate) struct ServerOptions {
     /// The node's addresses, once they are chosen at startup.
     #[arg(skip)]
     pub chosen_ips: Option<DualStack<IpAddr>>,
+    /// Whether the cluster was restored with `--rehearsal`, once the data directory is open.
+    #[arg(skip)]
+    pub is_rehearsal: bool,
     /// Address to listen on; 0.0.0.0 includes IPv6 if the cluster or the node has it
     #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,

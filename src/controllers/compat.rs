@@ -11,6 +11,7 @@ use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::Tasks;
 
 pub(super) const ALL_ENABLED: OptionalControllers = OptionalControllers {
+    cron_jobs: true,
     local_storage: true,
     load_balancer: true,
     network_policy: true,

@@ -112,6 +112,8 @@ pub(crate) struct OptionalControllers {
     pub(crate) local_storage: bool,
     pub(crate) load_balancer: bool,
     pub(crate) network_policy: bool,
+    /// False in a rehearsed restore.
+    pub(crate) cron_jobs: bool,
     /// `--failover-after`, which adds to the node controllers.
     pub(crate) failover_after: Option<Duration>,
 }
@@ -178,6 +180,9 @@ fn controller_entries(
     let peers = NetworkPolicyController::new(informers, optional.network_policy);
     all.push(entry("endpointslice-controller", "network-policy-controller", peers));
 
+    if optional.cron_jobs {
+        all.push(entry("cronjob-controller", "", CronJobController::new(informers, clock())));
+    }
     if optional.load_balancer {
         let controller = LoadBalancerController::new(informers, context.servers.port);
         all.push(entry(load_balancer_cleanup::ACCOUNT, "", controller));
@@ -243,7 +248,6 @@ fn workload_controllers(context: &ManagerContext, options: ControllerOptions) ->
         ),
         entry("statefulset-controller", "", StatefulSetController::new(informers, clock())),
         entry("job-controller", "", JobController::new(informers, clock())),
-        entry("cronjob-controller", "", CronJobController::new(informers, clock())),
         entry("ttl-after-finished-controller", "", JobTtl::new(informers, clock())),
         entry(
             "disruption-controller",

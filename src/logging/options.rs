@@ -36,6 +36,10 @@ pub struct LoggingOptions {
 }
 
 impl LoggingOptions {
+    pub(crate) fn disable_export(&mut self) {
+        self.export.log_export_url = None;
+    }
+
     pub(crate) fn has_export(&self) -> bool {
         self.export.log_export_url.is_some()
     }

@@ -46,6 +46,8 @@ pub(crate) struct NetworkConfig {
     pub(crate) ipvs: Option<IpvsScheduler>,
     /// Whether this node ignores NetworkPolicies.
     pub(crate) disable_network_policy: bool,
+    /// Whether pods are kept from reaching anything outside the cluster.
+    pub(crate) is_rehearsal: bool,
     /// The client for the node's API writes.
     pub(crate) client: SharedClient,
     /// The port of the Service proxy's health, on all addresses.

@@ -64,6 +64,7 @@ pub mod peers;
 pub mod podnet;
 pub(crate) mod policy;
 pub mod proxy;
+mod rehearsal;
 mod service_cidrs;
 pub mod service_sync;
 
@@ -131,6 +132,8 @@ impl Network {
         let KernelState { pods, proxy, route_sources } =
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
+        rehearsal::start(&config, informers, tasks).await?;
+
         let families = config.stacks.families();
         if families.get(Family::V6).is_some() {
             forwarding::watch_new_links(tasks)?;
@@ -138,7 +141,8 @@ impl Network {
 
         let resolvers = Arc::new(PodResolvers::new(config.stacks.map(|stack| stack.dns), tasks));
         resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
-        let pods = pods.with_resolvers(resolvers.clone());
+        let mut pods = pods.with_resolvers(resolvers.clone());
+        pods.is_confined = config.is_rehearsal;
         let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
         let cni = match config.uses_cni() {
             true => Some(
@@ -337,6 +341,7 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     found.extend(proxy::inventory()?);
     found.extend(policy::inventory()?);
     found.extend(cni::inventory()?);
+    found.extend(rehearsal::inventory()?);
     for (chain, rules) in docker_user::count_by_chain()? {
         found.push(format!("{rules} rules in {chain}"));
     }
@@ -358,6 +363,7 @@ fn uninstall_blocking() -> anyhow::Result<()> {
     host::remove(&mut Links::open()?)?;
     policy::remove()?;
     cni::remove()?;
+    rehearsal::remove()?;
     proxy::remove_tables()?;
     Ok(())
 }

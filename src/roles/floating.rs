@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::api::server::Api;
+use crate::backup::identity;
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
 use crate::model::floating::Purpose;
@@ -34,7 +35,7 @@ pub(super) fn start_api(
             Fitness::Serving
         }
     });
-    floating::start_api(address, cluster_id, fitness, tasks);
+    floating::start_api(address, cluster_id, identity::follow(store, tasks), fitness, tasks);
 }
 
 /// Returns the fitness of a node for the addresses of the ingress and of Services.

@@ -19,6 +19,7 @@ mod multiplying_objects;
 mod node;
 mod node_ports;
 mod process;
+mod rehearsal;
 mod reload;
 mod scrape_targets;
 mod server;

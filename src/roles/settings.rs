@@ -16,7 +16,7 @@ use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
 use crate::net::IpStack;
 use crate::net::options::PodNetworkBackend;
-use crate::object::{Gvr, Value};
+use crate::object::{Gvr, Value, rehearsal};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::retry::Retry;
@@ -91,6 +91,8 @@ pub struct ClusterSettings {
     pub has_proxy: bool,
     /// Likewise for `--disable coredns`.
     pub has_dns: bool,
+    /// Whether the cluster was restored with `--rehearsal`.
+    pub is_rehearsal: bool,
 }
 
 impl ClusterSettings {
@@ -102,6 +104,7 @@ impl ClusterSettings {
             pod_network: options.pod_network,
             has_proxy: !options.disable.disable_kube_proxy,
             has_dns: !options.disable.contains(disable::CORE_DNS),
+            is_rehearsal: options.is_rehearsal,
         }
     }
 
@@ -139,6 +142,7 @@ impl ClusterSettings {
         data["podNetwork"] = json!(self.pod_network);
         data["builtInProxy"] = self.has_proxy.to_string().into();
         data["builtInDNS"] = self.has_dns.to_string().into();
+        rehearsal::mark(&mut data, self.is_rehearsal);
         data
     }
 
@@ -151,10 +155,11 @@ impl ClusterSettings {
             stacks: with_secondary(primary, secondary),
             masquerades_ipv6: data[MASQUERADE_IPV6] != "false",
             cluster_domain: crate::config::cluster_domain(required(data, "clusterDomain")?),
-            pod_network: serde_json::from_value(required(data, "podNetwork")?.into())?,
+            pod_network: serde_json::from_value(rehearsal::pod_network(data).into())?,
             // Earlier releases wrote neither key.
             has_proxy: data["builtInProxy"] != "false",
             has_dns: data["builtInDNS"] != "false",
+            is_rehearsal: rehearsal::is_marked(data),
         })
     }
 }
@@ -211,6 +216,8 @@ pub fn apply_cluster_settings(
 
     let mut defaults = ClusterSettings::of(&ServerOptions::defaults()?);
     defaults.stacks = stacks.families().map(default_stack);
+    defaults.is_rehearsal = cluster.is_rehearsal;
+    options.is_rehearsal = cluster.is_rehearsal;
 
     let own = ClusterSettings::of(options).to_config_map_data();
     let defaults = defaults.to_config_map_data();
@@ -407,6 +414,7 @@ mod tests {
             pod_network: PodNetworkBackend::Wireguard,
             has_proxy: false,
             has_dns: true,
+            is_rehearsal: true,
         };
         let mut data = cluster.to_config_map_data();
         assert_eq!(ClusterSettings::read(&data).unwrap(), cluster);

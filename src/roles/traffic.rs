@@ -157,6 +157,7 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         cni_directory: options.data_dir.join(net::cni::DIRECTORY),
         has_proxy: cluster.has_proxy,
         has_dns: cluster.has_dns,
+        is_rehearsal: cluster.is_rehearsal,
         ipvs: options.ipvs,
         disable_network_policy: options.disable_network_policy,
         client: options.client.clone(),

@@ -14,6 +14,8 @@ use crate::client::User;
 use crate::client::http::Http;
 use crate::client::member;
 use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
+use crate::object::node_ports::CONFIG_MAP;
+use crate::object::rehearsal;
 use crate::object::status::{Result, Status};
 use crate::stdx::budget::Tenant;
 use crate::stdx::tasks::Tasks;
@@ -65,6 +67,13 @@ impl MemberClients {
         // The member may have just joined through another master.
         if view.get(&cluster_key).is_none() || view.get(&secret_key).is_none() {
             view = data.fresh().await?;
+        }
+
+        let settings = view.get(&storage::key("configmaps", "", "kube-system", CONFIG_MAP));
+        if let Some(settings) = settings
+            && rehearsal::is_marked(&decode(&settings.value)?["data"])
+        {
+            return Err(bad_gateway(cluster, "is out of reach, because this hub is a rehearsal"));
         }
 
         let missing = || Status::not_found(&federation::resource(CLUSTERS), cluster);

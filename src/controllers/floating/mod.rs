@@ -22,6 +22,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use tokio::sync::watch;
 
 use self::candidates::{Fault, Host};
 use self::claims::{Gateway, GatewayClass, is_local};
@@ -31,6 +32,7 @@ use super::load_balancer::{
     BY_SERVICE, MANAGED, is_managed, managed_services, nodes_with_endpoints,
 };
 use crate::client::SharedClient;
+use crate::model::cluster_identity::Record;
 use crate::model::floating::{GATEWAY_ANNOTATION, RESERVED_ANNOTATION, SettingsCache, stable_hash};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::meta;
@@ -46,7 +48,7 @@ use crate::reconcile::{
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::sort::StableSort;
-use crate::stdx::tasks::Tasks;
+use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The user of the controller, and of the masters when they record their flags.
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:clusterd-floating-addresses";
@@ -64,6 +66,7 @@ pub(crate) struct Context {
     pub(crate) client: SharedClient,
     pub(crate) clock: SharedClock,
     pub(crate) own: OwnFlags,
+    pub(crate) cluster: watch::Receiver<Record>,
     /// Returns the names of the masters.
     pub(crate) current_masters: Arc<dyn Fn() -> BTreeSet<String> + Send + Sync>,
 }
@@ -99,6 +102,7 @@ struct FloatingController {
     reported: Mutex<HashMap<(String, String), Duration>>,
     address_jobs: Mutex<BTreeMap<IpAddr, BackgroundJob>>,
     pool_job: BackgroundJob,
+    tasks: Tasks,
 }
 
 fn oldest_first<T: Object>(mut objects: Vec<Arc<T>>) -> Vec<Arc<T>> {
@@ -126,6 +130,7 @@ impl FloatingController {
             reported: Mutex::default(),
             address_jobs: Mutex::default(),
             pool_job: BackgroundJob::with_target(JobKind::FLOATING_ADDRESS, "pool"),
+            tasks: tasks.clone(),
             context,
         }
     }
@@ -136,9 +141,15 @@ impl FloatingController {
     }
 
     fn plan(&self, map: Option<&ConfigMap>) -> plan::Plan {
+        let Record { identity, addresses, .. } = self.context.cluster.borrow().clone();
+        // A copy has its own elections, since its later epochs would win the original's. After the take-over,
+        // that is how it gets the addresses from hosts that the original has left behind.
+        let elections = if identity.is_copy() { &identity.id } else { map.map_or("", Object::uid) };
+
         plan::plan(&Snapshot {
+            allowed: addresses,
             settings: self.settings.current(),
-            cluster: stable_hash(map.map_or("", Object::uid)),
+            cluster: stable_hash(elections),
             now: u32::try_from(self.context.clock.now().as_second()).unwrap_or(0),
             nodes: self.nodes.list(""),
             services: oldest_first(managed_services(&self.services)),
@@ -241,6 +252,16 @@ fn on_change<T: Object>(
     })
 }
 
+async fn on_identity_change(
+    mut cluster: watch::Receiver<Record>,
+    queue: Queue<ObjectKey>,
+) -> anyhow::Result<()> {
+    while cluster.changed().await.is_ok() {
+        queue.add(ObjectKey::new("", NAME));
+    }
+    std::future::pending().await
+}
+
 fn node_fields(node: &Arc<Node>) -> impl PartialEq + use<> {
     (Host::of(node, ServingNodes::default()), serving_label(node))
 }
@@ -276,6 +297,12 @@ impl Controller for FloatingController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let cluster = self.context.cluster.clone();
+        let woken = queue.clone();
+        self.tasks.spawn_loop("allowed floating addresses", RESTART, move || {
+            on_identity_change(cluster.clone(), woken.clone())
+        });
+
         let services = self.services.clone();
         let is_of_local_service = move |slice: &Arc<Encoded<EndpointSlice>>| {
             let name = slice.label(label::SERVICE_NAME).unwrap_or_default();

@@ -12,6 +12,7 @@ use super::candidates::{Fault, Health, Host, Need, assign, fault};
 use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, is_local, service_claims};
 use crate::client::PatchKind;
 use crate::controllers::load_balancer::current_ingress;
+use crate::model::cluster_identity::Addresses;
 use crate::model::floating::{
     ASSIGNMENTS_ANNOTATION, Assignment, Assignments, GATEWAY_ANNOTATION, GatewayGrant, Purpose,
     REPORT_ANNOTATION, Settings, encode,
@@ -23,6 +24,7 @@ use crate::stdx::ip::DualStack;
 pub(super) struct Snapshot<'a> {
     pub(super) settings: Settings,
     pub(super) cluster: u32,
+    pub(super) allowed: Addresses,
     /// The Unix time.
     pub(super) now: u32,
     pub(super) nodes: Vec<Arc<Node>>,
@@ -82,6 +84,7 @@ pub(super) fn plan(snapshot: &Snapshot<'_>) -> Plan {
     let mut planner = Planner { snapshot, plan: Plan::default(), needs, users: BTreeMap::new() };
 
     planner.plan_pool(&reserved_addresses(settings, &hosts));
+    planner.hold_back();
     let assignments = assign(&planner.needs, &hosts, snapshot.now);
     planner.plan_nodes(&hosts, &assignments);
     planner.plan_notices(&hosts, &assignments);
@@ -128,6 +131,25 @@ impl Planner<'_> {
                 }
             };
             self.annotate_gateway(gateway, grant);
+        }
+    }
+
+    /// Gives no candidates to the addresses that a restored cluster leaves to its original.
+    fn hold_back(&mut self) {
+        let allowed = &self.snapshot.allowed;
+        self.needs.retain(|address, _| allowed.allows(*address));
+
+        for (address, users) in self.users.iter().filter(|(address, _)| !allowed.allows(**address))
+        {
+            self.plan.notices.extend(users.iter().map(|user| Notice {
+                regarding: user.clone(),
+                kind: EventType::Warning,
+                reason: "AddressNotUsable",
+                message: format!(
+                    "The address {address} is left to the cluster from which this one was restored, \
+                     until `clusterd snapshot take-over`"
+                ),
+            }));
         }
     }
 

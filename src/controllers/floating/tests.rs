@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::client::fake::FakeServer;
+use crate::model::cluster_identity::Addresses;
 use crate::model::floating::{Assignments, Problem, REPORT_ANNOTATION, Report, Settings, encode};
 use crate::object::Gvr;
 use crate::object::ingress::NODE_PORTS_ANNOTATION;
@@ -18,6 +19,15 @@ fn lead(server: &FakeServer, master: &str, has_flags: bool) -> Tasks {
 }
 
 fn lead_with(server: &FakeServer, master: &str, settings: Settings) -> Tasks {
+    lead_as(server, master, settings, watch::channel(Record::default()).1)
+}
+
+fn lead_as(
+    server: &FakeServer,
+    master: &str,
+    settings: Settings,
+    cluster: watch::Receiver<Record>,
+) -> Tasks {
     let own = OwnFlags { master: master.to_owned(), settings };
 
     let tasks = Tasks::new();
@@ -27,7 +37,7 @@ fn lead_with(server: &FakeServer, master: &str, settings: Settings) -> Tasks {
     let client = server.client();
     let current_masters = Arc::new(BTreeSet::new);
     start(
-        Context { informers, client, clock: SystemClock::shared(), own, current_masters },
+        Context { informers, client, clock: SystemClock::shared(), own, cluster, current_masters },
         &tasks,
     );
     tasks
@@ -95,6 +105,28 @@ async fn addresses_outlast_leaders_and_end_with_the_flags() {
     settle().await;
     assert_eq!(node(&server).metadata.annotations.unwrap().len(), 1);
     assert!(server.all(&ConfigMap::gvr()).is_empty());
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_has_its_own_elections_and_only_the_addresses_that_it_may_have() {
+    let server = FakeServer::new(SystemClock::shared());
+    let annotations = json!({NODE_PORTS_ANNOTATION: "80,443"});
+    server.put(&Node::gvr(), json!({"metadata": {"name": "n", "annotations": annotations}}));
+    let (record, cluster) = watch::channel(Record::default());
+    let settings = Settings { ingress: [INGRESS].into(), ..Settings::default() };
+    let tasks = lead_as(&server, "first", settings, cluster);
+    settle().await;
+    let original = Assignments::of(&node(&server));
+
+    record.send_replace(Record::default().restored_as("copy"));
+    settle().await;
+    let copy = Assignments::of(&node(&server));
+    assert!(copy.cluster != original.cluster && copy.get(INGRESS).is_some());
+
+    record.send_modify(|record| record.addresses = Addresses::None);
+    settle().await;
+    assert_eq!(Assignments::of(&node(&server)), Assignments::default());
     tasks.shutdown().await;
 }
 

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use rcgen::KeyPair;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
 use self::identity::{CertificateState, Files, Identity};
 use self::masters::MasterList;
 use super::token::JoinToken;
+use crate::api::pki::read_key_pair;
 use crate::stdx::clock::SharedClock;
 
 /// The agent's subdirectory of the data directory. Masters do not use this name.
@@ -58,7 +60,13 @@ pub async fn load_or_bootstrap(
 
         tracing::info!(node = name, servers = servers.join(","), %reason, "joining the cluster");
         let key = files.key()?;
-        let joined = join::join(servers, &token, name, &key).await?;
+        let (joined, former_key) = match join::join(servers, &token, name, &key).await {
+            Ok(joined) => (joined, None),
+            Err(refusal) => {
+                let found = join_with_former_key(servers, &token, name, directory).await;
+                found.map(|(joined, key)| (joined, Some(key))).ok_or(refusal)?
+            }
+        };
 
         if files.authority()?.as_ref() != Some(&joined.ca_pem) {
             // The cached list of masters and other cached state belong to the previous cluster.
@@ -67,7 +75,20 @@ pub async fn load_or_bootstrap(
                 remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
             }
         }
+
+        if let Some(key) = &former_key {
+            rotation::install_at_next_start(directory, key, &joined.certificate_pem)?;
+        }
         files.store(&joined.certificate_pem, &joined.ca_pem)?;
+
+        // The former key has proved the node's name, but it may have been replaced for a reason.
+        if former_key.is_some()
+            && let Err(error) = rotation::rotate_keys(directory, servers).await
+        {
+            tracing::warn!(
+                "the node uses a former key: run `clusterd certificate rotate`: {error:#}"
+            );
+        }
     } else if files.is_postdated(clock.now())?
         && let Err(error) = replace_certificate(servers, token_file, files, name).await
     {
@@ -81,6 +102,23 @@ pub async fn load_or_bootstrap(
     }
 
     Identity::load(files, name)
+}
+
+/// A cluster that was restored from an older snapshot knows the node by the key that it had then.
+async fn join_with_former_key(
+    servers: &[String],
+    token: &JoinToken,
+    name: &str,
+    directory: &Path,
+) -> Option<(join::BootstrapResult, KeyPair)> {
+    for pem in rotation::former_keys(directory).ok()? {
+        let key = read_key_pair(&pem).ok()?;
+        match join::join(servers, token, name, &key).await {
+            Ok(joined) => return Some((joined, key)),
+            Err(error) => tracing::debug!("failed to join with a former key: {error:#}"),
+        }
+    }
+    None
 }
 
 /// Obtains a new certificate from the same cluster with the join token.

@@ -27,6 +27,9 @@ use crate::stdx::tasks::Tasks;
 
 /// The file with a new key and certificate that have not been installed yet, as a JSON array.
 const PENDING: &str = "rotated.json";
+/// The file with the node's earlier keys, newest first, as a JSON array.
+const FORMER_KEYS: &str = "former-keys.json";
+const FORMER_KEYS_MAX: usize = 4;
 /// How long to wait for the masters to issue the certificate.
 const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const USER_AGENT: &str = concat!("clusterd-certificate/", env!("CARGO_PKG_VERSION"));
@@ -89,6 +92,12 @@ pub(super) fn install_at_next_start(
     write_secret(&directory.join(PENDING), &pending.to_string())
 }
 
+/// Returns the keys to which an older snapshot may bind the node's name, in PEM.
+pub(super) fn former_keys(directory: &Path) -> Result<Vec<String>, pki::Error> {
+    let text = read_secret(&directory.join(FORMER_KEYS))?.unwrap_or_default();
+    Ok(serde_json::from_str(&text).unwrap_or_default())
+}
+
 /// Completes a rotation that was committed. Idempotent. The caller must hold the directory's lock.
 pub(super) fn install_pending_key(directory: &Path) -> anyhow::Result<()> {
     let path = directory.join(PENDING);
@@ -97,6 +106,14 @@ pub(super) fn install_pending_key(directory: &Path) -> anyhow::Result<()> {
     // Discard the JSON parser's error, which could quote the private key.
     let pending = serde_json::from_str::<[String; 2]>(&text).ok();
     let [key, certificate] = pending.with_context(|| format!("{} is corrupt", path.display()))?;
+
+    if let Some(old) = read_secret(&directory.join("node.key"))?.filter(|old| *old != key) {
+        let mut former = former_keys(directory)?;
+        former.insert(0, old);
+        former.dedup();
+        former.truncate(FORMER_KEYS_MAX);
+        write_secret(&directory.join(FORMER_KEYS), &json!(former).to_string())?;
+    }
 
     write_secret(&directory.join("node.key"), &key)?;
     write_secret(&directory.join("node.crt"), &certificate)?;

@@ -28,6 +28,19 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Returns the union of all masters' flags.
+    pub(crate) fn union_in(map: Option<&ConfigMap>) -> Self {
+        let entries = map.iter().flat_map(|map| map.data.iter().flatten());
+
+        let mut union = Self::default();
+        for settings in entries.filter_map(|(_, text)| decode::<Self>(text)) {
+            union.api.extend(settings.api);
+            union.ingress.extend(settings.ingress);
+            union.pool.extend(settings.pool);
+        }
+        union
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -70,15 +83,6 @@ impl SettingsCache {
 
     /// Returns the union of all masters' flags.
     pub(crate) fn current(&self) -> Settings {
-        let map = self.config_map();
-        let entries = map.iter().flat_map(|map| map.data.iter().flatten());
-
-        let mut union = Settings::default();
-        for settings in entries.filter_map(|(_, text)| decode::<Settings>(text)) {
-            union.api.extend(settings.api);
-            union.ingress.extend(settings.ingress);
-            union.pool.extend(settings.pool);
-        }
-        union
+        Settings::union_in(self.config_map().as_deref())
     }
 }

@@ -328,6 +328,10 @@ fn reference(kind: &str, name: &str, uid: &str) -> ObjectReference {
 
 #[async_trait]
 impl PodNetwork for CniNetwork {
+    fn is_confined(&self) -> bool {
+        self.config.is_rehearsal
+    }
+
     async fn attach(
         &self,
         pod: &PodRef,

@@ -122,7 +122,7 @@ fn read_filter_tables(family: Family) -> anyhow::Result<Vec<FilterTable>> {
     let mut socket = Socket::open()?;
     let mut tables = Vec::new();
     for id in ruleset::active_tables(&mut socket)? {
-        let is_ours = [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE]
+        let is_ours = [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE, super::rehearsal::TABLE]
             .map(|name| TableId::of(family, name))
             .contains(&id);
         if [nft::family_number(family), FAMILY_INET].contains(&id.family) && !is_ours {

@@ -26,24 +26,26 @@ use self::interfaces::{HostAddress, Kernel};
 pub(crate) use self::node::start_node;
 pub(crate) use self::speaker::FitnessCheck;
 use super::netlink::Result;
+use crate::model::cluster_identity::Record;
 use crate::model::floating::{Assignment, Assignments, Purpose, Report, stable_hash};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Makes this master a candidate for the API's addresses. Each has its own election.
+/// Makes this master a candidate for the API's addresses that its cluster may have.
+/// Each has its own election.
 pub(crate) fn start_api(
     api: DualStack<IpAddr>,
     cluster_id: &str,
+    records: watch::Receiver<Record>,
     fitness: FitnessCheck,
     tasks: &Tasks,
 ) {
-    let addresses = api
-        .iter()
-        .map(|address| Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 })
-        .collect();
-    let (_, assignments) =
-        watch::channel(Assignments { cluster: stable_hash(cluster_id), addresses });
+    let (sender, assignments) =
+        watch::channel(Assignments { cluster: stable_hash(cluster_id), addresses: Vec::new() });
+    tasks.spawn_loop("API address assignments", RESTART, move || {
+        assign_api(api, records.clone(), sender.clone())
+    });
     let reports = speaker::start(assignments, fitness, tasks);
 
     for address in api.iter() {
@@ -52,6 +54,24 @@ pub(crate) fn start_api(
         tasks.spawn_loop("API address problems", RESTART, move || {
             report_api_problems(address, reports.clone(), job.clone())
         });
+    }
+}
+
+async fn assign_api(
+    api: DualStack<IpAddr>,
+    mut records: watch::Receiver<Record>,
+    sender: watch::Sender<Assignments>,
+) -> anyhow::Result<()> {
+    loop {
+        let allowed = records.borrow_and_update().addresses.clone();
+        sender.send_modify(|assignments| {
+            assignments.addresses = api
+                .iter()
+                .filter(|address| allowed.allows(*address))
+                .map(|address| Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 })
+                .collect();
+        });
+        records.changed().await?;
     }
 }
 

@@ -90,6 +90,7 @@ pub struct Network {
     ports_changed: Arc<Notify>,
     pub(super) policies: Option<Arc<dyn PolicyHooks>>,
     pub(super) resolvers: Option<Arc<dyn ResolverHooks>>,
+    pub(super) is_confined: bool,
 }
 
 impl Network {
@@ -119,7 +120,14 @@ impl Network {
         tracing::info!(addresses = ipam.leases().len(), "pod network initialized");
 
         let ipam = Arc::new(Mutex::new(ipam));
-        Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None, resolvers: None })
+        Ok(Self {
+            ipam,
+            subnet,
+            ports_changed: Arc::default(),
+            policies: None,
+            resolvers: None,
+            is_confined: false,
+        })
     }
 
     /// Returns a pod network that only passes on the addresses of pods that CNI plug-ins have attached.
@@ -130,6 +138,7 @@ impl Network {
             ports_changed: Arc::default(),
             policies: None,
             resolvers: None,
+            is_confined: false,
         }
     }
 
@@ -313,6 +322,10 @@ impl Network {
 
 #[async_trait]
 impl PodNetwork for Network {
+    fn is_confined(&self) -> bool {
+        self.is_confined
+    }
+
     async fn attach(
         &self,
         pod: &PodRef,

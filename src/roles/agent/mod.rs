@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::reload::{self, Launch, Role, Service};
 use super::traffic::TrafficOptions;
-use super::{ca_rotation, node, settings};
+use super::{ca_rotation, node, rehearsal, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
@@ -109,6 +109,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let masters = masters.spawn_updater(discovered, http.clone(), tasks);
 
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
+    let options = &effective_options(options, &cluster);
     let ips = address::agent_addresses(options, cluster.stacks.families()).await?;
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
@@ -147,14 +148,21 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     };
     let (started, served) = start_node(node_options, options, http, tasks).await?;
 
-    let credentials: tunnel::node::Credentials =
-        Arc::new(move || Ok(identity.client_tls_options()));
+    let credentials = Arc::new(move || anyhow::Ok(identity.client_tls_options()));
     tunnel::node::start(&name, served, credentials, masters, tasks);
 
     started.ready().await;
     rotation.spawn(tasks);
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
     Ok(())
+}
+
+fn effective_options(flags: &AgentOptions, cluster: &settings::ClusterSettings) -> AgentOptions {
+    let mut options = flags.clone();
+    if cluster.is_rehearsal {
+        rehearsal::hold_back_exports(&mut options.monitoring, &mut options.logging);
+    }
+    options
 }
 
 /// Starts the node with its monitoring and log store. Also returns what the agent serves on its tunnels.

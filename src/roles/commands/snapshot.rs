@@ -17,6 +17,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use super::host;
 use super::output::Output;
 use crate::api::kind::human_duration;
+use crate::api::masters::files::SETTINGS;
 use crate::backup::format::{Header, Reader, Writer, read_passphrase_file};
 use crate::backup::storage::{Name, OpenedSnapshot, Producer, Storage, open_file};
 use crate::backup::{self, restore};
@@ -24,12 +25,25 @@ use crate::client::http::status_from_response;
 use crate::config::LocalPaths;
 use crate::ctl::GlobalFlags;
 use crate::object::Value;
-use crate::object::time;
+use crate::object::{rehearsal, time};
 use crate::roles::process::ShutdownSignals;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
+
+const USER_AGENT: &str = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
+
+const REHEARSAL_NOTE: &str = "\
+This is a rehearsal. It takes no floating address, and holds back ACME, exports, alerts, federation, \
+CronJobs and snapshots to shared storage. Its pods reach nothing outside the cluster.
+Inherited volume backups are restorable. It only reads their repository, and expires none.
+";
+const TAKE_OVER_NOTE: &str = "\
+If the server finds the original cluster running, it takes no floating address. Inherited volume backups \
+stay restorable, and expire only after the take-over. Once the original is gone for good, run:
+  clusterd snapshot take-over
+";
 
 /// The arguments of `clusterd snapshot`.
 #[derive(Args, Debug)]
@@ -87,7 +101,23 @@ enum SnapshotSubcommand {
         /// File with the snapshot's passphrase [default: `passphrase` beside the snapshot, if it exists]
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
+        /// Make a copy that changes nothing outside itself, and can never replace the original
+        #[arg(long)]
+        rehearsal: bool,
     },
+    /// Declare that a restored cluster replaces its original: it takes the floating addresses, and expires
+    /// inherited volume backups
+    TakeOver {
+        /// Do it even if the original is running and has a leader
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl SnapshotSubcommand {
+    fn writes(&self) -> bool {
+        matches!(self, Self::Save { .. } | Self::Prune { .. } | Self::Delete { .. })
+    }
 }
 
 /// Runs the subcommand and returns the exit code.
@@ -96,6 +126,9 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
         Some(storage) => Storage::parse(&storage)?,
         None => {
             let LocalPaths { data_dir, snapshot_dir } = LocalPaths::find()?;
+            // A rehearsal has its original's configuration, and must not write to that location.
+            let snapshot_dir =
+                snapshot_dir.filter(|_| !(options.action.writes() && is_rehearsal(&data_dir)));
             Storage::parse(&backup::snapshot_location(snapshot_dir, &data_dir))?
         }
     };
@@ -121,7 +154,8 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
                 snapshots.iter().map(|text| parse_name(text)).collect::<Result<_, _>>()?;
             delete(&storage, &names, output).await
         }
-        SnapshotSubcommand::Restore { snapshot, data_dir, passphrase_file } => {
+        SnapshotSubcommand::TakeOver { force } => take_over(&options.global, force, output).await,
+        SnapshotSubcommand::Restore { snapshot, data_dir, passphrase_file, rehearsal } => {
             let input = open(&storage, &snapshot).await?;
             let passphrase_file =
                 passphrase_file.or_else(|| passphrase_beside(&storage, &snapshot));
@@ -129,10 +163,31 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
             // Default to the directory that `clusterd server` would use.
             let data_dir =
                 data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
-            restore_into_data_dir(input, data_dir, passphrase_file.as_deref(), output).await
+            restore_into_data_dir(input, data_dir, passphrase_file.as_deref(), rehearsal, output)
+                .await
         }
     }?;
     Ok(0)
+}
+
+fn is_rehearsal(data_dir: &Path) -> bool {
+    let settings = std::fs::read(data_dir.join(SETTINGS)).unwrap_or_default();
+    serde_json::from_slice::<Value>(&settings).is_ok_and(|settings| rehearsal::is_marked(&settings))
+}
+
+async fn take_over(global: &GlobalFlags, force: bool, output: Output) -> anyhow::Result<()> {
+    let path =
+        format!("{}{}", backup::identity::endpoint::PATH, if force { "?force=true" } else { "" });
+    let answer = global.client(USER_AGENT)?.call(Request::post(path).body(Full::default())?).await;
+    ensure!(
+        !answer.as_ref().is_err_and(|status| status.code == 404),
+        "this master runs an earlier release: use the restored master's kubeconfig, or upgrade it"
+    );
+    let answer: Value = serde_json::from_slice(&answer?)?;
+
+    let text = "This cluster has replaced its original. It takes the floating addresses, and inherited \
+                volume backups expire like its own.\n";
+    Ok(output.print(text, &answer["cluster"]["identity"])?)
 }
 
 fn parse_name(text: &str) -> anyhow::Result<Name> {
@@ -169,8 +224,7 @@ async fn save(
 ) -> anyhow::Result<()> {
     let passphrase = read_passphrase_file(passphrase_file)?;
 
-    let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
-    let http = global.client(agent)?;
+    let http = global.client(USER_AGENT)?;
     let path = format!("{}{}", backup::PATH, if stale { "?stale=true" } else { "" });
     let response = http.send(Request::builder().uri(path).body(Full::default())?).await?;
     let code = response.status();
@@ -232,7 +286,11 @@ async fn save_until_interrupted(
 }
 
 async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
+    let passphrase = passphrase_beside(storage, "").map(|file| file.display().to_string());
     if !output.is_json() {
+        if let Some(file) = &passphrase {
+            eprintln!("the default schedule's snapshots are encrypted: copy {file} with them");
+        }
         eprintln!("snapshots in {storage}:");
     }
 
@@ -246,7 +304,8 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
         snapshots.push(entry_json(&name, size));
     }
 
-    let json = json!({"location": storage.to_string(), "snapshots": snapshots});
+    let json = json!({"location": storage.to_string(), "snapshots": snapshots,
+        "generatedPassphraseFile": passphrase});
     Ok(output.print(&String::from_utf8(table.into_inner()?)?, &json)?)
 }
 
@@ -355,6 +414,7 @@ async fn restore_into_data_dir(
     input: OpenedSnapshot,
     data: PathBuf,
     passphrase_file: Option<&Path>,
+    is_rehearsal: bool,
     output: Output,
 ) -> anyhow::Result<()> {
     let passphrase = read_passphrase_file(passphrase_file)?;
@@ -366,20 +426,29 @@ async fn restore_into_data_dir(
     let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
     let bar = progress::byte_progress_bar("Restoring snapshot", input.size);
     let input = Box::new(bar.wrap_read(input.reader));
-    let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
+    let work =
+        move || restore::restore(input, passphrase.as_ref(), &target, is_rehearsal, validate);
     let (header, old_config) = spawn_blocking(work).await??;
     bar.finish_and_clear();
 
     let mut text = format!(
-        "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n\
-         Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
-         `store` out of its data directory and join it again.\n\
-         Agents and clients reconnect automatically if a name or address that they know points to \
-         this machine. The old masters were: {}\n",
+        "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n",
         header.taken_at,
         data.display(),
-        format_master_list(&header)
     );
+    let masters = format_master_list(&header);
+    if is_rehearsal {
+        text += &format!("Give this machine no address of the original's masters: {masters}\n");
+        text += REHEARSAL_NOTE;
+    } else {
+        text += &format!(
+            "Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
+             `store` out of its data directory and join it again.\n\
+             Agents and clients reconnect automatically if a name or address that they know points to \
+             this machine. The old masters were: {masters}\n{TAKE_OVER_NOTE}"
+        );
+    }
+
     let old_config = old_config.map(|path| path.display().to_string());
     if let Some(path) = &old_config {
         text += &format!("The old master's configuration file is {path}, for reference.\n");
@@ -391,6 +460,7 @@ async fn restore_into_data_dir(
         "revision": header.revision,
         "masterNames": header.names,
         "oldConfigFile": old_config,
+        "rehearsal": is_rehearsal,
     });
     Ok(output.print(&text, &json)?)
 }

@@ -89,7 +89,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 9] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 11] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -108,18 +108,34 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 9] {
         (upgrade::endpoint::PATH, Arc::new(super::open::upgrade_endpoint(master))),
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
+        (backup::identity::endpoint::PATH, Arc::new(super::lookout(master))),
         (backup::PATH, Arc::new(backup_source(master))),
         (backup::stored::PATH, Arc::new(stored_snapshots(master))),
+        (crate::model::saved_namespace::PATH, Arc::new(namespace_snapshots(master))),
         (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(master.store.clone()))),
     ]
 }
 
+fn namespace_snapshots(master: &Master) -> backup::namespace::NamespaceSnapshots {
+    let options = &master.options;
+    backup::namespace::NamespaceSnapshots {
+        store: master.store.clone(),
+        location: backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
+        passphrase_file: options.snapshot_passphrase_file.clone(),
+        reading: Arc::default(),
+    }
+}
+
 fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {
     let options = &master.options;
+    let schedule = options.schedule_config().ok().flatten();
     let settings = backup::stored::Settings {
         location: backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
         schedule: options.effective_snapshot_schedule().map(str::to_owned),
         retention: options.snapshot_retention,
+        generated_passphrase_file: schedule
+            .filter(|it| it.generates_passphrase)
+            .and_then(|it| it.passphrase_file),
         passphrase_file: options.snapshot_passphrase_file.clone(),
     };
     backup::stored::StoredSnapshots::new(backup_source(master), settings)

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -17,6 +18,7 @@ use crate::api::bootstrap;
 use crate::api::masters::records;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
+use crate::backup::identity::{self, Lookout};
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{
@@ -28,6 +30,7 @@ use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, hosts, token, tunnel, upgrade};
+use crate::model::cluster_identity::Addresses;
 use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::traffic::{Traffic, TrafficOptions};
@@ -97,6 +100,7 @@ pub struct Dependencies {
     pub resource_of: federation::ResourceOf,
     /// The source and schedule of automatic snapshots, if they are enabled.
     pub snapshots: Option<(backup::Source, backup::ScheduleConfig)>,
+    pub lookout: Lookout,
 }
 
 /// Which masters run a component.
@@ -113,7 +117,8 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 24] = [
+const ALL: [(&str, Placement, Start); 25] = [
+    ("identity", Placement::Leader, |deps, tasks| Box::pin(start_identity(deps, tasks))),
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -194,6 +199,24 @@ impl Dependencies {
     }
 }
 
+pub(super) async fn settle_identity(lookout: &Lookout, data_dir: &Path) -> anyhow::Result<()> {
+    let old_names = backup::restored_master_names(data_dir)?;
+    match identity::settle(lookout, data_dir, &old_names).await {
+        // A cluster that has been upgraded with a full disk needs a running master to free it.
+        Err(error) if identity::read(&lookout.store).addresses == Addresses::All => {
+            tracing::warn!("failed to record the cluster's identity: {error:#}");
+            Ok(())
+        }
+        settled => settled.context("failed to prepare the restored cluster"),
+    }
+}
+
+async fn start_identity(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    settle_identity(&deps.lookout, &deps.options.data_dir).await?;
+    deps.lookout.clone().spawn(tasks);
+    Ok(())
+}
+
 async fn create_default_objects(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let mut defaults = deps.defaults.clone();
     let (_, node_config) = &mut defaults.node_config;
@@ -251,6 +274,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         local_storage: !deps.options.disable.contains(disable::LOCAL_STORAGE),
         load_balancer: !deps.options.disable.contains(disable::SERVICE_LB),
         network_policy: !deps.options.disable.contains(disable::NETWORK_POLICY),
+        cron_jobs: !deps.options.is_rehearsal,
         failover_after: deps.options.failover.failover_after,
     };
     controllers::run_with_options(&context, optional, deps.options.controllers, tasks);
@@ -280,6 +304,7 @@ async fn start_floating_addresses(deps: &Dependencies, tasks: &Tasks) -> anyhow:
         client: deps.client(floating::USER),
         clock: deps.clock.clone(),
         own: floating_flags(&deps.options)?,
+        cluster: identity::follow(&deps.store, tasks),
         current_masters: Arc::new(move || master_names(&store)),
     };
     floating::start(context, tasks);
@@ -350,6 +375,10 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 }
 
 async fn start_federation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    if deps.options.is_rehearsal {
+        return Ok(());
+    }
+
     let dependencies = federation::Dependencies {
         client: deps.client(federation::USER),
         informers: deps.informers.clone(),
@@ -369,7 +398,9 @@ async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::
 
 async fn start_volume_data(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let directory = ClusterDirectory { store: deps.store.clone(), registry: deps.nodes.clone() };
+    let store = deps.store.clone();
     let context = volume_data::Context {
+        identity: Arc::new(move || identity::read(&store).identity),
         client: deps.client(DATA_CONTROLLER),
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),

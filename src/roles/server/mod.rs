@@ -188,7 +188,6 @@ struct RunningServer {
 /// The parts that are prepared early in the start, and that components take over.
 struct PreparedParts {
     kubelet: Option<runtime::server::listener::Listener>,
-    snapshot_schedule: Option<backup::ScheduleConfig>,
     telemetry: Telemetry,
     traffic: Option<Arc<Traffic>>,
 }
@@ -197,7 +196,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
 
-    let snapshot_schedule = options.schedule_config()?;
+    options.schedule_config()?;
     let login = options.oidc.load(&options.cluster_domain)?;
     let audit = options.audit.open()?;
 
@@ -211,7 +210,8 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
 
     let (api, access) = build_api(&master, login, tasks)?;
     let telemetry = Telemetry::start(&master, &api, access, tasks)?;
-    if let Some(config) = audit {
+    if let Some(mut config) = audit {
+        config.webhook.take_if(|_| options.is_rehearsal);
         // The audit log writer stops after the components, so that it logs their last requests.
         api.enable_audit_log(AuditLog::start(config, master.clock.clone(), &groups.storage));
     }
@@ -233,11 +233,15 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let traffic = quorum::wait_while_serving(&master, &state, &api, tasks).await?;
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     check_current_settings(&master, &state)?;
+    if store.members().voters.len() == 1 {
+        // This master may have just been restored, and nothing must read its objects before this.
+        components::settle_identity(&lookout(&master), &options.data_dir).await?;
+    }
 
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
-    let parts = PreparedParts { kubelet, snapshot_schedule, telemetry, traffic };
+    let parts = PreparedParts { kubelet, telemetry, traffic };
     let deps = component_dependencies(&master, &api, parts, &slice, tasks)?;
 
     let leader_deps = deps.clone();
@@ -254,6 +258,30 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
 
+    let for_clients = options_for_clients(&master);
+    keep_kubeconfig(&for_clients, pki, slice, tasks)?;
+
+    components::start(Placement::ControlPlane, &deps, tasks).await?;
+    components::start(Placement::Node, &deps, tasks).await?;
+    announce_ready(&for_clients, started_at);
+    Ok(RunningServer { api, store: store.clone() })
+}
+
+/// Until a restored cluster has taken over, the API's floating address may lead to its original.
+fn options_for_clients(master: &Master) -> ServerOptions {
+    let mut options = master.options.clone();
+    if backup::identity::read(&master.store).identity.is_copy() {
+        options.floating.api_vip = None;
+    }
+    options
+}
+
+fn keep_kubeconfig(
+    options: &ServerOptions,
+    pki: &Arc<pki::Pki>,
+    slice: Informer<EndpointSlice>,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
     let url = options.local_url();
     let floating_url = options.floating_url();
     let path = options.write_kubeconfig.clone();
@@ -262,11 +290,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     kubeconfig.write()?;
     options.machine.set_kubeconfig_permissions(&options.write_kubeconfig)?;
     kubeconfig.spawn_updater(discovery::watch_masters(slice, "", tasks), tasks);
-
-    components::start(Placement::ControlPlane, &deps, tasks).await?;
-    components::start(Placement::Node, &deps, tasks).await?;
-    announce_ready(options, started_at);
-    Ok(RunningServer { api, store: store.clone() })
+    Ok(())
 }
 
 /// Compares the flags with the store once it has caught up. When it was opened, it may have been behind.
@@ -304,7 +328,7 @@ fn component_dependencies(
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
-    let PreparedParts { kubelet, snapshot_schedule, telemetry, traffic } = parts;
+    let PreparedParts { kubelet, telemetry, traffic } = parts;
     let clients = component_client_factory(api);
     let node_config = telemetry.settings.add_to(master.settings.to_config_map_data());
 
@@ -343,8 +367,19 @@ fn component_dependencies(
         sign_token: token_signer(pki)?,
         kinds: served_kinds(api),
         resource_of: resource_lookup(api),
-        snapshots: snapshot_schedule.map(|schedule| (backup_source(master), schedule)),
+        lookout: lookout(master),
+        snapshots: options.schedule_config()?.map(|schedule| (backup_source(master), schedule)),
     })
+}
+
+fn lookout(master: &Master) -> backup::identity::Lookout {
+    backup::identity::Lookout {
+        store: master.store.clone(),
+        objects: master.objects.clone(),
+        pki: master.pki.clone(),
+        url: master.options.advertised_url(),
+        port: master.options.https_port,
+    }
 }
 
 fn backup_source(master: &Master) -> backup::Source {

@@ -20,6 +20,7 @@ use crate::membership::peers::{LocalMember, Peers};
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::upgrade::endpoint::UpgradeEndpoint;
 use crate::membership::upgrade::remote::Hosts;
+use crate::roles::rehearsal;
 use crate::roles::settings::{self, ClusterSettings};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::ip::{DualStack, Family};
@@ -36,12 +37,7 @@ pub(super) async fn open_data_dir(
     crate::stdx::format::check_format_version(&options.data_dir.join(STORE))?;
 
     backup::finish_pending_restore(&options.data_dir)?;
-    options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
-    let floating = options.floating.api_vip.into_iter().flat_map(DualStack::iter);
-    options.tls_san.extend(floating.map(|address| address.to_string()));
-    let external = &options.kubelet.external;
-    options.tls_san.extend(external.node_external_ip.iter().map(ToString::to_string));
-    options.tls_san.extend_from_slice(&external.node_external_dns);
+    add_certificate_names(&mut options)?;
 
     let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
@@ -56,10 +52,15 @@ pub(super) async fn open_data_dir(
         join: options.join.clone(),
         token_file: options.token_file.clone(),
     };
-    let state = MemberState::open(&entry, &record).await?;
+    let mut state = MemberState::open(&entry, &record).await?;
 
     if let Some(stored) = &state.settings {
         settings::apply_cluster_settings(&mut options, &ClusterSettings::read(stored)?)?;
+    }
+    if options.is_rehearsal {
+        // It supersedes nothing, so no master of the original stops on meeting it.
+        state.former_clusters.clear();
+        rehearsal::hold_back_master(&mut options)?;
     }
     address::settle_server_family(&mut options).await?;
     record.url = options.advertised_url();
@@ -96,6 +97,16 @@ pub(super) async fn open_data_dir(
 
     master.peers.start(&master.store, &master.pki);
     Ok((master, state))
+}
+
+fn add_certificate_names(options: &mut ServerOptions) -> anyhow::Result<()> {
+    options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
+    let floating = options.floating.api_vip.into_iter().flat_map(DualStack::iter);
+    options.tls_san.extend(floating.map(|address| address.to_string()));
+    let external = &options.kubelet.external;
+    options.tls_san.extend(external.node_external_ip.iter().map(ToString::to_string));
+    options.tls_san.extend_from_slice(&external.node_external_dns);
+    Ok(())
 }
 
 /// Completes `options` with what the cluster has recorded.

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RETRY, ReadySandbox, plan};
 use crate::client::{Target, WriteOptions};
+use crate::object::rehearsal::RUN_UNCONFINED;
 use crate::object::{Gvr, Status, meta, time};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::CgroupLimits;
@@ -58,6 +59,11 @@ pub(super) enum SetupError {
     Engine(#[from] EngineError),
     #[error("the sandbox exited immediately after starting")]
     SandboxExited,
+    #[error(
+        "this cluster is a rehearsal, and cannot confine a pod in the host's network: to start it \
+         anyway, annotate it with {RUN_UNCONFINED}=true"
+    )]
+    Unconfined,
     #[error("failed to set up pod network: {0:#}")]
     Network(anyhow::Error),
     #[error("cannot write the pod's files: {0}")]
@@ -148,6 +154,15 @@ pub(super) async fn set_up_pod(
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, SetupError> {
     let is_adopted = plan::is_running(request.existing.as_ref());
+
+    if kubelet.network.is_confined()
+        && model.host_network()
+        && model.pod.annotation(RUN_UNCONFINED) != Some("true")
+    {
+        let error = SetupError::Unconfined;
+        kubelet.pod_event(model, EventType::Warning, "HeldBackByRehearsal", error.to_string());
+        return Err(error);
+    }
 
     // Pods in the host's network start anyway: one of them may install the network plug-in.
     if !model.host_network()

@@ -125,7 +125,6 @@ impl BackgroundJob {
         work.await
     }
 
-    #[cfg(test)]
     pub(crate) fn is_failing(&self) -> bool {
         self.0.state.lock().is_failing
     }

@@ -13,7 +13,8 @@ use crate::store::config::Config;
 use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::Error;
 use crate::store::state::machine::{KeyspaceState, State};
-use crate::store::txn::{KeyRange, Keyspace};
+use crate::store::stored::insert_loaded;
+use crate::store::txn::{Entry, KeyRange, Keyspace};
 use crate::store::view::View;
 use crate::store::{Store, lifecycle};
 
@@ -82,11 +83,46 @@ impl Import {
         self.0.load_serialized_rows(bytes)
     }
 
+    /// Returns one keyspace of the backup, without creating a store.
+    pub(crate) fn into_view(self, keyspace: Keyspace) -> Result<View, Error> {
+        let missing = || Error::Corrupt("the snapshot is incomplete".to_owned());
+        Ok(Export { state: self.0.finish()?.ok_or_else(missing)?, next: None }.view(keyspace))
+    }
+
     /// Creates a single-member cluster in the directory of `config`, with all imported keys except the
     /// ranges in `without`. The directory only becomes a valid store once everything is written.
     pub fn restore(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
+        self.restore_with(config, without, &|_| None)
+    }
+
+    /// Like [`Self::restore`]. `added` reads the imported internal keyspace, and may return a key and a value
+    /// to put there.
+    pub(crate) fn restore_with(
+        self,
+        config: &Config,
+        without: &[(Keyspace, KeyRange)],
+        added: &dyn Fn(&View) -> Option<(Bytes, Bytes)>,
+    ) -> Result<(), Error> {
         let missing = || Error::Corrupt("the snapshot is incomplete".to_owned());
         let mut state = self.0.finish()?.ok_or_else(missing)?;
+
+        let internal = state.keyspace_state_mut(Keyspace::Internal);
+        if let Some((key, value)) =
+            added(&View { revision: internal.revision, map: internal.map.clone() })
+        {
+            internal.revision += 1;
+            let entry = Entry {
+                key,
+                value,
+                slot: None,
+                create_revision: internal.revision,
+                mod_revision: internal.revision,
+                version: 1,
+                expires_at_ms: None,
+                lease: 0,
+            };
+            insert_loaded(Keyspace::Internal, &mut internal.map, entry);
+        }
 
         for keyspace in Keyspace::ALL {
             let space = state.keyspace_state_mut(keyspace);

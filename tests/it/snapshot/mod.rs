@@ -16,6 +16,7 @@ use crate::support::ports::free_port;
 use crate::support::process::{CLUSTERD, Process, test_command};
 use crate::support::wait::{eventually, print_log_on_failure, text};
 
+mod copies;
 mod s3;
 
 /// A temporary directory with data directories, and the server that runs on one of them.

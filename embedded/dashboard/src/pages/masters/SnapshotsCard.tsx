@@ -32,6 +32,10 @@ const m = defineMessages({
   ],
   encryption: ["Encryption", "加密"],
   encrypted: ["With the configured passphrase", "使用已配置的口令"],
+  generated: [
+    (file: string) => `Scheduled snapshots, with ${file}; copy it with them. Manual ones: none.`,
+    (file: string) => `定时快照使用 ${file} 加密，请一并复制该文件。手动快照不加密。`,
+  ],
   unencrypted: [
     "None. A snapshot contains every Secret; set snapshot-passphrase-file to encrypt it.",
     "无。快照包含所有 Secret，设置 snapshot-passphrase-file 即可加密。",
@@ -66,14 +70,16 @@ interface Listing {
   schedule: string | null;
   retention: number;
   encrypted: boolean;
+  generatedPassphraseFile?: string | null;
   snapshots: Snapshot[];
 }
 
 function Settings({
-  listing: { master, location, schedule, retention, encrypted },
+  listing: { master, location, schedule, retention, encrypted, generatedPassphraseFile: file },
 }: {
   listing: Listing;
 }) {
+  const configured = encrypted ? m.encrypted : m.unencrypted;
   const annotated = (value: string, note: string | false) => (
     <>
       <code>{value}</code> <span className="muted">{note}</span>
@@ -84,7 +90,7 @@ function Settings({
       items={[
         [m.location, annotated(location, !location.startsWith("s3:") && m.onMaster(master))],
         [m.schedule, schedule ? annotated(schedule, m.retention(retention)) : m.noSchedule],
-        [m.encryption, encrypted ? m.encrypted : m.unencrypted],
+        [m.encryption, file ? m.generated(file) : configured],
       ]}
     />
   );

@@ -1,0 +1,120 @@
+//! Records a cluster's identity, and after a restore withdraws what was true only of the original.
+//!
+//! The last write marks the work as done, so it is repeated after a crash, and never after that write. It
+//! goes to the store directly, because no webhook can run yet.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::{KEY, Lookout, is_settled, record_in, replace};
+use crate::api::masters::files::former_clusters;
+use crate::api::object_store::encode;
+use crate::api::storage;
+use crate::model::cluster_identity::{Addresses, Record, Sighting};
+use crate::model::floating::{ASSIGNMENTS_ANNOTATION, REPORT_ANNOTATION};
+use crate::model::local_path::DRIVER;
+use crate::model::volume_copies::UNVERIFIED;
+use crate::object::{Value, meta};
+use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
+
+/// Does nothing if it has succeeded since the last restore. Only the leader may call it. `old_names` are
+/// those of the masters before a restore into `data`.
+pub(crate) async fn settle(
+    lookout: &Lookout,
+    data: &Path,
+    old_names: &[String],
+) -> anyhow::Result<()> {
+    let store = &lookout.store;
+    let view = store.view(Keyspace::Internal);
+    if is_settled(&view) {
+        return Ok(());
+    }
+
+    // An earlier release leaves only files as signs of a restore.
+    let mut record = record_in(&view, store.cluster_id());
+    if view.get(KEY.as_bytes()).is_none() && !old_names.is_empty() {
+        record.identity.ancestors.extend(former_clusters(data)?);
+    }
+    if record.addresses == Addresses::All {
+        let ips = old_names.iter().filter_map(|name| name.parse().ok());
+        let urls = ips.map(|ip| format!("https://{}", SocketAddr::new(ip, lookout.port)));
+        record.original_masters.extend(urls);
+    }
+
+    if record.identity.is_copy() {
+        detach_from_original(lookout, &mut record).await?;
+    }
+    replace(store, &view, &record).await?;
+    Ok(())
+}
+
+async fn detach_from_original(lookout: &Lookout, record: &mut Record) -> anyhow::Result<()> {
+    let store = &lookout.store;
+    edit_all(store, "persistentvolumes", mark_unverified).await?;
+
+    let mut sighting = Sighting::Nothing;
+    if record.addresses != Addresses::None {
+        sighting = lookout.look(record).await;
+    }
+    // A cluster that an earlier release has restored may be serving by now, so a stray host must not count.
+    if record.addresses == Addresses::All && sighting != Sighting::WithLeader {
+        return Ok(());
+    }
+    record.addresses = record.addresses.after(sighting, BTreeSet::new());
+
+    // These list the original's masters. Our node would open tunnels to them, perhaps under the name of one
+    // of their nodes, and our pods and kubeconfig would use their API. A controller creates both again.
+    let slice = storage::key("endpointslices", "discovery.k8s.io", "default", "kubernetes");
+    let endpoints = storage::key("endpoints", "", "default", "kubernetes");
+    let txn = Txn::new(Keyspace::Kubernetes).then(Op::delete(slice)).then(Op::delete(endpoints));
+    store.txn(txn).await?;
+
+    if record.addresses == Addresses::None {
+        edit_all(store, "nodes", withdraw_candidacy).await?;
+    }
+    if record.identity.is_rehearsal || sighting == Sighting::WithLeader {
+        edit_all(store, "nodes", forget_host).await?;
+    }
+    tracing::info!(original = ?sighting, addresses = ?record.addresses, "prepared the restored cluster");
+    Ok(())
+}
+
+fn mark_unverified(volume: &mut Value) {
+    if volume["spec"]["csi"]["driver"] == DRIVER && volume["spec"]["claimRef"].is_object() {
+        meta::set(volume, &["metadata", "annotations", UNVERIFIED], "true");
+    }
+}
+
+fn withdraw_candidacy(node: &mut Value) {
+    for annotation in [ASSIGNMENTS_ANNOTATION, REPORT_ANNOTATION] {
+        meta::remove(node, &["metadata", "annotations", annotation]);
+    }
+}
+
+/// Leaves no route to the original's pods. A host that joins this cluster reports its addresses again.
+fn forget_host(node: &mut Value) {
+    meta::remove(node, &["status", "addresses"]);
+}
+
+async fn edit_all(store: &Store, resource: &str, edit: fn(&mut Value)) -> anyhow::Result<()> {
+    let range = KeyRange::prefix(storage::prefix(resource, ""));
+    let mut pending: Vec<_> = store.view(Keyspace::Kubernetes).range(&range, None).collect();
+
+    while let Some(entry) = pending.pop() {
+        let old: Value = serde_json::from_slice(&entry.value)?;
+        let mut new = old.clone();
+        edit(&mut new);
+        if new == old {
+            continue;
+        }
+
+        let (value, slot) = encode(&new);
+        let txn = Txn::new(Keyspace::Kubernetes)
+            .when(Compare::ModRevision { key: entry.key.clone(), equals: entry.mod_revision })
+            .then(Op::Put { key: entry.key.clone(), value, slot, expires_at_ms: None });
+        let conflicts = store.txn(txn).await?.conflicts;
+        pending.extend(conflicts.into_iter().filter_map(|(_, current)| current));
+    }
+    Ok(())
+}

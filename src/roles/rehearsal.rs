@@ -1,0 +1,31 @@
+//! Withdraws the flags through which a rehearsed restore would act outside itself.
+//!
+//! A rehearsal runs with its original's configuration. Every host learns that it is in one from the cluster
+//! settings, before it starts any component, and it stays one for life. What needs no flag is left out in
+//! `server::components`, and `net::rehearsal` confines the pods.
+
+use crate::config::ServerOptions;
+use crate::logging::options::LoggingOptions;
+use crate::monitoring::options::MonitoringOptions;
+
+pub(super) fn hold_back_master(options: &mut ServerOptions) -> anyhow::Result<()> {
+    let defaults = ServerOptions::defaults()?;
+    options.floating = defaults.floating;
+    options.acme = defaults.acme;
+    // Any directory may be a shared mount.
+    options.snapshot_dir = None;
+
+    let rules = &mut options.cluster_monitoring.rules;
+    rules.alertmanager_url.clear();
+    rules.alert_webhook_url = None;
+    rules.alert_webhook_url_file = None;
+
+    hold_back_exports(&mut options.monitoring, &mut options.logging);
+    Ok(())
+}
+
+pub(super) fn hold_back_exports(monitoring: &mut MonitoringOptions, logging: &mut LoggingOptions) {
+    tracing::warn!("this cluster is a rehearsal: it holds back whatever would act outside it");
+    monitoring.remote_write.remote_write_url = None;
+    logging.disable_export();
+}
