@@ -97,7 +97,7 @@ class Round:
         self.executable = options.executable
         self.volume = volume
         self.directory = directory
-        self.password = "benchmark" if options.own_password else secrets.token_hex(32)
+        self.password = secrets.token_hex(32)
         self.repository = {"location": {"directory": str(directory / "clusterd")}, "password": self.password}
 
         seed = json.loads(run_job(self.executable, {"seed": {"repository": self.repository}}))
@@ -182,7 +182,6 @@ def main() -> None:
     parser.add_argument("--gigabytes", type=int, nargs="+", default=[1, 10])
     parser.add_argument("--files", choices=FILES, nargs="+", default=list(FILES))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--own-password", action="store_true", help="use a password that restic stretches")
     options = parser.parse_args()
 
     os.makedirs(options.directory, exist_ok=True)

@@ -115,10 +115,10 @@ groups:
     expr: max by (namespace, persistentvolumeclaim) (clusterd_volume_data_missing) > 0
     labels: {severity: critical}
     annotations:
-      summary: The data of a volume is missing.
+      summary: The data of a volume is missing or outdated.
       description: >-
-        The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has held data that is not on its
-        node now. Its pods wait until the data returns. See where with: clusterd ctl get events -n {{ $labels.namespace }}
+        The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} lacks its data, or has
+        outdated data. Its pods wait. See what to do with: clusterd ctl get events -n {{ $labels.namespace }}
   - alert: VolumeBackupFailing
     expr: >-
       max by (namespace, persistentvolumeclaim)

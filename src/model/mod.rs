@@ -2,6 +2,7 @@
 //! volume a claim may bind.
 
 pub(crate) mod attachment;
+pub(crate) mod cluster_identity;
 pub(crate) mod container_logs;
 pub(crate) mod device_claims;
 pub(crate) mod floating;
@@ -11,9 +12,11 @@ pub(crate) mod hub_view;
 pub mod local_path;
 pub(crate) mod migration;
 pub(crate) mod network_policy;
+pub(crate) mod new_volume;
 pub(crate) mod pod_credentials;
 pub(crate) mod policy_budget;
 pub mod predicates;
+pub(crate) mod saved_namespace;
 pub(crate) mod service_budget;
 pub(crate) mod shared_images;
 pub(crate) mod storage;

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use super::storage::{ClaimOrVolume, capacity, claim_key, csi_source};
-use crate::volume_data::job::{Origin, Repository};
+use crate::reconcile::Object;
+use crate::volume_data::job::{Backup, Origin, Repository};
+use crate::volume_data::lineage::Lineage;
 
 pub(crate) const NODE_SERVICE: &str = "volumes";
 pub(crate) const SERVICE_PATH: &str = "/v1";
@@ -20,6 +22,12 @@ pub(crate) const INVENTORY_DIGEST: &str = "local-path.clusterd.io/copies";
 /// Prefix of the Node annotation that goes with a deletion request if the data is to be kept. The volume
 /// handle completes the key, and the value is a [`Keep`].
 pub(crate) const KEEP_PREFIX: &str = "keep.local-path.clusterd.io/";
+
+/// The PersistentVolume annotation with the [`Lineage`] of its live data.
+pub(crate) const LINEAGE: &str = "volume.clusterd.io/lineage";
+/// The annotation of a PersistentVolume that comes from a snapshot, until the leader has found that no copy
+/// is newer than the data on its node. No container starts on the volume meanwhile.
+pub(crate) const UNVERIFIED: &str = "volume.clusterd.io/unverified";
 
 /// Describes a local-path volume that has or had a claim.
 pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
@@ -36,10 +44,17 @@ pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
         access_mode: volume.modes().first()?.clone(),
         capacity_bytes: capacity(volume).units(),
         enforce_size: attributes.get(ENFORCE_SIZE).is_some_and(|value| value == "true"),
+        ..Origin::default()
     })
 }
 
-/// In every request, `volume` describes the claim and names its volume's handle.
+/// Returns the lineage that the volume's live data should have.
+pub(crate) fn recorded_lineage(volume: &PersistentVolume) -> Option<Lineage> {
+    serde_json::from_str(volume.annotation(LINEAGE)?).ok()
+}
+
+/// In every request, `volume` describes the claim and names its volume's handle. A request that reads live
+/// data fails if `volume` has a lineage and the data is not of that generation.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Request {
@@ -66,6 +81,40 @@ pub(crate) enum Request {
     Retire(Keep),
     /// Turns a complete [`Slot::Replica`] into a kept copy, and removes an incomplete one.
     RetireReplica(Keep),
+
+    // Nodes of release 0.2.0 do not know the following requests.
+    /// A `Backup` of several volumes in one pause. It has the result of `Job::Backup`.
+    BackupSet {
+        volumes: Vec<Origin>,
+        repository: Repository,
+        is_manual: bool,
+        previous: Vec<Backup>,
+    },
+    /// A `Send` of several volumes in one pause.
+    SendSet { volumes: Vec<Origin>, is_final: bool },
+    /// Updates the [`Slot::Replica`] of all volumes of a `SendSet`, or of none.
+    ReceiveSet { volumes: Vec<Origin> },
+    /// Sends the [`Slot::Replica`] to a `Receive`, and fails unless it has the data of `time`.
+    SendReplica { volume: Origin, time: Timestamp },
+    /// A `Promote` of all these volumes, or of none. All displaced data gets the same time.
+    PromoteSet { members: Vec<Promotion>, token: String },
+    /// Stores `volume`, with its lineage, as the description of the live data. Fails if the data is missing,
+    /// or if its generation's ID is neither `former` nor the new one.
+    Describe { volume: Origin, former: Option<String> },
+    /// Removes the time limit of a kept copy.
+    Preserve { id: String },
+    /// Results in the bytes that a copy of the data would need: of `copy`, or else of the live data.
+    Measure { volume: Origin, copy: Option<Candidate> },
+    /// Results in the bytes that copies may still take without evicting a pod or pushing out a kept copy.
+    Room,
+}
+
+/// One volume of a [`Request::PromoteSet`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Promotion {
+    pub volume: Origin,
+    pub from: Candidate,
+    pub displaced: Keep,
 }
 
 /// A place in which a copy of a volume is assembled.
@@ -93,8 +142,7 @@ pub(crate) enum Candidate {
 pub(crate) struct Keep {
     pub origin: Origin,
     pub reason: KeepReason,
-    /// A copy with a limit is also removed when the disk needs its space. Only an operator removes one
-    /// without.
+    /// Only an operator removes a copy without a limit.
     pub seconds: Option<u64>,
 }
 
@@ -117,10 +165,41 @@ pub(crate) enum KeepReason {
 pub(crate) struct KeptCopy {
     /// Eight random hexadecimal digits.
     pub id: String,
+    /// Its lineage, labels and annotations are those that were stored with the data.
     pub origin: Origin,
     pub reason: KeepReason,
+    /// When it went out of use.
     pub time: Timestamp,
     pub expires: Option<Timestamp>,
+    /// The point in time of a former standby copy. Other kept copies were live data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copied: Option<Timestamp>,
+}
+
+impl KeptCopy {
+    /// Whether the node may erase it before its time, for lack of space. What a restore has replaced exists
+    /// nowhere else, and nobody has asked for its deletion.
+    pub(crate) fn gives_way(&self) -> bool {
+        self.expires.is_some() && self.reason != KeepReason::Replaced
+    }
+}
+
+/// A complete [`Slot::Replica`].
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct StandbyCopy {
+    /// Its lineage is the one that was committed with the data.
+    pub origin: Origin,
+    pub time: Timestamp,
+}
+
+/// Data in the place of a volume's live data, whether or not the volume is on this node.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Directory {
+    /// What [`Request::Describe`] stored. Without that, it has only the handle, `enforce_size` and an image's
+    /// capacity.
+    pub origin: Origin,
+    /// A recent change that is cheap to find, for people. Deeper files may have changed later.
+    pub modified: Timestamp,
 }
 
 /// The copies on a node.
@@ -130,13 +209,22 @@ pub(crate) struct Inventory {
     pub kept: Vec<KeptCopy>,
     /// The volumes that have a [`Slot::Replica`], complete or not.
     pub replicas: Vec<Origin>,
+    /// The digest leaves out the times in these two lists, since they keep changing.
+    pub standbys: Vec<StandbyCopy>,
+    pub directories: Vec<Directory>,
+    /// False on a node of release 0.2.0, which has neither list.
+    pub knows_lineage: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct LiveData {
-    /// False if a pod would wait for missing data, or get a new volume.
+    /// False if a pod would wait for missing data or get a new volume, and if the disk has failed.
     pub is_present: bool,
     /// The token of the promotion that the live data came from.
     pub token: Option<String>,
+    /// The volume's entries in the [`Inventory`].
+    pub directory: Option<Directory>,
+    pub standby: Option<StandbyCopy>,
+    pub knows_lineage: bool,
 }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
+use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::reconcile::{Object, custom_kind};
 
 /// The claim annotation with its own schedule, or `off`.
@@ -15,6 +16,12 @@ pub(crate) const BACKUP_SCHEDULE: &str = "backup.clusterd.io/schedule";
 pub(crate) const BACKED_UP: &str = "BackedUp";
 /// The claim's condition about its standby copy. `lastProbeTime` is the time of the copy's data.
 pub(crate) const STANDBY_READY: &str = "StandbyReady";
+/// The claim's condition while another copy is, or may be, newer than the data on its node.
+pub(crate) const DATA_CURRENT: &str = "DataCurrent";
+/// The condition of a pod's claims while one of them has [`RESTORED_ALONE`].
+pub(crate) const SAME_POINT_IN_TIME: &str = "SamePointInTime";
+/// The claim annotation with the time of the data that it got without the other claims of its pods.
+pub(crate) const RESTORED_ALONE: &str = "volume.clusterd.io/restored-alone";
 
 /// The Secret in `kube-system` with a generated repository password, and its key.
 pub(crate) const PASSWORD_SECRET: &str = "volume-backup-password";
@@ -25,14 +32,27 @@ pub(crate) const HELD_BY: &str = "volume.clusterd.io/held-by";
 /// The PersistentVolume annotation that names the [`VolumeBackup`] from which it is still to be filled. The
 /// provisioner takes it from the claim's `dataSourceRef`, or from the same annotation on the claim.
 pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
+/// The PersistentVolume annotation with the namespace of [`RESTORE_FROM`], if that is not the claim's. It is
+/// never taken from a claim, so only a cluster administrator can set it.
+pub(crate) const RESTORE_NAMESPACE: &str = "volume.clusterd.io/restore-namespace";
+/// The namespace that has the [`VolumeBackup`]s of namespaces that do not exist.
+pub(crate) const ORPHANS_NAMESPACE: &str = "kube-system";
 /// The claim annotation with the uid of the operation that created the claim or its volume.
 pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
+/// The annotation of the claims and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
+pub(crate) const IMPORTING: &str = "volume.clusterd.io/importing";
 /// What a pod is told while [`is_held`].
 pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
 
 /// Whether no further pod may mount the volume for now.
 pub(crate) fn is_held(volume: &PersistentVolume) -> bool {
-    volume.annotation(HELD_BY).is_some() || volume.annotation(RESTORE_FROM).is_some()
+    // The first mount is the import's own, and is recorded before anything is written.
+    let is_importing = volume.annotation(IMPORTING).is_some()
+        && volume.annotation(HAS_HELD_DATA) != Some(Usage::Unused.as_str());
+
+    is_importing
+        || volume.annotation(HELD_BY).is_some()
+        || volume.annotation(RESTORE_FROM).is_some()
 }
 
 pub(crate) fn claim_condition<'a>(
@@ -76,6 +96,32 @@ pub(crate) struct BackupSpec {
     pub bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<Timestamp>,
+    /// The claim's namespace, if the object is in [`ORPHANS_NAMESPACE`] instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    pub ownership: Ownership,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// The other claims that were copied in the same pause. Their copies have exactly the same time.
+    /// For deleted data, the other claims of its pods.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub companions: Vec<String>,
+    /// Whether the planner knows no newer copy of the volume, apart from its live data and a running standby.
+    /// Several such copies are a fork.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub newest: bool,
+}
+
+/// Which cluster made a copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum Ownership {
+    #[default]
+    Own,
+    /// A cluster from whose snapshot this one descends.
+    Inherited,
+    Foreign,
 }
 
 /// The first two are in the repository. The others are kept on a node; see
@@ -115,8 +161,8 @@ pub(crate) struct OperationSpec {
     #[serde(rename = "type")]
     pub kind: OperationKind,
     pub claim: String,
-    /// For a restore: the ID or the name of a [`VolumeBackup`]. The default is the claim's newest in the
-    /// repository.
+    /// For a restore: the ID or the name of a [`VolumeBackup`]. The default is the newest copy if the data is
+    /// missing, and otherwise the newest backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
     /// For a restore or an undelete: a new claim that gets the data, instead of `claim`.
@@ -128,6 +174,12 @@ pub(crate) struct OperationSpec {
     /// For a restore: leave a claim alone that still has its data.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub only_if_missing: bool,
+    /// For a restore or an undelete: give the other claims of its pods their data of the same time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub all_claims: bool,
+    /// For a failover: do not ask the volume's node. For a restore: do not trust the estimate of its size.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -159,9 +211,17 @@ pub(crate) struct OperationStatus {
     /// The node that gets the data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The claims that move together.
+    /// The claims that are handled together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub claims: Vec<String>,
+    /// The IDs of the copies between which a person must choose.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub choices: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The cluster that began the work. One that is restored from its snapshot does not go on with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// For how long the pods were frozen.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_millis: Option<u64>,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -17,15 +18,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::{Error, Result};
 use crate::client::fan_out::{NODE_SERVICE_PREFIX, NodeDirectory};
 use crate::client::service::stream_body;
-use crate::model::volume_copies::{LiveData, NODE_SERVICE, Request, SERVICE_PATH};
+use crate::model::volume_copies::{Inventory, LiveData, NODE_SERVICE, Request, SERVICE_PATH};
 use crate::object::Status;
 use crate::stdx::budget::{Tenant, Turn, Turns};
 use crate::volume_data::frames::{self, Frame, Frames, HEARTBEAT};
-use crate::volume_data::job::{Job, Origin, Progress};
+use crate::volume_data::job::{Job, Origin, Progress, Reserve};
 use crate::volume_data::launch;
 
 /// A node that sends nothing for this long is taken for lost.
 const SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(10);
+/// A node sends heartbeats even while its disk hangs, so a look at that has a limit of its own.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A job that takes longer makes way for others.
+const SHORT_JOB: Duration = Duration::from_secs(10);
 /// The frames that the leader buffers in each direction of a copy.
 const RELAYED_FRAMES_MAX: usize = 2;
 
@@ -35,6 +40,8 @@ pub(super) type OnProgress<'a> = &'a (dyn Fn(Progress) + Sync);
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Work {
     Backup,
+    /// Jobs that have outlasted their turn.
+    Slow,
     Standby,
     RestoreOrMove,
 }
@@ -45,6 +52,7 @@ impl Work {
         match self {
             // restic needs far more memory than a copy between nodes.
             Self::Backup | Self::RestoreOrMove => 2,
+            Self::Slow => 3,
             Self::Standby => 4,
         }
     }
@@ -84,6 +92,30 @@ impl Nodes {
         turns.acquire(&Tenant::namespace(namespace)).await
     }
 
+    /// Runs a job in its turn. If it is slow, it passes that on as soon as the node can bear another such
+    /// job.
+    pub async fn in_turn<T>(
+        &self,
+        node: &str,
+        work: Work,
+        namespace: &str,
+        mut job: BoxFuture<'_, T>,
+    ) -> T {
+        let turn = self.turn(node, work, namespace).await;
+        let slow = async {
+            tokio::time::sleep(SHORT_JOB).await;
+            self.turn(node, Work::Slow, namespace).await
+        };
+
+        tokio::select! {
+            result = &mut job => result,
+            _slow_turn = slow => {
+                drop(turn);
+                job.await
+            }
+        }
+    }
+
     pub fn forget(&self, node: &str) {
         self.turns.lock().remove(node);
     }
@@ -104,7 +136,20 @@ impl Nodes {
     }
 
     pub async fn inspect(&self, node: &str, volume: &Origin) -> Result<LiveData> {
-        self.call(node, &Request::Inspect { volume: volume.clone() }, &|_| ()).await
+        self.look(node, &Request::Inspect { volume: volume.clone() }).await
+    }
+
+    pub async fn inventory(&self, node: &str) -> Result<Inventory> {
+        self.look(node, &Request::Inventory).await
+    }
+
+    pub async fn room(&self, node: &str) -> Result<u64> {
+        self.look(node, &Request::Room).await
+    }
+
+    async fn look<T: DeserializeOwned>(&self, node: &str, request: &Request) -> Result<T> {
+        let answer = timeout(LOOK_TIMEOUT, self.call(node, request, &|_| ())).await;
+        answer.map_err(|_| Error::DiskHangs(node.to_owned()))?
     }
 
     /// Connects a sending and a receiving job, and reports the sender's progress.
@@ -180,7 +225,7 @@ fn disconnected(peer: &str, cause: impl ToString) -> Error {
 pub(super) async fn run_here(job: &Job) -> Result<Bytes> {
     const PEER: &str = "the leading master";
 
-    let mut output = launch::start(job, stream::pending().boxed())?;
+    let mut output = launch::start(job, Reserve::default(), stream::pending().boxed())?;
     while let Some(frame) = output.next().await {
         match frame? {
             Frame::Done(result) => return Ok(result),

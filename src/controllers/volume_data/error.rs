@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::planner::promote::Refusal;
 use crate::object::Status;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
@@ -10,6 +11,8 @@ pub(super) type Result<T> = std::result::Result<T, Error>;
 pub(super) enum Error {
     #[error(transparent)]
     Api(#[from] Status),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
     #[error("invalid message: {0}")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
@@ -27,12 +30,8 @@ pub(super) enum Error {
     RepositoryUnavailable(String),
     #[error("the list of backups is not complete yet: try again in a minute")]
     CatalogIncomplete,
-    #[error("this namespace has no backup {0:?}: see `clusterd ctl volume ls`")]
-    UnknownBackup(String),
-    #[error("claim {0:?} has no backup in the repository: see `clusterd ctl volume ls`")]
-    NoBackup(String),
-    #[error("no node has data of a deleted claim {0:?}: see `clusterd ctl volume ls` for backups")]
-    NothingToUndelete(String),
+    #[error("this cluster is a rehearsal, which only reads the repository")]
+    Rehearsal,
     #[error(
         "the data is in the retained PersistentVolume {0}: an administrator can bind that again"
     )]
@@ -61,17 +60,33 @@ pub(super) enum Error {
 
     #[error("node {node:?} cannot take the volume: {reason}")]
     UnfitNode { node: String, reason: Unfit },
-    #[error("no other node is ready, schedulable and allowed for the claim and its pods")]
-    NoNode,
+    #[error("no other node is ready, schedulable and allowed for the claim and its pods{0}")]
+    NoNode(String),
     #[error(
-        "the volume's node {0:?} is down: wait for it, fail over to a standby copy, or restore a backup \
-         with --node"
+        "node {0:?} cannot read its disk in time: `clusterd ctl volume failover --force` does without it"
     )]
-    NodeDown(String),
-    #[error("claim {0:?} has no complete standby copy: restore a backup instead")]
-    NoStandby(String),
-    #[error("node {0:?} works and has the data: `clusterd ctl volume move` loses no write")]
-    NodeWorks(String),
+    DiskHangs(String),
+
+    #[error("the data of claim {claim:?} is missing on node {node}, so it was not copied")]
+    DataMissing { claim: String, node: String },
+    #[error("the data of claim {0:?} may be outdated: see its condition DataCurrent")]
+    NotCurrent(String),
+    #[error(
+        "claim {0:?} of the same pod has no standby copy, so the pod could not follow: give its class one"
+    )]
+    CompanionWithoutStandby(String),
+    #[error(
+        "pods link this claim with more than {0} others, which are too many to copy in one pause"
+    )]
+    TooManyClaims(usize),
+    #[error(
+        "this namespace has {limit} replaced copies on node {node}: wait until one has expired"
+    )]
+    TooManyReplaced { node: String, limit: usize },
+    #[error(
+        "the cluster was restored from a snapshot meanwhile: repeat the operation if it is still needed"
+    )]
+    OtherCluster,
 }
 
 /// Why a volume cannot go to a node.
@@ -91,13 +106,23 @@ pub(super) enum Unfit {
     Affinity(String),
     #[error("it has too little free {0} for the claim's pods")]
     Resource(String),
+    #[error("another pod has its host port {0}")]
+    Port(i32),
+    #[error("the affinity or anti-affinity between pods keeps pod {0:?} from it")]
+    Neighbours(String),
+    #[error("the volume of claim {0:?} of the same pod is not available there")]
+    OtherClaim(String),
 }
 
 impl Error {
+    pub(super) fn node_down(node: &str) -> Self {
+        Refusal::NodeDown(node.to_owned()).into()
+    }
+
     /// Whether a restart of a node or a change of the leader can cause it.
     pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Api(status) => status.is_conflict() || status.code == 429 || status.code >= 500,
+            Self::Api(status) => matches!(status.code, 409 | 429) || status.code >= 500,
             Self::Disconnected { .. } | Self::CatalogIncomplete | Self::Held(_) => true,
             _ => false,
         }

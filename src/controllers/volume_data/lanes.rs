@@ -1,7 +1,8 @@
 //! Keeps the jobs of one claim apart, and remembers how its background jobs ended.
 //!
-//! Each lane of a claim runs one job at a time. A background job starts only in a free lane. An operation
-//! that replaces or moves the data takes all lanes, and cancels the background jobs in them.
+//! Each lane of a claim runs one job at a time. A background job starts only if its lane is free for all
+//! of its claims. An operation that replaces or moves the data takes all lanes, and cancels the background
+//! jobs in them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(
 const START_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(20));
 /// A node's restart interrupts its jobs, so such an error is reported only once it has come this often.
 const TRANSIENT_FAILURES_MAX: u32 = 3;
+/// A claim is not told when the lane of another becomes free.
+const BUSY_RETRY: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Lane {
@@ -31,9 +34,18 @@ pub(super) enum Lane {
     /// Everything that touches the volume's copies on other nodes.
     Standby,
     CleanUp,
+    /// The records of the live data. Jobs of the other lanes enter it briefly, so it comes last.
+    Lineage,
 }
 
-const LANES: [Lane; 3] = [Lane::Backup, Lane::Standby, Lane::CleanUp];
+const LANES: [Lane; 4] = [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::Lineage];
+
+/// A background job, and the claims that it works on.
+#[derive(Clone)]
+pub(super) struct LaneJob {
+    pub lane: Lane,
+    pub claims: Vec<ObjectKey>,
+}
 
 /// How the jobs of a lane have ended under this leader.
 #[derive(Clone, Default)]
@@ -104,55 +116,74 @@ impl Lanes {
         LaneGuard { lanes: self.clone(), claim: claim.clone(), lock: Some(lock) }
     }
 
-    /// Takes all lanes of a claim. Callers that take several claims do so in the order of their names.
-    pub async fn take_over(self: &Arc<Self>, claim: &ObjectKey) -> Vec<LaneGuard> {
+    /// Takes all lanes of some claims, which are in the order of their names.
+    pub async fn take_over(self: &Arc<Self>, claims: &[ObjectKey]) -> Vec<LaneGuard> {
         let mut guards = Vec::new();
         for lane in LANES {
-            // Joining the queue first keeps another background job from taking the cancelled one's place.
-            let cancel = async { self.with(claim, lane, |state| state.background.cancel()) };
-            let (guard, ()) = futures::future::join(self.enter(claim, lane), cancel).await;
+            for claim in claims {
+                // Joining the queue first keeps another background job from taking the cancelled one's place.
+                let cancel = async { self.with(claim, lane, |state| state.background.cancel()) };
+                let (guard, ()) = futures::future::join(self.enter(claim, lane), cancel).await;
 
-            self.clear_history(claim, lane);
-            guards.push(guard);
+                self.clear_history(claim, lane);
+                guards.push(guard);
+            }
         }
 
         guards
     }
 
-    /// Starts a background job, unless the lane is taken or waits for a retry. In every case, the claim is
-    /// reconciled again afterwards.
+    /// Starts a background job for `claim`, unless a lane is taken or its own waits for a retry. In every
+    /// case, the claim is reconciled again afterwards.
     pub fn start(
         self: &Arc<Self>,
         tasks: &Tasks,
         claim: &ObjectKey,
-        lane: Lane,
+        job: &LaneJob,
         now: Timestamp,
-        job: BoxFuture<'static, Result<()>>,
+        work: BoxFuture<'static, Result<()>>,
     ) {
+        let lane = job.lane;
         let started = Instant::now();
         if let Some(at) = self.history(claim, lane).retry_at.filter(|at| *at > started) {
             return self.wake(claim, at - started);
         }
 
         let stop = tasks.stop_token().child_token();
-        let lock = self.with(claim, lane, |state| {
-            let lock = state.lock.clone().try_lock_owned().ok()?;
-            state.background = stop.clone();
-            Some(lock)
-        });
-        if lock.is_none() {
+        let Some(guards) = self.try_enter_all(job, &stop) else {
+            if job.claims.len() > 1 {
+                self.wake(claim, BUSY_RETRY);
+            }
             return;
-        }
+        };
 
-        let guard = LaneGuard { lanes: self.clone(), claim: claim.clone(), lock };
         tasks.spawn_once(format!("volume {lane:?} {claim}"), async move {
-            if let Some(result) = stop.run_until_cancelled(job).await {
+            let Some(result) = stop.run_until_cancelled(work).await else { return };
+            for guard in &guards {
                 guard.lanes.with(&guard.claim, lane, |state| {
-                    state.history.record(result, now, started.elapsed());
+                    state.history.record(&result, now, started.elapsed());
                 });
             }
-            drop(guard);
         });
+    }
+
+    fn try_enter_all(
+        self: &Arc<Self>,
+        job: &LaneJob,
+        stop: &CancellationToken,
+    ) -> Option<Vec<LaneGuard>> {
+        let mut all = self.claims.lock();
+        let mut locks = Vec::new();
+        for claim in &job.claims {
+            let state = &all.entry(claim.clone()).or_default()[job.lane as usize];
+            locks.push(state.lock.clone().try_lock_owned().ok()?);
+        }
+
+        let guards = job.claims.iter().zip(locks).map(|(claim, lock)| {
+            all.entry(claim.clone()).or_default()[job.lane as usize].background = stop.clone();
+            LaneGuard { lanes: self.clone(), claim: claim.clone(), lock: Some(lock) }
+        });
+        Some(guards.collect())
     }
 
     /// Cancels the background jobs of a claim that is gone, and forgets it once its lanes are free.
@@ -168,7 +199,7 @@ impl Lanes {
 }
 
 impl History {
-    fn record(&mut self, result: Result<()>, started: Timestamp, duration: Duration) {
+    fn record(&mut self, result: &Result<()>, started: Timestamp, duration: Duration) {
         let Err(error) = result else {
             *self = Self { succeeded_at: Some(started), duration, ..Self::default() };
             return;

@@ -1,8 +1,8 @@
-//! Keeps each namespace's VolumeBackup objects equal to its entries in the catalog.
+//! Keeps each namespace's VolumeBackup objects equal to its copies in the catalog, except live data.
 //!
-//! The objects go with their namespace, and come back when a namespace of that name is created.
+//! While a namespace does not exist, its objects are in [`ORPHANS_NAMESPACE`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +11,16 @@ use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
-use super::inventory::is_outdated;
+use super::planner::copy::{DataCopy, Place, newest};
+use super::planner::facts::ownership;
 use super::state::State;
-use crate::client::Target;
-use crate::model::volume_operations::{BackupKind, BackupSpec, VolumeBackup};
+use crate::client::{PatchKind, Target};
+use crate::model::cluster_identity::Identity;
+use crate::model::storage::claim_key;
+use crate::model::volume_copies::{KeepReason, origin_of};
+use crate::model::volume_operations::{
+    BackupKind, BackupSpec, ORPHANS_NAMESPACE, Ownership, VolumeBackup,
+};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::definitions::watch_when_defined;
@@ -37,18 +43,53 @@ impl MirrorController {
         Self { state, backups, namespaces: informers.of() }
     }
 
+    fn exists(&self, namespace: &str) -> bool {
+        self.namespaces.get("", namespace).is_some_and(|namespace| !namespace.is_deleting())
+    }
+
+    fn is_live(&self, copy: &DataCopy) -> bool {
+        let volume = || origin_of(&*self.state.volume_with_handle(&copy.origin.handle)?);
+        copy.place == Place::Directory && volume().is_some_and(|volume| volume.node == copy.node)
+    }
+
+    fn wanted(&self, namespace: &str) -> HashMap<String, BackupSpec> {
+        let catalog = &self.state.catalog;
+        let mut copies = catalog.copies(namespace, &|_| true);
+        if namespace == ORPHANS_NAMESPACE {
+            let gone = catalog.namespaces().into_iter().filter(|other| !self.exists(other));
+            copies.extend(gone.flat_map(|other| catalog.copies(&other, &|_| true)));
+        }
+
+        let identity = (self.state.identity)();
+        copies.retain(|copy| !self.is_live(copy));
+        let newest = newest_ids(&copies, &identity);
+
+        let specs = copies.iter().map(|copy| {
+            let newest = newest.contains(&copy.id);
+            (copy.name(), BackupSpec { newest, ..spec_of(copy, namespace, &identity) })
+        });
+        specs.collect()
+    }
+
     fn plan(&self, namespace: &str) -> Vec<Change> {
-        let entries = self.state.catalog.entries(namespace);
-        let mut missing: HashMap<_, _> = entries.iter().map(|it| (it.name(), it.spec())).collect();
+        let mut missing = self.wanted(namespace);
 
         let mut changes = Vec::new();
         for object in self.backups.list(namespace) {
-            let is_wrong = match missing.remove(object.name()) {
-                Some(spec) => spec != object.spec,
-                None => self.is_source_known(&object.spec),
-            };
-            if is_wrong && !object.is_deleting() {
-                changes.push(Change::delete(&*object));
+            match missing.remove(object.name()) {
+                _ if object.is_deleting() => {}
+                Some(spec) if spec != object.spec => {
+                    let body = json!([{"op": "replace", "path": "/spec", "value": spec}]);
+                    changes.push(Change::Patch {
+                        target: object.target(),
+                        kind: PatchKind::Json,
+                        body,
+                    });
+                }
+                None if self.is_source_known(&object.spec) => {
+                    changes.push(Change::delete(&*object))
+                }
+                _ => {}
             }
         }
 
@@ -72,8 +113,64 @@ impl MirrorController {
             BackupKind::Scheduled | BackupKind::Manual => {
                 state.backups.is_none() || state.catalog.check_listed().is_ok()
             }
-            _ => state.caches.nodes.get("", &spec.node).is_none_or(|it| !is_outdated(state, &it)),
+            _ => state
+                .caches
+                .nodes
+                .get("", &spec.node)
+                .is_none_or(|it| !state.catalog.lags_behind(&it)),
         }
+    }
+}
+
+fn newest_ids<'a>(copies: &'a [DataCopy], identity: &Identity) -> HashSet<&'a String> {
+    let mut by_volume = HashMap::<_, Vec<_>>::new();
+    for copy in copies.iter().filter(|copy| copy.place != Place::Standby) {
+        // An unrelated cluster's backups are compared only with each other.
+        let is_foreign = ownership(identity, &copy.origin) == Ownership::Foreign;
+        by_volume.entry((&copy.origin.handle, is_foreign)).or_default().push(copy);
+    }
+
+    by_volume.values().flat_map(|copies| newest(copies)).map(|copy| &copy.id).collect()
+}
+
+/// Clients of release 0.2.0 fail on a type that they do not know, so every copy has one of theirs.
+fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec {
+    let origin = &copy.origin;
+    let has_set = !copy.was_live() || copy.keep_reason() == Some(KeepReason::Deleted);
+    let common = BackupSpec {
+        id: copy.id.clone(),
+        claim: origin.claim.clone(),
+        volume: origin.handle.clone(),
+        time: copy.time,
+        node: copy.node.clone(),
+        namespace: Some(origin.namespace.clone()).filter(|own| own != namespace),
+        cluster: copy.lineage().map(|lineage| lineage.cluster.clone()),
+        ownership: ownership(identity, origin),
+        generation: copy.generation().map(|generation| generation.number),
+        companions: if has_set { copy.companions().to_vec() } else { Vec::new() },
+        ..BackupSpec::default()
+    };
+
+    match copy.place {
+        Place::Directory => BackupSpec { kind: BackupKind::SetAside, ..common },
+        Place::Standby => BackupSpec { kind: BackupKind::Standby, ..common },
+        Place::Kept { reason, expires, .. } => {
+            BackupSpec { kind: kind_of(reason), expires, ..common }
+        }
+        Place::Repository { is_manual, bytes, .. } => {
+            let kind = if is_manual { BackupKind::Manual } else { BackupKind::Scheduled };
+            BackupSpec { kind, bytes: Some(bytes), ..common }
+        }
+    }
+}
+
+fn kind_of(reason: KeepReason) -> BackupKind {
+    match reason {
+        KeepReason::Deleted => BackupKind::Deleted,
+        KeepReason::Replaced => BackupKind::Replaced,
+        KeepReason::Moved => BackupKind::Moved,
+        KeepReason::Standby => BackupKind::Standby,
+        KeepReason::SetAside => BackupKind::SetAside,
     }
 }
 
@@ -88,6 +185,7 @@ impl Controller for MirrorController {
             Arc::new(self.backups.clone()),
             Arc::new(self.namespaces.clone()),
             Arc::new(self.state.caches.nodes.clone()),
+            Arc::new(self.state.caches.volumes.clone()),
         ]
     }
 
@@ -96,7 +194,13 @@ impl Controller for MirrorController {
 
         let for_backups = queue.clone();
         let for_namespaces = queue.clone();
+        let for_volumes = queue.clone();
         vec![
+            self.state.caches.volumes.subscribe_to_changes(move |event| {
+                for claim in event.old_and_new().filter_map(|volume| claim_key(volume)) {
+                    for_volumes.add_after(ObjectKey::new("", claim.namespace), EVENT_DELAY);
+                }
+            }),
             self.backups.subscribe_to_changes(move |event| {
                 if let Some(backup) = event.newest() {
                     for_backups.add_after(ObjectKey::new("", backup.namespace()), EVENT_DELAY);
@@ -105,6 +209,7 @@ impl Controller for MirrorController {
             self.namespaces.subscribe_to_changes(move |event| {
                 if let Some(namespace) = event.new {
                     for_namespaces.add(namespace.key());
+                    for_namespaces.add_after(ObjectKey::new("", ORPHANS_NAMESPACE), EVENT_DELAY);
                 }
             }),
         ]
@@ -115,7 +220,17 @@ impl Controller for MirrorController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        if self.namespaces.get_by_key(key).is_none_or(|namespace| namespace.is_deleting()) {
+        if !self.exists(&key.name) {
+            if let Some(queue) = self
+                .state
+                .catalog
+                .observer
+                .lock()
+                .as_ref()
+                .filter(|_| key.name != ORPHANS_NAMESPACE)
+            {
+                queue.add(ObjectKey::new("", ORPHANS_NAMESPACE));
+            }
             return Ok(Action::Await);
         }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::retention::Retention;
+use super::planner::retention::Retention;
 use crate::object::schedule::{self, Schedule};
 use crate::volume_data::creation::RepositoryFiles;
 use crate::volume_data::job::Location;

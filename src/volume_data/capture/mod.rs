@@ -24,11 +24,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use self::stage::Stage;
-use self::survey::Survey;
+use self::survey::{DIRECT_WRITE_MAX, Survey};
 use super::deadline;
 use super::freezer::Pause;
 use super::job::Source;
-use super::tree::{Listing, Root, Size};
+use super::tree::{Listing, Root, Size, space};
 
 /// Well below the 30 s after which a default liveness probe restarts a container.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -121,9 +121,28 @@ impl Baseline {
     }
 }
 
+/// Any other fault shows when the scratch directory is used.
+fn has_room(source: &Source, bytes: u64) -> bool {
+    let result = Root::open(&source.scratch).and_then(|disk| space::require(&disk, bytes, 0));
+    !result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
+}
+
 impl Baselines {
     /// It also sets the job's deadline.
     pub(crate) fn take(sources: &[Source]) -> io::Result<Self> {
+        let baselines = Self::list(sources)?;
+        let bytes = baselines.new_bytes();
+        if sources.iter().all(|source| has_room(source, bytes)) {
+            return Ok(baselines);
+        }
+
+        // Files that were written just now need no temporary copy once they have settled.
+        drop(baselines);
+        std::thread::sleep(DIRECT_WRITE_MAX);
+        Self::list(sources)
+    }
+
+    fn list(sources: &[Source]) -> io::Result<Self> {
         let cgroups: Vec<_> = sources.iter().flat_map(|it| it.cgroups.clone()).collect();
         let moment = Timestamp::now();
 
@@ -191,9 +210,13 @@ impl Baselines {
         Ok(())
     }
 
-    fn has_much_new_data(&self) -> bool {
+    fn new_bytes(&self) -> u64 {
         let new_bytes = self.volumes.iter().map(|it| it.stage.new_bytes(&it.survey));
-        new_bytes.fold(0, u64::saturating_add) > NEW_BYTES_IN_PAUSE
+        new_bytes.fold(0, u64::saturating_add)
+    }
+
+    fn has_much_new_data(&self) -> bool {
+        self.new_bytes() > NEW_BYTES_IN_PAUSE
     }
 
     /// Stages the changed files, and repeats that while it takes long enough for many others to change.

@@ -15,7 +15,7 @@ use super::mappings::mapped_inodes;
 use crate::volume_data::tree::{At, Entry, Root, Walk, blocks, walk_since};
 
 /// How long a direct or asynchronous write is assumed to take at most. Another process cannot wait for one.
-const DIRECT_WRITE_MAX: Duration = Duration::from_secs(2);
+pub(super) const DIRECT_WRITE_MAX: Duration = Duration::from_secs(2);
 /// How long the kernel is assumed to throttle one buffered write at most.
 const BUFFERED_WRITE_MAX: Duration = Duration::from_secs(300);
 

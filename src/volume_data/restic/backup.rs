@@ -20,7 +20,6 @@ use serde::Deserialize;
 use super::error::{Cause, Error, Result};
 use super::process::Event;
 use super::program::Restic;
-use super::sealing::Sealer;
 use super::snapshots::{self, Contents, Label, Pass, VOLUME};
 use super::{link_targets, live_mount, locks, view};
 use crate::stdx::ids;
@@ -138,8 +137,7 @@ impl<'a> BackupJob<'a> {
         let lineage = volumes.iter().find_map(|volume| volume.origin.lineage.as_ref());
         let restic = Restic::for_cluster(repository, lineage.map_or("", |it| &it.cluster))?;
 
-        let mut sealer = Sealer::new(&restic);
-        let labels = volumes.iter().map(|it| Label::new(&it.origin, is_manual, &mut sealer));
+        let labels = volumes.iter().map(|it| Label::new(&it.origin, is_manual));
         let labels = labels.collect::<Result<_>>()?;
         Ok(Self { restic, volumes, labels, output, progress: Progress::default() })
     }

@@ -7,7 +7,6 @@ use jiff::{SignedDuration, Timestamp};
 use super::error::{Cause, Result};
 use super::locks;
 use super::program::Restic;
-use super::sealing::Sealer;
 use super::snapshots::{self, Snapshot};
 use crate::volume_data::job::{Backup, Owner, Repository};
 
@@ -18,17 +17,7 @@ const UNOWNED_AGE_MIN: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) fn list(repository: &Repository) -> Result<Vec<Backup>> {
     let restic = Restic::new(repository)?;
-    let mut sealer = Sealer::new(&restic);
-
-    let mut backups = Vec::new();
-    for snapshot in snapshots::load(&restic)? {
-        let Some(mut backup) = snapshot.backup() else { continue };
-        if let Some(sealed) = snapshot.tag("annotations") {
-            backup.origin.annotations = sealer.open(&sealed)?;
-        }
-        backups.push(backup);
-    }
-    Ok(backups)
+    Ok(snapshots::load(&restic)?.iter().filter_map(Snapshot::backup).collect())
 }
 
 /// Returns false if another cluster or program is using the repository.

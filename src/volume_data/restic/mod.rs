@@ -13,7 +13,6 @@ mod maintenance;
 mod process;
 mod program;
 mod restore;
-mod sealing;
 mod seed;
 mod snapshots;
 #[cfg(test)]

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::error::{Error, Result};
 use super::locks;
 use super::program::Restic;
-use super::sealing::Sealer;
 use crate::stdx::{ids, percent};
 use crate::volume_data::job::{Backup, Member, Origin};
 
@@ -66,7 +66,7 @@ pub(super) fn format_time(time: Timestamp) -> String {
 }
 
 impl Label {
-    pub(super) fn new(origin: &Origin, is_manual: bool, sealer: &mut Sealer<'_>) -> Result<Self> {
+    pub(super) fn new(origin: &Origin, is_manual: bool) -> Result<Self> {
         let job = ids::suffix(16);
         let mut tags = vec![
             ("namespace", origin.namespace.clone()),
@@ -89,7 +89,7 @@ impl Label {
             tags.push(("labels", serde_json::to_string(&origin.labels)?));
         }
         if !origin.annotations.is_empty() {
-            tags.push(("annotations", sealer.seal(&origin.annotations)?));
+            tags.push(("annotations", serde_json::to_string(&origin.annotations)?));
         }
 
         let tags = tags.iter().map(|(key, value)| tag_option(key, value)).collect();
@@ -162,7 +162,10 @@ impl Snapshot {
         self.tag("pass").is_some_and(|pass| pass == Pass::Live.name())
     }
 
-    /// Leaves out the annotations, which need a [`Sealer`].
+    fn json_tag<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
+        serde_json::from_str(&self.tag(key)?).ok()
+    }
+
     pub(super) fn backup(&self) -> Option<Backup> {
         if self.is_provisional() {
             return None;
@@ -177,12 +180,9 @@ impl Snapshot {
             access_mode: self.tag("access")?,
             capacity_bytes: self.tag("capacity")?.parse().ok()?,
             enforce_size: self.tag("enforce-size")?.parse().ok()?,
-            labels: self
-                .tag("labels")
-                .and_then(|it| serde_json::from_str(&it).ok())
-                .unwrap_or_default(),
-            lineage: self.tag("lineage").and_then(|it| serde_json::from_str(&it).ok()),
-            ..Origin::default()
+            labels: self.json_tag("labels").unwrap_or_default(),
+            annotations: self.json_tag("annotations").unwrap_or_default(),
+            lineage: self.json_tag("lineage"),
         };
         Some(Backup {
             id: self.id.clone(),

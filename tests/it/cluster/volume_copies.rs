@@ -14,6 +14,7 @@ use crate::support::{installed, skipped};
 const PASSWORD: &str = "sesame";
 const PRE_HOOK: &str = "if [ -e /plain/refuse ]; then echo not now; exit 3; fi; : >/plain/locked";
 const POST_HOOK: &str = r#"["rm", "-f", "/plain/locked", "/plain/refuse"]"#;
+const CONDITIONS: &str = "get pvc plain -o jsonpath={.status.conditions[*].reason}";
 const READ: &str = "cat /plain/row /sized/row";
 
 /// The namespace `shop` on two hosts. Its pod `db-0` has the claims `plain` and `sized`.
@@ -98,7 +99,7 @@ impl Shop {
 
 fn claim(name: &str, class: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": {"name": name, "namespace": "shop"},
+        "metadata": {"name": name, "namespace": "shop", "labels": {"chart": "shop"}},
         "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": class,
             "resources": {"requests": {"storage": "16Mi"}}}})
 }
@@ -135,7 +136,8 @@ fn volumes_outlive_mistakes_moves_and_the_loss_of_their_cluster() {
     let backup = back_up_between_hooks(&shop);
     restore_in_place(&shop);
     restore_into_new_claims(&shop, &backup);
-    bring_back_a_deleted_namespace(&shop);
+    restore_both_claims(&shop);
+    bring_back_a_deleted_namespace(&shop, &backup);
     move_to_the_master(&shop);
     back_up_on_a_schedule(&shop);
     report_a_wrong_password(&shop);
@@ -163,9 +165,8 @@ fn back_up_between_hooks(shop: &Shop) -> String {
     shop.run("db-0", ": >/plain/refuse");
     shop.assert_refused("-n shop volume backup plain", "exit code 3: not now");
 
-    // These succeed only if the post-hook has run after the failure.
-    shop.ctl("volume backup plain");
-    shop.ctl("volume backup sized");
+    // This succeeds only if the post-hook has run after the failure.
+    assert!(shop.ctl("volume backup plain").contains("together with sized"));
     assert_eq!(shop.run("db-0", "ls /plain"), "row\n");
 
     shop.wait_for_backup("plain", "Manual")
@@ -176,6 +177,7 @@ fn restore_in_place(shop: &Shop) {
     shop.ctl("volume restore sized");
 
     assert_eq!(shop.run("db-0", &format!("{READ}; ls /sized")), "bArow\n");
+    shop.wait_for_output(CONDITIONS, "ClaimsDifferInTime");
 }
 
 fn restore_into_new_claims(shop: &Shop, backup: &str) {
@@ -192,11 +194,23 @@ fn restore_into_new_claims(shop: &Shop, backup: &str) {
     shop.assert_refused(&format!("-n default volume restore plain --backup {backup}"), "no backup");
 }
 
-fn bring_back_a_deleted_namespace(shop: &Shop) {
+fn restore_both_claims(shop: &Shop) {
+    shop.run("db-0", "printf C >/sized/row");
+    shop.ctl("volume restore plain --all-claims");
+
+    assert_eq!(shop.run("db-0", &format!("{READ}; printf b >/plain/row")), "aA");
+    eventually("the claims agree in time", || shop.ctl(CONDITIONS).is_empty().then_some(()));
+}
+
+fn bring_back_a_deleted_namespace(shop: &Shop, backup: &str) {
     shop.ctl("delete namespace shop");
     shop.ctl("volume undelete sized");
     shop.ctl("volume undelete plain --to latest");
-    shop.ctl("volume restore plain");
+    shop.ctl(&format!("volume restore plain --backup {backup}"));
+    assert_eq!(
+        shop.ctl("get pvc -l chart=shop -o jsonpath={.items[*].metadata.name}"),
+        "plain sized"
+    );
 
     // No pod has mounted the image.
     shop.ctl("volume backup sized");
@@ -208,6 +222,7 @@ fn bring_back_a_deleted_namespace(shop: &Shop) {
     assert_eq!(shop.run("reader", "cat /latest/row; ls -A /clone"), "b");
     assert_eq!(shop.run("db-0", READ), "aA");
 
+    shop.wait_for_output("get events --field-selector reason=EarlierDataExists", "clone");
     shop.ctl("delete pod/reader pvc/latest pvc/clone --wait=false");
 }
 
@@ -230,6 +245,7 @@ fn back_up_on_a_schedule(shop: &Shop) {
     shop.start_master("2s");
 
     let first = shop.wait_for_backup("plain", "Scheduled");
+    shop.run("db-0", ": >/plain/changed");
     eventually("a later backup has replaced the first", || {
         let backups = shop.backups("plain", "Scheduled");
         (!backups.is_empty() && !backups.contains(&first)).then_some(())

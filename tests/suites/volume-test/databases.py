@@ -14,10 +14,12 @@ PLAIN_CLASS = "plain"
 STANDBY_CLASS = "standby"
 STANDBY_SECONDS = 60
 
-# Frequent checkpoints make the tables' files change during backups, and not only the log.
+# Frequent checkpoints make the tables' files change during backups, and not only the log. With a separate
+# claim for the log, the cache is smaller than the tables, so that both claims change all the time.
 POSTGRES = """
 if [ ! -e /data/pg ]; then
-  initdb --data-checksums --auth trust /data/pg
+  initdb --data-checksums --auth trust $([ -d /wal ] && echo --waldir /wal/pg) /data/pg
+  [ ! -d /wal ] || echo 'shared_buffers = 4MB' >>/data/pg/postgresql.conf
   echo 'host all all all trust' >>/data/pg/pg_hba.conf
 fi
 exec postgres -D /data/pg -h '*' -k /tmp -c checkpoint_timeout=30s -c jit=off
@@ -71,6 +73,12 @@ class Database:
     script: str
     # The host through which the API and the Service are reached.
     entry: int = 1
+    has_wal_claim: bool = False
+
+    @property
+    def claims(self) -> dict[str, str]:
+        """The claims' names, by the directories on which they are mounted."""
+        return {"data": self.name} | ({"wal": f"{self.name}-wal"} if self.has_wal_claim else {})
 
     @property
     def pod(self) -> str:
@@ -82,8 +90,8 @@ class Database:
     def get(self, *what: str) -> Any:
         return json.loads(self.kubectl("get", "-o", "json", *what))
 
-    def create(self, version: str, kind: str, spec: dict[str, Any]) -> None:
-        manifest = {"apiVersion": version, "kind": kind, "metadata": {"name": self.name}, "spec": spec}
+    def create(self, version: str, kind: str, spec: dict[str, Any], name: str = "") -> None:
+        manifest = {"apiVersion": version, "kind": kind, "metadata": {"name": name or self.name}, "spec": spec}
         self.kubectl("create", "--validate=false", "-f", "-", stdin=json.dumps(manifest))
 
     def ctl(self, *arguments: str) -> str:
@@ -105,7 +113,8 @@ class Database:
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
 
         self.kubectl("cordon", *others)
-        self.create("v1", "PersistentVolumeClaim", {**claim, "storageClassName": class_name})
+        for name in self.claims.values():
+            self.create("v1", "PersistentVolumeClaim", {**claim, "storageClassName": class_name}, name)
         self.start()
         self.kubectl("uncordon", *others)
 
@@ -123,7 +132,7 @@ class Database:
             "imagePullPolicy": "Never",
             "command": ["sh", "-ec", self.script],
             "env": [{"name": "PGHOST", "value": "/tmp"}],
-            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+            "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in self.claims],
         }
         if self.script == POSTGRES:
             container["readinessProbe"] = {"tcpSocket": {"port": 5432}, "periodSeconds": 1}
@@ -132,7 +141,7 @@ class Database:
             "containers": [container],
             "securityContext": {"runAsUser": 70, "runAsGroup": 70},
             "terminationGracePeriodSeconds": 30 if self.script == POSTGRES else 1,
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": self.name}}],
+            "volumes": [{"name": name, "persistentVolumeClaim": {"claimName": it}} for name, it in self.claims.items()],
         }
         labels = {"app": self.name}
         template = {"metadata": {"labels": labels}, "spec": pod}
@@ -141,7 +150,7 @@ class Database:
         eventually(lambda: self.execute("pg_isready" if self.script == POSTGRES else "true"))
 
     def remove(self) -> None:
-        self.kubectl("delete", "--ignore-not-found", "--wait=false", "statefulset,service,pvc", self.name)
+        self.kubectl("delete", "--ignore-not-found", "--wait=false", "statefulset,service,pvc", *self.claims.values())
 
     @contextmanager
     def restored(self, backup: str) -> Iterator["Database"]:

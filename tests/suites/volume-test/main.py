@@ -2,10 +2,13 @@
 
 import argparse
 import os
+import random
 import secrets
+import shutil
 import statistics
 import time
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +24,7 @@ from databases import (
 )
 from harness.checks import eventually, require, run, run_main, step
 from harness.cluster import Cluster, Host, running_cluster
-from load import CLIENT_ROOT, under_load
+from load import CLIENT_ROOT, Load, under_load
 
 REPOSITORY = Path(os.environ["WORK"]) / "repository"
 PASSWORD_FILE = Path(os.environ["WORK"]) / "password"
@@ -126,6 +129,8 @@ def wait_for_next_standby_copy(database: Database) -> None:
 
 def set_aside_copy(database: Database, host: Host) -> str:
     copies = [item["spec"] for item in database.get("volumebackups")["items"]]
+    # Until it is retired, the directory itself is listed, under another ID.
+    copies = [it for it in copies if (host.directory / "data/storage/.copies/kept" / it["id"]).exists()]
     ids = [it["id"] for it in copies if (it["type"], it["claim"], it["node"]) == ("SetAside", database.name, host.name)]
     require(len(ids) == 1, f"{host.name} has not set one copy aside: {copies}")
     return str(ids[0])
@@ -172,13 +177,72 @@ def test_failover(cluster: Cluster, options: argparse.Namespace) -> None:
     database.remove()
 
 
-PARTS = {"backups": test_backups, "move": test_move, "failover": test_failover}
+def cut_power(database: Database, load: Load, since: float) -> tuple[set[int], float]:
+    """Returns the commits after `since` that must have survived, and how long the database was down."""
+    host = int(database.node().removeprefix("host"))
+    conditions = database.get("pvc", database.name)["status"]["conditions"]
+    copied = next(it["lastProbeTime"] for it in conditions if it["type"] == "StandbyReady")
+    copied_at = time.monotonic() - (time.time() - datetime.fromisoformat(copied).timestamp())
+
+    database.cluster.do("power-off", host)
+    cut = time.monotonic()
+    load.wait_for_commits(20)
+    database.cluster.do("power-on", host)
+
+    return load.acknowledged(since) - load.acknowledged(copied_at), load.longest_gap(cut)
+
+
+def test_two_claims(cluster: Cluster, options: argparse.Namespace) -> None:
+    database = Database(cluster, "split", POSTGRES, has_wal_claim=True)
+    database.install(2, STANDBY_CLASS, options.scale)
+    # The clients go through this host, so the database alternates between the other two.
+    database.kubectl("cordon", "host1")
+
+    chance = random.Random(options.seed)
+    outages = []
+    with under_load(database, options.rate) as load:
+        # What the database has kept from before its last start, and the time of that start.
+        known: set[int] = set()
+        since = 0.0
+        for _ in range(2):
+            wait_for_next_standby_copy(database)
+
+        for number in range(1, options.cuts + 1):
+            eventually(lambda: require(standby_time(database), "the standby is not ready"), seconds=300)
+            time.sleep(chance.uniform(0, STANDBY_SECONDS))
+            copied, outage = cut_power(database, load, since)
+            database.check(known | copied)
+            outages.append(outage)
+
+            backup = back_up(database, database.commits())
+            database.query("INSERT INTO ledger VALUES (0)")
+            database.ctl("volume", "restore", database.name, "--all-claims")
+            known = backup.earlier_commits
+            since = time.monotonic()
+
+            load.wait_for_commits(20)
+            database.check(known)
+            require(0 not in database.commits(), "the restore has undone nothing")
+            step(f"Round {number}: down for {outage:.1f} s; sound after the cut and after the restore")
+
+            # Each round leaves two copies of the database, which would fill a small disk.
+            for kept in cluster.directory.glob("hosts/*/data/storage/.copies/kept/*"):
+                shutil.rmtree(kept, ignore_errors=True)
+
+    print(f"two claims: down for a median of {statistics.median(outages):.1f} s, and at most {max(outages):.1f} s")
+    database.kubectl("uncordon", "host1")
+    database.remove()
+
+
+PARTS = {"backups": test_backups, "move": test_move, "failover": test_failover, "two-claims": test_two_claims}
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/volume-test", description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART", help=", ".join(PARTS))
     parser.add_argument("--backups", type=int, default=20, help="backups of each database (default: 20)")
+    parser.add_argument("--cuts", type=int, default=20, help="power cuts and restores of two claims (default: 20)")
+    parser.add_argument("--seed", type=int, default=1, help="chooses the times of the power cuts (default: 1)")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale, in units of 15 MB (default: 10)")
     parser.add_argument("--rate", type=int, default=100, help="pgbench's transactions a second (default: 100)")
     parser.add_argument("--keep", action="store_true", help="keep the cluster afterwards")

@@ -54,6 +54,7 @@ export interface VolumeBackup extends KubeObject {
     node: string;
     bytes?: number;
     expires?: string;
+    companions?: string[];
   };
 }
 
@@ -63,6 +64,7 @@ export interface VolumeOperation extends KubeObject {
     claim: string;
     backup?: string;
     to?: string;
+    allClaims?: boolean;
   };
   status?: {
     phase?: "Pending" | "Running" | "Succeeded" | "Failed";

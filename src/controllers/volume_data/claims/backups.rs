@@ -4,13 +4,20 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::plan::{Health, Plan};
+use super::plan::{Health, Plan, remove_condition, set_condition};
 use crate::controllers::volume_data::error::Error;
-use crate::controllers::volume_data::lanes::Lane;
-use crate::controllers::volume_data::settings::BackupSchedule;
+use crate::controllers::volume_data::lanes::{Lane, LaneJob};
+use crate::controllers::volume_data::planner::copy::DataCopy;
+use crate::controllers::volume_data::repository::backed_up_with;
+use crate::controllers::volume_data::settings::{BackupSchedule, time_between};
+use crate::controllers::volume_data::state::State;
+use crate::controllers::volume_data::volume::is_opted_out;
 use crate::model::storage::is_ephemeral;
-use crate::model::volume_operations::{BACKED_UP, BACKUP_SCHEDULE, claim_condition, is_held};
-use crate::reconcile::Object;
+use crate::model::volume_copies::origin_of;
+use crate::model::volume_operations::{
+    BACKED_UP, BACKUP_SCHEDULE, Ownership, claim_condition, is_held,
+};
+use crate::reconcile::{Change, Object, ObjectKey};
 
 /// A claim's own schedule cannot start backups more often.
 const OWN_INTERVAL_MIN: Duration = Duration::from_secs(60);
@@ -21,7 +28,7 @@ const DELAY_MAX: Duration = Duration::from_secs(6 * 3600);
 pub(super) fn plan(plan: &mut Plan) {
     let claim = &plan.volume.claim;
     let own = claim.annotation(BACKUP_SCHEDULE).map(str::parse::<BackupSchedule>);
-    let is_off = matches!(&own, Some(Ok(schedule)) if schedule.next(plan.now).is_none());
+    let is_off = plan.volume.is_opted_out() || plan.planner.identity.is_rehearsal;
     if is_off || (own.is_none() && is_ephemeral(claim)) {
         plan.remove_condition(BACKED_UP);
         return;
@@ -58,6 +65,35 @@ pub(super) fn plan(plan: &mut Plan) {
     follow(plan, &settings.schedule, problem);
 }
 
+/// Tells a claim of another kind of volume that it does not get the backups that it asks for.
+pub(super) fn plan_unsupported(state: &State, key: &ObjectKey) -> Vec<Change> {
+    let Some(claim) = state.caches.claims.get_by_key(key) else { return Vec::new() };
+    if state.caches.bound_volume(&claim).is_none_or(|volume| origin_of(&volume).is_some()) {
+        return Vec::new();
+    }
+    if claim.annotation(BACKUP_SCHEDULE).is_none() || is_opted_out(&claim) {
+        return Vec::from_iter(remove_condition(&claim, BACKED_UP));
+    }
+
+    let message = format!(
+        "only local-path volumes are backed up: put the data in such a claim with `clusterd ctl volume \
+         import`, or back it up in another way and remove {BACKUP_SCHEDULE}"
+    );
+    let health = Health::Bad { reason: "BackupUnsupported", message };
+    set_condition(&claim, BACKED_UP, &health, None, state.clock.now())
+}
+
+/// Another cluster's backup is none of this volume, unless it is from before the two parted.
+fn is_own_backup(plan: &Plan, copy: &DataCopy) -> bool {
+    let is_own = match plan.planner.ownership(copy) {
+        Ownership::Own => true,
+        Ownership::Inherited => time_between(copy.time, plan.now) > plan.state.started.elapsed(),
+        Ownership::Foreign => false,
+    };
+
+    is_own && copy.is_backup() && copy.origin.handle == plan.volume.origin.handle
+}
+
 fn report_unusable_repository(plan: &mut Plan, error: &Error) {
     let old = claim_condition(&plan.volume.claim, BACKED_UP);
     let newest = old.and_then(|old| old.last_probe_time.as_ref()).map(|time| time.0);
@@ -72,17 +108,21 @@ fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
 
     // A backup has its node's time. With this leader's own record, a wrong clock there changes no schedule.
     let started = history.succeeded_at.filter(|started| *started <= plan.now);
-    let newest = plan.state.catalog.newest_backup(&volume.origin, plan.now).max(started);
+    let backups = plan.planner.copies.iter().filter(|copy| is_own_backup(plan, copy));
+    let newest =
+        backups.map(|backup| backup.time).filter(|time| *time <= plan.now).max().max(started);
 
     let created = volume.object.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let last = newest.or(created.filter(|created| *created <= plan.now)).unwrap_or_default();
     let due = schedule.next(last).filter(|_| volume.has_held_data());
 
-    if due.is_some_and(|due| plan.has_passed(Duration::ZERO, due)) && !is_held(&volume.object) {
-        plan.jobs.push(Lane::Backup);
+    let may_start = !is_held(&volume.object) && !volume.is_unverified();
+    if due.is_some_and(|due| plan.has_passed(Duration::ZERO, due)) && may_start {
+        plan.jobs.push(LaneJob { lane: Lane::Backup, claims: backed_up_with(plan.unit, volume) });
     }
 
-    let failure = history.error.map(|message| Health::Bad { reason: "BackupFailed", message });
+    let error = history.error.or(plan.unit.check_size().err().map(|error| error.to_string()));
+    let failure = error.map(|message| Health::Bad { reason: "BackupFailed", message });
     let by_age = due.map(|due| health_by_age(plan, schedule, due, newest.is_some()));
     match failure.or(problem).or(by_age) {
         Some(health) => plan.set_condition(BACKED_UP, &health, newest),
@@ -104,7 +144,13 @@ fn health_by_age(
     }
 
     let delay = schedule.period(due).unwrap_or(DELAY_MAX).clamp(DELAY_MIN, DELAY_MAX);
-    if plan.has_passed(delay, due) {
+
+    // The last leader may have found the volume unchanged since its newest backup.
+    let is_new_leader = plan.state.started.elapsed() < DELAY_MIN;
+    let was_good = old.is_some_and(|old| old.status == "True");
+    if is_new_leader && was_good {
+        plan.requeue_within(DELAY_MIN);
+    } else if plan.has_passed(delay, due) {
         let message = "a backup is overdue: it is still running, or waits for others".to_owned();
         return Health::Bad { reason: "BackupStale", message };
     }

@@ -8,14 +8,15 @@ use serde_json::json;
 
 use super::plan::Plan;
 use crate::client::{ListOptions, Target};
+use crate::controllers::volume_data::commit::Decision;
 use crate::controllers::volume_data::error::Result;
 use crate::controllers::volume_data::lanes::Lane;
 use crate::controllers::volume_data::state::{State, is_active};
+use crate::controllers::volume_data::survey;
 use crate::controllers::volume_data::volume::{FORMER_NODES, LocalVolume, former_nodes_value};
 use crate::model::volume_copies::{KeepReason, Request};
 use crate::model::volume_operations::{HELD_BY, VolumeOperation};
-use crate::reconcile::change::reference_to;
-use crate::reconcile::{EventType, Informer, InformerEvent, Object, ObjectKey};
+use crate::reconcile::{Informer, InformerEvent, Object, ObjectKey};
 
 /// The least time between two jobs. A held volume's pods are down meanwhile.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,13 +27,15 @@ pub(super) fn plan(plan: &mut Plan) {
 
     let is_needed = match volume.object.annotation(HELD_BY) {
         Some(uid) => !state.is_operation_active(&volume.origin.namespace, uid),
+        // The list may come from a snapshot, since when the volume has gone back to such a node.
+        None if volume.is_unverified() => false,
         None => volume.former_nodes().keys().any(|node| state.is_node_up(node)),
     };
 
     // The caches may not show yet what the last job has found or done.
     let last = state.lanes.history(&volume.claim.key(), Lane::CleanUp).succeeded_at;
     if is_needed && last.is_none_or(|last| plan.has_passed(REPEAT_INTERVAL, last)) {
-        plan.jobs.push(Lane::CleanUp);
+        plan.start_alone(Lane::CleanUp);
     }
 }
 
@@ -41,7 +44,10 @@ pub(super) fn left_behind(
     claims: &Informer<PersistentVolumeClaim>,
     event: InformerEvent<'_, VolumeOperation>,
 ) -> Vec<ObjectKey> {
-    let Some(old) = event.old.filter(|old| is_active(old, old.uid())) else { return Vec::new() };
+    // For a deletion, `old` is the final state, which may be marked as deleted already.
+    let Some(old) = event.old.filter(|old| !old.status.phase.is_finished()) else {
+        return Vec::new();
+    };
     if event.new.is_some_and(|new| is_active(new, old.uid())) {
         return Vec::new();
     }
@@ -66,27 +72,45 @@ async fn release_if_abandoned(state: &State, volume: &LocalVolume, uid: &str) ->
         }
     }
 
-    volume.annotate(&state.client, json!({HELD_BY: null})).await
+    let mut held = state.caches.claims.keys();
+    held.retain(|claim| {
+        claim.namespace == volume.origin.namespace
+            && state
+                .cached_volume(claim)
+                .is_some_and(|it| it.object.annotation(HELD_BY) == Some(uid))
+    });
+    held.sort_unstable();
+
+    // Once one of a pod's volumes may be on its new data, the others must follow.
+    let held = LocalVolume::fetch_all(&state.client, &held).await?;
+    match Decision::find(&held, uid).filter(|it| !state.is_node_given_up(&it.node)) {
+        Some(decision) => decision.commit(state, &held).await,
+        None => volume.annotate(&state.client, json!({HELD_BY: null})).await,
+    }
 }
 
 async fn retire_former_data(state: &State, volume: &LocalVolume) -> Result<()> {
     let mut left = volume.former_nodes();
     left.remove(volume.node());
 
-    for (node, reason) in left.clone().into_iter().filter(|(node, _)| state.is_node_up(node)) {
-        let has_data = state.nodes.inspect(&node, &volume.origin).await?.is_present;
+    let volumes = std::slice::from_ref(volume);
+    for (node, planned) in left.clone().into_iter().filter(|(node, _)| state.is_node_up(node)) {
+        let has_data = survey::ask(state, &node, volumes).await?.iter().any(|it| it.is_present);
+        let planner = survey::fresh(state, volumes).await?;
+        let reason = planner.reason_to_keep_former(&survey::facts(state, volume), &node, planned);
+
         state.nodes.run(&node, &Request::Retire(state.keep(&volume.origin, reason))).await?;
+        tracing::info!(claim = %volume.claim.key(), node, ?reason, "retired a volume's former data");
+        survey::read_inventory(state, &node).await?;
         left.remove(&node);
 
         if has_data && reason == KeepReason::SetAside {
             let message = format!(
                 "node {node} is back, and its outdated data is kept aside: see `clusterd ctl volume ls`"
             );
-            let claim = reference_to(&*volume.claim);
-            state.recorder.event(&claim, EventType::Warning, "VolumeDataSetAside", message);
+            state.warn(volume, "VolumeDataSetAside", message);
         }
     }
 
-    let current = volume.refresh(&state.client).await?;
-    current.annotate(&state.client, json!({FORMER_NODES: former_nodes_value(&left)})).await
+    volume.annotate_current(&state.client, json!({FORMER_NODES: former_nodes_value(&left)})).await
 }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod clean_up;
+mod lineage;
 mod plan;
 mod standby;
 mod stranded;
@@ -15,9 +16,11 @@ use k8s_openapi::api::core::v1::Node;
 
 use self::plan::{OPERATION_RETRY, Plan};
 use super::error::Result;
-use super::lanes::Lane;
-use super::repository;
-use super::state::{State, is_out_of_service, is_up};
+use super::lanes::{Lane, LaneJob};
+use super::settings::time_between;
+use super::state::{State, is_up};
+use super::unit::Unit;
+use super::{repository, survey};
 use crate::controllers::common::failover::Failover;
 use crate::model::host_reachability;
 use crate::model::storage::claim_key;
@@ -29,6 +32,8 @@ use crate::reconcile::{Action, Controller, InformerEvent, Object, ObjectKey, Que
 
 /// For how long a host must be unreachable before its volumes fail over automatically.
 const FAILOVER_DELAY: Duration = Duration::from_secs(20);
+/// Lets the cache catch up with the changes of a claim before the other claims of its pod look at it.
+const COMPANION_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct ClaimController {
     state: Arc<State>,
@@ -110,19 +115,29 @@ impl Controller for ClaimController {
         let state = &self.state;
         let Some(volume) = state.cached_volume(key) else {
             state.lanes.forget(key);
+            pass.apply_all(backups::plan_unsupported(state, key)).await?;
             return Ok(Action::Await);
         };
 
-        let mut plan = Plan::new(state, &volume);
+        let unit = Unit::of(state, &volume);
+        let planner = survey::cached(state, &unit.members);
+        let mut plan = Plan::new(state, &volume, &unit, &planner);
+        lineage::plan(&mut plan);
         standby::plan(&mut plan, &self.outages);
         backups::plan(&mut plan);
         clean_up::plan(&mut plan);
         stranded::plan(&mut plan);
         plan_first_restore(&mut plan);
 
-        for lane in plan.jobs {
-            let job = run_job(state.clone(), key.clone(), lane).boxed();
-            state.lanes.start(&state.tasks, key, lane, plan.now, job);
+        for job in &plan.jobs {
+            let work = run_job(state.clone(), key.clone(), job.clone()).boxed();
+            state.lanes.start(&state.tasks, key, job, plan.now, work);
+        }
+
+        // The claims of a pod report on each other.
+        if !plan.changes.is_empty() {
+            let others = unit.members.iter().map(|it| it.claim.key()).filter(|other| other != key);
+            others.for_each(|other| state.lanes.wake(&other, COMPANION_DELAY));
         }
 
         // A status that cannot be written must not delay the next backup.
@@ -146,19 +161,28 @@ fn plan_first_restore(plan: &mut Plan) {
         return plan.requeue_within(OPERATION_RETRY);
     }
 
-    plan.request(OperationSpec {
-        kind: OperationKind::Restore,
-        backup: Some(backup.to_owned()),
-        only_if_missing: true,
-        ..OperationSpec::default()
-    });
+    // Each attempt may write the whole copy, so the pauses double.
+    let created =
+        volume.object.metadata.creation_timestamp.as_ref().map_or(plan.now, |time| time.0);
+    let pause = (time_between(created, plan.now) / 2).max(OPERATION_RETRY);
+
+    plan.request_after(
+        pause,
+        OperationSpec {
+            kind: OperationKind::Restore,
+            backup: Some(backup.to_owned()),
+            only_if_missing: true,
+            ..OperationSpec::default()
+        },
+    );
 }
 
-async fn run_job(state: Arc<State>, claim: ObjectKey, lane: Lane) -> Result<()> {
-    match lane {
-        Lane::Backup => repository::back_up(&state, &claim, false, &|_| ()).await.map(drop),
-        Lane::Standby => standby::update(&state, &claim).await,
+async fn run_job(state: Arc<State>, claim: ObjectKey, job: LaneJob) -> Result<()> {
+    match job.lane {
+        Lane::Backup => repository::back_up(&state, &job.claims, false, &|_| ()).await.map(drop),
+        Lane::Standby => standby::update(&state, &job.claims).await,
         Lane::CleanUp => clean_up::run(&state, &claim).await,
+        Lane::Lineage => lineage::review(&state, &claim).await,
     }
 }
 
@@ -166,6 +190,7 @@ fn changes_health(event: InformerEvent<'_, Node>) -> bool {
     let Some((old, new)) = event.old.zip(event.new) else { return true };
 
     is_up(old) != is_up(new)
-        || is_out_of_service(old) != is_out_of_service(new)
+        || old.spec != new.spec
+        || old.metadata.labels != new.metadata.labels
         || host_reachability::has_changed(event)
 }

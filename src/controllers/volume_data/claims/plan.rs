@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::json;
 
 use crate::client::{PatchKind, Target};
-use crate::controllers::volume_data::lanes::Lane;
+use crate::controllers::volume_data::lanes::{Lane, LaneJob};
+use crate::controllers::volume_data::planner::Planner;
 use crate::controllers::volume_data::settings::time_between;
 use crate::controllers::volume_data::state::State;
+use crate::controllers::volume_data::unit::Unit;
 use crate::controllers::volume_data::volume::LocalVolume;
 use crate::model::volume_operations::{OperationSpec, VolumeOperation, claim_condition};
 use crate::object::{Value, time};
@@ -18,7 +21,7 @@ use crate::reconcile::{Change, EventType, Object};
 /// The time after which an automatic operation that has not helped is requested again.
 pub(super) const OPERATION_RETRY: Duration = Duration::from_secs(30);
 
-/// The state of a claim's backups or of its standby copy.
+/// The state of a claim's backups, its standby copy or its data.
 pub(super) enum Health {
     Good(String),
     /// The first one is still to come.
@@ -32,16 +35,37 @@ pub(super) enum Health {
 pub(super) struct Plan<'a> {
     pub state: &'a State,
     pub volume: &'a LocalVolume,
+    pub unit: &'a Unit,
+    /// It has the unit's copies as the catalog knows them.
+    pub planner: &'a Planner,
     pub now: Timestamp,
-    pub jobs: Vec<Lane>,
+    pub jobs: Vec<LaneJob>,
     pub changes: Vec<Change>,
     pub requeue_after: Option<Duration>,
 }
 
 impl<'a> Plan<'a> {
-    pub fn new(state: &'a State, volume: &'a LocalVolume) -> Self {
+    pub fn new(
+        state: &'a State,
+        volume: &'a LocalVolume,
+        unit: &'a Unit,
+        planner: &'a Planner,
+    ) -> Self {
         let now = state.clock.now();
-        Self { state, volume, now, jobs: Vec::new(), changes: Vec::new(), requeue_after: None }
+        Self {
+            state,
+            volume,
+            unit,
+            planner,
+            now,
+            jobs: Vec::new(),
+            changes: Vec::new(),
+            requeue_after: None,
+        }
+    }
+
+    pub fn start_alone(&mut self, lane: Lane) {
+        self.jobs.push(LaneJob { lane, claims: vec![self.volume.claim.key()] });
     }
 
     pub fn requeue_within(&mut self, delay: Duration) {
@@ -62,63 +86,32 @@ impl<'a> Plan<'a> {
         self.changes.push(Change::event(&*self.volume.claim, EventType::Warning, reason, message));
     }
 
-    /// Sets a condition of the claim, with an event for each new problem.
     pub fn set_condition(&mut self, kind: &str, health: &Health, data_time: Option<Timestamp>) {
-        let [status, reason, message] = match health {
-            Health::Good(message) => ["True", "UpToDate", message],
-            Health::Waiting(message) => ["Unknown", "Waiting", message],
-            Health::Bad { reason, message } => ["False", reason, message],
-        };
-
-        let old = claim_condition(&self.volume.claim, kind).filter(|old| old.status == status);
-        let has_same_message = old.is_some_and(|old| old.message.as_deref() == Some(message));
-        let old_time = old.and_then(|old| old.last_probe_time.as_ref()).map(|it| it.0.as_second());
-        if has_same_message && old_time == data_time.map(Timestamp::as_second) {
-            return;
-        }
-
-        let since = old.and_then(|old| old.last_transition_time.as_ref());
-        self.patch_condition(&json!({
-            "type": kind,
-            "status": status,
-            "reason": reason,
-            "message": message,
-            "lastProbeTime": data_time.map(time::seconds),
-            "lastTransitionTime": time::seconds(since.map_or(self.now, |since| since.0)),
-        }));
-
-        if matches!(health, Health::Bad { .. }) && !has_same_message {
-            self.warn(reason, message);
-        }
+        self.changes.extend(set_condition(&self.volume.claim, kind, health, data_time, self.now));
     }
 
     /// Returns whether the claim had the condition.
     pub fn remove_condition(&mut self, kind: &str) -> bool {
-        let exists = claim_condition(&self.volume.claim, kind).is_some();
-        if exists {
-            self.patch_condition(&json!({"type": kind, "$patch": "delete"}));
-        }
-
+        let change = remove_condition(&self.volume.claim, kind);
+        let exists = change.is_some();
+        self.changes.extend(change);
         exists
-    }
-
-    fn patch_condition(&mut self, condition: &Value) {
-        let claim = &self.volume.claim;
-        let body = json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}});
-
-        let target = claim.target().sub("status");
-        self.changes.push(Change::Patch { target, kind: PatchKind::Strategic, body });
     }
 
     /// Has an operation run for the claim. Its fixed name keeps it from running twice at once.
     pub fn request(&mut self, spec: OperationSpec) {
+        self.request_after(OPERATION_RETRY, spec);
+    }
+
+    /// Like [`Self::request`], with another `pause` after an operation that has not helped.
+    pub fn request_after(&mut self, pause: Duration, spec: OperationSpec) {
         let claim = &self.volume.claim;
         let name = format!("{:?}-{}", spec.kind, claim.uid()).to_lowercase();
         self.requeue_within(OPERATION_RETRY);
 
         if let Some(earlier) = self.state.operations.get(claim.namespace(), &name) {
             let finished = earlier.status.completion_time;
-            if !finished.is_some_and(|finished| self.has_passed(OPERATION_RETRY, finished)) {
+            if !finished.is_some_and(|finished| self.has_passed(pause, finished)) {
                 return;
             }
             self.changes.push(Change::delete(&*earlier));
@@ -136,4 +129,52 @@ impl<'a> Plan<'a> {
         let target = Target::all(&VolumeOperation::gvr(), claim.namespace());
         self.changes.push(Change::Create { target, object });
     }
+}
+
+/// Sets a condition of a claim, with an event for each new problem.
+pub(super) fn set_condition(
+    claim: &PersistentVolumeClaim,
+    kind: &str,
+    health: &Health,
+    data_time: Option<Timestamp>,
+    now: Timestamp,
+) -> Vec<Change> {
+    let [status, reason, message] = match health {
+        Health::Good(message) => ["True", "UpToDate", message],
+        Health::Waiting(message) => ["Unknown", "Waiting", message],
+        Health::Bad { reason, message } => ["False", reason, message],
+    };
+
+    let old = claim_condition(claim, kind).filter(|old| old.status == status);
+    let has_same_message = old.is_some_and(|old| old.message.as_deref() == Some(message));
+    let old_time = old.and_then(|old| old.last_probe_time.as_ref()).map(|it| it.0.as_second());
+    if has_same_message && old_time == data_time.map(Timestamp::as_second) {
+        return Vec::new();
+    }
+
+    let since = old.and_then(|old| old.last_transition_time.as_ref());
+    let condition = json!({
+        "type": kind,
+        "status": status,
+        "reason": reason,
+        "message": message,
+        "lastProbeTime": data_time.map(time::seconds),
+        "lastTransitionTime": time::seconds(since.map_or(now, |since| since.0)),
+    });
+
+    let mut changes = vec![patch_condition(claim, &condition)];
+    if matches!(health, Health::Bad { .. }) && !has_same_message {
+        changes.push(Change::event(claim, EventType::Warning, reason, message));
+    }
+    changes
+}
+
+pub(super) fn remove_condition(claim: &PersistentVolumeClaim, kind: &str) -> Option<Change> {
+    claim_condition(claim, kind)?;
+    Some(patch_condition(claim, &json!({"type": kind, "$patch": "delete"})))
+}
+
+fn patch_condition(claim: &PersistentVolumeClaim, condition: &Value) -> Change {
+    let body = json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}});
+    Change::Patch { target: claim.target().sub("status"), kind: PatchKind::Strategic, body }
 }

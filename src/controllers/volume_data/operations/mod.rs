@@ -7,6 +7,7 @@ mod destination;
 mod relocate;
 mod restore;
 mod run;
+mod staging;
 mod switch;
 
 use std::collections::{HashMap, HashSet};
@@ -16,14 +17,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio_util::sync::DropGuard;
+use tracing::Instrument;
 
 use self::run::Run;
-use super::catalog::short_id;
-use super::error::Result;
+use super::error::{Error, Result};
 use super::lanes::Lane;
+use super::planner::copy::short_id;
 use super::repository;
 use super::settings::time_between;
 use super::state::State;
+use super::unit::Unit;
+use super::volume::LocalVolume;
 use crate::model::volume_operations::{OperationKind, Phase, VolumeOperation};
 use crate::object::status;
 use crate::reconcile::change::Pass;
@@ -87,8 +91,10 @@ impl OperationController {
         let guard = stop.clone().drop_guard();
 
         let run = Run::new(self.state.clone(), operation.clone());
+        let span = tracing::info_span!("volume operation", name = %operation.key());
         self.state.tasks.spawn_once(format!("volume operation {}", operation.key()), async move {
-            stop.run_until_cancelled(run.report(Box::pin(attempt_with_retries(&run)))).await;
+            let work = run.report(Box::pin(attempt_with_retries(&run)));
+            stop.run_until_cancelled(work).instrument(span).await;
         });
         guard
     }
@@ -150,6 +156,10 @@ async fn attempt_with_retries(run: &Run) -> Result<String> {
 
 /// Returns a description of the result.
 async fn attempt(run: &Run) -> Result<String> {
+    if run.status().cluster != Some((run.state.identity)().id) {
+        return Err(Error::OtherCluster);
+    }
+
     match run.spec().kind {
         OperationKind::Backup => back_up(run).await,
         OperationKind::Restore | OperationKind::Undelete => restore::restore(run).await,
@@ -163,11 +173,30 @@ async fn back_up(run: &Run) -> Result<String> {
     let claim = run.claim();
     run.step(format!("backing up claim {}", claim.name));
 
-    let _lane = state.lanes.enter(&claim, Lane::Backup).await;
-    let backup = repository::back_up(state, &claim, true, &|it| run.set_progress(it)).await?;
-    state.lanes.clear_history(&claim, Lane::Backup);
+    repository::check_ready(state)?;
+    let volume = LocalVolume::fetch(&state.client, &claim).await?;
+    let claims = repository::backed_up_with(&Unit::of(state, &volume), &volume);
 
-    let id = short_id(&backup);
-    run.update(|status| status.backup = Some(id.clone()));
-    Ok(format!("made backup {id} of claim {}", claim.name))
+    let mut lanes = Vec::new();
+    for member in &claims {
+        lanes.push(state.lanes.enter(member, Lane::Backup).await);
+    }
+    let backups = repository::back_up(state, &claims, true, &|it| run.set_progress(it)).await?;
+    claims.iter().for_each(|member| state.lanes.clear_history(member, Lane::Backup));
+
+    let own = backups.iter().find(|backup| backup.origin.claim == claim.name);
+    let id = short_id(&own.ok_or_else(|| Error::Changed(claim.name.clone()))?.id);
+    run.update(|status| {
+        status.backup = Some(id.clone());
+        status.claims = claims.iter().map(|member| member.name.clone()).collect();
+    });
+
+    let others: Vec<_> =
+        claims.iter().filter(|it| **it != claim).map(|it| it.name.as_str()).collect();
+    Ok(match others[..] {
+        [] => format!("made backup {id} of claim {}", claim.name),
+        _ => {
+            format!("made backup {id} of claim {}, together with {}", claim.name, others.join(", "))
+        }
+    })
 }

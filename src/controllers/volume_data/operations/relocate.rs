@@ -1,165 +1,230 @@
-//! Moves volumes to another node, with their own node's help or without it.
-
-use std::collections::BTreeSet;
+//! Moves a pod's volumes to another node, with their own node's help or without it.
 
 use super::run::Run;
 use super::switch::Switch;
-use crate::controllers::volume_data::calls::{CopyEnd, Work};
-use crate::controllers::volume_data::error::{Error, Result, Unfit};
+use crate::controllers::volume_data::calls::Work;
+use crate::controllers::volume_data::commit::Decision;
+use crate::controllers::volume_data::error::Result;
 use crate::controllers::volume_data::placement::Placement;
-use crate::controllers::volume_data::state::State;
+use crate::controllers::volume_data::planner::live::Arrival;
+use crate::controllers::volume_data::planner::promote::Refusal;
+use crate::controllers::volume_data::space::{Reservation, image_bytes};
+use crate::controllers::volume_data::unit::{self, Unit, names};
 use crate::controllers::volume_data::volume::{LocalVolume, Standby};
-use crate::model::storage::is_ephemeral;
-use crate::model::volume_copies::{Candidate, KeepReason, Request, Slot};
+use crate::controllers::volume_data::{generations, replicas, survey};
+use crate::model::volume_copies::{Candidate, KeepReason, Slot};
 use crate::model::volume_operations::HELD_BY;
 use crate::object::time;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::Object;
+use crate::volume_data::job::Origin;
 
 pub(super) async fn move_volumes(run: &Run) -> Result<String> {
     let state = &run.state;
-    let namespace = run.claim().namespace;
-    let target = match run.status().node {
-        Some(target) => target,
+    let mut switch = match Switch::chosen(run).await? {
+        Some(switch) => switch,
         None => plan_move(run).await?,
     };
-    run.step(format!("preparing the move to node {target}"));
-    run.save().await?;
+    run.step(format!("preparing the move to node {}", switch.target));
+    switch.save().await?;
 
-    let claims = run.status().claims;
-    let mut lanes = Vec::new();
-    let mut switches = Vec::new();
-    for name in &claims {
-        let claim = ObjectKey::new(&namespace, name);
-        lanes.push(state.lanes.take_over(&claim).await);
+    let claims = names(&switch.volumes);
+    let _lanes = state.lanes.take_over(&run.keys(&claims)).await;
+    switch.volumes = LocalVolume::fetch_all(&state.client, &run.keys(&claims)).await?;
+    switch.volumes.retain(|volume| volume.node() != switch.target);
 
-        let volume = LocalVolume::fetch(&state.client, &claim).await?;
-        if volume.node() != target {
-            switches.push(Switch { run, volume, target: &target });
-        }
-    }
-
-    let _turn = state.nodes.turn(&target, Work::RestoreOrMove, &namespace).await;
-    copy_and_promote(run, &switches).await?;
-    for switch in &switches {
+    if switch.is_promoted(run.uid()).await? {
         switch.commit(KeepReason::Moved).await?;
+    } else {
+        switch.check().await?;
+        adopt_or_copy(&switch).await?;
     }
-
-    Ok(format!("the data of {} is on node {target}", claims.join(", ")))
+    Ok(format!("the data of {} is on node {}", claims.join(", "), switch.target))
 }
 
-/// Chooses the node and the claims, and notes both in the status.
-async fn plan_move(run: &Run) -> Result<String> {
+async fn plan_move(run: &Run) -> Result<Switch<'_>> {
     let state = &run.state;
     let volume = LocalVolume::fetch(&state.client, &run.claim()).await?;
+
+    // A pod cannot run with its volumes on two nodes.
+    let volumes = unit::connected(state, &volume, usize::MAX);
+    let placement = Placement::of(state, &volumes);
     let target = match &run.spec().node {
-        Some(node) => node.clone(),
+        Some(node) if volumes.iter().all(|volume| volume.node() == node) => node.clone(),
+        Some(node) => placement.check(node).map(|()| node.clone())?,
         None => {
             let standby = volume.standby().map(|standby| standby.node);
-            placement_of(state, &volume).choose(volume.node(), standby.as_deref())?
+            placement.choose(volume.node(), standby.as_deref())?
         }
     };
 
-    // A pod cannot run with its volumes on two nodes.
-    let mut claims = BTreeSet::new();
-    let mut found = vec![volume];
-    while let Some(volume) = found.pop() {
-        if !claims.insert(volume.origin.claim.clone()) {
-            continue;
-        }
-        if volume.node() != target {
-            placement_of(state, &volume).check(&target)?;
-        }
+    Ok(Switch { run, volumes, target })
+}
 
-        let companions = state.companions(&volume.claim.key());
-        found.extend(companions.into_iter().filter(|other| !is_ephemeral(&other.claim)));
-    }
+async fn adopt_or_copy(switch: &Switch<'_>) -> Result<()> {
+    let Switch { run, volumes, target } = switch;
+    let state = &run.state;
 
-    run.update(|status| {
-        status.node = Some(target.clone());
-        status.claims = claims.into_iter().collect();
+    // The data is there already if the volumes' host has joined again under another name.
+    let planner = survey::fresh(state, volumes).await?;
+    let found = survey::facts_of_all(state, volumes).into_iter().map(|volume| {
+        planner
+            .adoptable(&volume)
+            .into_iter()
+            .find(|copy| copy.node == *target)
+            .map(Arrival::Relocated)
     });
-    Ok(target)
-}
-
-fn placement_of<'a>(state: &'a State, volume: &LocalVolume) -> Placement<'a> {
-    Placement::new(state, &volume.claim.key(), &volume.origin.storage_class)
-}
-
-async fn copy_and_promote(run: &Run, switches: &[Switch<'_>]) -> Result<()> {
-    let mut pending = Vec::new();
-    for switch in switches {
-        if switch.is_promoted().await? {
-            continue;
-        }
-        if !run.state.is_node_up(switch.volume.node()) {
-            return Err(Error::NodeDown(switch.volume.node().to_owned()));
-        }
-
-        switch.check().await?;
-        pending.push(switch);
+    let found: Option<Vec<_>> = found.collect();
+    if let Some(arrivals) = found.filter(|_| run.spec().node.is_some()) {
+        return switch.adopt(arrivals).await;
     }
+
+    let mut origins = Vec::new();
+    for volume in volumes {
+        origins.push(generations::verify(state, volume).await?);
+    }
+    let planner = survey::cached(state, volumes);
+    copy_and_promote(switch, &origins).await?;
+    switch.commit(KeepReason::Moved).await?;
+
+    let facts = survey::facts_of_all(state, volumes);
+    let sources =
+        facts.iter().map(|it| planner.live_data(it).map_or(Arrival::Found, Arrival::Relocated));
+    switch.begin_generations(sources.collect()).await
+}
+
+async fn copy_and_promote(switch: &Switch<'_>, origins: &[Origin]) -> Result<()> {
+    let Switch { run, volumes, target } = switch;
+    let state = &run.state;
+
+    let _turn = state.nodes.turn(target, Work::RestoreOrMove, &run.claim().namespace).await;
+    replicas::protect(state, volumes, target).await?;
+    let _space = reserve_space(switch).await?;
 
     // The second round takes what has changed during the long first one.
-    for step in ["copying", "copying the changes of"] {
-        for switch in pending.iter().filter(|it| it.volume.object.annotation(HELD_BY).is_none()) {
-            copy(switch, step, false).await?;
-        }
+    if volumes.iter().all(|volume| volume.object.annotation(HELD_BY).is_none()) {
+        copy(switch, origins, "copying", false).await?;
+        copy(switch, origins, "copying the changes of", false).await?;
     }
 
-    for switch in &pending {
-        switch.stop_pods().await?;
-    }
-    for switch in &pending {
-        copy(switch, "copying the last changes of", true).await?;
-    }
-    for switch in &pending {
-        switch.promote(Candidate::Slot(Slot::Replica), run.uid()).await?;
-    }
-    Ok(())
+    switch.stop_pods().await?;
+    copy(switch, origins, "copying the last changes of", true).await?;
+
+    let candidates = vec![Candidate::Slot(Slot::Replica); volumes.len()];
+    switch.promote(candidates, KeepReason::SetAside, run.uid()).await
 }
 
-async fn copy(switch: &Switch<'_>, step: &str, is_final: bool) -> Result<()> {
-    let Switch { run, volume, target } = switch;
-    run.step(format!("{step} claim {} to node {target}", volume.origin.claim));
+async fn reserve_space<'a>(switch: &Switch<'a>) -> Result<Option<Reservation<'a>>> {
+    let state = &*switch.run.state;
+    let target = &switch.target;
+    let inventory = state.catalog.inventory_of(target);
 
-    let send = Request::Send { volume: volume.origin.clone(), is_final };
-    let receive = Request::Receive { volume: volume.origin.clone(), slot: Slot::Replica };
+    let mut bytes = 0_u64;
+    for LocalVolume { origin, .. } in &switch.volumes {
+        let has_standby = inventory.standbys.iter().any(|it| it.origin.handle == origin.handle);
+        let has_replica = inventory.replicas.iter().any(|it| it.handle == origin.handle);
 
-    let from = CopyEnd { node: volume.node(), request: send };
-    let to = CopyEnd { node: target, request: receive };
-    run.state.nodes.copy(from, to, &|progress| run.set_progress(progress)).await
+        let whole = state.measure(&origin.node, origin, None).await?;
+        let there = match has_standby {
+            true => state.measure(target, origin, Some(Candidate::Slot(Slot::Replica))).await?,
+            // An interrupted copy goes on, and stops by itself before the disk is full.
+            false if has_replica => whole,
+            false => 0,
+        };
+
+        // The node has already set room aside for the image of a standby copy.
+        let image = if has_standby { 0 } else { image_bytes(origin) };
+        bytes = bytes.saturating_add(whole.saturating_sub(there)).saturating_add(image);
+    }
+
+    state.reserve(target, bytes).await
+}
+
+async fn copy(switch: &Switch<'_>, origins: &[Origin], step: &str, is_final: bool) -> Result<()> {
+    let Switch { run, target, .. } = switch;
+    for batch in replicas::batches(&run.state, origins, target) {
+        let claims: Vec<_> = batch.iter().map(|origin| origin.claim.as_str()).collect();
+        run.step(format!("{step} claim {} to node {target}", claims.join(", ")));
+
+        replicas::copy(&run.state, &batch, target, is_final, &|it| run.set_progress(it)).await?;
+    }
+
+    Ok(())
 }
 
 pub(super) async fn fail_over(run: &Run) -> Result<String> {
     let state = &run.state;
-    let claim = run.claim();
-    let _lanes = state.lanes.take_over(&claim).await;
+    let volume = LocalVolume::fetch(&state.client, &run.claim()).await?;
+    let unit = Unit::of(state, &volume);
+    unit.check_size()?;
 
-    let volume = LocalVolume::fetch(&state.client, &claim).await?;
-    if run.status().node.as_deref() == Some(volume.node()) {
-        return Ok(format!("claim {} has failed over to node {}", claim.name, volume.node()));
-    }
+    let chosen = Switch::chosen(run).await?;
+    let claims = names(chosen.as_ref().map_or(&unit.members, |switch| &switch.volumes));
+    let _lanes = state.lanes.take_over(&run.keys(&claims)).await;
+    let volumes = LocalVolume::fetch_all(&state.client, &run.keys(&claims)).await?;
 
-    let Some(Standby { node, time: Some(copied) }) = volume.standby() else {
-        return Err(Error::NoStandby(claim.name));
+    let done = |node: &str| match claims.as_slice() {
+        [claim] => format!("claim {claim} has failed over to node {node}"),
+        _ => format!("the set of claims {} has failed over to node {node}", claims.join(", ")),
     };
-    if !state.is_node_up(&node) {
-        return Err(Error::UnfitNode { node, reason: Unfit::Down });
+    if let Some(decision) = Decision::find(&volumes, run.uid()) {
+        decision.commit(state, &volumes).await?;
+        return Ok(done(&decision.node));
     }
 
-    let switch = Switch { run, volume, target: &node };
-    if switch.has_live_data().await? {
-        return Err(Error::NodeWorks(switch.volume.origin.node));
+    // The operation for another claim of the pod may have come first.
+    let node = volumes[0].node();
+    let has_left = run.status().node.as_deref() == Some(node)
+        || node != volume.node()
+        || has_failed_over_as_set(run, &volumes).await?;
+    if has_left && volumes.iter().all(|volume| volume.node() == node) {
+        return Ok(done(node));
     }
 
-    // The pods go only once the copy is known to be usable, because a host that is merely cut off runs them
-    // still. The token is the copy's, so that a later operation can finish what this one began.
-    run.update(|status| status.node = Some(node.clone()));
+    let Some(Standby { node, time: Some(copied) }) = volumes[0].standby() else {
+        return Err(Refusal::NoStandby(claims[0].clone()).into());
+    };
+
+    // The token is the copy's, so that a later operation can finish what this one began.
+    let switch = Switch { run, volumes, target: node };
+    promote_standbys(&switch, &format!("standby-{}", copied.as_nanosecond())).await?;
+    Ok(format!("{}, with its data of {}", done(&switch.target), time::seconds(copied)))
+}
+
+/// A script may fail over a pod's claims one after the other.
+async fn has_failed_over_as_set(run: &Run, volumes: &[LocalVolume]) -> Result<bool> {
+    let state = &run.state;
+    let has_left_data =
+        volumes[0].former_nodes().into_values().any(|it| it == KeepReason::SetAside);
+    if volumes.len() == 1 || !has_left_data || run.spec().force {
+        return Ok(false);
+    }
+
+    let planner = survey::fresh(state, volumes).await?;
+    Ok(planner.check_loss(&survey::facts_of_all(state, volumes)).is_err())
+}
+
+async fn promote_standbys(switch: &Switch<'_>, token: &str) -> Result<()> {
+    let Switch { run, volumes, target } = switch;
+    let state = &run.state;
+    let facts = survey::facts_of_all(state, volumes);
+
+    // A node whose disk hangs would never answer.
+    if !run.spec().force {
+        survey::fresh(state, volumes).await?.check_loss(&facts)?;
+        Placement::of(state, volumes).for_standby().check(target)?;
+    }
+
+    let is_promoted = switch.is_promoted(token).await?;
+    let planner = survey::cached(state, volumes);
+    let standbys = if is_promoted { Vec::new() } else { planner.standby_set(&facts)? };
+
+    // The pods go only once the copies are known to be usable, because a host that is merely cut off runs
+    // them still.
+    switch.save().await?;
     switch.hold().await?;
-    let token = format!("standby-{}", copied.as_nanosecond());
-    switch.promote(Candidate::Slot(Slot::Replica), &token).await?;
+    let candidates = vec![Candidate::Slot(Slot::Replica); volumes.len()];
+    switch.promote(candidates, KeepReason::SetAside, token).await?;
     switch.commit(KeepReason::SetAside).await?;
 
-    let copied = time::seconds(copied);
-    Ok(format!("claim {} has failed over to node {node}, with its data of {copied}", claim.name))
+    switch.begin_generations(standbys.into_iter().map(Arrival::Relocated).collect()).await
 }

@@ -1,20 +1,31 @@
-//! Restores a claim from the repository, or from a copy that a node has kept.
+//! Restores a claim, or all claims of a pod, from the copies that the planner chooses.
+//!
+//! Nothing is created or written before the copies are known to fit, and pods run until all are complete.
 
-use serde::de::IgnoredAny;
+use std::collections::BTreeSet;
 
-use super::destination;
+use jiff::Timestamp;
+use serde_json::json;
+
+use super::destination::{self, Fill};
 use super::run::Run;
+use super::staging;
 use super::switch::Switch;
-use crate::controllers::volume_data::calls::{CopyEnd, Work};
-use crate::controllers::volume_data::catalog::Entry;
+use crate::client::{PatchKind, WriteOptions};
+use crate::controllers::volume_data::calls::Work;
 use crate::controllers::volume_data::error::{Error, Result};
-use crate::controllers::volume_data::inventory::is_outdated;
-use crate::controllers::volume_data::repository;
-use crate::controllers::volume_data::state::{State, is_up};
+use crate::controllers::volume_data::planner::Planner;
+use crate::controllers::volume_data::planner::live::Arrival;
+use crate::controllers::volume_data::planner::promote::{Refusal, RestorePlan, RestoreRequest};
+use crate::controllers::volume_data::state::State;
+use crate::controllers::volume_data::unit::{Unit, names, names_except};
 use crate::controllers::volume_data::volume::LocalVolume;
+use crate::controllers::volume_data::{repository, survey};
 use crate::model::storage::claim_uid;
-use crate::model::volume_copies::{Candidate, KeepReason, Request, Slot, origin_of};
-use crate::model::volume_operations::{BackupKind, OperationKind, RESTORE_FROM};
+use crate::model::volume_copies::{KeepReason, origin_of};
+use crate::model::volume_operations::{
+    OperationKind, RESTORE_FROM, RESTORE_NAMESPACE, RESTORED_ALONE, SAME_POINT_IN_TIME,
+};
 use crate::object::time;
 use crate::reconcile::{Object, ObjectKey};
 
@@ -22,120 +33,128 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
     let state = &run.state;
     let claim = run.claim();
     run.step(format!("preparing claim {}", claim.name));
-    let _lanes = state.lanes.take_over(&claim).await;
 
-    let volume = match destination::find_volume(run).await? {
-        Some(volume) => volume,
-        None => destination::provision(run, &find_source(run, None)?).await?,
-    };
-    let target = destination::choose_node(run, &volume)?;
-    let switch = Switch { run, volume, target: &target };
+    let companions = companions(run);
+    let claims = claims_in_question(run, &companions);
+    let _lanes = state.lanes.take_over(&run.keys(&claims)).await;
 
     // This comes before the source is looked up, since a promotion uses a kept copy up.
-    if switch.is_promoted().await? {
-        commit(&switch).await?;
-        return Ok(format!("restored claim {} on node {target}", claim.name));
+    if let Some(switch) = Switch::chosen(run).await?
+        && switch.is_promoted(run.uid()).await?
+    {
+        switch.commit(KeepReason::SetAside).await?;
+        return Ok(describe(&switch));
     }
-    if run.spec().only_if_missing && !is_missing(&switch).await? {
+
+    let mut volumes = Vec::new();
+    for key in run.keys(&claims) {
+        volumes.extend(destination::find_volume(run, &key).await?);
+    }
+
+    let mut surveyed = volumes.clone();
+    if run.spec().to.is_some() && run.spec().backup.is_none() {
+        surveyed.extend(state.cached_volume(&ObjectKey::new(&claim.namespace, &run.spec().claim)));
+    }
+    let planner = survey_namespace(run, &surveyed).await?;
+    let Some(plan) = decide(run, &planner, &companions, &surveyed)? else {
         return Ok(format!("claim {} has its data, and is left as it is", claim.name));
-    }
-
-    let source = find_source(run, Some(&switch.volume))?;
-    switch.check().await?;
-    run.update(|status| status.node = Some(target.clone()));
-    run.save().await?;
-
-    let candidate = stage(&switch, &source).await?;
-    if run.spec().only_if_missing && !is_missing(&switch).await? {
-        run.update(|status| status.backup = None);
-        return Ok(format!("the data of claim {} is back, and is left as it is", claim.name));
-    }
-
-    switch.stop_pods().await?;
-    switch.promote(candidate, run.uid()).await?;
-    commit(&switch).await?;
-
-    let source = source.spec();
-    let time = time::seconds(source.time);
-    Ok(format!("restored claim {} on node {target} from {} of {time}", claim.name, source.id))
-}
-
-async fn is_missing(switch: &Switch<'_>) -> Result<bool> {
-    let volume = &switch.volume;
-    if volume.object.annotation(RESTORE_FROM).is_some() {
-        return Ok(true);
-    }
-
-    // A snapshot of the cluster may be older than the volume's first use.
-    let has_backups = !switch.run.state.catalog.backups_of(&volume.origin).is_empty();
-    Ok((volume.has_held_data() || has_backups) && !switch.has_live_data().await?)
-}
-
-async fn commit(switch: &Switch<'_>) -> Result<()> {
-    let is_up = switch.run.state.is_node_up(switch.volume.node());
-    switch.commit(if is_up { KeepReason::Replaced } else { KeepReason::SetAside }).await
-}
-
-/// Finds the data to restore, and notes it in the status so that every attempt takes the same.
-fn find_source(run: &Run, volume: Option<&LocalVolume>) -> Result<Entry> {
-    let state = &run.state;
-    let spec = run.spec();
-    let claim = ObjectKey::new(run.claim().namespace, &spec.claim);
-    let awaited = volume.and_then(|volume| volume.object.annotation(RESTORE_FROM));
-    let awaited = awaited.filter(|_| spec.only_if_missing).map(str::to_owned);
-
-    let source = match run.status().backup.or(spec.backup.clone()).or(awaited) {
-        Some(name) => find_by_name(state, &claim.namespace, name)?,
-        None if spec.kind == OperationKind::Undelete => {
-            check_copies_known(state, &claim)?;
-            let found = newest(state, &claim, &[BackupKind::Deleted]);
-            found.ok_or(Error::NothingToUndelete(claim.name))?
-        }
-        None => {
-            repository::check_ready(state)?;
-            let found = newest(state, &claim, &[BackupKind::Scheduled, BackupKind::Manual]);
-            found.ok_or(Error::NoBackup(claim.name))?
-        }
     };
 
-    run.update(|status| status.backup = Some(source.spec().id));
-    Ok(source)
-}
-
-fn find_by_name(state: &State, namespace: &str, name: String) -> Result<Entry> {
-    let found = state.catalog.entries(namespace).into_iter().find(|entry| match entry {
-        Entry::Backup(backup) if backup.id == name => true,
-        _ => entry.spec().id == name || entry.name() == name,
-    });
-    if let Some(entry) = found {
-        return Ok(entry);
+    // The catalog may have learnt of a companion since the lanes were taken.
+    if plan.partners.iter().any(|partner| !claims.contains(&partner.origin.claim)) {
+        return Err(Error::CatalogIncomplete);
     }
 
-    if state.backups.is_some() {
-        state.catalog.check_listed()?;
+    tracing::info!(source = %plan.source, partners = plan.partners.len(), "chose the copy to restore");
+    run.update(|status| status.backup = Some(plan.source.id.clone()));
+    carry_out(run, &planner, &plan, &volumes).await
+}
+
+/// Returns the other claims of the pods of the claim to fill.
+fn companions(run: &Run) -> Vec<String> {
+    let claim = run.claim();
+    let volumes = match run.state.cached_volume(&claim) {
+        _ if run.spec().to.is_some() => Vec::new(),
+        Some(volume) => Unit::of(&run.state, &volume).members,
+        None => run.state.companions(&claim),
+    };
+
+    names_except(&volumes, &claim.name)
+}
+
+/// Returns all claims that the restore may change.
+fn claims_in_question(run: &Run, companions: &[String]) -> Vec<String> {
+    let claim = run.claim();
+    let mut claims: BTreeSet<_> = companions.iter().cloned().chain(run.status().claims).collect();
+
+    if run.spec().to.is_none() {
+        let copies = run.state.catalog.copies(&claim.namespace, &|it| it.claim == claim.name);
+        let is_needed = run.spec().all_claims || run.state.cached_volume(&claim).is_none();
+        claims.extend(copies.iter().filter(|_| is_needed).flat_map(|it| it.companions().to_vec()));
     }
-    check_inventories_read(state)?;
-    Err(Error::UnknownBackup(name))
+
+    claims.insert(claim.name);
+    claims.into_iter().collect()
 }
 
-fn newest(state: &State, claim: &ObjectKey, kinds: &[BackupKind]) -> Option<Entry> {
-    let mut entries = state.catalog.entries(&claim.namespace);
-    entries.retain(|it| it.origin().claim == claim.name && kinds.contains(&it.spec().kind));
-    entries.into_iter().max_by_key(|entry| entry.spec().time)
-}
+async fn survey_namespace(run: &Run, volumes: &[LocalVolume]) -> Result<Planner> {
+    let state = &run.state;
+    survey::fresh(state, volumes).await?;
+    let mut copies = state.catalog.copies(&run.claim().namespace, &|_| true);
 
-fn check_inventories_read(state: &State) -> Result<()> {
-    let nodes = state.caches.nodes.list("");
-    match nodes.iter().any(|node| is_up(node) && is_outdated(state, node)) {
-        true => Err(Error::CatalogIncomplete),
-        false => Ok(()),
+    // An administrator has granted this one copy of another namespace.
+    for LocalVolume { object, .. } in volumes {
+        let grant = object.annotation(RESTORE_NAMESPACE).zip(object.annotation(RESTORE_FROM));
+        if let Some((namespace, name)) = grant {
+            let others = state.catalog.copies(namespace, &|_| true);
+            copies.extend(others.into_iter().filter(|copy| copy.is_called(name)));
+        }
     }
+
+    Ok(survey::planner(state, copies, volumes))
 }
 
-/// Just after a deletion, the newest copy in the catalog may be that of an earlier claim of the same name.
-fn check_copies_known(state: &State, claim: &ObjectKey) -> Result<()> {
-    let current = state.caches.claims.get_by_key(claim);
-    for volume in state.caches.volumes_referencing_claim(claim) {
+fn decide<'a>(
+    run: &Run,
+    planner: &'a Planner,
+    companions: &[String],
+    volumes: &[LocalVolume],
+) -> Result<Option<RestorePlan<'a>>> {
+    let state = &run.state;
+
+    // Every attempt takes the same source.
+    let mut spec = run.spec().clone();
+    spec.backup = run.status().backup.or(spec.backup);
+
+    let facts = survey::facts_of_all(state, volumes);
+    let planned =
+        planner.plan_restore(&RestoreRequest { spec: &spec, companions, volumes: &facts });
+    if spec.backup.is_some() && planned.is_ok() && !volumes.iter().any(LocalVolume::is_unverified) {
+        return Ok(planned?);
+    }
+
+    // A default, like a refusal, is only right if the planner has seen every copy.
+    survey::check_complete(state)?;
+    match &planned {
+        Ok(None) => {}
+        _ if spec.kind == OperationKind::Undelete => check_deletion_known(run, true)?,
+        Err(Refusal::NoBackup(_)) => repository::check_ready(state)?,
+        _ if state.backups.is_some() => state.catalog.check_listed()?,
+        _ => {}
+    }
+    if facts.is_empty() {
+        check_deletion_known(run, false)?;
+    }
+    Ok(planned?)
+}
+
+/// Just after a deletion, the claim's last data is not a kept copy yet.
+fn check_deletion_known(run: &Run, is_required: bool) -> Result<()> {
+    let state = &run.state;
+    let claim = ObjectKey::new(run.claim().namespace, &run.spec().claim);
+    let current = state.caches.claims.get_by_key(&claim);
+
+    for volume in state.caches.volumes_referencing_claim(&claim) {
         let is_released = current.as_ref().is_none_or(|it| it.uid() != claim_uid(&volume));
         let Some(origin) = origin_of(&volume).filter(|_| is_released) else { continue };
 
@@ -143,48 +162,140 @@ fn check_copies_known(state: &State, claim: &ObjectKey) -> Result<()> {
             volume.spec.as_ref().and_then(|it| it.persistent_volume_reclaim_policy.as_deref());
         return Err(match policy {
             Some("Delete") if state.is_node_up(&origin.node) => Error::CatalogIncomplete,
-            Some("Delete") => Error::NodeDown(origin.node),
+            _ if !is_required => continue,
+            Some("Delete") => Error::node_down(&origin.node),
             _ => Error::Retained(volume.name().to_owned()),
         });
     }
 
-    check_inventories_read(state)
+    Ok(())
 }
 
-/// Makes a complete copy of the source on the target node, while the claim's pods go on running.
-async fn stage(switch: &Switch<'_>, source: &Entry) -> Result<Candidate> {
-    let Switch { run, target, .. } = *switch;
+async fn carry_out(
+    run: &Run,
+    planner: &Planner,
+    plan: &RestorePlan<'_>,
+    volumes: &[LocalVolume],
+) -> Result<String> {
     let state = &run.state;
-    let volume = switch.volume.origin.clone();
+    let fills = destination::fills(run, plan, volumes).await?;
+    let target = destination::choose_node(run, plan, &fills)?;
+    let arrivals = fills.iter().map(|fill| Arrival::Restored(fill.source)).collect();
+    let existing: Vec<_> = fills.iter().filter_map(|fill| fill.volume.clone()).collect();
 
-    // An undelete only renames a directory, so it needs no free space. An image has the size of its old
-    // claim.
-    if let Entry::Kept { node, copy } = source
-        && node == target
-        && run.spec().kind == OperationKind::Undelete
-        && copy.origin.enforce_size == volume.enforce_size
-        && (!volume.enforce_size || copy.origin.capacity_bytes == volume.capacity_bytes)
-    {
-        return Ok(Candidate::Kept(copy.id.clone()));
+    let mut switch = Switch { run, volumes: existing, target };
+    if fills.iter().all(|fill| fill.is_in_place_on(&switch.target)) {
+        switch.save().await?;
+        switch.adopt(arrivals).await?;
+        return Ok(format!("{} from {}", describe(&switch), plan.source));
     }
 
-    run.step(format!("copying {} to node {target}", source.spec().id));
-    let _turn = state.nodes.turn(target, Work::RestoreOrMove, &volume.namespace).await;
+    switch.check().await?;
+    let turn = state.nodes.turn(&switch.target, Work::RestoreOrMove, &run.claim().namespace).await;
+    let _space = staging::reserve_space(run, &fills, &switch.target).await?;
 
-    match source {
-        Entry::Backup(backup) => {
-            let _shared = state.repository_use.read().await;
-            let repository = repository::access(state).await?;
-            let request = Request::Restore { volume, repository, id: backup.id.clone() };
-            state.nodes.call::<IgnoredAny>(target, &request, &|it| run.set_progress(it)).await?;
-        }
-        Entry::Kept { node, copy } => {
-            let from = CopyEnd { node, request: Request::SendKept { id: copy.id.clone() } };
-            let request = Request::Receive { volume, slot: Slot::Incoming };
-            let to = CopyEnd { node: target, request };
-            state.nodes.copy(from, to, &|progress| run.set_progress(progress)).await?;
-        }
+    let facts = survey::facts_of_all(state, &switch.volumes);
+    let was_lacking = facts.iter().all(|volume| planner.lacks_data(volume));
+    let mut reasons = facts.iter().map(|volume| planner.reason_to_keep_replaced(volume));
+    let reason = reasons.find(|it| *it == KeepReason::SetAside).unwrap_or(KeepReason::Replaced);
+
+    switch.volumes = destination::provision(run, &fills, &switch.target).await?;
+    switch.save().await?;
+    let mut candidates = Vec::new();
+    for (Fill { source, .. }, volume) in fills.iter().zip(&switch.volumes) {
+        candidates.push(staging::stage(run, source, &volume.origin, &switch.target).await?);
+    }
+    drop(turn);
+
+    if run.spec().only_if_missing && has_data_returned(state, &switch.volumes).await? {
+        run.update(|status| status.backup = None);
+        return Ok(format!("the data of claim {} is back, and is left as it is", run.claim().name));
     }
 
-    Ok(Candidate::Slot(Slot::Incoming))
+    // A failure in between leaves a needless mark, but never a missing one.
+    switch.stop_pods().await?;
+    let same_time = restored_to_same_time(plan, volumes, was_lacking);
+    let is_whole = same_time.len() == plan.left_behind.len();
+    if !is_whole {
+        mark_restored_alone(&switch, plan).await?;
+    }
+
+    switch.promote(candidates, reason, run.uid()).await?;
+    switch.commit(reason).await?;
+    for volume in switch.volumes.iter().chain(same_time).filter(|_| is_whole) {
+        clear_mark(run, volume, plan.source.time).await?;
+    }
+    switch.begin_generations(arrivals).await?;
+
+    for claim in &plan.left_deleted {
+        run.warn(format!(
+            "claim {claim} of the same pod is still deleted: run `clusterd ctl volume undelete {claim}` \
+             before the pod starts"
+        ));
+    }
+
+    let time = time::seconds(plan.source.time);
+    Ok(format!("{} from {} of {time}", describe(&switch), plan.source.id))
+}
+
+fn describe(switch: &Switch<'_>) -> String {
+    format!("restored claim {} on node {}", names(&switch.volumes).join(", "), switch.target)
+}
+
+async fn has_data_returned(state: &State, volumes: &[LocalVolume]) -> Result<bool> {
+    let planner = survey::fresh(state, volumes).await?;
+    Ok(survey::facts_of_all(state, volumes).iter().any(|volume| !planner.lacks_data(volume)))
+}
+
+/// Returns the companions that were restored to the source's time before, and that no pod can have used
+/// since.
+fn restored_to_same_time<'a>(
+    plan: &RestorePlan<'_>,
+    volumes: &'a [LocalVolume],
+    was_lacking: bool,
+) -> Vec<&'a LocalVolume> {
+    let others = volumes.iter().filter(|volume| plan.left_behind.contains(&volume.origin.claim));
+
+    others.filter(|it| was_lacking && it.restored_alone() == Some(plan.source.time)).collect()
+}
+
+async fn mark_restored_alone(switch: &Switch<'_>, plan: &RestorePlan<'_>) -> Result<()> {
+    let run = switch.run;
+    let id = if plan.source.is_backup() { plan.source.id.as_str() } else { "ID" };
+    run.warn(format!(
+        "claim {} now differs in time from {} of the same pod, which can corrupt a database: --all-claims \
+         --backup {id} restores them together",
+        run.claim().name,
+        plan.left_behind.join(", ")
+    ));
+
+    for volume in &switch.volumes {
+        set_mark(&run.state, volume, Some(&plan.source.time.to_string())).await?;
+    }
+    Ok(())
+}
+
+/// A copy from after the mark's time may be of the very state that the mark warns of.
+async fn clear_mark(run: &Run, volume: &LocalVolume, restored: Timestamp) -> Result<()> {
+    let Some(marked) = volume.restored_alone().filter(|marked| *marked < restored) else {
+        return set_mark(&run.state, volume, None).await;
+    };
+
+    run.warn(format!(
+        "claim {} was once set back alone, to {}, so in this later copy the claims may still differ in \
+         time: see its condition {SAME_POINT_IN_TIME}",
+        volume.origin.claim,
+        time::seconds(marked)
+    ));
+    Ok(())
+}
+
+async fn set_mark(state: &State, volume: &LocalVolume, time: Option<&str>) -> Result<()> {
+    if volume.claim.annotation(RESTORED_ALONE) != time {
+        let patch = json!({"metadata": {"annotations": {RESTORED_ALONE: time}}});
+        let target = volume.claim.target();
+        state.client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
+    }
+
+    Ok(())
 }

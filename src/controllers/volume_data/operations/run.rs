@@ -10,7 +10,8 @@ use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
 use crate::client::{PatchKind, WriteOptions};
-use crate::controllers::volume_data::error::Result;
+use crate::controllers::volume_data::error::{Error, Result};
+use crate::controllers::volume_data::planner::promote::Refusal;
 use crate::controllers::volume_data::state::State;
 use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, VolumeOperation};
 use crate::object::Status;
@@ -34,7 +35,8 @@ pub(super) struct Run {
 
 impl Run {
     pub fn new(state: Arc<State>, operation: Arc<VolumeOperation>) -> Self {
-        let status = OperationStatus { phase: Phase::Running, ..operation.status.clone() };
+        let mut status = OperationStatus { phase: Phase::Running, ..operation.status.clone() };
+        status.cluster.get_or_insert_with(|| (state.identity)().id);
         Self { state, operation, status: watch::Sender::new(status), writing: Mutex::default() }
     }
 
@@ -52,6 +54,10 @@ impl Run {
         ObjectKey::new(self.operation.namespace(), spec.to.as_ref().unwrap_or(&spec.claim))
     }
 
+    pub fn keys(&self, claims: &[String]) -> Vec<ObjectKey> {
+        claims.iter().map(|name| ObjectKey::new(self.operation.namespace(), name)).collect()
+    }
+
     pub fn status(&self) -> OperationStatus {
         self.status.borrow().clone()
     }
@@ -64,7 +70,15 @@ impl Run {
         });
     }
 
+    pub fn warn(&self, message: String) {
+        if !self.status().warnings.contains(&message) {
+            tracing::warn!("{message}");
+            self.update(|status| status.warnings.push(message));
+        }
+    }
+
     pub fn step(&self, message: String) {
+        tracing::info!("{message}");
         self.update(|status| status.message = message);
         self.set_progress(Progress::default());
     }
@@ -115,6 +129,10 @@ impl Run {
     }
 
     async fn finish(&self, result: Result<String>) {
+        if let Err(Error::Refused(Refusal::Ambiguous { choices, .. })) = &result {
+            self.update(|status| status.choices = choices.iter().map(|it| it.id.clone()).collect());
+        }
+
         let phase = if result.is_ok() { Phase::Succeeded } else { Phase::Failed };
         let message = result.unwrap_or_else(|error| error.to_string());
 

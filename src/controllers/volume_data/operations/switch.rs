@@ -1,30 +1,28 @@
-//! Switches a volume to a copy of its data, on the same node or on another.
+//! Switches a pod's volumes to copies of their data, on the same node or on another.
 //!
-//! 1. [`Switch::stop_pods`] holds the volume, so that no pod mounts it, and stops the pods that have.
-//! 2. [`Switch::promote`] puts the copy in place. The node remembers the token, so a repetition does nothing.
-//! 3. [`Switch::commit`] names the new node and ends the hold, in one write.
+//! 1. [`Switch::stop_pods`] holds the volumes, so that no pod mounts them, and stops the pods that have.
+//! 2. [`Switch::promote`] puts the copies in place. The node remembers the token, so it can be repeated.
+//! 3. [`Switch::commit`] names the new node and ends the hold.
+//! 4. [`Switch::begin_generations`] records where the data came from.
 //!
-//! Until that write, the data on the former node is untouched, and a failure only needs to end the hold.
+//! Until the commit, the data on a former node is untouched, and a failure only needs to end the hold.
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::run::Run;
-use crate::client::{DeleteOptions, ListOptions, Target};
-use crate::controllers::volume_data::error::{Error, Result, Unfit};
+use crate::controllers::volume_data::commit::{Decision, delete_pod, scheduled_pods};
+use crate::controllers::volume_data::error::{Error, Result};
+use crate::controllers::volume_data::planner::copy::Place;
+use crate::controllers::volume_data::planner::live::Arrival;
 use crate::controllers::volume_data::state::State;
-use crate::controllers::volume_data::volume::{
-    FORMER_NODES, LocalVolume, STANDBY, Standby, former_nodes_value,
-};
-use crate::model::local_path::NODE_ATTRIBUTE;
-use crate::model::storage::{affinity_for_node, is_ephemeral, pod_uses_claim};
-use crate::model::volume_copies::{Candidate, KeepReason, Request};
-use crate::model::volume_operations::{HELD_BY, OperationKind, RESTORE_FROM};
-use crate::object::Value;
-use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
+use crate::controllers::volume_data::volume::{FORMER_NODES, LocalVolume, former_nodes_value};
+use crate::controllers::volume_data::{generations, survey};
+use crate::model::storage::is_ephemeral;
+use crate::model::volume_copies::{Candidate, KeepReason, Promotion, Request};
+use crate::model::volume_operations::{HELD_BY, OperationKind, is_held};
 use crate::reconcile::{CachedPod, Object};
 
 /// The time that a pod gets to disappear after its grace period.
@@ -32,72 +30,106 @@ const STOP_MARGIN: Duration = Duration::from_secs(60);
 
 pub(super) struct Switch<'a> {
     pub run: &'a Run,
-    pub volume: LocalVolume,
-    /// The node that has the copy.
-    pub target: &'a str,
+    /// In the order of their claims' names.
+    pub volumes: Vec<LocalVolume>,
+    /// The node that has the copies.
+    pub target: String,
 }
 
-impl Switch<'_> {
+impl<'a> Switch<'a> {
+    /// Returns the switch that an earlier attempt of the operation has chosen.
+    pub async fn chosen(run: &'a Run) -> Result<Option<Self>> {
+        let status = run.status();
+        let Some(target) = status.node else { return Ok(None) };
+
+        // Release 0.2.0 listed the claims only for a move.
+        let claims = if status.claims.is_empty() { vec![run.claim().name] } else { status.claims };
+        let volumes = LocalVolume::fetch_all(&run.state.client, &run.keys(&claims)).await?;
+        Ok(Some(Self { run, volumes, target }))
+    }
+
     fn state(&self) -> &State {
         &self.run.state
     }
 
-    fn changes_node(&self) -> bool {
-        self.target != self.volume.node()
+    /// Notes the choices in the status, before anything is done about them.
+    pub async fn save(&self) -> Result<()> {
+        self.run.update(|status| {
+            status.node = Some(self.target.clone());
+            status.claims = self.volumes.iter().map(|it| it.origin.claim.clone()).collect();
+        });
+        self.run.save().await
     }
 
-    /// Whether the volume's node answers and has its data.
-    pub async fn has_live_data(&self) -> Result<bool> {
-        let node = self.volume.node();
-        if !self.state().is_node_up(node) {
-            return Ok(false);
+    /// Whether only the commit, or a part of it, is left to do.
+    pub async fn is_promoted(&self, token: &str) -> Result<bool> {
+        if Decision::find(&self.volumes, self.run.uid()).is_some() {
+            return Ok(true);
         }
 
-        Ok(self.state().nodes.inspect(node, &self.volume.origin).await?.is_present)
-    }
-
-    /// Whether an earlier attempt of this operation has promoted its copy.
-    pub async fn is_promoted(&self) -> Result<bool> {
-        let live = self.state().nodes.inspect(self.target, &self.volume.origin).await?;
-        Ok(live.token.as_deref() == Some(self.run.uid()))
+        let answers = survey::ask(self.state(), &self.target, &self.volumes).await?;
+        Ok(answers.iter().all(|live| live.token.as_deref() == Some(token)))
     }
 
     /// Refuses what would be refused only after a long copy.
     pub async fn check(&self) -> Result<()> {
-        let claim = &self.volume.claim;
-        if claim.is_deleting() {
-            return Err(Error::Deleting(claim.name().to_owned()));
+        for volume in &self.volumes {
+            if volume.claim.is_deleting() {
+                return Err(Error::Deleting(volume.origin.claim.clone()));
+            }
+            self.pods_to_stop(volume).await?;
         }
 
-        self.pods_to_stop().await.map(drop)
+        Ok(())
     }
 
     pub async fn hold(&self) -> Result<()> {
         let client = &self.state().client;
-        let current = self.volume.refresh(client).await?;
-        if current.object.annotation(HELD_BY).is_some_and(|holder| holder != self.run.uid()) {
-            return Err(Error::Held(current.origin.claim));
+        let planner = survey::cached(self.state(), &self.volumes);
+
+        for volume in &self.volumes {
+            let current = volume.refresh(client).await?;
+            if current.object.annotation(HELD_BY).is_some_and(|holder| holder != self.run.uid()) {
+                return Err(Error::Held(current.origin.claim));
+            }
+
+            // If the operation fails after its promotion, the target has data to retire. Data that was there
+            // before stays, however, and so does a promoted standby, which is all that the next failover has.
+            let mut former = current.former_nodes();
+            let has_data =
+                planner.find(&volume.origin.handle, &Place::Directory, &self.target).is_some();
+            if volume.node() != self.target
+                && !has_data
+                && self.run.spec().kind != OperationKind::Failover
+            {
+                // A restore may have used up the only copy.
+                let is_move = self.run.spec().kind == OperationKind::Move;
+                let reason = if is_move { KeepReason::Moved } else { KeepReason::SetAside };
+                former.entry(self.target.clone()).or_insert(reason);
+            }
+
+            let former = former_nodes_value(&former);
+            current
+                .annotate(client, json!({HELD_BY: self.run.uid(), FORMER_NODES: former}))
+                .await?;
         }
 
-        // If the operation fails after its promotion, the target has data to retire. A promoted standby
-        // stays, however, since it is all that the next failover has.
-        let mut former = current.former_nodes();
-        if self.changes_node() && self.run.spec().kind != OperationKind::Failover {
-            former.entry(self.target.to_owned()).or_insert(KeepReason::Replaced);
-        }
-
-        let former = former_nodes_value(&former);
-        current.annotate(client, json!({HELD_BY: self.run.uid(), FORMER_NODES: former})).await
+        Ok(())
     }
 
     pub async fn stop_pods(&self) -> Result<()> {
-        // A pod that is bound after the following list finds the hold before it mounts.
+        // A pod that is bound after the following lists finds the hold before it mounts.
         self.hold().await?;
-        let pods = self.pods_to_stop().await?;
+        let mut pods = Vec::new();
+        for volume in &self.volumes {
+            pods.extend(self.pods_to_stop(volume).await?);
+        }
 
         for pod in &pods {
             self.run.step(format!("stopping pod {}", pod.name()));
-            self.delete(pod).await?;
+            let is_abandoned =
+                pod.node_name != self.target && !self.state().is_node_up(&pod.node_name);
+            delete_pod(self.state(), pod, is_abandoned).await?;
         }
         for pod in &pods {
             self.wait_until_stopped(pod).await?;
@@ -105,12 +137,14 @@ impl Switch<'_> {
         Ok(())
     }
 
-    async fn pods_to_stop(&self) -> Result<Vec<CachedPod>> {
-        let has_live_data = self.has_live_data().await?;
-        let mut pods = self.scheduled_pods().await?;
+    async fn pods_to_stop(&self, volume: &LocalVolume) -> Result<Vec<CachedPod>> {
+        let state = self.state();
+        let has_live_data = state.is_node_up(volume.node())
+            && state.nodes.inspect(volume.node(), &volume.origin).await?.is_present;
+        let mut pods = scheduled_pods(state, volume).await?;
 
         // Pods that wait for missing data start by themselves when it is back.
-        if !has_live_data && !self.changes_node() {
+        if !has_live_data && volume.node() == self.target {
             pods.retain(|pod| pod.status.phase != "Pending" && pod.controller().is_some());
         }
 
@@ -118,41 +152,10 @@ impl Switch<'_> {
         if let Some(pod) = unmanaged.filter(|_| has_live_data) {
             return Err(Error::UnmanagedPod(pod.name().to_owned()));
         }
-        if !pods.is_empty() && is_ephemeral(&self.volume.claim) {
-            return Err(Error::Ephemeral(self.volume.origin.claim.clone()));
+        if !pods.is_empty() && is_ephemeral(&volume.claim) {
+            return Err(Error::Ephemeral(volume.origin.claim.clone()));
         }
         Ok(pods)
-    }
-
-    /// Lists the claim's unfinished pods that have a node, past the cache.
-    async fn scheduled_pods(&self) -> Result<Vec<CachedPod>> {
-        let target = Target::all(&Pod::gvr(), &self.volume.origin.namespace);
-        let field_selector = format!("spec.nodeName={}", self.volume.node());
-        let options = ListOptions { field_selector, ..ListOptions::default() };
-
-        let mut pods = Vec::new();
-        for json in self.state().client.list(&target, &options).await?.items {
-            let pod = CachedPod::from_json(&json)?;
-            if !pod.is_terminal() && pod_uses_claim(&pod, &self.volume.claim) {
-                pods.push(pod);
-            }
-        }
-        Ok(pods)
-    }
-
-    async fn delete(&self, pod: &CachedPod) -> Result<()> {
-        // A lost node never confirms a deletion, and a StatefulSet would wait for that.
-        let is_abandoned = self.changes_node() && !self.state().is_node_up(&pod.node_name);
-        let options = DeleteOptions {
-            uid: Some(pod.uid().to_owned()),
-            grace_period_seconds: is_abandoned.then_some(0),
-            ..DeleteOptions::default()
-        };
-
-        match self.state().client.delete(&pod.target(), &options).await {
-            Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status.into()),
-            _ => Ok(()),
-        }
     }
 
     /// The node checks again that the volume is not mounted, so a cache is enough here.
@@ -172,74 +175,70 @@ impl Switch<'_> {
         timeout(patience, stopped).await.map_err(|_| Error::PodNotStopped(pod.name().to_owned()))
     }
 
-    pub async fn promote(&self, from: Candidate, token: &str) -> Result<()> {
+    /// Promotes a candidate for each volume. `replaced` says what their live data on the target becomes.
+    pub async fn promote(
+        &self,
+        candidates: Vec<Candidate>,
+        replaced: KeepReason,
+        token: &str,
+    ) -> Result<()> {
+        let state = self.state();
+
         // The write also proves that this master still leads, and that nobody has cancelled the operation.
         self.run.step(format!("putting the data in place on node {}", self.target));
         self.run.save().await?;
 
-        let volume = self.volume.refresh(&self.state().client).await?.origin;
-        let reason = match self.changes_node() {
-            true => self.volume.former_nodes().remove(self.target).unwrap_or(KeepReason::SetAside),
-            false => KeepReason::Replaced,
-        };
+        let mut members = Vec::new();
+        for (volume, from) in self.volumes.iter().zip(candidates) {
+            let reason = if volume.node() == self.target { replaced } else { KeepReason::SetAside };
+            let volume = volume.refresh(&state.client).await?.origin;
+            members.push(Promotion { displaced: state.keep(&volume, reason), volume, from });
+        }
 
-        let displaced = self.state().keep(&volume, reason);
-        let request = Request::Promote { volume, from, token: token.to_owned(), displaced };
-        self.state().nodes.run(self.target, &request).await
+        // The copies of a move are final, so they may differ in time, and no pod sees them before the commit.
+        let token = token.to_owned();
+        if members.len() > 1 && self.run.spec().kind != OperationKind::Move {
+            return state.nodes.run(&self.target, &Request::PromoteSet { members, token }).await;
+        }
+
+        for Promotion { volume, from, displaced } in members {
+            let request = Request::Promote { volume, from, token: token.clone(), displaced };
+            state.nodes.run(&self.target, &request).await?;
+        }
+        Ok(())
     }
 
     /// `reason` says what the data on the former node becomes.
     pub async fn commit(&self, reason: KeepReason) -> Result<()> {
-        let client = &self.state().client;
-        let current = self.volume.refresh(client).await?;
-
-        if current.object.annotation(HELD_BY) != Some(self.run.uid()) {
-            // On the same node, an earlier attempt has committed. On another, pods may have written since.
-            return match self.changes_node() {
-                true => Err(Error::Changed(current.origin.claim)),
-                false => Ok(()),
-            };
-        }
-
-        // The scheduler may have bound a pod to the former node before it saw the hold.
-        if self.changes_node() {
-            for pod in self.scheduled_pods().await? {
-                self.delete(&pod).await?;
-            }
-        }
-
-        current.patch(client, self.commit_patch(&current, reason)?).await
-    }
-
-    fn commit_patch(&self, current: &LocalVolume, reason: KeepReason) -> Result<Value> {
-        let mut former = current.former_nodes();
-        former.insert(current.node().to_owned(), reason);
-        former.remove(self.target);
-
-        // After a restore, the standby has the data that was just replaced.
-        let standby = current.standby().filter(|standby| standby.node != self.target);
-        let standby = standby.map(|Standby { node, time }| {
-            json!(Standby { node, time: time.filter(|_| reason == KeepReason::Moved) }).to_string()
+        let spec = self.run.spec();
+        let decision = Decision::find(&self.volumes, self.run.uid()).unwrap_or_else(|| Decision {
+            holder: self.run.uid().to_owned(),
+            node: self.target.clone(),
+            reason,
+            is_forced: spec.force && spec.kind == OperationKind::Failover,
         });
 
-        let mut patch = json!({"metadata": {"annotations": {
-            HELD_BY: null,
-            RESTORE_FROM: null,
-            ACCEPT_EMPTY: null,
-            FORMER_NODES: former_nodes_value(&former),
-            STANDBY: standby,
-            HAS_HELD_DATA: Usage::Used.as_str(),
-            DATA_NODE: self.target,
-        }}});
+        decision.commit(self.state(), &self.volumes).await
+    }
 
-        if self.changes_node() {
-            let absent = Error::UnfitNode { node: self.target.to_owned(), reason: Unfit::Absent };
-            let node = self.state().caches.nodes.get("", self.target).ok_or(absent)?;
-            patch["spec"] = json!({
-                "csi": {"volumeAttributes": {NODE_ATTRIBUTE: self.target}},
-                "nodeAffinity": affinity_for_node(&node),
-            });
+    /// If this is left out, the claims' controller begins generations that do not know their base.
+    pub async fn begin_generations(&self, arrivals: Vec<Arrival<'_>>) -> Result<()> {
+        survey::read_inventory(self.state(), &self.target).await?;
+        for (volume, arrival) in self.volumes.iter().zip(arrivals) {
+            generations::begin(self.state(), volume, arrival).await?;
         }
-        Ok(patch)
+
+        Ok(())
+    }
+
+    /// Lets the volumes go on with their directories on the target, which need no copy.
+    pub async fn adopt(&self, arrivals: Vec<Arrival<'_>>) -> Result<()> {
+        self.run.step(format!("going on with the data on node {}", self.target));
+        if self.volumes.iter().any(|it| it.node() != self.target || is_held(&it.object)) {
+            self.stop_pods().await?;
+            self.commit(KeepReason::SetAside).await?;
+        }
+
+        self.begin_generations(arrivals).await
     }
 }

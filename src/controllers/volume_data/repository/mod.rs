@@ -1,24 +1,25 @@
 //! Access to the backup repository.
 
+mod backup;
+mod expiry;
 mod maintenance;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
+pub(super) use self::backup::{back_up, backed_up_with};
 pub(super) use self::maintenance::start;
-use super::calls::{OnProgress, Work};
 use super::error::{Error, Result};
 use super::settings::RepositoryAccess;
 use super::state::State;
-use super::volume::{LocalVolume, fetch_optional};
+use super::volume::fetch_optional;
 use crate::client::{SharedClient, Target, WriteOptions};
-use crate::model::volume_copies::Request;
-use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET, is_held};
+use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET};
 use crate::object::Status;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::{aead, ids};
-use crate::volume_data::job::{Backup, Repository};
+use crate::volume_data::job::Repository;
 
 const NAMESPACE: &str = "kube-system";
 
@@ -66,31 +67,4 @@ async fn generated_password(client: &SharedClient) -> Result<String> {
          outside the cluster"
     );
     Ok(password)
-}
-
-/// Backs a claim up. The caller has its backup lane.
-pub(super) async fn back_up(
-    state: &State,
-    claim: &ObjectKey,
-    is_manual: bool,
-    on_progress: OnProgress<'_>,
-) -> Result<Backup> {
-    check_ready(state)?;
-    let volume = LocalVolume::fetch(&state.client, claim).await?;
-    if is_held(&volume.object) {
-        return Err(Error::Held(claim.name.clone()));
-    }
-    if !state.is_node_up(volume.node()) {
-        return Err(Error::NodeDown(volume.node().to_owned()));
-    }
-
-    let _turn = state.nodes.turn(volume.node(), Work::Backup, &claim.namespace).await;
-    let _shared = state.repository_use.read().await;
-
-    let repository = access(state).await?;
-    let request = Request::Backup { volume: volume.origin.clone(), repository, is_manual };
-    let backup: Backup = state.nodes.call(volume.node(), &request, on_progress).await?;
-
-    state.catalog.add(&backup);
-    Ok(backup)
 }

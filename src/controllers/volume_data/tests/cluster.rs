@@ -1,142 +1,68 @@
-//! A simulated cluster: the controllers, a fake API, nodes whose volume is a counter, and a pod that raises
-//! it.
+//! A simulated cluster: the controllers, a fake API, fake nodes, and a pod that writes to all of its claims.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use futures::{StreamExt, stream};
-use http_body_util::BodyExt;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::nodes::{Data, Disk, Nodes, TICK};
 use crate::client::fake::FakeServer;
-use crate::client::fan_out::NodeDirectory;
-use crate::client::node::NodeBody;
-use crate::client::service::stream_body;
-use crate::client::{DeleteOptions, WriteOptions};
+use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::controllers::volume_data::{Context, KINDS, start};
+use crate::model::cluster_identity::Record;
 use crate::model::local_path::DRIVER;
-use crate::model::volume_copies::{KeepReason, LiveData, Request, origin_of};
-use crate::model::volume_operations::{VolumeOperation, is_held};
-use crate::object::{Status, status, time};
+use crate::model::volume_copies::{INVENTORY_DIGEST, UNVERIFIED, origin_of};
+use crate::model::volume_operations::{
+    ORPHANS_NAMESPACE, OperationStatus, VolumeOperation, claim_condition, is_held,
+};
+use crate::object::time;
 use crate::reconcile::definitions::Definition;
 use crate::reconcile::{Informers, Object};
-use crate::stdx::clock::{SharedClock, TokioClock};
+use crate::stdx::clock::TokioClock;
 use crate::stdx::tasks::Tasks;
-use crate::volume_data::frames::{self, Frame, Frames};
 
-/// The time between two writes of the pod, and that each half of a call to a node takes.
-pub const TICK: Duration = Duration::from_millis(100);
+pub const SECOND: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Default)]
-pub struct Disk {
-    pub live: Option<u64>,
-    pub replica: Option<u64>,
-    pub kept: Vec<(KeepReason, u64)>,
-    pub is_down: bool,
-    pub refuses_promotion: bool,
-    token: Option<String>,
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// Each has a volume and a class of the same name.
+    pub claims: &'static [&'static str],
+    /// False for nodes of release 0.2.0.
+    pub knows_lineage: bool,
 }
 
-#[derive(Clone, Default)]
-pub struct Disks(pub Arc<Mutex<BTreeMap<String, Disk>>>);
-
-#[async_trait]
-impl NodeDirectory for Disks {
-    fn names(&self) -> Vec<String> {
-        self.0.lock().keys().cloned().collect()
-    }
-
-    fn leader(&self) -> Option<String> {
-        None
-    }
-
-    async fn call(
-        &self,
-        node: &str,
-        request: http::Request<NodeBody>,
-    ) -> status::Result<http::Response<NodeBody>> {
-        if self.0.lock()[node].is_down {
-            return Err(Status::unavailable("it is down"));
-        }
-
-        let input = frames::decode(request.into_body().into_data_stream());
-        let output =
-            stream::once(self.clone().serve(node.to_owned(), input)).flat_map(stream::iter);
-        Ok(http::Response::new(stream_body(output.map(|frame| frame.encode()))))
-    }
-}
-
-impl Disks {
-    async fn serve(self, node: String, mut input: Frames) -> Vec<Frame> {
-        let Some(Ok(Frame::Request(json))) = input.next().await else { panic!("no request") };
-        let request: Request = serde_json::from_slice(&json).unwrap();
-
-        let mut received = None;
-        if matches!(request, Request::Receive { .. })
-            && let Some(Ok(Frame::Data(bytes))) = input.next().await
-        {
-            received = serde_json::from_slice(&bytes).ok();
-        }
-
-        // A leader can end before a request takes effect, or before it sees the result.
-        sleep(TICK).await;
-        let output = self.0.lock().get_mut(&node).unwrap().apply(request, received);
-        sleep(TICK).await;
-        output.unwrap_or_else(|| vec![Frame::Failed("refused".to_owned())])
-    }
-}
-
-impl Disk {
-    fn apply(&mut self, request: Request, received: Option<u64>) -> Option<Vec<Frame>> {
-        let mut output = Vec::new();
-        match request {
-            Request::Inspect { .. } => {
-                let live = LiveData { is_present: self.live.is_some(), token: self.token.clone() };
-                return Some(vec![Frame::done(&live).unwrap()]);
-            }
-            Request::Send { .. } => output.push(Frame::Data(self.live?.to_string().into())),
-            Request::Receive { .. } => self.replica = Some(received?),
-            Request::Promote { .. } if self.refuses_promotion => return None,
-            Request::Promote { token, .. } if self.token.as_ref() == Some(&token) => {}
-            Request::Promote { token, displaced, .. } => {
-                let former = self.live.replace(self.replica.take()?);
-                self.kept.extend(former.map(|data| (displaced.reason, data)));
-                self.token = Some(token);
-            }
-            Request::Retire(keep) => {
-                self.kept.extend(self.live.take().map(|data| (keep.reason, data)));
-                self.token = None;
-            }
-            other => panic!("unexpected {other:?}"),
-        }
-
-        output.push(Frame::done(&()).unwrap());
-        Some(output)
-    }
-}
+pub const ONE_CLAIM: Setup = Setup { claims: &["data"], knows_lineage: true };
+pub const TWO_CLAIMS: Setup = Setup { claims: &["data", "log"], ..ONE_CLAIM };
+pub const OLD_NODES: Setup = Setup { knows_lineage: false, ..ONE_CLAIM };
 
 pub struct Cluster {
     pub server: FakeServer,
-    pub disks: Disks,
     /// The writes that the pod has made.
     pub writes: u64,
-    clock: SharedClock,
+    setup: Setup,
+    nodes: Nodes,
+    record: Record,
     leader: Tasks,
 }
 
 impl Cluster {
-    /// Starts the nodes "a" and "b". The claim "data" is on "a", and its class has these parameters.
-    pub async fn start(parameters: Value) -> Self {
+    /// Starts the nodes "a" and "b". The claims are on "a", and their classes have these parameters.
+    pub async fn start(setup: Setup, parameters: Value) -> Self {
         let clock = TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap());
         let server = FakeServer::new(clock.clone());
-        let disks = Disks::default();
-        let mut cluster = Self { server, disks, writes: 0, clock, leader: Tasks::new() };
+        let nodes = Nodes { disks: Arc::default(), clock };
+        let mut cluster = Self {
+            server,
+            writes: 0,
+            setup,
+            nodes,
+            record: Record::default(),
+            leader: Tasks::new(),
+        };
+        cluster.record.identity.id = "original".to_owned();
 
         for kind in KINDS {
             let mut definition: Value = serde_json::from_str(kind.definition).unwrap();
@@ -144,18 +70,24 @@ impl Cluster {
                 json!({"conditions": [{"type": "Established", "status": "True"}]});
             cluster.server.put(&Definition::gvr(), definition);
         }
-        cluster.put::<StorageClass>(
-            json!({"metadata": {"name": "c"}, "provisioner": DRIVER, "parameters": parameters}),
-        );
-        cluster.put_volume();
+        for name in ["ns", "other", ORPHANS_NAMESPACE] {
+            cluster.put::<Namespace>(json!({"metadata": {"name": name}}));
+        }
 
         cluster.set_node("a", "Ready", &[]);
         cluster.set_node("b", "Ready", &[]);
-        cluster.change_disk("a", |disk| disk.live = Some(0));
+        for claim in setup.claims {
+            cluster.put_volume(claim, &parameters);
+        }
+        cluster.start_pod();
 
         cluster.replace_leader().await;
-        cluster.run_for(Duration::from_secs(2)).await;
+        cluster.run_for(SECOND * 3).await;
         cluster
+    }
+
+    pub async fn with_standby(setup: Setup, failover: &str) -> Self {
+        Self::start(setup, json!({"standbyInterval": "1m", "standbyFailover": failover})).await
     }
 
     pub fn put<T: Object>(&self, mut object: Value) -> Value {
@@ -164,66 +96,135 @@ impl Cluster {
         self.server.put(&T::gvr(), object)
     }
 
-    fn put_volume(&self) {
+    pub async fn patch<T: Object>(&self, namespace: &str, name: &str, patch: Value) {
+        let target = Target::object(&T::gvr(), namespace, name);
+        self.server
+            .client()
+            .patch(&target, PatchKind::Merge, patch, &WriteOptions::default())
+            .await
+            .unwrap();
+    }
+
+    fn put_volume(&self, name: &str, parameters: &Value) {
+        self.put::<StorageClass>(
+            json!({"metadata": {"name": name}, "provisioner": DRIVER, "parameters": parameters}),
+        );
         let claim = self.put::<PersistentVolumeClaim>(json!({
-            "metadata": {"namespace": "ns", "name": "data"},
-            "spec": {"volumeName": "v"},
+            "metadata": {"namespace": "ns", "name": name},
+            "spec": {"volumeName": name},
             "status": {"phase": "Bound"},
         }));
 
-        self.put::<PersistentVolume>(json!({"metadata": {"name": "v"}, "spec": {
+        self.put::<PersistentVolume>(json!({"metadata": {"name": name}, "spec": {
             "accessModes": ["ReadWriteOnce"],
-            "storageClassName": "c",
-            "claimRef": {"namespace": "ns", "name": "data", "uid": claim["metadata"]["uid"]},
-            "csi": {"driver": DRIVER, "volumeHandle": "v", "volumeAttributes": {"node": "a"}},
+            "storageClassName": name,
+            "claimRef": {"namespace": "ns", "name": name, "uid": claim["metadata"]["uid"]},
+            "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": {"node": "a"}},
         }}));
+        self.change_disk("a", |disk| {
+            _ = disk.live.insert(name.to_owned(), Data::undescribed(name))
+        });
     }
 
     /// Gives a node one true condition. It answers only if that is `Ready`.
     pub fn set_node(&self, name: &str, condition: &str, taints: &[&str]) {
-        self.change_disk(name, |disk| disk.is_down = condition != "Ready");
+        self.change_disk(name, |disk| {
+            disk.is_down = condition != "Ready";
+            disk.knows_lineage = self.setup.knows_lineage;
+        });
 
         let taints: Vec<_> =
             taints.iter().map(|it| json!({"key": it, "effect": "NoExecute"})).collect();
-        let now = time::seconds(self.clock.now());
+        let now = time::seconds(self.nodes.clock.now());
         self.put::<Node>(json!({
-            "metadata": {"name": name, "uid": name},
+            "metadata": {"name": name, "uid": name, "annotations": self.new_digest()},
             "spec": {"taints": taints},
             "status": {"conditions": [{"type": condition, "status": "True", "lastTransitionTime": now}]},
         }));
     }
 
+    fn new_digest(&self) -> Value {
+        json!({INVENTORY_DIGEST: self.server.revision().to_string()})
+    }
+
     pub fn change_disk(&self, node: &str, change: impl FnOnce(&mut Disk)) {
-        change(self.disks.0.lock().entry(node.to_owned()).or_default());
+        let mut disks = self.nodes.disks.lock();
+        let disk = disks.entry(node.to_owned()).or_default();
+        change(disk);
+        disk.has_news = true;
     }
 
     pub fn disk(&self, node: &str) -> Disk {
-        self.disks.0.lock()[node].clone()
+        self.nodes.disks.lock()[node].clone()
     }
 
     pub async fn replace_leader(&mut self) {
         std::mem::take(&mut self.leader).shutdown().await;
 
+        let identity = self.record.identity.clone();
         let context = Context {
             client: self.server.client(),
             informers: Informers::new(self.server.client(), &self.leader),
-            clock: self.clock.clone(),
-            directory: Arc::new(self.disks.clone()),
+            clock: self.nodes.clock.clone(),
+            directory: Arc::new(self.nodes.clone()),
+            identity: Arc::new(move || identity.clone()),
             backups: None,
         };
         start(context, &self.leader);
+    }
+
+    /// Goes on as a restored cluster, whose snapshot has these volumes.
+    pub async fn restore_snapshot(&mut self, volumes: &[PersistentVolume]) {
+        std::mem::take(&mut self.leader).shutdown().await;
+        self.delete(&self.first::<Pod>().unwrap()).await;
+
+        for volume in volumes {
+            let mut object = volume.to_value();
+            object["metadata"]["annotations"][UNVERIFIED] = json!("true");
+            self.put::<PersistentVolume>(object);
+        }
+
+        self.record = self.record.clone().restored_as("restored");
+        self.replace_leader().await;
     }
 
     pub async fn stop(self) {
         self.leader.shutdown().await;
     }
 
-    pub fn first<T: Object>(&self) -> Option<T> {
-        self.server.all(&T::gvr()).into_iter().next().map(|it| T::from_value(it).unwrap())
+    pub fn all<T: Object>(&self) -> Vec<T> {
+        self.server.all(&T::gvr()).into_iter().map(|it| T::from_value(it).unwrap()).collect()
     }
 
+    pub fn first<T: Object>(&self) -> Option<T> {
+        self.all::<T>().into_iter().next()
+    }
+
+    /// Fails unless all volumes are on one node.
     pub fn volume_node(&self) -> String {
-        origin_of(&self.first().unwrap()).unwrap().node
+        let volumes = self.all::<PersistentVolume>();
+        let mut nodes: Vec<_> = volumes.iter().map(|it| origin_of(it).unwrap().node).collect();
+        nodes.dedup();
+
+        assert_eq!(nodes.len(), 1, "the claims are split: {}", self.describe());
+        nodes.remove(0)
+    }
+
+    /// Returns the status, the reason and the message of a condition of the first claim.
+    pub fn condition(&self, kind: &str) -> String {
+        let claim: PersistentVolumeClaim = self.first().unwrap();
+        let Some(found) = claim_condition(&claim, kind).cloned() else { return String::new() };
+        format!("{} {}: {}", found.status, found.reason.unwrap(), found.message.unwrap())
+    }
+
+    /// For the message of a failed assertion.
+    pub fn describe(&self) -> String {
+        let kinds = [VolumeOperation::gvr(), PersistentVolume::gvr(), PersistentVolumeClaim::gvr()];
+        let objects = kinds.iter().flat_map(|kind| self.server.all(kind));
+        let lines: Vec<_> = objects
+            .map(|it| format!("\n{} {}", it["metadata"]["annotations"], it["status"]))
+            .collect();
+        format!("{:?} at {}{}", self.setup, self.nodes.clock.now(), lines.concat())
     }
 
     pub fn request(&self, spec: Value) {
@@ -232,55 +233,105 @@ impl Cluster {
         );
     }
 
+    pub fn status(&self) -> OperationStatus {
+        self.first::<VolumeOperation>().unwrap().status
+    }
+
     pub async fn delete<T: Object>(&self, object: &T) {
         let now = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
         self.server.client().delete(&object.target(), &now).await.unwrap();
-    }
-
-    pub async fn orphan_pod(&self) {
-        let mut pod: Pod = self.first().unwrap();
-        pod.metadata.owner_references = None;
-        self.server
-            .client()
-            .update(&pod.target(), pod.to_value(), &WriteOptions::default())
-            .await
-            .unwrap();
     }
 
     /// Plays the pod's controller, the scheduler and the kubelets.
     pub async fn run_for(&mut self, duration: Duration) {
         for _ in 0..duration.as_millis() / TICK.as_millis() {
             sleep(TICK).await;
+            for node in ["a", "b"] {
+                let has_news =
+                    std::mem::take(&mut self.nodes.disks.lock().get_mut(node).unwrap().has_news);
+                if has_news {
+                    self.patch::<Node>(
+                        "",
+                        node,
+                        json!({"metadata": {"annotations": self.new_digest()}}),
+                    )
+                    .await;
+                }
+            }
+
             let Some(pod) = self.first::<Pod>() else {
                 self.start_pod();
                 continue;
             };
-
             let node = pod.spec.as_ref().unwrap().node_name.clone().unwrap();
-            if self.disk(&node).is_down {
+            if self.nodes.disks.lock()[&node].is_down {
                 continue;
             }
 
             // A pod also writes while it terminates.
-            self.change_disk(&node, |disk| *disk.live.as_mut().expect("the pod has data") += 1);
-            self.writes += 1;
+            self.write(&node);
             if pod.is_deleting() {
                 self.delete(&pod).await;
             }
         }
     }
 
-    fn start_pod(&self) {
-        if is_held(&self.first().unwrap()) {
+    fn write(&mut self, node: &str) {
+        let mut disks = self.nodes.disks.lock();
+        let disk = disks.get_mut(node).unwrap();
+        let counts: Vec<_> = self.setup.claims.iter().map(|claim| disk.writes(claim)).collect();
+        if counts.contains(&None) {
             return;
         }
 
+        assert!(counts.iter().all(|it| *it == counts[0]), "{counts:?} differ: {}", self.describe());
+        disk.live.values_mut().for_each(|data| data.writes += 1);
+        self.writes += 1;
+    }
+
+    pub async fn assert_runs_on(&mut self, node: &str) {
+        let before = self.disk(node).writes("data");
+        self.run_for(TICK).await;
+
+        let has_written = self.disk(node).writes("data") > before;
+        assert!(
+            has_written && self.volume_node() == node,
+            "no pod runs on {node}: {}",
+            self.describe()
+        );
+    }
+
+    pub fn assert_has_all_writes(&self) {
+        assert!(self.first::<Pod>().is_some(), "a volume is still held: {}", self.describe());
+
+        for node in ["a", "b"] {
+            let expected = (node == self.volume_node()).then_some(self.writes);
+            for claim in self.setup.claims {
+                assert_eq!(
+                    self.disk(node).writes(claim),
+                    expected,
+                    "on {node}: {}",
+                    self.describe()
+                );
+            }
+        }
+    }
+
+    fn start_pod(&self) {
+        let volumes = self.all::<PersistentVolume>();
+        if volumes.iter().any(|it| is_held(it) || it.annotation(UNVERIFIED).is_some()) {
+            return;
+        }
+
+        let claims = self.setup.claims.iter();
+        let mounts: Vec<_> = claims
+            .map(|it| json!({"name": it, "persistentVolumeClaim": {"claimName": it}}))
+            .collect();
         let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "s", "uid": "s",
             "controller": true});
         self.put::<Pod>(json!({
             "metadata": {"namespace": "ns", "name": "p", "ownerReferences": [owner]},
-            "spec": {"nodeName": self.volume_node(), "containers": [],
-                "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
+            "spec": {"nodeName": self.volume_node(), "containers": [], "volumes": mounts},
             "status": {"phase": "Running"},
         }));
     }

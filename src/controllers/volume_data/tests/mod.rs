@@ -1,84 +1,27 @@
-//! Moves and failovers in simulated time, interrupted at every step.
+//! The real controllers in simulated time.
 
 mod cluster;
+mod interruptions;
+mod nodes;
+mod snapshots;
 
-use std::time::Duration;
-
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
-use self::cluster::{Cluster, TICK};
+use self::cluster::{Cluster, OLD_NODES, ONE_CLAIM, SECOND, TWO_CLAIMS};
+use self::nodes::{Data, TICK};
 use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::model::volume_copies::KeepReason;
-use crate::model::volume_operations::{
-    OperationStatus, Phase, STANDBY_READY, VolumeOperation, claim_condition,
-};
+use crate::model::volume_operations::{ORPHANS_NAMESPACE, Phase, STANDBY_READY, VolumeBackup};
 use crate::object::well_known::taint::OUT_OF_SERVICE;
 use crate::reconcile::Object;
-
-const SECOND: Duration = Duration::from_secs(1);
-/// A move takes fewer ticks than this.
-const MOVE_TICKS: u32 = 26;
-
-fn status(cluster: &Cluster) -> OperationStatus {
-    cluster.first::<VolumeOperation>().unwrap().status
-}
-
-fn standby_message(cluster: &Cluster) -> String {
-    claim_condition(&cluster.first().unwrap(), STANDBY_READY).unwrap().message.clone().unwrap()
-}
-
-async fn with_standby(failover: &str) -> Cluster {
-    Cluster::start(json!({"standbyInterval": "1m", "standbyFailover": failover})).await
-}
-
-fn assert_runs_with_all_writes(cluster: &Cluster) {
-    assert!(cluster.first::<Pod>().is_some(), "the volume is still held");
-
-    let live = ["a", "b"].map(|node| cluster.disk(node).live);
-    let expected = ["a", "b"].map(|node| (node == cluster.volume_node()).then_some(cluster.writes));
-    assert_eq!(live, expected);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_move_loses_no_write_whenever_the_leader_changes() {
-    for ticks in 0..=MOVE_TICKS {
-        let mut cluster = Cluster::start(json!({})).await;
-        cluster.request(json!({"type": "Move", "claim": "data", "node": "b"}));
-        cluster.run_for(TICK * ticks).await;
-        assert!(ticks < MOVE_TICKS || status(&cluster).phase == Phase::Succeeded);
-
-        cluster.replace_leader().await;
-        cluster.run_for(SECOND * 6).await;
-
-        assert_eq!(status(&cluster).phase, Phase::Succeeded, "{ticks}: {:?}", status(&cluster));
-        assert_eq!(cluster.volume_node(), "b");
-        assert_runs_with_all_writes(&cluster);
-        assert!(matches!(cluster.disk("a").kept[..], [(KeepReason::Moved, _)]));
-        cluster.stop().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_move_loses_no_write_whenever_it_is_cancelled() {
-    for ticks in 0..MOVE_TICKS {
-        let mut cluster = Cluster::start(json!({})).await;
-        cluster.request(json!({"type": "Move", "claim": "data"}));
-        cluster.run_for(TICK * ticks).await;
-
-        cluster.delete(&cluster.first::<VolumeOperation>().unwrap()).await;
-        cluster.run_for(SECOND * 4).await;
-
-        assert_runs_with_all_writes(&cluster);
-        cluster.stop().await;
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_is_bound_late_to_the_former_node_is_replaced_but_not_its_successor() {
     for (created, is_replaced) in [("1970-01-01T00:00:00Z", true), ("2999-01-01T00:00:00Z", false)]
     {
-        let mut cluster = Cluster::start(json!({})).await;
+        let mut cluster = Cluster::start(ONE_CLAIM, json!({})).await;
         cluster.request(json!({"type": "Move", "claim": "data", "node": "b"}));
         cluster.run_for(SECOND * 6).await;
 
@@ -99,21 +42,21 @@ async fn a_pod_that_is_bound_late_to_the_former_node_is_replaced_but_not_its_suc
 
 #[tokio::test(start_paused = true)]
 async fn a_move_that_fails_at_its_last_step_starts_the_pod_where_it_was() {
-    let mut cluster = Cluster::start(json!({})).await;
+    let mut cluster = Cluster::start(ONE_CLAIM, json!({})).await;
     cluster.change_disk("b", |disk| disk.refuses_promotion = true);
     cluster.request(json!({"type": "Move", "claim": "data"}));
     cluster.run_for(SECOND * 6).await;
 
-    assert_eq!(status(&cluster).message, "on node b: refused");
+    assert_eq!(cluster.status().message, "on node b: refused");
     assert_eq!(cluster.volume_node(), "a");
-    assert_runs_with_all_writes(&cluster);
+    cluster.assert_has_all_writes();
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_operation_that_cannot_work_leaves_the_pod_alone() {
-    let mut cluster = with_standby("manual").await;
+    let mut cluster = Cluster::with_standby(ONE_CLAIM, "manual").await;
     cluster.set_node("tainted", "Ready", &["dedicated"]);
-    cluster.orphan_pod().await;
+    cluster.patch::<Pod>("ns", "p", json!({"metadata": {"ownerReferences": null}})).await;
     let pod: Pod = cluster.first().unwrap();
 
     for (spec, expected) in [
@@ -130,32 +73,34 @@ async fn an_operation_that_cannot_work_leaves_the_pod_alone() {
         cluster.request(spec);
         cluster.run_for(SECOND * 2).await;
 
-        let status = status(&cluster);
+        let status = cluster.status();
         assert!(status.phase == Phase::Failed && status.message.contains(expected), "{status:?}");
         assert_eq!(cluster.first::<Pod>().unwrap().uid(), pod.uid());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_is_never_an_interval_behind_and_each_copy_costs_two_writes() {
-    let mut cluster = with_standby("manual").await;
+async fn a_standby_is_never_an_interval_behind_and_each_copy_costs_three_writes() {
+    let mut cluster = Cluster::with_standby(ONE_CLAIM, "manual").await;
     cluster.server.take_log();
 
     for _ in 0..300 {
         cluster.run_for(SECOND).await;
-        assert!(cluster.writes - cluster.disk("b").replica.unwrap() < 600);
+        assert!(cluster.writes - cluster.disk("b").replicas["data"].writes < 600);
     }
 
-    assert_eq!(cluster.server.take_log().len(), 2 * 6);
-    assert_eq!(standby_message(&cluster), "node b has a copy");
+    // They go to the volume, the claim and the VolumeBackup.
+    let log = cluster.server.take_log();
+    assert_eq!(log.len(), 3 * 6, "{log:?}");
+    assert_eq!(cluster.condition(STANDBY_READY), "True UpToDate: node b has a copy");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_returning_host_overwrites_nothing_whenever_the_leader_changes_in_a_failover() {
-    for ticks in 0..5 {
-        let mut cluster = with_standby("automatic").await;
+    for (setup, ticks) in (0..4).flat_map(|ticks| [(ONE_CLAIM, ticks), (OLD_NODES, ticks)]) {
+        let mut cluster = Cluster::with_standby(setup, "automatic").await;
         let lost_with = cluster.writes;
-        let copied = cluster.disk("b").replica.unwrap();
+        let copied = cluster.disk("b").replicas["data"].writes;
 
         cluster.set_node("a", HOST_UNREACHABLE, &[]);
         cluster.run_for(SECOND * 20 - TICK).await;
@@ -169,9 +114,9 @@ async fn a_returning_host_overwrites_nothing_whenever_the_leader_changes_in_a_fa
         cluster.set_node("a", "Ready", &[]);
         cluster.run_for(SECOND * 50).await;
 
-        assert_eq!(cluster.disk("b").live, Some(copied + cluster.writes - lost_with));
-        assert_eq!(cluster.disk("a").kept, [(KeepReason::SetAside, lost_with)]);
-        assert_eq!(standby_message(&cluster), "node a has a copy");
+        assert_eq!(cluster.disk("b").writes("data"), Some(copied + cluster.writes - lost_with));
+        assert_eq!(cluster.disk("a").kept(), [(KeepReason::SetAside, lost_with)]);
+        assert_eq!(cluster.condition(STANDBY_READY), "True UpToDate: node a has a copy");
         cluster.stop().await;
     }
 }
@@ -179,7 +124,7 @@ async fn a_returning_host_overwrites_nothing_whenever_the_leader_changes_in_a_fa
 #[tokio::test(start_paused = true)]
 async fn only_the_taint_fails_over_a_manual_class_or_a_host_that_still_answers() {
     for (failover, condition) in [("manual", HOST_UNREACHABLE), ("automatic", "Other")] {
-        let mut cluster = with_standby(failover).await;
+        let mut cluster = Cluster::with_standby(ONE_CLAIM, failover).await;
         cluster.set_node("a", condition, &[]);
         cluster.run_for(SECOND * 90).await;
         assert_eq!(cluster.volume_node(), "a");
@@ -193,7 +138,7 @@ async fn only_the_taint_fails_over_a_manual_class_or_a_host_that_still_answers()
 
 #[tokio::test(start_paused = true)]
 async fn an_outdated_standby_takes_over_only_on_request() {
-    let mut cluster = with_standby("automatic").await;
+    let mut cluster = Cluster::with_standby(ONE_CLAIM, "automatic").await;
     cluster.set_node("b", HOST_UNREACHABLE, &[]);
     cluster.run_for(SECOND * 120).await;
 
@@ -201,9 +146,61 @@ async fn an_outdated_standby_takes_over_only_on_request() {
     cluster.set_node("b", "Ready", &[]);
     cluster.run_for(SECOND * 60).await;
     assert_eq!(cluster.volume_node(), "a");
-    assert!(standby_message(&cluster).contains("lacks more than one interval"));
+    assert!(cluster.condition(STANDBY_READY).contains("lacks more than one interval"));
 
     cluster.request(json!({"type": "Failover", "claim": "data"}));
     cluster.run_for(SECOND * 2).await;
     assert_eq!(cluster.volume_node(), "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_may_fail_over_each_claim_of_a_pod() {
+    let mut cluster = Cluster::with_standby(TWO_CLAIMS, "manual").await;
+    cluster.set_node("a", HOST_UNREACHABLE, &[]);
+
+    for claim in TWO_CLAIMS.claims {
+        cluster.run_for(SECOND).await;
+        cluster.request(json!({"type": "Failover", "claim": claim}));
+        cluster.run_for(SECOND * 3).await;
+        assert_eq!(cluster.status().phase, Phase::Succeeded, "{}", cluster.describe());
+    }
+    cluster.assert_runs_on("b").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_is_ready_only_while_the_whole_pod_could_follow() {
+    let mut cluster = Cluster::with_standby(TWO_CLAIMS, "automatic").await;
+    for (is_cordoned, expected) in [(true, "False StandbyUnusable"), (false, "True")] {
+        cluster.patch::<Node>("", "b", json!({"spec": {"unschedulable": is_cordoned}})).await;
+        cluster.run_for(SECOND * 2).await;
+        assert!(cluster.condition(STANDBY_READY).starts_with(expected), "{}", cluster.describe());
+    }
+
+    cluster.patch::<StorageClass>("", "log", json!({"parameters": null})).await;
+    cluster.run_for(SECOND * 2).await;
+    let condition = cluster.condition(STANDBY_READY);
+    assert!(condition.starts_with(r#"False StandbyUnusable: claim "log""#), "{condition}");
+
+    cluster.set_node("a", HOST_UNREACHABLE, &[OUT_OF_SERVICE]);
+    cluster.run_for(SECOND * 3).await;
+    assert_eq!(cluster.volume_node(), "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_cannot_offer_data_to_a_namespace_that_has_had_none_on_it() {
+    let mut cluster = Cluster::start(ONE_CLAIM, json!({})).await;
+    let mut stray = Data::undescribed("stray");
+    stray.origin.namespace = "other".to_owned();
+    stray.origin.claim = "database".to_owned();
+    cluster.change_disk("b", |disk| _ = disk.live.insert("stray".to_owned(), stray));
+
+    for _ in 0..2 {
+        cluster.run_for(SECOND * 5).await;
+        let listed = cluster.all::<VolumeBackup>();
+        let owners: Vec<_> =
+            listed.iter().map(|it| (it.namespace(), it.spec.claim.as_str())).collect();
+        assert_eq!(owners, [(ORPHANS_NAMESPACE, "stray")]);
+
+        cluster.replace_leader().await;
+    }
 }

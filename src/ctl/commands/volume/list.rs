@@ -9,13 +9,14 @@ use super::request::{format_list, parse_claim};
 use crate::client::Client;
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::volumes::objects;
-use crate::model::volume_operations::VolumeBackup;
+use crate::model::volume_operations::{ORPHANS_NAMESPACE, Ownership, VolumeBackup};
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::stdx::sort::StableSort;
 
-const HEADER: [&str; 10] =
-    ["NAMESPACE", "ID", "CLAIM", "TYPE", "TIME", "AGE", "SIZE", "NODE", "EXPIRES", "VOLUME"];
+const HEADER: [&str; 9] =
+    ["NAMESPACE", "ID", "CLAIM", "TYPE", "TIME", "AGE", "SIZE", "NODE", "EXPIRES"];
+const WIDE_HEADER: [&str; 4] = ["VOLUME", "GENERATION", "CLUSTER", "WITH"];
 
 #[derive(Args, Debug)]
 pub(super) struct List {
@@ -38,6 +39,11 @@ impl List {
             output::print_data(&text)?;
         } else if !backups.is_empty() {
             output::print(&self.table(&backups, Timestamp::now()))?;
+
+            let has_foreign = backups.iter().any(|it| it.spec.ownership == Ownership::Foreign);
+            if has_foreign && self.output != OutputFormat::Wide {
+                notice!("Some of these are another cluster's: see -o wide.");
+            }
         } else if self.all_namespaces {
             notice!("No backups found.");
         } else if let Ok(None) = objects::get::<Namespace>(client, "", namespace).await {
@@ -60,6 +66,15 @@ impl List {
         let listed = objects::list::<VolumeBackup>(client, namespace, "").await;
         let mut backups = listed.map_err(objects::explain_missing_kind)?;
 
+        // Only administrators may see what a deleted namespace has left.
+        if !self.all_namespaces {
+            if backups.is_empty() {
+                backups = objects::list(client, ORPHANS_NAMESPACE, "").await.unwrap_or_default();
+            }
+            backups
+                .retain(|it| it.spec.namespace.as_deref().unwrap_or(it.namespace()) == namespace);
+        }
+
         if let Some(claim) = &self.claim {
             backups.retain(|backup| backup.spec.claim == *claim);
         }
@@ -68,7 +83,8 @@ impl List {
     }
 
     pub(super) fn table(&self, backups: &[VolumeBackup], now: Timestamp) -> String {
-        let mut rows = vec![HEADER.map(str::to_owned).to_vec()];
+        let mut rows =
+            vec![HEADER.into_iter().chain(WIDE_HEADER).map(str::to_owned).collect::<Vec<_>>()];
         rows.extend(backups.iter().map(|backup| cells(backup, now)));
 
         for row in &mut rows {
@@ -76,7 +92,7 @@ impl List {
                 row.remove(0);
             }
             if self.output != OutputFormat::Wide {
-                row.pop();
+                row.truncate(row.len() - WIDE_HEADER.len());
             }
         }
         ColumnWidths::default().lines(&rows)
@@ -88,7 +104,7 @@ fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
     let size = spec.bytes.map(|bytes| HumanBytes(bytes).to_string().replace(' ', ""));
 
     vec![
-        backup.namespace().to_owned(),
+        spec.namespace.as_deref().unwrap_or(backup.namespace()).to_owned(),
         spec.id.clone(),
         spec.claim.clone(),
         format!("{:?}", spec.kind),
@@ -98,5 +114,8 @@ fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
         spec.node.clone(),
         spec.expires.map_or_else(|| "<none>".to_owned(), time::seconds),
         spec.volume.clone(),
+        spec.generation.map_or_else(|| "<unknown>".to_owned(), |number| number.to_string()),
+        format!("{:?}", spec.ownership),
+        if spec.companions.is_empty() { "<none>".to_owned() } else { spec.companions.join(",") },
     ]
 }

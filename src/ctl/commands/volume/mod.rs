@@ -2,6 +2,7 @@
 
 mod list;
 mod password;
+mod questions;
 mod request;
 mod restore;
 #[cfg(test)]
@@ -33,9 +34,9 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Back up a claim now
+    /// Back up a claim now, together with the other claims of its pods
     Backup(ClaimRequest),
-    /// List the backups, and the copies that nodes keep of deleted or replaced data
+    /// List the backups, the standby copies, and all data on the nodes that no claim uses
     #[command(visible_alias = "list")]
     Ls(list::List),
     /// Restore a claim from a backup; this restarts its pods and keeps the replaced data for a while
@@ -50,8 +51,14 @@ enum Action {
         #[arg(long, value_name = "NODE")]
         node: String,
     },
-    /// Switch a claim whose node is lost to its standby copy, without the writes since that copy
-    Failover(ClaimRequest),
+    /// Switch a pod's claims to their standby copies, without the writes since, when a node or disk is lost
+    Failover {
+        #[command(flatten)]
+        request: ClaimRequest,
+        /// Fail over even if the node still has the data or does not answer, or the pods do not fit the other
+        #[arg(long)]
+        force: bool,
+    },
     /// Print the generated password of the backup repository
     Password,
 }
@@ -98,8 +105,8 @@ impl Action {
                 spec.node = Some(node.clone());
                 request.flags.submit(operations, namespace, &spec).await
             }
-            Self::Failover(request) => {
-                let spec = request.spec(OperationKind::Failover);
+            Self::Failover { request, force } => {
+                let spec = OperationSpec { force: *force, ..request.spec(OperationKind::Failover) };
                 request.flags.submit(operations, namespace, &spec).await
             }
             Self::Password => {

@@ -2,11 +2,12 @@
 
 use clap::Args;
 
+use super::questions;
 use crate::client::WriteOptions;
-use crate::ctl::output::{self, OutputFormat};
+use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::volumes::objects;
 use crate::ctl::volumes::operations::{self, Operations};
-use crate::model::volume_operations::OperationSpec;
+use crate::model::volume_operations::{OperationSpec, VolumeOperation};
 use crate::reconcile::Object;
 
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +45,7 @@ impl RequestFlags {
         let mut operation = operations.create(namespace, spec, &WriteOptions::default()).await?;
         if self.wait {
             operations.wait(std::slice::from_mut(&mut operation)).await?;
+            conclude(operations, &mut operation).await?;
         }
 
         // Scripts get the object of a failed operation too.
@@ -61,6 +63,26 @@ impl RequestFlags {
         outcome?;
         Ok(0)
     }
+}
+
+/// Repeats a finished operation that needed a choice, if there is someone to ask, and prints its warnings.
+pub(super) async fn conclude(
+    operations: &Operations<'_>,
+    operation: &mut VolumeOperation,
+) -> anyhow::Result<()> {
+    if !operation.status.choices.is_empty() && questions::can_ask() {
+        notice!("Claim {}/{}:", operation.namespace(), operation.spec.claim);
+
+        if let Some(id) = questions::which_copy(&operation.status).await? {
+            let spec = OperationSpec { backup: Some(id), ..operation.spec.clone() };
+            *operation =
+                operations.create(operation.namespace(), &spec, &WriteOptions::default()).await?;
+            operations.wait(std::slice::from_mut(operation)).await?;
+        }
+    }
+
+    operation.status.warnings.iter().for_each(|warning| notice!("Warning: {warning}"));
+    Ok(())
 }
 
 fn name_line(object: &impl Object) -> String {

@@ -1,10 +1,11 @@
-//! `ctl volume restore` and `undelete`. They ask no question, because the node keeps the data that they
+//! `ctl volume restore` and `undelete`. They need no confirmation, because the node keeps the data that they
 //! replace.
 
 use clap::Args;
 use k8s_openapi::api::core::v1::Namespace;
 
-use super::request::{RequestFlags, format_list, parse_claim};
+use super::questions;
+use super::request::{RequestFlags, conclude, format_list, parse_claim};
 use crate::client::{Client, Target, WriteOptions};
 use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::output::{self, notice};
@@ -25,17 +26,20 @@ pub(super) struct Restore {
     /// Name of the PersistentVolumeClaim; it and its namespace are created if they are gone
     #[arg(value_parser = parse_claim, required_unless_present = "missing")]
     claim: Option<String>,
-    /// ID from `volume ls` [default: the claim's newest backup in the repository]
+    /// ID from `volume ls` [default: the newest copy if the data is missing, or else the newest backup]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     #[command(flatten)]
     destination: Destination,
     /// Restore every bound local-path claim whose data is missing, as on new hosts
-    #[arg(long, conflicts_with_all = ["claim", "backup", "to"])]
+    #[arg(long, conflicts_with_all = ["claim", "backup", "to", "only"])]
     missing: bool,
     /// With --missing, look in all namespaces
     #[arg(long, short = 'A', conflicts_with = "claim")]
     all_namespaces: bool,
+    /// Start even if the copy seems too large for the disk; it still stops before that is full
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     flags: RequestFlags,
 }
@@ -45,6 +49,9 @@ pub(super) struct Undelete {
     /// Name of the deleted PersistentVolumeClaim; its namespace is created if it is gone
     #[arg(value_parser = parse_claim)]
     claim: String,
+    /// ID from `volume ls`, if several claims of this name were deleted
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
     #[command(flatten)]
     destination: Destination,
     #[command(flatten)]
@@ -59,6 +66,12 @@ struct Destination {
     /// Node that gets the data [default: the cluster chooses]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
+    /// Also restore the other claims of the claim's pods, to the same point in time
+    #[arg(long, conflicts_with_all = ["to", "only"])]
+    all_claims: bool,
+    /// Restore this claim alone without asking, even if its pods have others
+    #[arg(long)]
+    only: bool,
 }
 
 impl Destination {
@@ -68,8 +81,22 @@ impl Destination {
             claim: claim.to_owned(),
             to: self.to.clone(),
             node: self.node.clone(),
+            all_claims: self.all_claims,
             ..Default::default()
         }
+    }
+
+    async fn ask_for_scope(
+        &self,
+        client: &dyn Client,
+        namespace: &str,
+        spec: &mut OperationSpec,
+    ) -> anyhow::Result<()> {
+        if !self.all_claims && !self.only && self.to.is_none() && questions::can_ask() {
+            spec.all_claims = questions::wants_all_claims(client, namespace, spec).await?;
+        }
+
+        Ok(())
     }
 }
 
@@ -81,7 +108,9 @@ impl Undelete {
     ) -> anyhow::Result<i32> {
         ensure_namespace(operations.client, namespace).await?;
 
-        let spec = self.destination.spec(OperationKind::Undelete, &self.claim);
+        let mut spec = self.destination.spec(OperationKind::Undelete, &self.claim);
+        spec.backup.clone_from(&self.backup);
+        self.destination.ask_for_scope(operations.client, namespace, &mut spec).await?;
         self.flags.submit(operations, namespace, &spec).await
     }
 }
@@ -98,13 +127,17 @@ impl Restore {
         };
 
         ensure_namespace(operations.client, namespace).await?;
-        self.flags.submit(operations, namespace, &self.spec(claim)).await
+
+        let mut spec = self.spec(claim);
+        self.destination.ask_for_scope(operations.client, namespace, &mut spec).await?;
+        self.flags.submit(operations, namespace, &spec).await
     }
 
     fn spec(&self, claim: &str) -> OperationSpec {
         OperationSpec {
             backup: self.backup.clone(),
             only_if_missing: self.missing,
+            force: self.force,
             ..self.destination.spec(OperationKind::Restore, claim)
         }
     }
@@ -134,6 +167,11 @@ impl Restore {
             operations.wait(&mut started).await?;
         }
 
+        for operation in &mut started {
+            conclude(operations, operation).await?;
+        }
+        credit_companions(&mut started);
+
         let mut report = String::new();
         for operation in &started {
             summary.count(operation);
@@ -151,6 +189,22 @@ impl Restore {
             None => output::print(&report)?,
         }
         Ok(if summary.failed == 0 { 0 } else { EXIT_FAILURE })
+    }
+}
+
+/// The first operation for a pod restores all of its claims, so the others find nothing missing.
+fn credit_companions(operations: &mut [VolumeOperation]) {
+    let mut restores = operations.to_vec();
+    restores.retain(|it| it.status.phase == Phase::Succeeded && it.status.backup.is_some());
+
+    for operation in operations {
+        let covering = restores.iter().find(|restore| {
+            restore.namespace() == operation.namespace()
+                && restore.status.claims.contains(&operation.spec.claim)
+        });
+        if let Some(restore) = covering {
+            operation.status = restore.status.clone();
+        }
     }
 }
 

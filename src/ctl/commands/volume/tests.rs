@@ -69,6 +69,9 @@ fn contradictory_or_incomplete_arguments_are_refused() {
         "restore db --missing",
         "restore --missing --to new",
         "restore --missing --backup 1f",
+        "restore --missing --only",
+        "restore db --all-claims --only",
+        "restore db --all-claims --to new",
         "move db",
         "backup shop/db",
     ] {

@@ -47,6 +47,9 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
   const isInPlace = destination === "inPlace";
   const isTaken = newName === name || claims?.some(({ metadata }) => metadata.name === newName);
   const to = isInPlace ? undefined : newName;
+  // Restoring one of a pod's claims alone can corrupt a database.
+  const companions = backup.spec.companions ?? [];
+  const allClaims = (isInPlace && companions.length > 0) || undefined;
 
   return (
     <Confirm
@@ -57,7 +60,7 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       done={m.requested}
       danger={isInPlace}
       disabled={isInPlace ? !isConfirmed : !newName || isTaken}
-      run={() => startOperation(claim, { type: "Restore", backup: backup.spec.id, to })}
+      run={() => startOperation(claim, { type: "Restore", backup: backup.spec.id, to, allClaims })}
     >
       <p>{m.source(backup.spec.id, formatTime(backup.spec.time))}</p>
       <div className="row">
@@ -74,7 +77,11 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       {isInPlace ? (
         <>
           <Notice tone="warn">{m.inPlaceHint}</Notice>
-          <Checkbox label={m.confirm(name)} checked={isConfirmed} onChange={setConfirmed} />
+          <Checkbox
+            label={m.confirm([name, ...companions].join(", "))}
+            checked={isConfirmed}
+            onChange={setConfirmed}
+          />
         </>
       ) : (
         <>

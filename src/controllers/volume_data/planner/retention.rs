@@ -1,14 +1,14 @@
-//! Chooses the backups to remove.
+//! The rules that thin out backups.
 //!
-//! The rules count backups, as restic's do, and never measure their age. Neither a wrong clock nor a long
-//! outage can therefore empty the repository.
+//! The rules for an existing volume count backups, as restic's do, and never measure their age. Neither a
+//! wrong clock nor a long outage can therefore leave it without backups.
 
 use std::cmp::Reverse;
 use std::str::FromStr;
 
 use jiff::Timestamp;
 
-use crate::volume_data::job::Backup;
+use super::copy::{DataCopy, Place};
 
 /// How many backups of each volume are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,17 +20,21 @@ pub(crate) struct Retention {
     monthly: usize,
     /// Backups on request count separately, so that they cannot push out the scheduled ones.
     manual: usize,
+    /// For how many days the backups of a deleted claim stay. With 0, they stay forever.
+    deleted_days: usize,
 }
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { last: 8, hourly: 24, daily: 7, weekly: 4, monthly: 6, manual: 30 }
+        Self { last: 8, hourly: 24, daily: 7, weekly: 4, monthly: 6, manual: 30, deleted_days: 0 }
     }
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidRetention {
-    #[error("{0:?} is not RULE=COUNT with last, hourly, daily, weekly, monthly or manual")]
+    #[error(
+        "{0:?} is not RULE=COUNT with last, hourly, daily, weekly, monthly, manual or deleted-days"
+    )]
     Rule(String),
     #[error("last and manual must be at least 1, or a new backup would be removed at once")]
     KeepsNothing,
@@ -63,6 +67,7 @@ impl Retention {
             "weekly" => &mut self.weekly,
             "monthly" => &mut self.monthly,
             "manual" => &mut self.manual,
+            "deleted-days" => &mut self.deleted_days,
             _ => return None,
         };
 
@@ -70,14 +75,29 @@ impl Retention {
         Some(())
     }
 
-    /// Returns the IDs of one volume's backups that no rule keeps.
-    pub(super) fn expired(&self, mut backups: Vec<Backup>, now: Timestamp) -> Vec<String> {
+    pub(crate) fn expires_deleted(&self) -> bool {
+        self.deleted_days > 0
+    }
+
+    pub(super) fn has_deleted_expired(&self, since: Timestamp, now: Timestamp) -> bool {
+        let days = usize::try_from(now.duration_since(since).as_hours() / 24).unwrap_or(0);
+        self.expires_deleted() && days >= self.deleted_days
+    }
+
+    /// Returns those of one volume's backups that no rule keeps.
+    pub(super) fn expired<'a>(
+        &self,
+        mut backups: Vec<&'a DataCopy>,
+        now: Timestamp,
+    ) -> Vec<&'a DataCopy> {
         // Backups from a time when the clock was ahead must not use up the counts.
         backups.retain(|backup| backup.time <= now);
         backups.sort_unstable_by_key(|backup| Reverse(backup.time));
 
-        let manual = backups.iter().filter(|backup| backup.is_manual);
-        let mut expired: Vec<_> = manual.skip(self.manual).map(|it| it.id.clone()).collect();
+        let (manual, scheduled): (Vec<_>, Vec<_>) = backups
+            .into_iter()
+            .partition(|it| matches!(it.place, Place::Repository { is_manual: true, .. }));
+        let mut expired: Vec<_> = manual.into_iter().skip(self.manual).collect();
 
         let mut rules = [
             PeriodRule::new("%F %H", self.hourly),
@@ -85,14 +105,14 @@ impl Retention {
             PeriodRule::new("%G %V", self.weekly),
             PeriodRule::new("%Y %m", self.monthly),
         ];
-        for (index, backup) in backups.iter().filter(|backup| !backup.is_manual).enumerate() {
+        for (index, backup) in scheduled.into_iter().enumerate() {
             let mut is_kept = index < self.last;
             for rule in &mut rules {
                 is_kept |= rule.keeps(backup.time);
             }
 
             if !is_kept {
-                expired.push(backup.id.clone());
+                expired.push(backup);
             }
         }
 
@@ -128,15 +148,15 @@ impl PeriodRule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volume_data::job::Backup;
 
-    fn backup(time: &str, is_manual: bool) -> Backup {
-        Backup {
+    fn backup(time: &str, is_manual: bool) -> DataCopy {
+        DataCopy::backup(&Backup {
             id: time.to_owned(),
             time: format!("2026-{time}:00Z").parse().unwrap(),
-            origin: Default::default(),
             is_manual,
-            bytes: 0,
-        }
+            ..Backup::default()
+        })
     }
 
     #[test]
@@ -156,7 +176,9 @@ mod tests {
         let mut backups: Vec<_> = expired.iter().chain(&kept).map(|it| backup(it, false)).collect();
         backups.extend([backup("03-05T11:00", true), backup("03-05T11:01", true)]);
 
-        let found = retention.expired(backups, "2026-09-01T00:00:00Z".parse().unwrap());
+        let found =
+            retention.expired(backups.iter().collect(), "2026-09-01T00:00:00Z".parse().unwrap());
+        let found: Vec<_> = found.into_iter().filter_map(DataCopy::backup_id).collect();
         assert_eq!(found, [&["03-05T11:00"][..], &expired].concat());
     }
 

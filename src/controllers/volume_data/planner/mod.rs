@@ -1,0 +1,29 @@
+//! Makes every decision to promote, overwrite or erase a copy of a volume. It does no I/O.
+//!
+//! A [`Planner`] sees all copies of some claims: live, standby, kept and backed up. It guarantees that
+//!
+//! - a volume's newest data is not overwritten or erased, and no pod starts on older data, unless a person or
+//!   a class has accepted that;
+//! - the claims of a pod get data of one point in time, unless a person asks for a single claim;
+//! - a cluster erases only its own backups, and prefers them to those of unrelated clusters;
+//! - where it cannot tell which copy is newer, a person chooses.
+//!
+//! | module | question |
+//! |---|---|
+//! | [`copy`], [`facts`] | What is there, and which of two copies is newer? |
+//! | [`live`] | May pods use the data on the volume's node? Which generation comes next? |
+//! | [`promote`] | Which copies does a restore, a failover or an adoption take, and do they fit? |
+//! | [`erase`], [`retention`] | What may be overwritten, for how long is the rest kept, and what expires? |
+
+pub(super) mod copy;
+pub(super) mod erase;
+pub(super) mod facts;
+pub(super) mod live;
+pub(super) mod promote;
+pub(super) mod retention;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
+
+pub(super) use self::facts::Planner;

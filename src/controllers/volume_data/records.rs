@@ -1,0 +1,119 @@
+//! What the leader remembers of volumes beyond their deletion, in ConfigMaps that no node or tenant can
+//! write.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde_json::json;
+
+use super::error::Result;
+use super::state::State;
+use super::volume::fetch_optional;
+use crate::client::{PatchKind, Target, WriteOptions};
+use crate::model::volume_copies::INVENTORY_DIGEST;
+use crate::object::Value;
+use crate::object::selector::is_dns_label;
+use crate::reconcile::{Object, ObjectKey};
+
+const NAMESPACE: &str = "kube-system";
+/// For each node, the namespaces that have had data on it, separated by commas.
+const NAMESPACES: &str = "volume-namespaces";
+/// For the handle of each deleted volume that has backups, when the cluster first found it gone.
+const DELETIONS: &str = "volume-deletions";
+/// The annotation with the ID of the cluster that has kept a record. After a restore, the record has a gap.
+const CLUSTER: &str = "volume.clusterd.io/cluster";
+
+/// Stands for the namespaces of the next inventory, on a node whose copies are older than the record.
+const ANY: &str = "*";
+/// A longer list loses the namespaces that have nothing on the node any more.
+const NAMESPACES_BEFORE_PRUNING: usize = 100;
+
+type Entries = BTreeMap<String, String>;
+
+/// Returns the namespaces for which a node may list copies, and adds those of its `current` volumes. `stated`
+/// are those for which it does list some.
+pub(super) async fn namespaces_on(
+    state: &State,
+    node: &str,
+    current: BTreeSet<String>,
+    stated: BTreeSet<String>,
+) -> Result<BTreeSet<String>> {
+    let trust_all = || {
+        let mut nodes = state.caches.nodes.list("");
+        nodes.retain(|node| node.annotation(INVENTORY_DIGEST).is_some());
+        nodes.iter().map(|node| (node.name().to_owned(), ANY.to_owned())).collect()
+    };
+    let old = read(state, NAMESPACES, &trust_all).await?.remove(node).unwrap_or_default();
+
+    let mut namespaces: BTreeSet<_> = old.split(',').map(|name| name.trim().to_owned()).collect();
+    if namespaces.remove(ANY) {
+        namespaces.extend(stated);
+    } else if namespaces.len() > NAMESPACES_BEFORE_PRUNING {
+        namespaces.retain(|name| stated.contains(name));
+    }
+    namespaces.extend(current);
+    namespaces.retain(|name| is_dns_label(name));
+
+    let new = Vec::from_iter(namespaces.iter().cloned()).join(",");
+    if new != old {
+        patch(state, NAMESPACES, json!({"data": {node: Some(new).filter(|it| !it.is_empty())}}))
+            .await?;
+    }
+    Ok(namespaces)
+}
+
+/// Replaces the times in `deleted` by those at which its volumes were first found gone.
+pub(super) async fn date_deletions(
+    state: &State,
+    deleted: &mut BTreeMap<String, Timestamp>,
+) -> Result<()> {
+    let mut old = read(state, DELETIONS, &Entries::new).await?;
+
+    let mut changes = BTreeMap::new();
+    for (handle, time) in deleted {
+        match old.remove(handle).and_then(|text| text.parse().ok()) {
+            Some(earlier) => *time = earlier,
+            None => _ = changes.insert(handle.clone(), Some(*time)),
+        }
+    }
+    changes.extend(old.into_keys().map(|handle| (handle, None)));
+
+    if changes.is_empty() {
+        Ok(())
+    } else {
+        patch(state, DELETIONS, json!({"data": changes})).await
+    }
+}
+
+/// Reads a record. One that this cluster has not kept from its start gets the `initial` entries.
+async fn read(
+    state: &State,
+    name: &str,
+    initial: &(dyn Fn() -> Entries + Sync),
+) -> Result<Entries> {
+    let cluster = (state.identity)().id;
+    let key = ObjectKey::new(NAMESPACE, name);
+    let mut map: ConfigMap = fetch_optional(&state.client, &key).await?.unwrap_or_default();
+    if map.annotation(CLUSTER) == Some(&cluster) {
+        return Ok(map.data.unwrap_or_default());
+    }
+
+    map.metadata.name = Some(key.name);
+    map.metadata.annotations = Some([(CLUSTER.to_owned(), cluster)].into());
+    map.data = Some(initial());
+
+    let options = WriteOptions::default();
+    let all = Target::all(&ConfigMap::gvr(), NAMESPACE);
+    match map.metadata.resource_version {
+        Some(_) => state.client.update(&map.target(), map.to_value(), &options).await?,
+        None => state.client.create(&all, map.to_value(), &options).await?,
+    };
+    Ok(map.data.unwrap_or_default())
+}
+
+async fn patch(state: &State, name: &str, body: Value) -> Result<()> {
+    let target = Target::object(&ConfigMap::gvr(), NAMESPACE, name);
+    state.client.patch(&target, PatchKind::Merge, body, &WriteOptions::default()).await?;
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! The local-path claims that pods use together. They are copied in one pause, and change nodes together.
+//!
+//! Claims that no pod uses stay together as they last were, so that scaling a database to zero splits
+//! nothing.
+
+use std::collections::BTreeMap;
+
+use super::error::{Error, Result};
+use super::state::State;
+use super::volume::LocalVolume;
+use crate::model::storage::is_ephemeral;
+use crate::model::volume_copies::recorded_lineage;
+use crate::reconcile::{Object, ObjectKey};
+
+/// Pods that share a claim join their units, and one pause stops all of them.
+const CLAIMS_MAX: usize = 32;
+
+pub(super) struct Unit {
+    /// In the order of their claims' names, as the cache has them.
+    pub members: Vec<LocalVolume>,
+    /// If so, the claim is its only member.
+    is_too_large: bool,
+}
+
+impl Unit {
+    pub fn of(state: &State, volume: &LocalVolume) -> Self {
+        let members = connected(state, volume, CLAIMS_MAX + 1);
+        let is_too_large = members.len() > CLAIMS_MAX;
+
+        Self { members: if is_too_large { vec![volume.clone()] } else { members }, is_too_large }
+    }
+
+    pub fn check_size(&self) -> Result<()> {
+        if self.is_too_large { Err(Error::TooManyClaims(CLAIMS_MAX)) } else { Ok(()) }
+    }
+
+    /// Returns the members that one job can read together with `volume`.
+    pub fn beside<'a>(&'a self, volume: &'a LocalVolume) -> impl Iterator<Item = &'a LocalVolume> {
+        self.members.iter().filter(|member| {
+            let is_readable = member.node() == volume.node() && member.is_filled();
+            is_readable || member.origin.claim == volume.origin.claim
+        })
+    }
+}
+
+/// Returns up to `limit` volumes that are linked to this one by pods, in the order of their claims' names.
+pub(super) fn connected(state: &State, volume: &LocalVolume, limit: usize) -> Vec<LocalVolume> {
+    let mut members = BTreeMap::new();
+    let mut found = vec![volume.clone()];
+    while let Some(volume) = found.pop().filter(|_| members.len() < limit) {
+        if members.insert(volume.origin.claim.clone(), volume.clone()).is_none() {
+            found.extend(neighbours(state, &volume));
+        }
+    }
+
+    members.into_values().collect()
+}
+
+fn neighbours(state: &State, volume: &LocalVolume) -> Vec<LocalVolume> {
+    // An ephemeral claim ends with its pod, whose successor gets a new one.
+    if is_ephemeral(&volume.claim) {
+        return Vec::new();
+    }
+
+    let claim = volume.claim.key();
+    if !state.pods_of(&claim).is_empty() {
+        return state.companions(&claim);
+    }
+
+    let keys = remembered(volume).into_iter().map(|name| ObjectKey::new(&claim.namespace, name));
+    let unused = keys.filter(|key| state.pods_of(key).is_empty());
+    let volumes = unused.filter_map(|key| state.cached_volume(&key));
+    volumes.filter(|other| remembered(other).contains(&claim.name)).collect()
+}
+
+fn remembered(volume: &LocalVolume) -> Vec<String> {
+    recorded_lineage(&volume.object).map(|lineage| lineage.companions).unwrap_or_default()
+}
+
+pub(super) fn names(volumes: &[LocalVolume]) -> Vec<String> {
+    volumes.iter().map(|volume| volume.origin.claim.clone()).collect()
+}
+
+pub(super) fn names_except(volumes: &[LocalVolume], claim: &str) -> Vec<String> {
+    names(volumes).into_iter().filter(|name| name != claim).collect()
+}
