@@ -67,8 +67,8 @@ impl Approver {
             }
             return Some(format!(
                 "the node {name:?} exists and another machine holds its identity: choose another \
-                 --node-name, or delete the Node object first if this machine replaces it. To keep the \
-                 Node, run `clusterd ctl annotate --overwrite node {name} {IDENTITY_KEY}={key}`"
+                 --node-name, or delete the Node object first if this machine replaces it. To \
+                 keep the Node, run `clusterd ctl annotate --overwrite node {name} {IDENTITY_KEY}={key}`"
             ));
         }
 

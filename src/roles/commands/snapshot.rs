@@ -35,13 +35,14 @@ use crate::stdx::progress;
 const USER_AGENT: &str = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
 
 const REHEARSAL_NOTE: &str = "\
-This is a rehearsal. It takes no floating address, and holds back ACME, exports, alerts, federation, \
-CronJobs and snapshots to shared storage. Its pods reach nothing outside the cluster.
+This is a rehearsal. It takes no floating address, and holds back ACME, exports, alerts, \
+federation, CronJobs and snapshots to shared storage. Its pods reach nothing outside the cluster.
 Inherited volume backups are restorable. It only reads their repository, and expires none.
 ";
 const TAKE_OVER_NOTE: &str = "\
-If the server finds the original cluster running, it takes no floating address. Inherited volume backups \
-stay restorable, and expire only after the take-over. Once the original is gone for good, run:
+If the server finds the original cluster running, it takes no floating address. Inherited volume \
+backups stay restorable, and expire only after the take-over. Once the original is gone for \
+good, run:
   clusterd snapshot take-over
 ";
 
@@ -444,8 +445,8 @@ async fn restore_into_data_dir(
         text += &format!(
             "Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
              `store` out of its data directory and join it again.\n\
-             Agents and clients reconnect automatically if a name or address that they know points to \
-             this machine. The old masters were: {masters}\n{TAKE_OVER_NOTE}"
+             Agents and clients reconnect automatically if a name or address that they know \
+             points to this machine. The old masters were: {masters}\n{TAKE_OVER_NOTE}"
         );
     }
 

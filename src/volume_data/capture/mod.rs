@@ -138,6 +138,7 @@ impl Baselines {
 
         // Files that were written just now need no temporary copy once they have settled.
         drop(baselines);
+        #[expect(clippy::disallowed_methods, reason = "a worker process has no runtime")]
         std::thread::sleep(DIRECT_WRITE_MAX);
         Self::list(sources)
     }

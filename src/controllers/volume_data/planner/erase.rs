@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use super::copy::{DataCopy, Place, newest};
 use super::facts::{NodeState, Planner, Volume};
@@ -13,6 +13,10 @@ use crate::model::volume_copies::KeepReason;
 use crate::model::volume_operations::Ownership;
 use crate::object::storage_class::KEEP_DEFAULT;
 use crate::volume_data::lineage::Generation;
+
+/// While a volume's node is only down, its last copy is preserved this long before it would expire, so that a
+/// reboot seldom leaves one behind. Claims are reconciled more often than that.
+const EXPIRY_MARGIN: SignedDuration = SignedDuration::from_hours(1);
 
 /// Returns for how long a kept copy stays on its node, unless that is until an operator removes it.
 pub fn lifetime(reason: KeepReason, keep_deleted: Duration) -> Option<Duration> {
@@ -110,7 +114,7 @@ impl Planner {
 
     /// Returns the kept copies that must lose their time limit, because a loss has made them the newest.
     pub fn to_preserve(&self, volume: &Volume) -> Vec<&DataCopy> {
-        if volume.node_state == NodeState::Down || !self.lacks_data(volume) {
+        if !self.lacks_data(volume) {
             return Vec::new();
         }
 
@@ -118,8 +122,13 @@ impl Planner {
         let mut reachable = self.copies_of(volume);
         reachable.retain(|copy| copy.is_reachable);
 
+        let is_due = |expires: Timestamp| {
+            volume.node_state != NodeState::Down || expires.duration_since(self.now) < EXPIRY_MARGIN
+        };
         let mut found = newest(&reachable);
-        found.retain(|copy| matches!(copy.place, Place::Kept { expires: Some(_), .. }));
+        found.retain(
+            |copy| matches!(copy.place, Place::Kept { expires: Some(at), .. } if is_due(at)),
+        );
         found
     }
 

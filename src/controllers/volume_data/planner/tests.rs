@@ -1,10 +1,10 @@
-//! Restores of a pod's claims in situations that the simulation, which has one pod, does not judge.
+//! Decisions that the simulation does not judge.
 
 use jiff::Timestamp;
 
 use super::Planner;
 use super::copy::{DataCopy, Place};
-use super::facts::Volume;
+use super::facts::{NodeState, Volume};
 use super::promote::{Refusal, RestorePlan, RestoreRequest};
 use crate::model::cluster_identity::Identity;
 use crate::model::volume_copies::KeepReason;
@@ -81,4 +81,18 @@ fn a_former_companion_that_other_pods_use_is_not_set_back() {
 
     let in_use = Volume { has_pods: true, ..log_volume() };
     assert!(matches!(plan(&planner, &spec, &[in_use]), Err(Refusal::UsedElsewhere(_))));
+}
+
+#[test]
+fn the_last_reachable_copy_outlasts_a_long_outage_of_the_volumes_node() {
+    let hour = |hours: i64| Timestamp::from_second(hours * 3600).unwrap();
+    let expires = Some(hour(24));
+    let place = Place::Kept { reason: KeepReason::Moved, expires, is_point_in_time: false };
+    let mut planner = planner(vec![DataCopy { place, ..deleted("log", 0) }]);
+    let volume = Volume { handle: "log0".to_owned(), node_state: NodeState::Down, ..log_volume() };
+
+    for (hours, count) in [(1, 0), (24, 1)] {
+        planner.now = hour(hours);
+        assert_eq!(planner.to_preserve(&volume).len(), count);
+    }
 }
