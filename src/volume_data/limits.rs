@@ -10,7 +10,7 @@ const MEMORY_MIB_DEFAULT: u32 = 1024;
 const MEMORY_MIB_MIN: u32 = 256;
 
 /// The kernel derives the I/O priority from it, so both rise when a `Pause` lowers the niceness.
-const NICENESS: i32 = 15;
+const NICENESS: i32 = 10;
 
 /// Confines this process. Call it before starting a thread.
 ///

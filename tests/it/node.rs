@@ -44,7 +44,7 @@ pub(crate) fn with_server(name: &str, test: fn(&Cluster)) {
     command(&format!("mount -t tmpfs -o size=64m tmpfs {}/node", data.display()));
 
     cluster.boot(&[
-        "--eviction-hard=nodefs.available<50%",
+        "--eviction-hard=nodefs.available<32Mi",
         "--eviction-pressure-transition-period=20s",
     ]);
     test(&cluster);

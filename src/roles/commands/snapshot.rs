@@ -305,8 +305,10 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
         snapshots.push(entry_json(&name, size));
     }
 
-    let json = json!({"location": storage.to_string(), "snapshots": snapshots,
-        "generatedPassphraseFile": passphrase});
+    let mut json = json!({"location": storage.to_string(), "snapshots": snapshots});
+    if let Some(file) = passphrase {
+        json["generatedPassphraseFile"] = file.into();
+    }
     Ok(output.print(&String::from_utf8(table.into_inner()?)?, &json)?)
 }
 

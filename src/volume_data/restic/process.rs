@@ -139,7 +139,7 @@ impl Process {
             if last_tick.elapsed() >= TICK {
                 last_tick = Instant::now();
                 let written = activity.measure();
-                if activity.last_seen.elapsed() > patience {
+                if activity.has_stalled(patience) {
                     return Err(Error::Stalled(patience));
                 }
 
@@ -192,12 +192,31 @@ struct Activity {
     status: Status,
     printed_bytes: u64,
     moved_bytes: u64,
+    runnable: Duration,
 }
 
 impl Activity {
     fn new(pid: u32) -> Self {
         let last_seen = Instant::now();
-        Self { pid, last_seen, status: Status::default(), printed_bytes: 0, moved_bytes: 0 }
+        Self {
+            pid,
+            last_seen,
+            status: Status::default(),
+            printed_bytes: 0,
+            moved_bytes: 0,
+            runnable: Duration::ZERO,
+        }
+    }
+
+    /// Deriving the key needs no I/O, and takes long with a low priority on a busy host.
+    fn has_stalled(&mut self, patience: Duration) -> bool {
+        if self.last_seen.elapsed() <= patience {
+            return false;
+        }
+
+        let before = std::mem::replace(&mut self.runnable, runnable_time(self.pid));
+        self.last_seen = Instant::now();
+        self.runnable.saturating_sub(before) < patience / 2
     }
 
     fn note_output<'a>(&mut self, line: &'a str) -> Event<'a> {
@@ -231,6 +250,18 @@ impl Activity {
         }
         Some(written)
     }
+}
+
+/// Returns for how long the threads of a process have run or waited for a CPU, if the kernel counts that.
+fn runnable_time(pid: u32) -> Duration {
+    let mut total = Duration::ZERO;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        let text = std::fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
+        let times = text.split(' ').take(2).filter_map(|field| field.parse::<u64>().ok());
+        total += Duration::from_nanos(times.sum());
+    }
+
+    total
 }
 
 fn counter(counters: &str, prefix: &str) -> Option<u64> {
@@ -352,6 +383,15 @@ mod tests {
     #[test]
     fn a_command_that_does_nothing_is_ended() {
         assert!(matches!(run_script("exec sleep 60", TICK), Err(Error::Stalled(_))));
+    }
+
+    #[test]
+    fn a_process_that_computes_has_not_stalled() {
+        let mut activity = Activity::new(std::process::id());
+        let patience = Duration::from_micros(1);
+        activity.last_seen -= patience * 2;
+
+        assert_eq!(activity.has_stalled(patience), !Path::new("/proc/self/schedstat").exists());
     }
 
     #[test]

@@ -22,7 +22,7 @@ from databases import (
     Database,
     create_classes,
 )
-from harness.checks import eventually, require, run, run_main, step
+from harness.checks import CheckFailed, eventually, require, run, run_main, step
 from harness.cluster import Cluster, Host, running_cluster
 from load import CLIENT_ROOT, Load, under_load
 
@@ -186,7 +186,12 @@ def cut_power(database: Database, load: Load, since: float) -> tuple[set[int], f
 
     database.cluster.do("power-off", host)
     cut = time.monotonic()
-    load.wait_for_commits(20)
+    try:
+        load.wait_for_commits(20)
+    except CheckFailed:
+        # On an overloaded machine, the standby may have become too old for an automatic failover.
+        print(database.kubectl("describe", "pvc,pods,volumeoperations"))
+        raise
     database.cluster.do("power-on", host)
 
     return load.acknowledged(since) - load.acknowledged(copied_at), load.longest_gap(cut)
