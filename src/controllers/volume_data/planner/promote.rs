@@ -255,8 +255,12 @@ impl Planner {
             return Ok(());
         }
 
-        // A claim that is opted out has only such backups as someone has asked for.
-        if spec.only_if_missing && source.is_backup() && volume.is_some_and(|it| it.is_opted_out) {
+        // A claim that is opted out is in no later backup of its pod, and must not set the others back.
+        let is_opted_out = volume.is_some_and(|volume| volume.is_opted_out);
+        if spec.only_if_missing
+            && is_opted_out
+            && (source.is_backup() || self.has_later_backup(request, source))
+        {
             return Ok(());
         }
 
@@ -279,6 +283,13 @@ impl Planner {
             plan.left_deleted = others;
         }
         Ok(())
+    }
+
+    /// Whether another claim of the pod has been backed up since `source`.
+    fn has_later_backup(&self, request: &RestoreRequest<'_>, source: &DataCopy) -> bool {
+        let others = request.companions.iter().filter_map(|claim| request.volume(claim));
+        let mut copies = others.filter(|it| !it.is_opted_out).flat_map(|it| self.copies_of(it));
+        copies.any(|copy| copy.is_backup() && copy.time > source.latest())
     }
 
     /// With a later volume under the claim's name, the pod has gone on since the deletion.

@@ -9,7 +9,7 @@ use super::promote::{Refusal, RestorePlan, RestoreRequest};
 use crate::model::cluster_identity::Identity;
 use crate::model::volume_copies::KeepReason;
 use crate::model::volume_operations::{OperationKind, OperationSpec};
-use crate::volume_data::job::Origin;
+use crate::volume_data::job::{Backup, Origin};
 use crate::volume_data::lineage::Lineage;
 
 /// Returns the last data of "data" or "log". Its ID and its handle are such as `data10`.
@@ -95,4 +95,28 @@ fn the_last_reachable_copy_outlasts_a_long_outage_of_the_volumes_node() {
         planner.now = hour(hours);
         assert_eq!(planner.to_preserve(&volume).len(), count);
     }
+}
+
+#[test]
+fn an_opted_out_claim_does_not_take_another_back_before_its_backup() {
+    let moved = Place::Kept { reason: KeepReason::Moved, expires: None, is_point_in_time: false };
+    let copies = ["data", "log"].map(|it| DataCopy { place: moved.clone(), ..deleted(it, 10) });
+    let volumes = copies.clone().map(|DataCopy { origin, .. }| Volume {
+        is_opted_out: origin.claim == "data",
+        claim: origin.claim,
+        handle: origin.handle,
+        ..log_volume()
+    });
+
+    let spec =
+        OperationSpec { kind: OperationKind::Restore, only_if_missing: true, ..undelete("data10") };
+    let request =
+        RestoreRequest { spec: &spec, companions: &["log".to_owned()], volumes: &volumes };
+    let mut planner = planner(copies.to_vec());
+    assert_eq!(planner.plan_restore(&request).unwrap().unwrap().partners.len(), 1);
+
+    let time = Timestamp::from_second(20).unwrap();
+    let backup = Backup { time, origin: copies[1].origin.clone(), ..Backup::default() };
+    planner.copies.push(DataCopy::backup(&backup));
+    assert_eq!(planner.plan_restore(&request).unwrap().unwrap().partners.len(), 0);
 }
