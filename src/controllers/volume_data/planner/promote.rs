@@ -15,50 +15,63 @@ const CHOICES_MAX: usize = 5;
 pub enum Refusal {
     #[error("this namespace has no backup {0:?}: see `clusterd ctl volume ls`")]
     UnknownBackup(String),
+
     #[error("claim {0:?} has no backup in the repository: see `clusterd ctl volume ls`")]
     NoBackup(String),
+
     #[error("no node has data of a deleted claim {0:?}: see `clusterd ctl volume ls` for backups")]
     NothingToUndelete(String),
+
     #[error("{cause}. Choose one with --backup ID:{}", list(.choices))]
     Ambiguous { cause: &'static str, choices: Vec<DataCopy> },
+
     #[error("the node of copy {0} is down: wait for it, or name another copy with --backup ID")]
     Unreachable(Box<DataCopy>),
+
     #[error(
         "the volume's node {0:?} is down: wait for it, fail over to a standby copy, or restore a backup \
          with --node"
     )]
     NodeDown(String),
+
     #[error(
         "claim {claim:?} of the same pod has no copy from the time of {copy}: name a copy of all claims with \
          --all-claims --backup ID, or restore a single claim with --only"
     )]
     NoPartner { claim: String, copy: Box<DataCopy> },
+
     #[error(
         "claim {intact:?} of the same pod still has its data, which is newer than the copy: `clusterd ctl \
          volume restore {claim} --all-claims` sets both back to one time, and --only restores just this one"
     )]
     PartlyMissing { claim: String, intact: String },
+
     #[error(
         "claim {0:?} was copied together with this one, but other pods use it now: stop them to set it back \
          too, or leave it alone with --only"
     )]
     UsedElsewhere(String),
+
     #[error("claim {0:?} has no complete standby copy: restore a backup instead")]
     NoStandby(String),
+
     #[error(
         "the standby copies of claims {0:?} and {1:?} differ in time, so their pod cannot use them"
     )]
     StandbysDiffer(String, String),
+
     #[error(
         "the standby copy of claim {0:?} is from before a restore or a failover: `clusterd ctl volume \
          restore` takes the newest copy"
     )]
     StandbySuperseded(String),
+
     #[error(
         "node {0:?} works and has the data: `clusterd ctl volume move` loses no write, and `volume failover \
          --force` gives that data up"
     )]
     NodeWorks(String),
+
     #[error(
         "the copy needs {} MiB on node {node}, which has room for {} MiB above its eviction threshold: free \
          some space, or choose another node with --node",
