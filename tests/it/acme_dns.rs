@@ -19,7 +19,8 @@ const LEDGER: &str = "secret clusterd-acme-dns-records -n kube-system";
 const ZONES: [(&str, &str); 4] = [
     ("site.test", "_acme-challenge TXT foreign"),
     ("edge.test", "_acme-challenge CNAME delegated"),
-    ("slow.test", ""),
+    // This wildcard also answers for the challenges, but does not delegate them.
+    ("slow.test", "* CNAME elsewhere.test."),
     ("denied.test", ""),
 ];
 

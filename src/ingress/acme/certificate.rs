@@ -1,10 +1,12 @@
-//! The TLS Secrets that hold ACME certificates: which are ours, and when they are renewed.
+//! The TLS Secrets that hold ACME certificates: which are ours, and what they are valid for.
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
+use instant_acme::CertificateIdentifier;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
 use super::sha256_hex;
@@ -20,7 +22,9 @@ const CHAIN_KEY: &str = "tls.crt";
 
 /// The fields of the first certificate of a chain.
 pub(crate) struct Certificate {
-    hosts: BTreeSet<String>,
+    /// What its ACME server knows it by.
+    pub(super) id: Option<CertificateIdentifier<'static>>,
+    pub(super) hosts: BTreeSet<String>,
     not_before: Timestamp,
     pub(crate) not_after: Timestamp,
 }
@@ -38,6 +42,7 @@ impl Certificate {
         });
 
         Some(Self {
+            id: CertificateIdentifier::try_from(&CertificateDer::from(&pem.contents[..])).ok(),
             hosts: hosts.collect(),
             not_before: Timestamp::from_second(certificate.validity().not_before.timestamp())
                 .ok()?,
@@ -45,9 +50,13 @@ impl Certificate {
         })
     }
 
+    pub(super) fn lifetime(&self) -> SignedDuration {
+        self.not_after.duration_since(self.not_before)
+    }
+
     /// Returns the time at which two thirds of the lifetime have passed.
-    fn renewal_time(&self) -> Timestamp {
-        self.not_after - self.not_after.duration_since(self.not_before) / 3
+    pub(super) fn default_renewal_time(&self) -> Timestamp {
+        self.not_after - self.lifetime() / 3
     }
 }
 
@@ -70,15 +79,9 @@ pub(crate) fn is_managed(secret: &Secret) -> bool {
         && secret.annotation(CERT_MANAGER_OWNER).is_none()
 }
 
-/// Returns when a managed Secret must be renewed, or `None` if it does not fit `server` and `hosts`.
-pub(super) fn renewal_time(
-    secret: &Secret,
-    server: &str,
-    hosts: &BTreeSet<String>,
-) -> Option<Timestamp> {
-    let certificate = Certificate::parse(chain(secret)?)?;
-    let fits = secret.annotation(SERVER) == Some(server) && certificate.hosts.is_superset(hosts);
-    fits.then(|| certificate.renewal_time())
+/// Returns the certificate of a managed Secret, if it is from `server`.
+pub(super) fn issued_by(secret: &Secret, server: &str) -> Option<Certificate> {
+    Certificate::parse(chain(secret)?).filter(|_| secret.annotation(SERVER) == Some(server))
 }
 
 /// Returns the Secret with a new certificate. Other keys, labels and annotations of `old` are kept.

@@ -14,11 +14,12 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::annotations::{OrderState, state_key};
-use super::certificate::{IssuedCertificate, is_managed, renewal_time, updated_secret};
+use super::certificate::{IssuedCertificate, is_managed, issued_by, updated_secret};
 use super::dns::Ledger;
 use super::failure::Failure;
 use super::gateways::GatewayCaches;
 use super::order::PendingOrder;
+use super::renewal::Renewals;
 use super::request::CertificateRequest;
 use super::requesters::Requesters;
 use super::transport::Transport;
@@ -60,6 +61,7 @@ pub(crate) struct AcmeController {
     ledger: Option<Ledger>,
     config: Arc<AcmeConfig>,
     clock: SharedClock,
+    renewals: Renewals,
     pending: Mutex<HashMap<ObjectKey, (PendingOrder, OrderState)>>,
     /// The orders of the last hour, oldest first.
     recent_orders: Mutex<Vec<(ObjectKey, Timestamp)>>,
@@ -101,6 +103,7 @@ impl AcmeController {
             ledger: config.dns.clone().map(Ledger::new),
             config,
             clock,
+            renewals: Renewals::default(),
             pending: Mutex::default(),
             recent_orders: Mutex::default(),
             account_lock: tokio::sync::Mutex::default(),
@@ -146,6 +149,7 @@ impl AcmeController {
 
         let pending = self.pending.lock().remove(key);
         if request.hosts.is_empty() {
+            self.renewals.forget(key);
             return Ok((None, Action::Await));
         }
         if secret.as_ref().is_some_and(|secret| !is_managed(secret)) {
@@ -154,10 +158,12 @@ impl AcmeController {
         }
 
         let secret = secret.as_ref();
-        let server = self.config.server.as_str();
-        let renewal = secret.and_then(|secret| renewal_time(secret, server, &request.hosts));
-        if let Some(delay) = renewal.and_then(|at| self.time_until(at)) {
-            return Ok((None, Action::After(delay)));
+        let current = secret.and_then(|secret| issued_by(secret, &self.config.server));
+        if let Some(current) = current.filter(|it| it.hosts.is_superset(&request.hosts))
+            && let Some(at) =
+                self.renewals.next_check(key, &current, &self.config, self.clock.now()).await
+        {
+            return Ok((None, Action::After(self.time_until(at).unwrap_or_default())));
         }
 
         match pending.filter(|(_, state)| state.request == request.digest) {
@@ -213,7 +219,10 @@ impl AcmeController {
         let guard = self.account_lock.lock().await;
         let account = account::load_or_register(&self.config, &transport, pass).await?;
         drop(guard);
-        PendingOrder::place(&account, transport, request, self.ledger.as_ref(), pass).await
+
+        let replaced = secret.and_then(|secret| issued_by(secret, &self.config.server)?.id);
+        PendingOrder::place(&account, transport, request, replaced, self.ledger.as_ref(), pass)
+            .await
     }
 
     fn keep_pending(&self, key: &ObjectKey, order: PendingOrder, state: OrderState) -> Outcome {

@@ -11,9 +11,11 @@ mod controller;
 mod dns;
 mod failure;
 mod gateways;
+mod names;
 mod options;
 mod order;
 mod ownership;
+mod renewal;
 mod request;
 mod requesters;
 #[cfg(test)]

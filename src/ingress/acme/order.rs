@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order,
-    OrderStatus,
+    Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType,
+    Identifier, NewOrder, Order, OrderStatus,
 };
 use tokio::time::Instant;
 
@@ -50,16 +50,38 @@ fn challenge_type(dns_hosts: &BTreeSet<String>, host: &str) -> ChallengeType {
     if dns_hosts.contains(host) { ChallengeType::Dns01 } else { ChallengeType::Http01 }
 }
 
+/// Let's Encrypt exempts an order from its rate limits if it names the certificate that it replaces.
+async fn new_order(
+    account: &Account,
+    hosts: &BTreeSet<String>,
+    replaced: Option<CertificateIdentifier<'static>>,
+) -> Result<Order, Failure> {
+    let identifiers: Vec<_> = hosts.iter().cloned().map(Identifier::Dns).collect();
+
+    if let Some(replaced) = replaced {
+        let replacement = NewOrder::new(&identifiers).replaces(replaced);
+        match account.new_order(&replacement).await.map_err(Failure::from) {
+            // The server may lack ARI, or know the certificate from another account or an abandoned order.
+            Err(Failure::Rejected(reason) | Failure::Transient(reason)) => {
+                tracing::debug!(reason, "ordering without naming the replaced certificate");
+            }
+            result => return result,
+        }
+    }
+
+    Ok(account.new_order(&NewOrder::new(&identifiers)).await?)
+}
+
 impl PendingOrder {
     pub(super) async fn place(
         account: &Account,
         transport: Transport,
         request: &CertificateRequest,
+        replaced: Option<CertificateIdentifier<'static>>,
         ledger: Option<&Ledger>,
         pass: &Pass,
     ) -> Result<Self, Failure> {
-        let identifiers: Vec<_> = request.hosts.iter().cloned().map(Identifier::Dns).collect();
-        let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+        let mut order = new_order(account, &request.hosts, replaced).await?;
 
         let dns_hosts = request.dns_hosts.clone();
         let mut challenges = BTreeMap::new();

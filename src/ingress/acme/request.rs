@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::annotations::{OrderState, is_wildcard, requested_hosts};
-use super::ownership::Owners;
+use super::ownership::{Owners, covering_wildcard};
 use super::requesters::{Requester, Requesters};
-use super::{AcmeConfig, sha256_hex};
+use super::{AcmeConfig, names, sha256_hex};
 use crate::ingress::node::Classes;
 use crate::reconcile::change::Pass;
 use crate::reconcile::{EventType, ObjectKey};
@@ -70,6 +70,11 @@ impl CertificateRequest {
         let owners =
             Owners::find(&all.ingresses, &all.ingress_routes, classes, &all.gateway_api, &wanted);
         for host in wanted {
+            // Let's Encrypt refuses a name beside the wildcard that covers it. Wildcards sort first.
+            if covering_wildcard(&host).is_some_and(|wildcard| request.hosts.contains(&wildcard)) {
+                continue;
+            }
+
             // Only an Ingress has routes for HTTP-01.
             let can_use_http = of_ingresses.contains(&host) && !is_wildcard(&host);
             request.add_host(host, can_use_http, &owners, config);
@@ -86,7 +91,12 @@ impl CertificateRequest {
         let namespace = &self.key.namespace;
         let dns = config.dns.as_deref().filter(|dns| dns.allows(namespace, &host));
 
-        if dns.is_none() && !can_use_http {
+        if let Err(refusal) = names::check(&config.server, &host) {
+            self.problem = Some(format!(
+                "{host} gets no certificate from Let's Encrypt: {refusal}; use another name, or a \
+                 certificate of your own"
+            ));
+        } else if dns.is_none() && !can_use_http {
             self.problem = Some(format!(
                 "{host} gets no certificate: wildcards and Gateways need DNS-01, so acme-dns-file \
                  on the masters must list the namespace {namespace} for its zone"

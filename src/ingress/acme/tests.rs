@@ -9,17 +9,17 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::{Value, json};
 
 use super::annotations::{requested_hosts, state_key};
-use super::certificate::{IssuedCertificate, renewal_time, updated_secret};
+use super::certificate::{IssuedCertificate, issued_by, updated_secret};
 use super::dns::DnsSettings;
 use super::gateways::{GatewayCaches, RouteCaches};
 use super::ownership::{BY_HOST, Owners};
 use super::request::CertificateRequest;
 use super::requesters::Requesters;
 use super::*;
-use crate::ingress::claims::STAMPS_ANNOTATION;
 use crate::ingress::node::Classes;
 use crate::ingress::table::budget::object_charge;
 use crate::model::floating::GATEWAY_CONTROLLER;
+use crate::model::ownership::RECORD_ANNOTATION;
 use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
 use crate::object::selector::is_qualified_name;
 use crate::reconcile::reflector::Sink;
@@ -61,11 +61,11 @@ fn a_certificate_is_renewed_after_two_thirds_and_a_replaced_one_is_left_alone() 
     let chain = parameters.self_signed(&key).unwrap().pem();
     let issued = IssuedCertificate { chain, key: key.serialize_pem() };
     let mut secret = updated_secret(&ObjectKey::new("ns", "a"), None, "server", issued);
-    let renewal = |server: &str, host: &str| {
-        renewal_time(&secret, server, &BTreeSet::from([host.to_owned()])).map(|at| at.to_string())
-    };
-    assert_eq!(renewal("server", "a.test").unwrap(), "2026-03-02T00:00:00Z");
-    assert_eq!((renewal("other", "a.test"), renewal("server", "b.test")), (None, None));
+
+    let renewal = issued_by(&secret, "server").unwrap().default_renewal_time();
+    assert_eq!(renewal.to_string(), "2026-03-02T00:00:00Z");
+    assert!(issued_by(&secret, "other").is_none());
+
     assert!(is_managed(&secret));
     secret.data.as_mut().unwrap().insert("tls.crt".to_owned(), ByteString(b"mine".to_vec()));
     assert!(!is_managed(&secret));
@@ -80,7 +80,7 @@ fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
     ingresses.add_index(&BY_HOST);
     for (namespace, year, class, annotations) in [
         ("unserved", 2023, "other", json!({})),
-        ("edited", 2024, CLASS_NAME, json!({STAMPS_ANNOTATION: stamps})),
+        ("edited", 2024, CLASS_NAME, json!({RECORD_ANNOTATION: stamps})),
         ("owner", 2025, CLASS_NAME, json!({})),
         ("later", 2026, CLASS_NAME, json!({})),
     ] {
@@ -197,6 +197,15 @@ fn only_the_namespaces_of_a_zone_use_dns() {
 
     // The stored backoff of earlier releases has this digest.
     assert_eq!(refused.digest, sha256_hex(r#"["server",["a.test","b.test"]]"#)[..16]);
+}
+
+#[test]
+fn a_name_is_left_out_only_beside_a_wildcard_that_is_ordered() {
+    let mut cluster = Cluster::new();
+    cluster.add_ingress("shop", &["0.a.test", "*.a.test", "a.test", "x.y.a.test"]);
+
+    assert_eq!(cluster.request("shop", "shop").host_list(), "*.a.test, a.test, x.y.a.test");
+    assert_eq!(cluster.request("shop", "other").host_list(), "0.a.test, a.test, x.y.a.test");
 }
 
 #[test]

@@ -9,11 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
-use http::header::{HOST, RETRY_AFTER};
+use http::header::{HOST, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use jiff::{SignedDuration, Timestamp};
+use serde::de::DeserializeOwned;
 
 use super::AcmeConfig;
 use super::annotations::challenge_path;
@@ -38,6 +39,18 @@ const RETRY_AFTER_MAX: SignedDuration = SignedDuration::from_hours(7 * 24);
 pub(super) struct Transport {
     server: reqwest::Client,
     nodes: reqwest::Client,
+}
+
+/// A successful response of the ACME server.
+pub(super) struct Document {
+    body: Bytes,
+    pub(super) retry_after: Option<SignedDuration>,
+}
+
+impl Document {
+    pub(super) fn decode<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        serde_json::from_slice(&self.body).map_err(transient)
+    }
 }
 
 fn transient(error: impl Into<anyhow::Error>) -> Failure {
@@ -65,6 +78,17 @@ impl Transport {
             server: server.build().map_err(transient)?,
             nodes: nodes.build().map_err(transient)?,
         })
+    }
+
+    /// Sends a request that needs no account.
+    pub(super) async fn get(&self, url: &str) -> Result<Document, Failure> {
+        let request = self.server.get(url).header(USER_AGENT, "clusterd");
+        let response = request.send().await.map_err(transient)?;
+        check_status(response.status(), response.headers(), &[])?;
+
+        let response = response.error_for_status().map_err(transient)?;
+        let retry_after = retry_after(response.headers(), Timestamp::now());
+        Ok(Document { body: read_body(response).await?, retry_after })
     }
 
     /// Whether every ready node gives the right response to every challenge.

@@ -48,7 +48,7 @@ impl DnsChallenges {
         let mut providers = Vec::new();
         for DnsChallenge { host, value } in challenges {
             let start = format!("_acme-challenge.{}", host.trim_start_matches("*."));
-            let name = lookup.follow_cnames(&start).await;
+            let name = lookup.record_name(&start).await;
             let name = name.map_err(|error| rejected(&error.to_string()))?;
 
             let zone = settings.zone_of(&name);

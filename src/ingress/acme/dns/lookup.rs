@@ -26,6 +26,7 @@ const UDP_TIMEOUT: Duration = Duration::from_secs(2);
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 4_096;
 const CNAME_CHAIN_MAX: usize = 8;
+const UNUSED_LABEL: &str = "_clusterd-probe";
 const NAME_SERVERS_MAX: usize = 8;
 /// So many addresses of one name server are tried in each family.
 const ADDRESSES_MAX: usize = 2;
@@ -68,29 +69,44 @@ impl Lookup {
         Self { settings, resolvers, name_servers: HashMap::new() }
     }
 
-    /// Returns the name at the end of the CNAME chain that starts at `start`.
-    pub(super) async fn follow_cnames(&mut self, start: &str) -> Result<String, LookupError> {
+    /// Returns where the TXT record for `start` goes: at the end of its CNAME chain. If no provider can
+    /// write there, it goes to a name whose CNAME is only a wildcard's, which the record then hides.
+    pub(super) async fn record_name(&mut self, start: &str) -> Result<String, LookupError> {
         let mut name = start.to_owned();
+        let mut below_wildcard = None;
 
         for _ in 0..=CNAME_CHAIN_MAX {
             if Name::from_ascii(&name).is_err() {
                 return Err(LookupError::InvalidName(name));
             }
 
-            // A firewall may let this master reach only its resolvers.
-            let servers = self.servers_for(&name).await;
-            let mut addresses: Vec<_> = servers.into_iter().flat_map(|it| it.addresses).collect();
-            addresses.truncate(ADDRESSES_MAX);
-            addresses.extend(&self.resolvers);
+            let is_writable =
+                self.settings.zone_of(&name).is_some_and(|zone| zone.provider.is_some());
+            let Some(target) = self.cname_of(&name).await else {
+                return Ok(below_wildcard.filter(|_| !is_writable).unwrap_or(name));
+            };
 
-            let answers = ask_any(&addresses, &name, RecordType::CNAME).await;
-            match answers.iter().flatten().find_map(cname_target) {
-                Some(target) => name = target,
-                None => return Ok(name),
+            // An answer does not say that it comes from a wildcard, but an unused name gets the same one.
+            if is_writable && let Some((_, parent)) = name.split_once('.') {
+                let unused = format!("{UNUSED_LABEL}.{parent}");
+                if self.cname_of(&unused).await.as_ref() == Some(&target) {
+                    below_wildcard.get_or_insert(name);
+                }
             }
+            name = target;
         }
 
         Err(LookupError::LongChain(start.to_owned()))
+    }
+
+    async fn cname_of(&mut self, name: &str) -> Option<String> {
+        // A firewall may let this master reach only its resolvers.
+        let servers = self.servers_for(name).await;
+        let mut addresses: Vec<_> = servers.into_iter().flat_map(|it| it.addresses).collect();
+        addresses.truncate(ADDRESSES_MAX);
+        addresses.extend(&self.resolvers);
+
+        ask_any(&addresses, name, RecordType::CNAME).await?.iter().find_map(cname_target)
     }
 
     /// Checks that each authoritative server has the record, because the ACME server may ask any.
