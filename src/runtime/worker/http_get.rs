@@ -6,6 +6,7 @@
 use std::io;
 use std::time::Duration;
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -18,6 +19,8 @@ use crate::stdx::tls::unverified_client_config;
 
 /// Maximum number of same-host redirects.
 const REDIRECTS_MAX: usize = 10;
+/// What a request line cannot hold. `%` is not among them, so that an escaped path stays as it is.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// An HTTP GET request.
 #[derive(Clone, Debug, Default)]
@@ -177,7 +180,8 @@ impl HttpGet {
     }
 
     fn build_request(&self) -> http::Result<http::Request<()>> {
-        let mut builder = http::Request::get(&self.path);
+        let target = utf8_percent_encode(&self.path, ESCAPED).to_string();
+        let mut builder = http::Request::get(target);
         for (name, value) in &self.headers {
             if !value.is_empty() {
                 builder = builder.header(name, value);
@@ -292,6 +296,12 @@ mod tests {
         let missing = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
         let port = start_mock_server(vec![moved, missing]).await;
         assert_eq!(get(port).send().await.unwrap().code, 404);
+    }
+
+    #[test]
+    fn a_path_is_escaped_once() {
+        let request = HttpGet { path: "/a b/%20/é?q=<c d>".into(), ..get(80) };
+        assert_eq!(request.build_request().unwrap().uri(), "/a%20b/%20/%C3%A9?q=%3Cc%20d%3E");
     }
 
     #[test]
