@@ -29,8 +29,11 @@ static OTHER_KEYS: LazyLock<[Finder<'static>; 9]> = LazyLock::new(|| {
 });
 
 pub(super) fn level(message: &str) -> Option<Level> {
-    if message.starts_with("{\"t\":{\"$date\"") {
-        return mongodb_level(message);
+    // MongoDB's keys are letters, and the time comes first. A wrapper may have changed its form.
+    if message.starts_with("{\"t\":")
+        && let Some(level) = mongodb_level(message)
+    {
+        return Some(level);
     }
 
     let mut level_keys = LEVEL_KEY.find_iter(message.as_bytes());
@@ -72,5 +75,8 @@ fn value_level(after_key: &str) -> Option<Level> {
 
 fn mongodb_level(message: &str) -> Option<Level> {
     let (_, after_key) = message.split_once("\"s\"")?;
-    super::letter_level(*value_after_key(after_key)?.as_bytes().first()?)
+    match value_after_key(after_key)?.as_bytes() {
+        [letter] | [letter @ b'D', b'1'..=b'5'] => super::letter_level(*letter),
+        _ => None,
+    }
 }

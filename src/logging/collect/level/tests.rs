@@ -82,6 +82,9 @@ fn json_levels_are_recognized() {
         r#"{"severity":"EMERGENCY"}"#,
         r#"{"severityText":"ERROR"}"#,
         r#"{"t":{"$date":"2026-01-02T15:04:05.123+00:00"},"s":"E",  "c":"STORAGE"}"#,
+        r#"{"t": {"$date": "2026-01-02T15:04:05Z"}, "s": "F"}"#,
+        r#"{"t":"2026-01-02T15:04:05Z","s":"E"}"#,
+        r#"{"t":1,"s":"Inventory","level":"error"}"#,
     ];
     assert_level(Level::Error, &errors);
     assert_level(Level::Warn, &[r#"{"log.level":"warn"}"#]);
