@@ -9,7 +9,7 @@ use super::handlers::{self, Request, scale};
 use super::kind::Subresource;
 use super::state::{Api, Call, endpoint};
 use super::{
-    custom, discovery, member_proxy, openapi, server_info, subresources, virtual_resources,
+    custom, discovery, member_proxy, offload, openapi, server_info, subresources, virtual_resources,
 };
 use crate::object::Gvr;
 use crate::object::status::{Result, Status};
@@ -102,6 +102,9 @@ async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
     match (subresource, call.kind.subresource(subresource)) {
         ("", _) => {}
         (_, None) => return Err(Status::no_such_path()),
+        _ if subresource != "proxy" && !matches!(request.rest.as_str(), "" | "/") => {
+            return Err(Status::no_such_path());
+        }
         (_, Some(found)) if !supports_verb(found.verbs()) => {
             return Err(Status::method_not_supported(&call.kind.gvr(), &call.attributes.verb));
         }
@@ -114,5 +117,6 @@ async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
         }
     }
 
+    offload::offload_if_compiling(&call.attributes).await;
     handlers::handle_verb(call, request).await
 }

@@ -12,6 +12,7 @@ use std::task::Poll;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
+use crate::api::context::Attributes;
 use crate::api::pacer;
 
 /// Request bodies up to this size are handled on the async worker threads.
@@ -69,6 +70,18 @@ pub(crate) async fn offload_if_large(bytes: usize) {
         && LARGE.try_with(|large| large.set(true)).is_ok()
     {
         tokio::task::yield_now().await;
+    }
+}
+
+/// Treats a request as large if it makes the server compile a namespace's expressions. Those take
+/// long however small the body is, so only a few may run at once.
+pub(super) async fn offload_if_compiling(request: &Attributes) {
+    let resource = request.gvr.as_ref().map_or("", |gvr| gvr.resource.as_str());
+    if matches!(resource, "resourceclaims" | "resourceclaimtemplates")
+        && matches!(request.verb.as_str(), "create" | "patch")
+        && request.subresource.is_empty()
+    {
+        offload_if_large(usize::MAX).await;
     }
 }
 

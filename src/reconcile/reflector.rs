@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
 use super::errors::log_failure;
 use crate::client::{ListOptions, SharedClient, Target, Watch, WatchEvent};
 use crate::object::{Gvr, Status};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -160,9 +160,8 @@ pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Si
 /// Runs `work`, which handles this many objects. A large cache takes seconds, so the other Tokio tasks on
 /// this thread are first moved to another thread.
 pub(crate) fn work_on_objects(objects: usize, work: &mut dyn FnMut()) {
-    let can_move = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-    match objects as u64 > PAGE_OBJECTS && Handle::try_current().is_ok_and(can_move) {
-        true => tokio::task::block_in_place(work),
+    match objects as u64 > PAGE_OBJECTS {
+        true => run_in_place(work),
         false => work(),
     }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::advice::Advice;
 use super::cluster::Cluster;
@@ -16,6 +15,7 @@ use super::framework::EventKind;
 use super::pod::PodInfo;
 use super::run::{ClusterAndQueue, Scheduler};
 use crate::reconcile::Object;
+use crate::stdx::blocking::run_in_place;
 
 pub(super) struct Placement {
     pub(super) decision: Decision,
@@ -80,7 +80,7 @@ impl Scheduler {
 
         let mut devices = PodDevices::new(pod, &state.devices, self.context.clock.now());
         let timeout = profile.config.arguments.device_timeout;
-        let decision = off_worker(&mut || match devices.pre_filter(timeout) {
+        let decision = run_in_place(|| match devices.pre_filter(timeout) {
             Ok(()) => {
                 let rules = Rules { devices: Some(&devices), ..rules };
                 schedule_with(pod, cluster, &rules, tie_break)
@@ -92,14 +92,6 @@ impl Scheduler {
         let placement = with_devices(decision, devices, cluster);
         state.devices.pauses.add(namespace, pause, self.context.clock.monotonic());
         placement
-    }
-}
-
-/// Moves the thread's other tasks elsewhere, because a search for devices may take long.
-fn off_worker(cycle: &mut dyn FnMut() -> Decision) -> Decision {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(cycle),
-        _ => cycle(),
     }
 }
 

@@ -9,6 +9,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
 
 type AnyOutput = Box<dyn Any + Send>;
@@ -40,6 +41,15 @@ impl<T: 'static> Future for BlockingTask<T> {
         let Ok(output) = output.downcast() else { unreachable!("spawn_blocking has boxed a T") };
 
         Poll::Ready(Ok(*output))
+    }
+}
+
+/// Runs long `work` on this thread, after moving the thread's other tasks to another one. It suits
+/// code that borrows or cannot await. The caller bounds how many run at once.
+pub(crate) fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }
 

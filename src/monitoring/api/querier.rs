@@ -90,7 +90,8 @@ impl RunningQuery {
     /// Parses a query. The caller does not wait for that beyond the deadline.
     pub(super) async fn parse(&self, text: String) -> Result<Arc<Query>> {
         let parsed = self.compute(move || {
-            promql::parse(&text).map_err(|error| QueryError::invalid_parameter("query", error))
+            promql::parse_with(&text, &mut promql::query_compiler())
+                .map_err(|error| QueryError::invalid_parameter("query", error))
         });
         match tokio::time::timeout(self.time_left(), parsed).await {
             Ok(query) => query.map(Arc::new),

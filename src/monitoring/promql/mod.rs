@@ -134,12 +134,12 @@ pub(crate) fn query_compiler() -> Compiler {
     Compiler::new(Charge::standalone(resource, COMPILED_BYTES_MAX))
 }
 
-/// Parses a query with a budget of its own. It can take a good part of a second.
+#[cfg(test)]
 pub(crate) fn parse(text: &str) -> Result<Query> {
     parse_with(text, &mut query_compiler())
 }
 
-/// Parses a query, and charges its memory to `compiler`.
+/// Parses a query, and charges its memory to `compiler`. It can take a good part of a second.
 pub(crate) fn parse_with(text: &str, compiler: &mut Compiler) -> Result<Query> {
     let tokens = tokens::tokenize(text)?;
     let tree_bytes = tokens.len() * BYTES_PER_TOKEN + text.len();

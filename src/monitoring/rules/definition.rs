@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::template::Template;
+use super::template::{ParseError, Template};
 use crate::monitoring::compiler::{Compiler, shorten};
 use crate::monitoring::promql::{self, Query, parse_duration};
 use crate::monitoring::storage::{Labels, METRIC_NAME};
@@ -353,10 +353,10 @@ fn parse_templates(
 ) -> Result<Vec<(String, Template)>, FileError> {
     let mut templates = Vec::new();
     for &(name, text) in texts {
-        // The limit on a template's length bounds its tree, whose size is known only now.
-        let template =
-            Template::parse(text).map_err(|error| invalid(error).at(format!("{kind} {name:?}")))?;
-        charge.add(template.tree_bytes())?;
+        let template = Template::parse(text, charge).map_err(|error| match error {
+            ParseError::TooLarge(exceeded) => FileError::TooLarge(exceeded),
+            other => invalid(other).at(format!("{kind} {name:?}")),
+        })?;
         templates.push((name.to_owned(), template));
     }
     Ok(templates)

@@ -17,7 +17,7 @@ use super::template_functions::{self as functions, FunctionError, Regexes, TEXT_
 use crate::monitoring::promql::{self, Value};
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::Labels;
-use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 const VARIABLES: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}\
                          {{$externalURL := .ExternalURL}}{{$value := .Value}}";
@@ -55,16 +55,18 @@ pub(super) enum ParseError {
     UnsupportedAction,
     #[error("function {0:?} is not supported")]
     UnknownFunction(String),
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
 }
 
 #[derive(Debug)]
 pub(super) enum Template {
     Literal(String),
-    Parsed { tree: ListNode, bytes: usize },
+    Parsed(ListNode),
 }
 
 impl Template {
-    pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
+    pub(super) fn parse(text: &str, charge: &mut Charge) -> Result<Self, ParseError> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(ParseError::TooLong);
         }
@@ -72,20 +74,15 @@ impl Template {
             return Ok(Self::Literal(text.to_owned()));
         }
 
+        charge.add_each(text.len(), TREE_BYTES_PER_BYTE)?;
         let source = format!("{VARIABLES}{text}");
         let (mut tree, _) = Parser::new(&source, "{{", "}}").and_then(Parser::parse)?;
 
+        // The limit on the length bounds the number of nodes, which is known only now.
         let mut nodes = 0;
         prepare_list(&mut tree, &mut nodes)?;
-        Ok(Self::Parsed { tree, bytes: nodes * NODE_BYTES + text.len() * TREE_BYTES_PER_BYTE })
-    }
-
-    /// Estimates the memory of the syntax tree.
-    pub(super) fn tree_bytes(&self) -> usize {
-        match self {
-            Self::Literal(_) => 0,
-            Self::Parsed { bytes, .. } => *bytes,
-        }
+        charge.add_each(nodes, NODE_BYTES)?;
+        Ok(Self::Parsed(tree))
     }
 }
 
@@ -179,7 +176,7 @@ impl Queries {
             return Err(FunctionError::TooManyQueries(QUERIES_MAX));
         }
 
-        let query = Arc::new(promql::parse(text)?);
+        let query = Arc::new(promql::parse_with(text, &mut promql::query_compiler())?);
         let result = self.shared.context.querier.instant(query, self.time, &self.scope);
         let result = Handle::current().block_on(self.shared.stop.run_until_cancelled(async {
             tokio::time::timeout_at(self.deadline.into(), result).await.ok()
@@ -329,10 +326,10 @@ impl Expander {
     pub(super) fn expand(&self, template: &Template, data: &Go) -> String {
         let result = match template {
             Template::Literal(text) => return text.clone(),
-            Template::Parsed { .. } if Instant::now() >= self.limits.deadline => {
+            Template::Parsed(_) if Instant::now() >= self.limits.deadline => {
                 Err("timed out".to_owned())
             }
-            Template::Parsed { tree, .. } => {
+            Template::Parsed(tree) => {
                 self.limits.results.lock().release(usize::MAX);
                 let engine = self.engine.clone().add_parse_tree(NAME, tree.clone());
                 let mut text = LimitedText(String::new());

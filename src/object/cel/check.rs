@@ -7,8 +7,10 @@ use ::cel::common::ast::{
 use super::library::{self, Function};
 use super::parse::{CompileError, ISSUES_MAX, format_error_at_offset, nesting_too_deep_message};
 use super::tree::{ExpressionKind, FieldSelectionKind, LiteralElement, Node, RegexLiteral};
-use super::{DEPTH_MAX, Env, Expression, Type, compile_go_regex};
+use super::{DEPTH_MAX, Env, Expression, Type};
 use crate::object::Value;
+use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::regex;
 
 pub(super) const VARIABLES: &str = "kubernetes.variables";
 /// The range of valid CEL timestamps (years 1 to 9999), in Unix seconds.
@@ -25,12 +27,16 @@ pub(super) struct TypeChecker<'a> {
     depth: usize,
     /// Whether the checker is inside a `format` call, where list and map literals may mix element types.
     in_format: bool,
+    charge: &'a mut Charge,
+    /// Set by the first pattern that does not fit in `charge`.
+    exceeded: Option<Exceeded>,
 }
 
 pub(super) fn type_check_expression(
     ast: &IdedExpr,
     positions: &SourceInfo,
     env: Env,
+    charge: &mut Charge,
 ) -> Result<Expression, CompileError> {
     let mut checker = TypeChecker {
         env,
@@ -39,9 +45,14 @@ pub(super) fn type_check_expression(
         used: 0,
         depth: 0,
         in_format: false,
+        charge,
+        exceeded: None,
     };
 
     let root = checker.check_expression(ast);
+    if let Some(exceeded) = checker.exceeded {
+        return Err(exceeded.into());
+    }
     if checker.issues.is_empty() {
         return Ok(Expression { root, used: checker.used });
     }
@@ -285,7 +296,7 @@ impl<'a> TypeChecker<'a> {
             "duration" => crate::stdx::duration::parse_nanos(text).is_some(),
             "timestamp" => library::time::parse_rfc3339_timestamp(text).is_some(),
             "matches" | "find" | "findAll" => {
-                let valid = compile_go_regex(text).is_ok();
+                let valid = self.check_pattern(text);
                 let pattern =
                     RegexLiteral { source: text.to_owned(), compiled: Default::default() };
                 args[at].op = ExpressionKind::Pattern(Box::new(pattern));
@@ -297,6 +308,19 @@ impl<'a> TypeChecker<'a> {
         if !valid {
             self.report_error(ids[at], format!("invalid {function} argument"));
         }
+    }
+
+    /// Charges a literal pattern, and returns whether it compiles.
+    fn check_pattern(&mut self, pattern: &str) -> bool {
+        if self.exceeded.is_some() {
+            return false;
+        }
+
+        let compiled = library::regex::compile_literal(pattern, self.charge);
+        if let Err(regex::Error::TooLarge(exceeded)) = &compiled {
+            self.exceeded = Some(exceeded.clone());
+        }
+        compiled.is_ok()
     }
 
     /// Type-checks one element of a list, map or object literal. Its type must match `common`, the type

@@ -7,8 +7,14 @@ use k8s_openapi::api::resource::v1::{Device, DeviceAttribute};
 
 use super::types::{DEVICE, DEVICE_DOMAINS, DYN};
 use super::value::{MapKey, StringValue};
-use super::{Env, Evaluator, Expression, Result, Type, Val, estimate, evaluation_error};
+use super::{
+    CompileError, Env, Evaluator, Expression, Result, Type, Val, estimate, evaluation_error,
+};
 use crate::object::quantity::Quantity;
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
+
+/// About 30 KiB of expressions, or 100 ordinary patterns.
+const OBJECT_BYTES_MAX: usize = 8 * MIB;
 
 // The limits of a ResourceSlice, on which the cost estimate relies.
 const DOMAIN_BYTES_MAX: u64 = 63;
@@ -31,20 +37,38 @@ fn type_by_domain(value: Type) -> Type {
     Type::bounded_map(Type::String(DOMAIN_BYTES_MAX), by_name, ENTRIES_MAX)
 }
 
+/// The texts are the details of upstream's validation errors, where it has the case.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SelectorError {
+    #[error("compilation failed: {0}")]
+    Invalid(CompileError),
+    #[error("must evaluate to bool or the unknown type, not {0}")]
+    WrongType(Type),
+    #[error("the object's selectors and their regular expressions are too large: {0}")]
+    TooLarge(Exceeded),
+}
+
 /// A compiled selector of a DeviceClass or a device request.
 #[derive(Debug)]
 pub(crate) struct DeviceSelector(Expression);
 
 impl DeviceSelector {
-    /// The error is the detail of upstream's validation error.
-    pub(crate) fn compile(source: &str) -> Result<Self, String> {
+    /// Returns the budget for all selectors of one claim or class.
+    pub(crate) fn budget() -> Charge {
+        Charge::standalone(Resource::Bytes("memory"), OBJECT_BYTES_MAX)
+    }
+
+    pub(crate) fn compile(source: &str, charge: &mut Charge) -> Result<Self, SelectorError> {
         let globals = [("device", Some(DEVICE_TYPE.clone()))];
-        let expression = Expression::compile(source, Env { globals: &globals, ..Env::default() })
-            .map_err(|issues| format!("compilation failed: {issues}"))?;
+        let env = Env { globals: &globals, ..Env::default() };
+        let expression = Expression::compile(source, env, charge).map_err(|error| match error {
+            CompileError::TooLarge(exceeded) => SelectorError::TooLarge(exceeded),
+            other => SelectorError::Invalid(other),
+        })?;
 
         match expression.result_type() {
             Type::Bool | Type::Dyn(_) => Ok(Self(expression)),
-            other => Err(format!("must evaluate to bool or the unknown type, not {other}")),
+            other => Err(SelectorError::WrongType(other.clone())),
         }
     }
 
@@ -56,7 +80,7 @@ impl DeviceSelector {
     /// Evaluates the selector and subtracts its cost from `budget`.
     pub(crate) fn matches(&self, driver: &str, device: &Device, budget: &mut u64) -> Result<bool> {
         let mut evaluator = Evaluator::new(vec![device_value(driver, device)?], *budget);
-        evaluator.stop_at_budget();
+        evaluator.distrust();
         let result = evaluator.run(&self.0);
         *budget = evaluator.budget;
 
@@ -130,11 +154,15 @@ mod tests {
     use super::*;
     use crate::object::cel::CALL_COST_LIMIT;
 
+    fn compile(source: &str) -> Result<DeviceSelector, SelectorError> {
+        DeviceSelector::compile(source, &mut DeviceSelector::budget())
+    }
+
     fn evaluate(source: &str) -> Result<bool> {
         let device = json!({"name": "d", "capacity": {"memory": {"value": "8Gi"}}, "attributes": {
             "model": {"string": "large"}, "healthy": {"bool": true},
             "b.io/slot": {"int": 3}, "firmware": {"version": "1.10.0"}}});
-        let selector = DeviceSelector::compile(source).unwrap();
+        let selector = compile(source).unwrap();
         assert!(selector.estimated_cost() < 1_000, "{source}");
         selector.matches("a.io", &serde_json::from_value(device).unwrap(), &mut 1_000)
     }
@@ -160,13 +188,29 @@ mod tests {
     }
 
     #[test]
+    fn literal_patterns_pay_for_their_size_and_their_searches() {
+        let large = r"device.driver.matches(r'\pL{999}')";
+        let many = ["device.driver.matches('a')"; 200].join("||");
+        for source in [large, many.as_str()] {
+            assert!(matches!(compile(source), Err(SelectorError::TooLarge(_))), "{source}");
+        }
+
+        let text = "a".repeat(500);
+        assert_eq!(evaluate(&format!("'{text}'.matches('a')")), Ok(true));
+        assert!(evaluate(&format!("'{text}'.matches('[ab]{{1000}}')")).is_err());
+        assert!(evaluate(&format!("'{text}'.findAll('.*b|a').size() > 0")).is_err());
+    }
+
+    #[test]
     fn mistakes_are_found_when_compiling() {
-        let error = |source| DeviceSelector::compile(source).unwrap_err();
+        let error = |source| compile(source).unwrap_err().to_string();
         assert!(error("device.vendor == ''").contains("undefined field 'vendor'"));
         assert!(error("device.driver").ends_with("not string"));
-        assert!(Expression::compile("cel.bind(a, true, a)", Env::default()).is_err());
+
+        let mut charge = DeviceSelector::budget();
+        assert!(Expression::compile("cel.bind(a, true, a)", Env::default(), &mut charge).is_err());
 
         let nested = format!("{}true{}", "device.attributes.all(a, ".repeat(4), ")".repeat(4));
-        assert!(DeviceSelector::compile(&nested).unwrap().estimated_cost() > CALL_COST_LIMIT);
+        assert!(compile(&nested).unwrap().estimated_cost() > CALL_COST_LIMIT);
     }
 }

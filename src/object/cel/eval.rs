@@ -50,8 +50,10 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Stops an expression as soon as it exceeds the budget. Otherwise that is checked after it has run.
-    pub(super) fn stop_at_budget(&mut self) {
+    /// Prepares for an expression that a namespace may have written. It stops as soon as it exceeds the
+    /// budget, which otherwise is checked after it has run.
+    pub(super) fn distrust(&mut self) {
+        self.meter.is_untrusted = true;
         self.meter.withheld = super::CALL_COST_LIMIT.saturating_sub(self.budget);
     }
 

@@ -16,6 +16,9 @@ pub(crate) struct CostMeter {
     /// Bytes allocated or compared. Upstream charges little for some large operations (nested
     /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
     pub(super) work: u64,
+    /// Whether a namespace may have written the expression. All its searches then count at their
+    /// worst. That would stop an administrator's large patterns, which upstream runs.
+    pub(super) is_untrusted: bool,
     /// The most recently compiled non-literal regex, cached because a comprehension often reuses it.
     pub(super) regex: Option<(String, Regex)>,
 }

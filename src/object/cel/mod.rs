@@ -28,17 +28,19 @@ mod value;
 
 use std::collections::BTreeMap;
 
-pub(crate) use device::DeviceSelector;
+pub(crate) use device::{DeviceSelector, SelectorError};
 pub(crate) use eval::Evaluator;
 pub(crate) use library::authorizer::{
     AUTHORIZER, AuthorizationAttributes, AuthorizationDecision, RESOURCE_CHECK,
 };
 pub(crate) use library::regex::compile_go_regex;
+pub(crate) use parse::CompileError;
 pub(crate) use types::{Type, is_identifier};
 pub(crate) use value::Val;
 
-use self::parse::CompileError;
 use super::Value;
+use crate::stdx::blocking::run_in_place;
+use crate::stdx::budget::{Charge, MIB, Resource};
 
 /// The cost limit for one evaluation of one expression.
 pub(crate) const CALL_COST_LIMIT: u64 = 1_000_000;
@@ -50,6 +52,14 @@ const DEPTH_MAX: usize = 250;
 /// of stack per nesting level, so it runs on its own thread. Only the stack pages that it touches use
 /// memory, and only until the thread exits.
 const COMPILE_STACK_BYTES: usize = DEPTH_MAX * 512 * 1024;
+/// Real definitions repeat Unicode classes hundreds of times, in several patterns of one rule.
+const ADMINISTRATOR_BYTES_MAX: usize = 256 * MIB;
+
+/// Returns the budget for one expression or pattern of a definition, a policy or a configuration
+/// file. It is far too large for anything that a namespace can write.
+pub(crate) fn administrator_budget() -> Charge {
+    Charge::standalone(Resource::Bytes("memory"), ADMINISTRATOR_BYTES_MAX)
+}
 
 /// The reason that an evaluation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,22 +119,28 @@ pub(crate) struct Expression {
 }
 
 impl Expression {
-    /// Parses and type-checks `source`. The error lists each problem with its position, as cel-go does.
-    pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
-        let compile = || {
-            let (ast, positions) = parse::parse(source)?;
-            check::type_check_expression(&ast, &positions, env)
+    /// Parses and type-checks `source`, and charges it and its literal patterns. No async task waits
+    /// for that, except the caller's.
+    pub(crate) fn compile(
+        source: &str,
+        env: Env,
+        charge: &mut Charge,
+    ) -> Result<Self, CompileError> {
+        let compile = move || {
+            let (ast, positions) = parse::parse(source, charge)?;
+            check::type_check_expression(&ast, &positions, env, charge)
         };
 
-        let compiled = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new()
-                .name("cel-compile".to_owned())
-                .stack_size(COMPILE_STACK_BYTES)
-                .spawn_scoped(scope, compile)
-                .map_err(CompileError::Thread)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        compiled.map_err(|error| error.to_string())
+        run_in_place(|| {
+            std::thread::scope(|scope| {
+                let thread = std::thread::Builder::new()
+                    .name("cel-compile".to_owned())
+                    .stack_size(COMPILE_STACK_BYTES)
+                    .spawn_scoped(scope, compile)
+                    .map_err(CompileError::Thread)?;
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+        })
     }
 
     /// Returns the expression's result type.
@@ -161,6 +177,7 @@ pub(crate) fn compile_rule(
     self_type: &Type,
     optional_old_self: bool,
     expected: ValidationRuleField,
+    charge: &mut Charge,
 ) -> Result<Program, String> {
     let old = if optional_old_self { self_type.clone().optional() } else { self_type.clone() };
     let globals = [("self", Some(self_type.clone())), ("oldSelf", Some(old))];
@@ -172,7 +189,8 @@ pub(crate) fn compile_rule(
         }
     };
 
-    let expression = Expression::compile(source, Env { globals: &globals, ..Env::default() })
+    let env = Env { globals: &globals, ..Env::default() };
+    let expression = Expression::compile(source, env, charge)
         .map_err(|issues| format!("{prefix}compilation failed: {issues}"))?;
     if !expression.result_type().is_same_type(&wanted) {
         return Err(mismatch.to_owned());

@@ -4,7 +4,11 @@ use ::cel::common::ast::{IdedExpr, SourceInfo};
 use ::cel::parser::pratt_parser::{Lexer, TokenKind};
 
 use super::DEPTH_MAX;
+use crate::stdx::budget::{Charge, Exceeded, KIB};
 
+/// The cost of the smallest expression, and of each byte for the parser's trees and time.
+const BASE_BYTES: usize = 8 * KIB;
+const TREE_BYTES_PER_BYTE: usize = 256;
 const CODE_POINTS_MAX: usize = 100_000;
 /// Maximum length of a source line that is quoted in a compile error.
 const SNIPPET_MAX: usize = 16_384;
@@ -13,7 +17,7 @@ pub(super) const ISSUES_MAX: usize = 20;
 
 /// Why an expression does not compile, in the words of cel-go.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum CompileError {
+pub(crate) enum CompileError {
     #[error(
         "ERROR: <input>:-1:0: expression code point size exceeds limit: size: {size}, limit \
          {CODE_POINTS_MAX}"
@@ -22,6 +26,8 @@ pub(super) enum CompileError {
     /// Syntax or type errors, each with its position and its line of the source.
     #[error("{}", .0.join("\n"))]
     Issues(Vec<String>),
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
     #[error("cannot start a thread for the compiler: {0}")]
     Thread(std::io::Error),
 }
@@ -35,11 +41,16 @@ impl CompileError {
 /// Parses `source` into a syntax tree, leaving macros unexpanded.
 ///
 /// Uses the `cel` crate's generated parser, because its other parser returns no source positions.
-pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), CompileError> {
+pub(super) fn parse(
+    source: &str,
+    charge: &mut Charge,
+) -> Result<(IdedExpr, SourceInfo), CompileError> {
     let size = source.chars().count();
     if size > CODE_POINTS_MAX {
         return Err(CompileError::TooLong { size });
     }
+
+    charge.add(BASE_BYTES + source.len() * TREE_BYTES_PER_BYTE)?;
     check_tokens(source)?;
 
     let parser = ::cel::Env::default().parser().max_recursion_depth(DEPTH_MAX as u16);

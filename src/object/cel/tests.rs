@@ -23,7 +23,13 @@ fn compile_test_rule(source: &str, optional_old_self: bool) -> Result<Program, S
             "items": {"type": "object", "required": ["name"], "properties": {"name": text}}},
     }});
     let ty = Type::from_schema(&schema, true).unwrap();
-    compile_rule(source, &ty, optional_old_self, ValidationRuleField::Bool)
+    compile_rule(
+        source,
+        &ty,
+        optional_old_self,
+        ValidationRuleField::Bool,
+        &mut administrator_budget(),
+    )
 }
 
 fn compile(source: &str) -> Result<Program, String> {

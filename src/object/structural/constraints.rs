@@ -177,7 +177,8 @@ impl Constraint {
         match *self {
             Self::Pattern(ref pattern, ref compiled) => {
                 let text = value.as_str()?;
-                match compiled.get_or_init(|| cel::compile_go_regex(pattern)) {
+                let compile = || cel::compile_go_regex(pattern, &mut cel::administrator_budget());
+                match compiled.get_or_init(compile) {
                     Ok(regex) => (!regex.is_match(text)).then(|| format!("match '{pattern}'")),
                     Err(error) => Some(format!("match '{pattern}', which is invalid: {error}")),
                 }

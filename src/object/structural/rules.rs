@@ -55,7 +55,9 @@ impl Rule {
         expected: ValidationRuleField,
     ) -> Result<Box<Program>, String> {
         let self_type = self.self_type.as_ref().ok_or("the schema does not support rules")?;
-        cel::compile_rule(expression, self_type, self.optional_old_self, expected).map(Box::new)
+        let mut charge = cel::administrator_budget();
+        cel::compile_rule(expression, self_type, self.optional_old_self, expected, &mut charge)
+            .map(Box::new)
     }
 
     /// Builds the validation error for a value that fails this CEL rule.

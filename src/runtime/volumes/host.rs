@@ -17,10 +17,9 @@ use k8s_openapi::api::core::v1 as core;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 
 use crate::object::quantity::Quantity;
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::{ids, mounts};
 
 /// Maximum number of nested directories that are open at once during removal.
@@ -165,10 +164,7 @@ pub(in crate::runtime) fn mount_sub_path(
 ) -> Result<(), HostError> {
     // Resolving a subPath blocks while a network volume's server is down, so let tokio move other tasks
     // to another thread.
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
-        _ => bind_sub_path(volume, sub, target),
-    }
+    run_in_place(|| bind_sub_path(volume, sub, target))
 }
 
 fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), HostError> {

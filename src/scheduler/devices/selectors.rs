@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use super::budget::Steps;
 use super::error::DeviceError;
 use crate::object::cel::DeviceSelector;
+use crate::stdx::budget::MIB;
 
-/// The cache is emptied when its expressions are longer than this together.
-const SOURCE_BYTES_MAX: usize = 128 * 1024;
-const STEPS_PER_COMPILATION: usize = 4_000;
-const STEPS_PER_SOURCE_BYTE: usize = 100;
+/// The cache is emptied when its selectors were charged more than this together.
+const CACHE_BYTES_MAX: usize = 16 * MIB;
+/// Through this, a cycle's steps also bound the memory of what it compiles.
+const COMPILED_BYTES_PER_STEP: usize = 4;
 /// For converting the device to a CEL value.
 const STEPS_PER_EVALUATION: usize = 30;
 
@@ -42,7 +43,7 @@ impl CompiledSelectors {
         steps: &Steps,
     ) -> Result<Vec<Selector>, DeviceError> {
         let mut cache = self.0.lock();
-        if cache.bytes > SOURCE_BYTES_MAX {
+        if cache.bytes > CACHE_BYTES_MAX {
             *cache = BySource::default();
         }
 
@@ -53,12 +54,17 @@ impl CompiledSelectors {
             steps.spend(place.len() + source.len())?;
 
             if !cache.selectors.contains_key(source) {
-                steps.spend(STEPS_PER_COMPILATION + STEPS_PER_SOURCE_BYTE * source.len())?;
-                let compiled = DeviceSelector::compile(source).map_err(|cause| {
-                    DeviceError::InvalidSelector { selector: place.clone(), cause }
+                // An earlier release may have stored a claim that is over the budget.
+                let mut charge = DeviceSelector::budget();
+                let compiled = DeviceSelector::compile(source, &mut charge);
+                steps.spend(charge.amount() / COMPILED_BYTES_PER_STEP)?;
+
+                let compiled = compiled.map_err(|error| DeviceError::InvalidSelector {
+                    selector: place.clone(),
+                    cause: error.to_string(),
                 })?;
                 cache.selectors.insert(source.to_owned(), Arc::new(compiled));
-                cache.bytes += source.len();
+                cache.bytes += charge.amount();
             }
             selectors.push(Selector { compiled: cache.selectors[source].clone(), place });
         }

@@ -445,3 +445,13 @@ async fn hopeless_searches_end_and_delay_only_pods_with_devices() {
     assert_eq!(world.outcome("easy"), "");
     world.wait_until(|| world.outcome("easy") == "a").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_claim_over_the_budget_stops_only_its_own_pod() {
+    let world = start(on_buses(&[0]));
+    let large = selectors(r"device.driver.matches(r'\pL{999}')");
+
+    let outcome = world.ask("large", wanting(json!({"selectors": large}))).await;
+    assert!(outcome.contains("regular expressions are too large"), "{outcome}");
+    assert_eq!(world.ask("small", wanting(json!({}))).await, "a/d0");
+}

@@ -1,5 +1,6 @@
 //! Checks project rules that the compiler cannot: layers, module docs, banned calls and lengths.
 
+mod budgets;
 mod cycles;
 mod imports;
 mod one_of_each;

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use crate::api::admission::list_at_path;
-use crate::object::cel::{AUTHORIZER, Env, Expression, RESOURCE_CHECK, Type, Variables};
+use crate::object::cel::{self, AUTHORIZER, Env, Expression, RESOURCE_CHECK, Type, Variables};
 use crate::object::{Value, meta};
 
 /// The indexes of `request` and `namespaceObject` among the CEL variables that [`Compiler::check`]
@@ -93,7 +93,9 @@ impl Compiler {
         let variables = Some(&self.variables).filter(|variables| !variables.is_empty());
         let patch_types =
             matches!(role, ExpressionPurpose::JsonPatch | ExpressionPurpose::ApplyConfiguration);
-        Expression::compile(source, Env { globals: &globals, variables, patch_types })
+        let env = Env { globals: &globals, variables, patch_types };
+        Expression::compile(source, env, &mut cel::administrator_budget())
+            .map_err(|error| error.to_string())
     }
 
     pub(crate) fn compile(

@@ -1,7 +1,7 @@
 //! The CEL expressions of an issuer, which read either a token's `claims` or the resulting `user`.
 
 use crate::object::Value;
-use crate::object::cel::{COST_BUDGET, Env, EvalError, Evaluator, Expression, Type, Val};
+use crate::object::cel::{self, COST_BUDGET, Env, EvalError, Evaluator, Expression, Type, Val};
 
 /// The one variable that an expression can read.
 #[derive(Clone, Copy)]
@@ -50,8 +50,9 @@ impl TokenExpression {
             Variable::User => [("user", Some(user_type()))],
         };
 
-        let mut compiled = Expression::compile(source, Env { globals: &globals, ..Env::default() })
-            .map_err(CompileError)?;
+        let env = Env { globals: &globals, ..Env::default() };
+        let mut compiled = Expression::compile(source, env, &mut cel::administrator_budget())
+            .map_err(|error| CompileError(error.to_string()))?;
         let selected_fields = compiled.unescape_selected_fields();
         Ok(Self { source: source.to_owned(), compiled, selected_fields })
     }

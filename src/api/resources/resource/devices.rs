@@ -1,5 +1,6 @@
 //! Validation of the ways to ask for devices: the specs of claims and classes.
 
+use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 
 use super::checks::{
@@ -9,7 +10,8 @@ use super::checks::{
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::sources::validate_driver_name;
 use crate::api::resources::{names, validate};
-use crate::object::cel::{CALL_COST_LIMIT, DeviceSelector};
+use crate::object::cel::{CALL_COST_LIMIT, DeviceSelector, SelectorError};
+use crate::stdx::budget::Charge;
 
 const SUBREQUESTS_MAX: usize = 8;
 const TOLERATIONS_MAX: usize = 16;
@@ -66,7 +68,9 @@ impl<'v> RequestNames<'v> {
 /// Validates the spec of a ResourceClaim or a claim template.
 pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
     let devices = spec.get("devices");
-    validate_each_distinct(&devices.get("requests"), "name", ITEMS_MAX, &validate_request, out);
+    let selectors = Selectors::new();
+    let check = |request: &Field, out: &mut Errors| validate_request(request, &selectors, out);
+    validate_each_distinct(&devices.get("requests"), "name", ITEMS_MAX, &check, out);
 
     let requests = RequestNames::of(spec);
     for (list, check) in
@@ -82,7 +86,7 @@ pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
 
 /// Validates a DeviceClass spec.
 pub(super) fn validate_class(spec: &Field, out: &mut Errors) {
-    validate_bounded_list(&spec.get("selectors"), ITEMS_MAX, &validate_selector, out);
+    Selectors::new().validate_list(&spec.get("selectors"), out);
     validate_bounded_list(&spec.get("config"), ITEMS_MAX, &validate_configuration, out);
     let resource = spec.get("extendedResourceName");
     if resource.is_set() && !validate::is_extended_resource(resource.str_or_empty()) {
@@ -90,7 +94,7 @@ pub(super) fn validate_class(spec: &Field, out: &mut Errors) {
     }
 }
 
-fn validate_request(request: &Field, out: &mut Errors) {
+fn validate_request(request: &Field, selectors: &Selectors, out: &mut Errors) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     validate::string_format(&request.get("name"), names::validate_dns_label, out);
 
@@ -101,21 +105,22 @@ fn validate_request(request: &Field, out: &mut Errors) {
             out.push(request.invalid_omitting_value(format!("{ONE}, but multiple fields are set")))
         }
         (false, false) => out.push(request.required(ONE)),
-        (true, false) => validate_exact_request(&exactly, out),
+        (true, false) => validate_exact_request(&exactly, selectors, out),
         (false, true) => {
-            validate_each_distinct(&first, "name", SUBREQUESTS_MAX, &validate_subrequest, out)
+            let check = |one: &Field, out: &mut Errors| validate_subrequest(one, selectors, out);
+            validate_each_distinct(&first, "name", SUBREQUESTS_MAX, &check, out)
         }
     }
 }
 
-fn validate_subrequest(subrequest: &Field, out: &mut Errors) {
+fn validate_subrequest(subrequest: &Field, selectors: &Selectors, out: &mut Errors) {
     validate::string_format(&subrequest.get("name"), names::validate_dns_label, out);
-    validate_exact_request(subrequest, out);
+    validate_exact_request(subrequest, selectors, out);
 }
 
-fn validate_exact_request(request: &Field, out: &mut Errors) {
+fn validate_exact_request(request: &Field, selectors: &Selectors, out: &mut Errors) {
     validate::required_format(&request.get("deviceClassName"), names::validate_dns_subdomain, out);
-    validate_bounded_list(&request.get("selectors"), ITEMS_MAX, &validate_selector, out);
+    selectors.validate_list(&request.get("selectors"), out);
 
     let mode = request.get("allocationMode");
     let count = request.get("count");
@@ -146,21 +151,50 @@ fn validate_toleration(toleration: &Field, out: &mut Errors) {
     validate::optional_one_of(&toleration.get("effect"), TAINT_EFFECTS, out);
 }
 
-fn validate_selector(selector: &Field, out: &mut Errors) {
-    let cel = selector.get("cel");
-    if !cel.is_set() {
-        return out.push(cel.required(""));
+/// Compiles all selectors of one object within one budget.
+struct Selectors {
+    charge: RefCell<Charge>,
+    /// Equal expressions count once, as they do in the scheduler.
+    valid: RefCell<HashSet<String>>,
+    is_over_budget: Cell<bool>,
+}
+
+impl Selectors {
+    fn new() -> Self {
+        let charge = RefCell::new(DeviceSelector::budget());
+        Self { charge, valid: RefCell::default(), is_over_budget: Cell::new(false) }
     }
 
-    let expression = cel.get("expression");
-    if expression.str_or_empty().len() > BYTES_MAX {
-        return out.push(expression.too_long(BYTES_MAX));
+    fn validate_list(&self, list: &Field, out: &mut Errors) {
+        validate_bounded_list(list, ITEMS_MAX, &|it, out| self.validate_one(it, out), out);
     }
 
-    match DeviceSelector::compile(expression.str_or_empty()) {
-        Ok(compiled) if compiled.estimated_cost() <= CALL_COST_LIMIT => {}
-        Ok(_) => out.push(expression.forbidden("too complex, exceeds cost limit")),
-        Err(detail) => out.push(expression.invalid(detail)),
+    fn validate_one(&self, selector: &Field, out: &mut Errors) {
+        let cel = selector.get("cel");
+        if !cel.is_set() {
+            return out.push(cel.required(""));
+        }
+
+        let expression = cel.get("expression");
+        let source = expression.str_or_empty();
+        if source.len() > BYTES_MAX {
+            return out.push(expression.too_long(BYTES_MAX));
+        }
+        if self.is_over_budget.get() || self.valid.borrow().contains(source) {
+            return;
+        }
+
+        match DeviceSelector::compile(source, &mut self.charge.borrow_mut()) {
+            Ok(compiled) if compiled.estimated_cost() <= CALL_COST_LIMIT => {
+                self.valid.borrow_mut().insert(source.to_owned());
+            }
+            Ok(_) => out.push(expression.forbidden("too complex, exceeds cost limit")),
+            Err(error @ SelectorError::TooLarge(_)) => {
+                self.is_over_budget.set(true);
+                out.push(expression.forbidden(error.to_string()));
+            }
+            Err(error) => out.push(expression.invalid(error.to_string())),
+        }
     }
 }
 

@@ -311,7 +311,8 @@ async fn templates_have_the_functions_of_prometheus_and_limits() {
     assert_eq!(texts, cases.map(|(_, expected)| expected));
     for invalid in ["{{ nothing }}", "{{ if }}", "{{ define \"a\" }}{{ end }}{{ template \"a\" }}"]
     {
-        assert!(template::Template::parse(invalid).is_err(), "{invalid}");
+        let mut charge = crate::monitoring::compiler::tests::compiler().charge;
+        assert!(template::Template::parse(invalid, &mut charge).is_err(), "{invalid}");
     }
 }
 

@@ -5,13 +5,11 @@ use super::{
     define_strict_function, evaluation_error, parse_limit_argument,
 };
 use crate::object::cel::EvalError;
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 use crate::stdx::regex::{Error, Options, Regex};
 
 const MEMORY: Resource = Resource::Bytes("memory");
-/// The limit for a pattern that an administrator wrote into a definition or a policy. Real definitions
-/// repeat Unicode classes hundreds of times.
-const LITERAL_BYTES_MAX: usize = 96 * MIB;
 /// The limit for a pattern that comes from an object or a parameter, and so from any user.
 const COMPUTED_BYTES_MAX: usize = 4 * MIB;
 const LITERAL_CACHE_BYTES: usize = 64 * KIB;
@@ -26,7 +24,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         FunctionCostModel::Regex,
         |a, meter| {
             let text = a[0].try_as_str()?;
-            Ok(regex_for_search(&a[1], text, meter)?.is_match(text).into())
+            Ok(regex_for_search(&a[1], text.len(), meter)?.is_match(text).into())
         },
     ),
     define_strict_function(
@@ -35,13 +33,16 @@ pub(super) const FUNCTIONS: &[Function] = &[
         FunctionCostModel::Regex,
         |a, meter| {
             let text = a[0].try_as_str()?;
-            let found = regex_for_search(&a[1], text, meter)?.find(text);
+            let found = regex_for_search(&a[1], text.len(), meter)?.find(text);
             Ok(Val::string(found.map_or("", |found| &text[found.range()])))
         },
     ),
     define_strict_function("findAll", FIND_ALL, FunctionCostModel::Regex, |a, meter| {
         let text = a[0].try_as_str()?;
-        let found = regex_for_search(&a[1], text, meter)?
+
+        // The search for each match may read to the end of the text.
+        let passes = if meter.is_untrusted { text.len().div_ceil(2) } else { 1 };
+        let found = regex_for_search(&a[1], text.len().saturating_mul(passes), meter)?
             .find_iter(text)
             .take(parse_limit_argument(a.get(2))?);
         let found: Vec<&str> = found.map(|found| &text[found.range()]).collect();
@@ -51,12 +52,23 @@ pub(super) const FUNCTIONS: &[Function] = &[
 
 fn regex_for_search<'m>(
     pattern: &'m Val,
-    text: &str,
+    searched_bytes: usize,
     meter: &'m mut CostMeter,
 ) -> Result<&'m Regex> {
+    // CEL's cost counts the pattern's length, which says little about `(a|b){1000}`.
+    let work = |regex: &Regex| (regex.size() / STATE_BYTES).saturating_mul(searched_bytes);
+
     if let Val::Pattern(literal) = pattern {
-        let compiled = literal.compiled.get_or_init(|| compile_go_regex(&literal.source));
-        return compiled.as_ref().map_err(evaluation_error);
+        // The type checker has charged the pattern to the expression's budget.
+        let mut paid = Charge::standalone(MEMORY, usize::MAX);
+        let compiled =
+            literal.compiled.get_or_init(|| compile_go_regex(&literal.source, &mut paid));
+        let regex = compiled.as_ref().map_err(evaluation_error)?;
+
+        if meter.is_untrusted {
+            meter.charge_bytes(work(regex))?;
+        }
+        return Ok(regex);
     }
 
     let source = pattern.try_as_str()?;
@@ -65,8 +77,7 @@ fn regex_for_search<'m>(
         None => (source.to_owned(), compile_metered(source, meter)?),
     };
 
-    // CEL's cost counts the pattern's length, which says little about `(a|b){1000}`.
-    meter.charge_bytes((entry.1.size() / STATE_BYTES).saturating_mul(text.len()))?;
+    meter.charge_bytes(work(&entry.1))?;
     Ok(&meter.regex.insert(entry).1)
 }
 
@@ -84,12 +95,17 @@ fn compile_metered(source: &str, meter: &mut CostMeter) -> Result<Regex> {
     })
 }
 
-/// Compiles a pattern of a definition or a policy, with the semantics of Go's `regexp` package.
-pub(crate) fn compile_go_regex(pattern: &str) -> Result<Regex, String> {
-    let options = Options { cache_bytes: LITERAL_CACHE_BYTES, ..Options::default() };
-    let mut charge = Charge::standalone(MEMORY, LITERAL_BYTES_MAX);
+/// Compiles a pattern that is kept, with the semantics and the errors of Go's `regexp` package.
+pub(crate) fn compile_go_regex(pattern: &str, charge: &mut Charge) -> Result<Regex, String> {
+    run_in_place(|| compile_literal(pattern, charge)).map_err(|error| describe(&error, pattern))
+}
 
-    Regex::compile(pattern, options, &mut charge).map_err(|error| describe(&error, pattern))
+pub(in crate::object::cel) fn compile_literal(
+    pattern: &str,
+    charge: &mut Charge,
+) -> Result<Regex, Error> {
+    let options = Options { cache_bytes: LITERAL_CACHE_BYTES, ..Options::default() };
+    Regex::compile(pattern, options, charge)
 }
 
 fn describe(error: &Error, pattern: &str) -> String {
@@ -105,7 +121,7 @@ mod tests {
 
     fn search(pattern: &str, text: &str) -> Result<bool> {
         let pattern = Val::string(pattern);
-        Ok(regex_for_search(&pattern, text, &mut CostMeter::default())?.is_match(text))
+        Ok(regex_for_search(&pattern, text.len(), &mut CostMeter::default())?.is_match(text))
     }
 
     #[test]

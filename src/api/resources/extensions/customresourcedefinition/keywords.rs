@@ -52,9 +52,8 @@ pub(super) fn validate_schema_keywords(root: &Field, has_status: bool, out: &mut
         node.entries().for_each(|(keyword, _)| check_keyword(node, keyword, out));
         let pattern = node.get("pattern");
         let text = pattern.str_or_empty();
-        if let Some(detail) =
-            patterns.entry(text).or_insert_with(|| cel::compile_go_regex(text).err())
-        {
+        let check = || cel::compile_go_regex(text, &mut cel::administrator_budget()).err();
+        if let Some(detail) = patterns.entry(text).or_insert_with(check) {
             let detail = format!("must be a valid regular expression, but isn't: {detail}");
             out.push(pattern.invalid(detail));
         }

@@ -177,6 +177,7 @@ impl CelRuleCompiler<'_> {
                 self_type,
                 optional.is_true(),
                 expected,
+                &mut cel::administrator_budget(),
             ) {
                 Ok(program) => program,
                 Err(detail) => return self.out.push(field.invalid(detail)),
