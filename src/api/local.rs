@@ -404,10 +404,7 @@ impl Client for LocalClient {
             Ok(match delete::delete(&call, options).await? {
                 delete::Deleted::Ending(written) => written.value,
                 delete::Deleted::Gone(last) if call.kind.strategy.returns_deleted() => *last,
-                delete::Deleted::Gone(last) => {
-                    let uid = crate::object::meta::uid(&last);
-                    Status::deleted(&call.kind.gvr(), &target.name, uid).to_value()
-                }
+                delete::Deleted::Gone(last) => delete::success_status(&call, &last),
             })
         });
         scope.run_for_object(200, handler).await

@@ -4,8 +4,8 @@
 
 use super::router::percent_decode;
 use crate::client::{DeleteOptions, ListOptions, Propagation, WriteOptions};
+use crate::object::Value;
 use crate::object::status::{FieldError, Result, Status};
-use crate::object::{Value, meta};
 
 /// The decoded parameters of a URL query.
 #[derive(Clone, Debug, Default)]
@@ -176,6 +176,14 @@ impl Query {
         if errors.is_empty() { Ok(()) } else { Err(invalid_options_error("ListOptions", &errors)) }
     }
 
+    /// Returns a delete's `orphanDependents`, from its body if it has one.
+    pub(crate) fn orphan_dependents(&self, body: Option<&Value>) -> Option<bool> {
+        match body {
+            Some(body) => body["orphanDependents"].as_bool(),
+            None => self.has("orphanDependents").then(|| self.flag("orphanDependents")),
+        }
+    }
+
     /// Parses the options of a delete or deletecollection. A `DeleteOptions` body overrides the query.
     pub fn delete(&self, body: Option<&Value>) -> Result<DeleteOptions> {
         let Some(body) = body else {
@@ -183,18 +191,15 @@ impl Query {
                 grace_period_seconds: self.parse_number_param("gracePeriodSeconds")?,
                 propagation: parse_propagation_policy(
                     Some(self.get("propagationPolicy")),
-                    self.has("orphanDependents").then(|| self.flag("orphanDependents")),
+                    self.orphan_dependents(None),
                 )?,
-                uid: None,
-                resource_version: None,
+                uid: self.all("uid").next().map(str::to_owned),
+                resource_version: self.all("resourceVersion").next().map(str::to_owned),
                 dry_run: self.parse_dry_run("DeleteOptions")?,
             });
         };
 
-        let precondition = |field| {
-            let text = meta::text(body, &["preconditions", field]);
-            (!text.is_empty()).then(|| text.to_owned())
-        };
+        let precondition = |field: &str| body["preconditions"][field].as_str().map(str::to_owned);
         let dry_run = body.get("dryRun").and_then(Value::as_array);
         let dry_run: Vec<&str> = dry_run.into_iter().flatten().filter_map(Value::as_str).collect();
         if dry_run.iter().any(|text| *text != "All") {
@@ -206,7 +211,7 @@ impl Query {
             grace_period_seconds: body.get("gracePeriodSeconds").and_then(Value::as_i64),
             propagation: parse_propagation_policy(
                 body.get("propagationPolicy").and_then(Value::as_str),
-                body.get("orphanDependents").and_then(Value::as_bool),
+                self.orphan_dependents(Some(body)),
             )?,
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),

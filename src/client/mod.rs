@@ -214,7 +214,8 @@ pub trait Client: Send + Sync + 'static {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Value>;
-    /// Deletes an object. Returns the object if it is still terminating, and otherwise a Status.
+    /// Deletes an object. Returns the object if it is still terminating. Otherwise the kind decides
+    /// between its last state and a Status.
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Value>;
     /// Deletes all objects of a collection that match the selectors.
     async fn delete_collection(

@@ -105,6 +105,14 @@ impl Plugin for Priority {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
+        // Validation reserves this prefix for the built-in classes.
+        if request.operation == Operation::Delete
+            && request.is(GROUP, "priorityclasses")
+            && request.name.starts_with("system-")
+        {
+            return Err(request.forbidden("this is a system priority class and cannot be deleted"));
+        }
+
         let Some(class) = &request.object else { return Ok(()) };
         let is_default = class.get("globalDefault") == Some(&Value::Bool(true));
         if !request.is(GROUP, "priorityclasses") || !is_default {
@@ -185,6 +193,16 @@ mod tests {
                 }
                 Err(text) => assert!(result.unwrap_err().message.ends_with(text)),
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_system_classes_cannot_be_deleted() {
+        let plugin = plugin_with_classes(Vec::new());
+        for (name, expected) in [("system-node-critical", Err(403)), ("mid", Ok(()))] {
+            let create = request("priorityclasses", GROUP, "", priority_class(name, 1, false, ""));
+            let delete = Request { operation: Operation::Delete, object: None, ..create };
+            assert_eq!(plugin.validate(&delete).await.map_err(|status| status.code), expected);
         }
     }
 

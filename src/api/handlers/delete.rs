@@ -35,6 +35,26 @@ pub async fn delete(call: &Call, options: &DeleteOptions) -> Result<Deleted> {
     delete_with_retries(call, options, true).await
 }
 
+/// The Status with which most kinds respond to a removal. As upstream, it has no `code`.
+pub(crate) fn success_status(call: &Call, last: &Value) -> Value {
+    let mut status =
+        Status::deleted(&call.kind.gvr(), meta::name(last), meta::uid(last)).to_value();
+    meta::remove(&mut status, &["code"]);
+    status
+}
+
+/// Warns a client that deletes Jobs without saying what becomes of their pods.
+pub(super) fn warn_of_orphans(call: &Call, options: &DeleteOptions) {
+    let is_job = call.kind.gvk.group == "batch" && call.kind.resource == "jobs";
+    if is_job && options.propagation.is_none() {
+        call.warn(
+            "child pods are preserved by default when jobs are deleted; set \
+             propagationPolicy=Background to remove them or set propagationPolicy=Orphan to \
+             suppress this warning",
+        );
+    }
+}
+
 /// Deletes without admission. Used for the objects of a deleted CustomResourceDefinition, whose webhooks
 /// are often removed together with the CRD.
 pub(crate) async fn delete_without_admission(call: &Call) -> Result<Deleted> {
@@ -96,19 +116,21 @@ async fn attempt_delete(
     let plan = match object_store::is_unreadable(&old) {
         // Kubelets and controllers cannot decode this object, so they would never complete a graceful
         // deletion.
-        true => DeletionPlan::Remove,
+        true => DeletionPlan::Remove(deletion_marks(&old)),
         false => plan(call, options, &mut old),
     };
 
     match plan {
-        DeletionPlan::Remove => {
+        DeletionPlan::Remove(marks) => {
             if options.dry_run {
+                set_deletion_marks(&mut old, marks);
                 return Ok(Attempt::gone(old));
             }
             Ok(match write::remove(call, key, entry.mod_revision, &old).await? {
                 Outcome::Removed(revision) => {
                     let revision = revision.to_string();
                     meta::set(&mut old, &["metadata", "resourceVersion"], revision);
+                    set_deletion_marks(&mut old, marks);
                     Attempt::gone(old)
                 }
                 Outcome::Conflict(now) => Attempt::Conflict(now),
@@ -184,8 +206,8 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
 }
 
 enum DeletionPlan {
-    /// Remove the object now.
-    Remove,
+    /// Remove the object now. Only the response has these marks; upstream stores them first.
+    Remove(Marks),
     /// The object is already terminating, and nothing changes.
     Pending,
     /// Store the object, which is now marked for deletion.
@@ -196,8 +218,19 @@ enum DeletionPlan {
 const MARKS: [&str; 4] =
     ["deletionTimestamp", "deletionGracePeriodSeconds", "generation", "finalizers"];
 
-fn deletion_marks(object: &Value) -> [Option<Value>; MARKS.len()] {
+type Marks = [Option<Value>; MARKS.len()];
+
+fn deletion_marks(object: &Value) -> Marks {
     MARKS.map(|name| meta::at(object, &["metadata", name]).cloned())
+}
+
+fn set_deletion_marks(object: &mut Value, marks: Marks) {
+    for (name, value) in MARKS.into_iter().zip(marks) {
+        match value {
+            Some(value) => meta::set(object, &["metadata", name], value),
+            None => drop(meta::remove(object, &["metadata", name])),
+        }
+    }
 }
 
 /// Decides what a delete does. `object` changes only if the result is [`DeletionPlan::Mark`].
@@ -227,20 +260,19 @@ fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPla
         }
     }
 
-    let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(object);
-    if !graceful && !waits {
-        // The object is returned as its last state, so the marks that were set above are undone.
-        for (name, value) in MARKS.into_iter().zip(before) {
-            match value {
-                Some(value) => meta::set(object, &["metadata", name], value),
-                None => drop(meta::remove(object, &["metadata", name])),
-            }
-        }
-        return DeletionPlan::Remove;
+    let has_contents = cleans_up || !strategy.may_vanish(object);
+    if !graceful && !has_contents && finalizers.is_empty() {
+        // Quota is released for the object as it is stored.
+        let marks = deletion_marks(object);
+        set_deletion_marks(object, before);
+        return DeletionPlan::Remove(marks);
     }
 
     if !graceful {
         mark_as_deleting(object, now);
+        if !has_contents {
+            meta::set(object, &["metadata", "deletionGracePeriodSeconds"], 0);
+        }
     }
 
     let unchanged = (deletion_marks(object) == before).then(|| object.clone());
@@ -342,7 +374,6 @@ fn mark_as_deleting(object: &mut Value, now: Timestamp) {
     if stamp.is_none_or(|stamp| stamp > now) {
         meta::set(object, &["metadata", "deletionTimestamp"], time::seconds(now));
     }
-    meta::set(object, &["metadata", "deletionGracePeriodSeconds"], 0);
 }
 
 #[cfg(test)]

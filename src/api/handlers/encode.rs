@@ -12,7 +12,7 @@ use http::{HeaderValue, StatusCode, header};
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::delete::Deleted;
+use super::delete::{self, Deleted};
 use super::list::Page;
 use super::list_encoder::ListEncoder;
 use super::representation::{
@@ -30,7 +30,7 @@ use crate::api::watches::fan_out::{FanOut, Step};
 use crate::api::websocket::WebSocketUpgrade;
 use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
-use crate::object::status::{Result, Status};
+use crate::object::status::Result;
 use crate::object::well_known;
 use crate::object::{Gvk, Value, meta};
 use crate::stdx::clock::SharedClock;
@@ -96,7 +96,8 @@ pub fn written(
     object(call, query, negotiated, code, written.bytes)
 }
 
-/// Encodes the result of a delete: the object, or a success Status if it was removed.
+/// Encodes the result of a delete: the object, or a success Status if it was removed and its
+/// kind does not return it.
 pub fn deleted(
     call: &Call,
     query: &Query,
@@ -110,9 +111,8 @@ pub fn deleted(
             object(call, query, negotiated, StatusCode::OK, bytes)
         }
         Deleted::Gone(last) => {
-            let name = meta::name(&last);
-            let status = Status::deleted(&call.kind.gvr(), name, meta::uid(&last));
-            encode_response(negotiated, StatusCode::OK, &status_gvk(), status.to_value())
+            let status = delete::success_status(call, &last);
+            encode_response(negotiated, StatusCode::OK, &status_gvk(), status)
         }
     }
 }
@@ -160,7 +160,7 @@ fn status_gvk() -> Gvk {
     Gvk::new("", "v1", "Status")
 }
 
-fn encode_response(
+pub(super) fn encode_response(
     negotiated: &NegotiatedFormat,
     code: StatusCode,
     gvk: &Gvk,

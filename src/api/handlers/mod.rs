@@ -118,21 +118,40 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let code = if created { StatusCode::CREATED } else { StatusCode::OK };
             encode::object(call, &request.query, &negotiated, code, bytes)
         }
-        "delete" => {
-            let body = request.delete_options().await?;
-            let options = request.query.delete(body.as_ref())?;
-            let deleted = delete::delete(call, &options).await?;
-            encode::deleted(call, &request.query, &negotiated, deleted)
-        }
+        "delete" => serve_delete(call, request, &negotiated).await,
         "deletecollection" => {
             let body = request.delete_options().await?;
-            let options = request.query.delete(body.as_ref())?;
+            let mut options = request.query.delete(body.as_ref())?;
+            // Here, the query's version is that of the list, and no precondition.
+            options.resource_version.take_if(|_| body.is_none());
+            delete::warn_of_orphans(call, &options);
             let which = request.query.list()?;
             let page = deletecollection::delete_lazily(call, &options, &which).await?;
             list_response::stream(call, &request.query, &negotiated, page).await
         }
         other => Err(Status::method_not_supported(&call.kind.gvr(), other)),
     }
+}
+
+async fn serve_delete(
+    call: &Call,
+    request: &mut Request,
+    negotiated: &NegotiatedFormat,
+) -> Result<Reply> {
+    let body = request.delete_options().await?;
+    let query = &request.query;
+    let options = query.delete(body.as_ref())?;
+    delete::warn_of_orphans(call, &options);
+
+    let deleted = delete::delete(call, &options).await?;
+    let remains = matches!(deleted, delete::Deleted::Ending(_));
+    let mut reply = encode::deleted(call, query, negotiated, deleted)?;
+
+    // Upstream reserves 202 for clients that ask for a cascade with this deprecated option.
+    if remains && query.orphan_dependents(body.as_ref()) == Some(false) {
+        *reply.status_mut() = StatusCode::ACCEPTED;
+    }
+    Ok(reply)
 }
 
 async fn serve_http_watch(
@@ -261,10 +280,12 @@ pub fn decode_body(
         Format::Json => decode::json(bytes, root, how)?,
         Format::Yaml => decode::yaml(bytes, root, how)?,
         Format::Protobuf => {
+            let fits =
+                |declared: &Gvk| declared.kind.is_empty() || decode::is_read_as(declared, gvk);
             let (declared, value) = decode::protobuf(bytes, &|declared| {
-                if declared.kind.is_empty() { root } else { table.root(declared) }
+                if fits(declared) { root } else { table.root(declared) }
             })?;
-            if !declared.kind.is_empty() && declared != *gvk {
+            if !fits(&declared) {
                 return Err(wrong_kind_error(&declared, gvk));
             }
             decode::Decoded { value, warnings: Vec::new() }

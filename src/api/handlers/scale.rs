@@ -6,11 +6,14 @@
 use http::StatusCode;
 use serde_json::json;
 
+use super::representation::table_gvk;
 use super::write::{self, Rules, Written};
-use super::{FORMATS, Request, encode, fields, get, patch, patch_kind};
+use super::{FORMATS, Request, encode, fields, get, patch, patch_kind, prepare};
 use crate::api::body::Reply;
-use crate::api::kind::Subresource;
+use crate::api::kind::{Subresource, age};
+use crate::api::negotiate::Shape;
 use crate::api::state::Call;
+use crate::api::table::{self, Include};
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::patch::apply::{self, Manager};
 use crate::object::patch::scale::ReplicasOwnership;
@@ -178,7 +181,8 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
         }
         "update" => {
             let options = request.query.write("UpdateOptions")?;
-            let body = request.object_of(call, &gvk(), &options.field_validation).await?;
+            let mut body = request.object_of(call, &gvk(), &options.field_validation).await?;
+            prepare::check_name_and_namespace(call, &mut body)?;
             write(call, &options, &|_| Ok(body.clone())).await?
         }
         _ => {
@@ -189,7 +193,38 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
         }
     };
 
+    if let Shape::Table(version) = &negotiated.shape {
+        let include = Include::parse(request.query.get("includeObject"))?;
+        let table = to_table(call, scale, include, version);
+        return encode::encode_response(&negotiated, StatusCode::OK, &table_gvk(version), table);
+    }
     encode::value(&request.query, &negotiated, StatusCode::OK, &gvk(), scale)
+}
+
+/// Builds the Table that `kubectl get --subresource=scale` prints.
+fn to_table(call: &Call, scale: Value, include: Include, version: &str) -> Value {
+    let columns =
+        [("Name", "string"), ("Desired", "integer"), ("Available", "integer"), ("Age", "string")];
+    let columns = columns.map(|(name, kind)| {
+        json!({"name": name, "type": kind, "format": "", "description": "", "priority": 0})
+    });
+
+    let desired = scale["spec"]["replicas"].as_i64().unwrap_or(0);
+    let age = age(&scale, call.api.clock.now());
+    let mut table = json!({
+        "kind": "Table",
+        "apiVersion": table_gvk(version).api_version(),
+        "metadata": {"resourceVersion": meta::resource_version(&scale)},
+        "columnDefinitions": columns,
+        "rows": [{"cells": [meta::name(&scale), desired, scale["status"]["replicas"], age]}],
+    });
+
+    match include {
+        Include::Nothing => {}
+        Include::Metadata => table["rows"][0]["object"] = table::metadata(scale, version),
+        Include::Object => table["rows"][0]["object"] = scale,
+    }
+    table
 }
 
 /// Applies a patch to the Scale.

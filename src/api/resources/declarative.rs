@@ -44,6 +44,8 @@ pub(super) struct DeclarativeStrategy {
     pub(super) create_on_update: bool,
     /// Whether an update may be delayed briefly, so that it is batched into another write's fsync.
     pub(super) patient_updates: bool,
+    /// Whether a delete responds with the removed object instead of a Status.
+    pub(super) returns_deleted: bool,
     /// Returns the initial status of a new object, if the kind has one.
     pub(super) new_status: fn() -> Option<Value>,
     /// The `kubectl get` columns that follow Name, and the source of each column's value.
@@ -71,6 +73,7 @@ impl DeclarativeStrategy {
         unconditional: true,
         create_on_update: false,
         patient_updates: false,
+        returns_deleted: false,
         new_status: || None,
         columns: &[AGE],
         cells: &[CellSource::Age],
@@ -113,6 +116,10 @@ impl Strategy for DeclarativeStrategy {
 
     fn has_patient_updates(&self) -> bool {
         self.patient_updates
+    }
+
+    fn returns_deleted(&self) -> bool {
+        self.returns_deleted
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {

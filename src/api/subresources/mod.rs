@@ -84,6 +84,12 @@ fn default_posted_object(call: &Call, body: &mut Value) {
 /// Creates a Binding, Eviction or TokenRequest from a decoded body.
 pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> {
     default_posted_object(call, &mut body);
+    if meta::namespace(&body) != call.attributes.namespace {
+        return Err(Status::bad_request(
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ));
+    }
+
     match call.attributes.subresource.as_str() {
         "binding" => Ok(binding::bind(call, &body, dry_run).await?.to_value()),
         "eviction" => Ok(eviction::evict(call, &body, dry_run).await?.to_value()),

@@ -136,7 +136,6 @@ pub fn set_system_fields(call: &Call, object: &mut Value) {
     meta::set(object, &["metadata", "uid"], ids::uid());
     let now = time::seconds(call.api.clock.now());
     meta::set(object, &["metadata", "creationTimestamp"], now);
-    meta::remove(object, &["metadata", "resourceVersion"]);
 }
 
 /// Checks that name and namespace are those of the URL, and fills the namespace in.
@@ -233,17 +232,25 @@ fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: 
         }
         "ephemeralcontainers" => {
             let written = meta::at(new, &["spec", "ephemeralContainers"]).cloned();
-            new.clone_from(old);
+            restore_all_but_managers(new, old);
             set_or_remove_path(new, &["spec", "ephemeralContainers"], written);
         }
         // The Pod strategy discards the spec changes that a resize may not make.
         "resize" => {
             let spec = new.get("spec").cloned();
-            new.clone_from(old);
+            restore_all_but_managers(new, old);
             set_or_remove_field(new, "spec", spec);
         }
         _ => {}
     }
+}
+
+/// Restores everything but `managedFields`, which may already record this write.
+fn restore_all_but_managers(new: &mut Value, old: &Value) {
+    const PATH: [&str; 2] = ["metadata", "managedFields"];
+    let managers = meta::remove(new, &PATH);
+    new.clone_from(old);
+    set_or_remove_path(new, &PATH, managers);
 }
 
 /// Restores everything but metadata and status. Usually nothing differs, and nothing is copied.

@@ -127,8 +127,9 @@ async fn try_create_once(
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
 
-    // Upstream's storage makes this check, so its result is used only after admission.
-    let version_check = check_has_no_version(&object);
+    // Upstream's storage makes this check, so its result is used only after admission, and a dry
+    // run never reaches it.
+    let version_check = if options.dry_run { Ok(()) } else { take_version(&mut object) };
     dedup_owner_references(call, &mut object, "after mutating admission");
     prepare_new_object(call, &mut object);
 
@@ -191,9 +192,11 @@ async fn try_create_once(
     Err(Status::conflict(&kind.gvr(), &name, reason))
 }
 
-fn check_has_no_version(object: &Value) -> Result<()> {
-    match meta::resource_version(object) {
-        "" | "0" => Ok(()),
+/// Removes the `resourceVersion` of a new object, and fails if it named a revision.
+fn take_version(object: &mut Value) -> Result<()> {
+    let version = meta::remove(object, &["metadata", "resourceVersion"]);
+    match version.as_ref().and_then(Value::as_str) {
+        None | Some("" | "0") => Ok(()),
         _ => Err(Status::failure(
             500,
             "",

@@ -30,5 +30,6 @@ pub(in crate::api::resources) const POD_TEMPLATE: DeclarativeStrategy = Declarat
             format_labels(map.and_then(|map| map.as_object())).into()
         }),
     ],
+    returns_deleted: true,
     ..DeclarativeStrategy::DEFAULT
 };

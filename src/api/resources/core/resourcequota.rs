@@ -30,6 +30,7 @@ pub(in crate::api::resources) const RESOURCE_QUOTA: DeclarativeStrategy = Declar
         CellSource::Computed(|object| usage_cell(object, true)),
         CellSource::Age,
     ],
+    returns_deleted: true,
     ..DeclarativeStrategy::DEFAULT
 };
 

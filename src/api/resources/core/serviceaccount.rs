@@ -8,6 +8,7 @@ use crate::object::{Value, meta};
 pub(in crate::api::resources) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStrategy {
     defaults: keep_only_secret_names,
     warnings,
+    returns_deleted: true,
     ..DeclarativeStrategy::DEFAULT
 };
 

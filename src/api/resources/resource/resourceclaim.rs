@@ -21,6 +21,7 @@ pub(in crate::api::resources) const RESOURCE_CLAIM: DeclarativeStrategy = Declar
     new_status: || Some(json!({})),
     columns: &[string_column("State"), AGE],
     cells: &[CellSource::Computed(state_cell), CellSource::Age],
+    returns_deleted: true,
     ..DeclarativeStrategy::DEFAULT
 };
 

@@ -12,10 +12,11 @@ pub(in crate::api::resources) const RESOURCE_CLAIM_TEMPLATE: DeclarativeStrategy
                 super::default_claim(spec);
             }
         },
-        rules: &[
+        create_rules: &[
             ("spec.spec", FieldValidationRule::Check(super::devices::validate_claim)),
             ("spec.metadata", FieldValidationRule::Check(validate::template_metadata)),
         ],
         immutable: &["spec"],
+        returns_deleted: true,
         ..DeclarativeStrategy::DEFAULT
     };

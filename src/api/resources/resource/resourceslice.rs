@@ -31,6 +31,7 @@ pub(in crate::api::resources) const RESOURCE_SLICE: DeclarativeStrategy = Declar
         CellSource::Age,
     ],
     selectable: &["spec.nodeName", "spec.driver"],
+    returns_deleted: true,
     ..DeclarativeStrategy::DEFAULT
 };
 

@@ -341,9 +341,17 @@ enum GvkMismatch {
     Version(String),
 }
 
+/// Returns whether a body of the kind `actual` is accepted for `expected`. Upstream still takes the beta
+/// version of an Eviction, which has the same fields.
+pub(crate) fn is_read_as(actual: &Gvk, expected: &Gvk) -> bool {
+    actual == expected
+        || (*actual == Gvk::new("policy", "v1beta1", "Eviction")
+            && *expected == Gvk::new("policy", "v1", "Eviction"))
+}
+
 /// Checks that the body has the kind and version of the requested resource.
 fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), GvkMismatch> {
-    if actual == expected {
+    if is_read_as(actual, expected) {
         return Ok(());
     }
 

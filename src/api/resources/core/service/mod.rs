@@ -173,6 +173,10 @@ impl Strategy for Service {
         ]
     }
 
+    fn returns_deleted(&self) -> bool {
+        true
+    }
+
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[
             string_column("Type"),
