@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sha2::{Digest, Sha256};
 
-use crate::object::selector::Selector;
+use crate::object::selector::{Operator, Selector};
 use crate::object::well_known::label::{ENDPOINT_SLICE_MANAGED_BY, NAMESPACE_NAME};
 use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
@@ -30,6 +30,14 @@ pub(crate) const MANAGER: &str = "network-policy.clusterd.io";
 pub(crate) const GROUP_LABEL: &str = "clusterd.io/peer-group";
 /// The empty slice whose existence tells nodes that the masters run with `--disable network-policy`.
 pub(crate) const DISABLED_SLICE: &str = "network-policy-disabled";
+
+/// The label by which policies select the built-in components, as if they were pods in kube-system.
+pub(crate) const COMPONENT_LABEL: &str = "k8s-app";
+pub(crate) const DNS_COMPONENT: &str = "kube-dns";
+/// Also the name of the ingress's Service.
+pub(crate) const INGRESS_COMPONENT: &str = "clusterd-ingress";
+/// The ingress, but only on behalf of a route whose Service selects the pod.
+pub(crate) const ROUTES_COMPONENT: &str = "clusterd-routes";
 
 /// Indexes EndpointSlices by the ID of their group.
 pub(crate) static BY_GROUP: IndexBy<EndpointSlice> =
@@ -247,6 +255,12 @@ impl PodPeer {
             NAMESPACE_NAME => Some(name),
             _ => labels?.get(key).map(String::as_str),
         })
+    }
+
+    /// Returns whether the pod selector asks for the label of a component, and is not merely broad.
+    pub(crate) fn names(&self, component: &str) -> bool {
+        self.pods.requirements.iter().any(|term| term.operator == Operator::In)
+            && self.pods.matches_by(|key| (key == COMPONENT_LABEL).then_some(component))
     }
 
     /// Returns whether the peer selects pods of this namespace only.

@@ -11,24 +11,41 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use socket2::SockRef;
+use socket2::{SockRef, Socket};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use url::{Host, Url};
 
+/// The hop limit with which the ingress connects to a route's own pods. A mark does not leave its host, and
+/// this does. No sender behind a router can imitate it, because it is the maximum (RFC 5082).
+pub(crate) const UNMARKED_HOP_LIMIT: u8 = u8::MAX;
+const MARKED_HOP_LIMIT: u8 = 64;
+
 /// Connects to the first of a host's addresses that answers.
 pub(crate) async fn dial(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
     without_delay(TcpStream::connect(to).await?)
 }
 
-/// Like [`dial`], with a mark on each packet that firewall rules can match.
+/// Lets network policies tell the ingress's packets apart: by the mark on this host, and by the hop limit on
+/// others. Only a connection to the pods of a route's own namespace may be without a mark.
+pub(crate) fn mark_socket(socket: &Socket, to: SocketAddr, mark: Option<u32>) -> io::Result<()> {
+    if let Some(mark) = mark {
+        socket.set_mark(mark)?;
+    }
+
+    let hop_limit = if mark.is_some() { MARKED_HOP_LIMIT } else { UNMARKED_HOP_LIMIT };
+    match to {
+        SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into()),
+        SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into()),
+    }
+}
+
+/// Like [`dial`], with [`mark_socket`].
 pub(crate) async fn dial_with_mark(to: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    if let Some(mark) = mark {
-        SockRef::from(&socket).set_mark(mark)?;
-    }
+    mark_socket(&SockRef::from(&socket), to, mark)?;
 
     without_delay(socket.connect(to).await?)
 }

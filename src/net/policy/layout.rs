@@ -16,6 +16,7 @@ use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::POD_LINK_PREFIX;
+use crate::stdx::connector::UNMARKED_HOP_LIMIT;
 use crate::stdx::ip::{Family, IpCidr, to_octets};
 use crate::stdx::limits::TUNNEL_PORT;
 
@@ -212,6 +213,12 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: IpAddr) {
         }
         Rule::LocalIngress { ports } => {
             expr.packet_mark_bit(TENANT_MARK, true).source_is_local();
+            verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
+        }
+        Rule::OwnRoutes { gateways, ports } => {
+            // This node has forwarded the packet once. What the other node has masqueraded has less.
+            expr.has_hop_limit(UNMARKED_HOP_LIMIT - 1);
+            expr.source_address(register(0)).member(gateways, register(0));
             verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
         }
         Rule::AcceptPorts { protocol, first, last } => {

@@ -21,20 +21,16 @@ use parking_lot::Mutex;
 use super::blocks::AddressRanges;
 use super::dependencies::Dependencies;
 use crate::model::network_policy::{
-    self, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port, Protocol,
-    SYSTEM_NAMESPACE, hash_name, members_of_slice,
+    self, BY_GROUP, COMPONENT_LABEL, DNS_COMPONENT, Direction, INGRESS_COMPONENT, Member,
+    NamedPort, Peers, PodPeer, Policy, Port, Protocol, ROUTES_COMPONENT, SYSTEM_NAMESPACE,
+    hash_name, members_of_slice,
 };
 use crate::model::policy_budget;
 use crate::net::peers::plan::IpPeer;
 use crate::net::{DNS_PORT, IpStack};
-use crate::object::selector::Operator;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::ip::{HasFamily, IpCidr, to_octets};
 
-/// The label by which policies select the built-in components, as if they were pods in kube-system.
-const COMPONENT_LABEL: &str = "k8s-app";
-const DNS_COMPONENT: &str = "kube-dns";
-const INGRESS_COMPONENT: &str = "clusterd-ingress";
 /// The protocols of the DNS server, with the names of CoreDNS's ports.
 const DNS_PORTS: [(Protocol, &str); 2] = [(Protocol::Udp, "dns"), (Protocol::Tcp, "dns-tcp")];
 /// The set of the addresses from which nodes, and so the ingress, connect to pods.
@@ -80,6 +76,12 @@ pub(super) enum Rule {
     /// Matches the connections of this node's ingress to addresses that tenants have chosen. Then jumps to
     /// the chain `ports`, or accepts.
     LocalIngress {
+        ports: Option<String>,
+    },
+    /// Matches the connections that the ingress of another node in `gateways` opens to the pods which a
+    /// route's Service selects. Then jumps to the chain `ports`, or accepts.
+    OwnRoutes {
+        gateways: String,
         ports: Option<String>,
     },
     AcceptPorts {
@@ -215,8 +217,15 @@ impl Planner<'_> {
                 ports: ports.clone(),
             }));
 
-            // The mark identifies the ingress, so unlike with addresses, a broad selector can admit it.
             let mut pod_peers = rule.peers.iter().flat_map(|peers| &peers.pods);
+            if direction == Direction::Ingress
+                && pod_peers.clone().any(|peer| self.names_component(peer, ROUTES_COMPONENT))
+            {
+                let gateways = self.add_gateways_set();
+                chain.push(Rule::OwnRoutes { gateways, ports: ports.clone() });
+            }
+
+            // The mark identifies the ingress, so unlike with addresses, a broad selector can admit it.
             if direction == Direction::Ingress
                 && pod_peers.any(|peer| self.selects_component(peer, INGRESS_COMPONENT))
             {
@@ -250,12 +259,8 @@ impl Planner<'_> {
         for peer in &peers.pods {
             let name = format!("pods-{}", peer.group_id());
             names.insert(self.add_set(name, SetKind::Addresses, |inputs| pod_keys(inputs, peer)));
-            if direction == Direction::Ingress && self.names_ingress(peer) {
-                names.insert(self.add_set(
-                    GATEWAYS_SET.to_owned(),
-                    SetKind::Addresses,
-                    gateway_keys,
-                ));
+            if direction == Direction::Ingress && self.names_component(peer, INGRESS_COMPONENT) {
+                names.insert(self.add_gateways_set());
             }
         }
 
@@ -267,6 +272,10 @@ impl Planner<'_> {
         }
 
         names
+    }
+
+    fn add_gateways_set(&mut self) -> String {
+        self.add_set(GATEWAYS_SET.to_owned(), SetKind::Addresses, gateway_keys)
     }
 
     /// Adds a set unless it exists, and returns its name.
@@ -291,12 +300,10 @@ impl Planner<'_> {
             || peers.pods.iter().any(|peer| self.selects_component(peer, DNS_COMPONENT))
     }
 
-    /// Returns whether a peer selects the ingress by its label. A broader selector does not admit it,
-    /// because masqueraded traffic from outside the cluster has the same source addresses.
-    fn names_ingress(&self, peer: &PodPeer) -> bool {
-        let mut terms = peer.pods.requirements.iter();
-        terms.any(|term| term.operator == Operator::In)
-            && self.selects_component(peer, INGRESS_COMPONENT)
+    /// Returns whether a peer selects a component by its label. A broader selector does not admit the
+    /// ingress, because masqueraded traffic from outside the cluster has the same source addresses.
+    fn names_component(&self, peer: &PodPeer, component: &str) -> bool {
+        peer.names(component) && self.selects_component(peer, component)
     }
 
     fn selects_component(&self, peer: &PodPeer, component: &str) -> bool {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clusterd::net::{PodNetworkMode, uninstall};
 use serde_json::json;
+use socket2::{Domain, Socket, Type};
 
 use super::{Pod, PolicyHosts, connects_for_a_tenant, expect, listen_on, selector};
 use crate::net::lan::{Families, Lan, until};
@@ -188,4 +189,42 @@ fn no_other_source_address_takes_an_isolated_pod_to_its_node() {
         let (length, source) = receiver.recv_from(&mut [0; 4]).unwrap();
         assert_eq!(length, 4, "a datagram from {source} has reached {node}");
     }
+}
+
+fn connects_as_a_route(space: &Namespace, address: SocketAddr) -> bool {
+    space.run(move || {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
+        match address {
+            SocketAddr::V4(_) => socket.set_ttl_v4(255).unwrap(),
+            SocketAddr::V6(_) => socket.set_unicast_hops_v6(255).unwrap(),
+        }
+        socket.connect_timeout(&address.into(), Duration::from_millis(300)).is_ok()
+    })
+}
+
+#[test]
+fn admitting_the_own_routes_admits_nothing_else_of_another_node() {
+    let Some(cluster) = start_cluster(Families::V4V6) else { return };
+    let server = cluster.pod(1, "x/server");
+    let near = cluster.pod(1, "y/near");
+    let far = cluster.pod(0, "y/far");
+    let other_node = &cluster.hosts[0].space;
+
+    // The other node masquerades this to its own address.
+    cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[1])]);
+    let node_port: SocketAddr = "192.168.7.1:30080".parse().unwrap();
+    until(true, || connects_as_a_route(&cluster.hosts[1].space, node_port));
+
+    let routes =
+        json!({"namespaceSelector": {}, "podSelector": selector("k8s-app", "clusterd-routes")});
+    cluster.policy("server", "server", json!({"ingress": [{"from": [routes]}]}));
+    expect(&[(other_node, server.tcp(80), false), (other_node, server.tcp6(80), false)]);
+
+    for address in server.addresses.iter().map(|ip| SocketAddr::new(*ip, 80)) {
+        until(true, || connects_as_a_route(other_node, address));
+        assert!(!connects_for_a_tenant(&cluster, address));
+        assert!(!connects_as_a_route(&near.space, address));
+        assert!(!connects_as_a_route(&far.space, address));
+    }
+    assert!(!connects_as_a_route(&cluster.hosts[1].space, node_port));
 }

@@ -8,6 +8,9 @@ use serde_json::json;
 use super::{Converter, append, label_value, object_name, push};
 use crate::ctl::compose::model::{Port, Service};
 use crate::ctl::stack::STACK_LABEL;
+use crate::model::network_policy::{
+    COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT, SYSTEM_NAMESPACE,
+};
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
 };
@@ -29,6 +32,11 @@ const PUBLISHED_SUFFIX: &str = "-published";
 fn service_port(number: u16, target: u16, protocol: &str) -> Value {
     json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
         "protocol": protocol.to_uppercase()})
+}
+
+fn component_peer(component: &str) -> Value {
+    json!({"namespaceSelector": {"matchLabels": {NAMESPACE_NAME: SYSTEM_NAMESPACE}},
+        "podSelector": {"matchLabels": {COMPONENT_LABEL: component}}})
 }
 
 /// Returns the only address on which a port is published, if there is one.
@@ -272,7 +280,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Lets only the pods of the service's networks reach it, unless the whole stack is in one plain network.
+    /// Lets only the pods of the service's networks and its namespace's routes reach it, unless the whole
+    /// stack is in one plain network.
     fn add_policy(&mut self) {
         let project = self.project;
         let service = self.service;
@@ -321,15 +330,14 @@ impl Converter<'_> {
                 let ports: Value = service.ports.iter().map(open).collect();
                 append(&mut spec["ingress"], json!({"ports": ports}));
             }
+            append(&mut spec["ingress"], json!({"from": [component_peer(ROUTES_COMPONENT)]}));
         }
 
         if is_offline || is_internal {
             push(&mut spec["policyTypes"], json!("Egress"));
         }
         if is_internal {
-            let system = json!({"matchLabels": {NAMESPACE_NAME: "kube-system"}});
-            let dns = json!({"matchLabels": {"k8s-app": "kube-dns"}});
-            peers.push(json!({"namespaceSelector": system, "podSelector": dns}));
+            peers.push(component_peer(DNS_COMPONENT));
             spec["egress"] = json!([{"to": peers}]);
         }
 

@@ -17,6 +17,7 @@ use crate::ingress::filters::RouteSettings;
 use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::transport::Transport;
 use crate::ingress::table::{Backend, BackendTls};
+use crate::stdx::connector::mark_socket;
 
 /// Connects to the first endpoint that accepts. Nothing has been sent yet, so every failure allows a retry.
 pub(in crate::ingress::proxy) async fn connect_stream(
@@ -85,9 +86,7 @@ pub(in crate::ingress::proxy) async fn connect_udp(
 
 fn udp_socket(to: SocketAddr, mark: Option<u32>) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM.nonblocking(), None)?;
-    if let Some(mark) = mark {
-        socket.set_mark(mark)?;
-    }
+    mark_socket(&socket, to, mark)?;
 
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())

@@ -384,14 +384,21 @@ impl<'a> Expr<'a> {
         self.has_protocol(protocol as u8).load_payload(2, 0, 1, 1).is_between(1, &[first], &[last])
     }
 
+    /// Matches the hop limit, which IPv4 calls the time to live.
+    pub(crate) fn has_hop_limit(&mut self, limit: u8) -> &mut Self {
+        let offset = match self.family {
+            Family::V4 => 8,
+            Family::V6 => 7,
+        };
+        self.load_payload(1, offset, 1, 1).equals(1, &[limit])
+    }
+
     /// Matches neighbour solicitations and advertisements that have passed no router. Only for IPv6.
     pub(crate) fn is_neighbour_discovery(&mut self) -> &mut Self {
         const SOLICITATION: u8 = 135;
         const ADVERTISEMENT: u8 = 136;
-        const HOP_LIMIT_OFFSET: u32 = 7;
 
-        self.icmp_types(SOLICITATION, ADVERTISEMENT);
-        self.load_payload(1, HOP_LIMIT_OFFSET, 1, 1).equals(1, &[u8::MAX])
+        self.icmp_types(SOLICITATION, ADVERTISEMENT).has_hop_limit(u8::MAX)
     }
 
     /// Matches the target of a neighbour solicitation or advertisement. The rule must match the type first.

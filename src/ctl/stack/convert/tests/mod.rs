@@ -163,9 +163,11 @@ fn separate_networks_become_policies() {
     assert!(policy("app").is_null(), "all services share a network with it");
     let labels = json!({STACK_LABEL: "app", "network.stack.clusterd.io/back": "true"});
     assert_eq!(
-        policy("db")["ingress"],
-        json!([{"from": [{"podSelector": {"matchLabels": labels}}]}])
+        policy("db")["ingress"][0],
+        json!({"from": [{"podSelector": {"matchLabels": labels}}]})
     );
+    let routes = &policy("db")["ingress"][1]["from"][0]["podSelector"]["matchLabels"];
+    assert_eq!(*routes, json!({"k8s-app": "clusterd-routes"}));
     assert_eq!(policy("db")["policyTypes"], json!(["Ingress", "Egress"]));
     assert_eq!(policy("proxy")["ingress"][1], json!({"ports": [{"port": 80, "protocol": "TCP"}]}));
 }
