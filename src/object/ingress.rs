@@ -16,6 +16,10 @@ pub(crate) const NGINX_CLASS_ANNOTATION: &str = "clusterd.io/serve-nginx-class";
 pub(crate) const SERVING_LABEL: &str = CONTROLLER_NAME;
 /// The Node annotation with the host ports that stand for 80 and 443, such as "8080,8443".
 pub(crate) const NODE_PORTS_ANNOTATION: &str = "clusterd.io/ingress-ports";
+/// The Node annotation that says where pods reach its ingress: an address, or [`POD_GATEWAY`].
+pub(crate) const ADDRESS_FOR_PODS_ANNOTATION: &str = "clusterd.io/ingress-address";
+/// Stands for the first address of the node's pod CIDR, which it does not know when it registers.
+pub(crate) const POD_GATEWAY: &str = "pod-gateway";
 /// The annotation of the built-in IngressClass that lists the ports which load balancers must leave free.
 pub(crate) const PORTS_IN_USE_ANNOTATION: &str = "clusterd.io/ports-in-use";
 pub(crate) const HTTP_PORT: u16 = 80;

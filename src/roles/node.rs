@@ -15,13 +15,17 @@ use crate::client::fan_out::{NodeServices, StreamingNodeService};
 use crate::client::node::SharedNodeStreams;
 use crate::logging::NodeLogs;
 use crate::model::volume_copies;
+use crate::net::options::PodNetworkBackend;
 use crate::object::Value;
-use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
+use crate::object::ingress::{
+    ADDRESS_FOR_PODS_ANNOTATION, NODE_PORTS_ANNOTATION, NodePorts, POD_GATEWAY,
+};
 use crate::reconcile::Informer;
 use crate::runtime::images::shared::ImageSharing;
 use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::background_job;
+use crate::stdx::ip::HasFamily;
 use crate::stdx::tasks::Tasks;
 use crate::{api, runtime};
 
@@ -68,6 +72,24 @@ impl Started {
     }
 }
 
+/// Tells the leader where this node's ingress listens.
+fn ingress_annotations(base: &TrafficOptions) -> [(String, String); 2] {
+    let ingress = &base.ingress;
+    let ports = NodePorts { http: ingress.ingress_http_port, https: ingress.ingress_https_port };
+
+    let family = base.cluster.stacks.primary().family();
+    let address = match ingress.ingress_bind_address.filter(|it| !it.is_unspecified()) {
+        Some(address) => address.to_string(),
+        None if base.cluster.pod_network != PodNetworkBackend::Cni => POD_GATEWAY.to_owned(),
+        None => base.ips.get(family).unwrap_or(base.ips.primary()).to_string(),
+    };
+
+    [
+        (NODE_PORTS_ANNOTATION.to_owned(), ports.to_annotation()),
+        (ADDRESS_FOR_PODS_ANNOTATION.to_owned(), address),
+    ]
+}
+
 /// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
 /// the kubelet.
 pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
@@ -77,10 +99,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
         None => Arc::new(Traffic::start(&base, tasks).await?),
     };
 
-    let http = base.ingress.ingress_http_port;
-    let https = base.ingress.ingress_https_port;
-    let ports = NodePorts { http, https }.to_annotation();
-    options.annotations.insert(NODE_PORTS_ANNOTATION.to_owned(), ports);
+    options.annotations.extend(ingress_annotations(&base));
 
     let cluster = base.cluster;
     let flags = options.kubelet_options;

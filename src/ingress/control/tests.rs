@@ -207,3 +207,31 @@ fn ipv6_addresses_are_published_only_where_the_ingress_listens_on_them() {
         assert_eq!(nodes::published_addresses(&[node]).join(" "), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_route_creates_a_service_that_keeps_the_addresses_of_pods() {
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+    use crate::object::ingress::{ADDRESS_FOR_PODS_ANNOTATION, POD_GATEWAY};
+
+    let mut cluster = Cluster::new();
+    cluster.start(true).await;
+    assert!(cluster.first::<Service>().is_null());
+
+    cluster.put::<Ingress>(ingress("web", Some("clusterd")));
+    for (announced, address, policy) in
+        [(POD_GATEWAY, "10.42.7.1", "Cluster"), ("10.0.0.1", "10.0.0.1", "Local")]
+    {
+        let mut node = cluster.first::<Node>();
+        node["spec"] = json!({"podCIDRs": ["10.42.7.0/24"]});
+        node["metadata"]["annotations"][ADDRESS_FOR_PODS_ANNOTATION] = json!(announced);
+        cluster.put::<Node>(node);
+        settle().await;
+
+        assert_eq!(cluster.first::<Service>()["spec"]["internalTrafficPolicy"], policy);
+        assert_eq!(cluster.first::<EndpointSlice>()["endpoints"][0]["addresses"][0], address);
+    }
+
+    cluster.start(false).await;
+    assert!(cluster.first::<Service>().is_null() && cluster.first::<EndpointSlice>().is_null());
+}
