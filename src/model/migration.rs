@@ -1,8 +1,9 @@
 //! What the migration check says about the objects of another cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::object::{Value, meta};
@@ -37,6 +38,12 @@ impl Verdict {
     ) -> Finding {
         Finding { verdict: self, reason: reason.into(), next_step: next_step.into() }
     }
+}
+
+/// The finding of an object that cannot be decoded. The decoder's error could quote a secret.
+pub(crate) fn unreadable() -> Finding {
+    let step = "Correct the values of the wrong type, and check again.";
+    Verdict::NeedsStep.because("it cannot be decoded, so not all rules were applied", step)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -83,15 +90,19 @@ impl fmt::Display for ObjectId {
 
 /// A set of objects that refer to each other.
 #[derive(Default)]
-pub(crate) struct Inventory(BTreeMap<ObjectId, Value>);
+pub(crate) struct Inventory {
+    objects: BTreeMap<ObjectId, Value>,
+    /// Those that a component has asked for, and could not decode.
+    unreadable: Mutex<BTreeSet<ObjectId>>,
+}
 
 impl Inventory {
     pub(crate) fn insert(&mut self, id: ObjectId, object: Value) {
-        self.0.insert(id, object);
+        self.objects.insert(id, object);
     }
 
     pub(crate) fn get(&self, id: &ObjectId) -> Option<&Value> {
-        self.0.get(id)
+        self.objects.get(id)
     }
 
     pub(crate) fn find(
@@ -105,14 +116,22 @@ impl Inventory {
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = &ObjectId> {
-        self.0.keys()
+        self.objects.keys()
     }
 
     /// Returns the objects of a kind in the form in which components read them.
     pub(crate) fn cache<T: Object>(&self) -> Informer<T> {
-        let cache = Informer::detached();
+        let cache = Informer::<T>::detached();
         self.fill(&cache, T::GROUP, T::KIND);
+
+        let ids = self.of_kind(T::GROUP, T::KIND).map(|(id, _)| id);
+        let dropped = ids.filter(|id| cache.get(&id.namespace, &id.name).is_none());
+        self.unreadable.lock().extend(dropped.cloned());
         cache
+    }
+
+    pub(crate) fn was_unreadable(&self, id: &ObjectId) -> bool {
+        self.unreadable.lock().contains(id)
     }
 
     pub(crate) fn fill(&self, cache: &dyn Sink, group: &str, kind: &str) {
@@ -126,7 +145,7 @@ impl Inventory {
         group: &'a str,
         kind: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectId, &'a Value)> {
-        let from_first = self.0.range(ObjectId::new(group, kind, "", "")..);
+        let from_first = self.objects.range(ObjectId::new(group, kind, "", "")..);
         from_first.take_while(move |(id, _)| id.group_kind() == (group, kind))
     }
 }

@@ -9,9 +9,9 @@ use serde_json::json;
 use super::entry::{DEFINITION, Entry, Handling, Source};
 use super::files::RENDER;
 use super::rules::{self, Surroundings};
-use super::{built_in, portable};
+use super::{built_in, history, portable};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep, NotChecked, NotNeeded};
-use crate::model::migration::{Finding, Findings, Inventory, ObjectId};
+use crate::model::migration::{Finding, Findings, Inventory, ObjectId, unreadable};
 use crate::object::selector::is_dns_label;
 use crate::object::{Gvk, Status, Value, meta};
 use crate::stdx::sort::StableSort;
@@ -69,6 +69,7 @@ pub(super) async fn assess(
     source.entries = definitions;
     source.entries.append(&mut others);
     assessment.add_consequences(source);
+    history::record(&mut source.entries, &assessment.original, &assessment.moved);
     Ok(())
 }
 
@@ -196,7 +197,7 @@ impl Assessment<'_> {
     /// Adds what would happen after the objects are applied.
     fn add_consequences(&self, source: &mut Source) {
         let mut of_components = self.destination.ask_components(&self.moved);
-        let surroundings = Surroundings::new(&self.original, source.is_cluster);
+        let surroundings = Surroundings::new(&self.original, &self.moved, source.is_cluster);
 
         let mut seen = BTreeSet::new();
         for entry in &mut source.entries {
@@ -205,6 +206,7 @@ impl Assessment<'_> {
             let Some(object) = moved else { continue };
 
             entry.findings.extend(of_components.take(&entry.id));
+            entry.findings.extend(self.moved.was_unreadable(&entry.id).then(unreadable));
             entry.findings.extend(rules::check(&entry.id, object, &surroundings));
 
             // A rule may raise the verdict of one of the server's warnings.

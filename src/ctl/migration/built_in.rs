@@ -7,6 +7,7 @@ use super::rules::is_k3s_volume;
 use crate::ctl::view::{self, Condition, Metadata, condition};
 use crate::model::migration::Verdict::NotNeeded;
 use crate::model::migration::{Finding, Inventory, ObjectId};
+use crate::model::network_policy::INGRESS_COMPONENT;
 use crate::object::well_known::{annotation, label, secret_type};
 use crate::object::{Value, helm, meta, storage_class};
 
@@ -142,6 +143,7 @@ fn is_default_object(id: &ObjectId, object: &Common, all: &Inventory) -> bool {
         ("scheduling.k8s.io", "PriorityClass") => name.starts_with("system-"),
         ("", "Service" | "Endpoints") | ("discovery.k8s.io", "EndpointSlice") => {
             matches!((namespace, name), ("default", "kubernetes") | (SYSTEM, "kube-dns"))
+                || (namespace == SYSTEM && name.starts_with(INGRESS_COMPONENT))
         }
         ("", "ConfigMap") => {
             name == "kube-root-ca.crt"

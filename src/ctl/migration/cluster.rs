@@ -11,7 +11,6 @@ use crate::client::{ListOptions, Target};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
 use crate::model::migration::Verdict::NotChecked;
-use crate::object::meta;
 
 /// Resources that only record the state of their own cluster.
 const RUNTIME_STATE: [&str; 10] = [
@@ -58,10 +57,7 @@ fn can_move(kind: &Kind) -> bool {
 async fn read_kind(session: &Session, kind: &Kind, source: &mut Source) {
     match session.list(kind, &Target::all(&kind.gvr, ""), &ListOptions::default()).await {
         Ok((objects, _)) => {
-            for mut object in objects {
-                meta::remove(&mut object, &["metadata", "managedFields"]);
-                source.entries.push(Entry::new(object, None));
-            }
+            source.entries.extend(objects.into_iter().map(|object| Entry::new(object, None)));
         }
         Err(status) => {
             let step = "Use an administrator's kubeconfig, or repair the API, and check again.";

@@ -10,6 +10,7 @@ mod cluster;
 mod entry;
 mod export;
 mod files;
+mod history;
 mod portable;
 mod report;
 mod rules;
@@ -21,6 +22,7 @@ use clap::Args;
 
 pub(crate) use self::assess::{Accepted, Destination};
 use self::entry::Source;
+pub(crate) use self::history::History;
 use self::report::Report;
 pub(crate) use self::rules::{K3S_DNS_ADDRESS, K3S_SERVICE_CIDR};
 

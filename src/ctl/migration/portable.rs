@@ -13,7 +13,7 @@ use crate::object::{Value, meta};
 const CLASS: [&str; 2] = ["spec", "storageClassName"];
 const KEPT_METADATA: [&str; 4] = ["annotations", "labels", "name", "namespace"];
 /// Prefixes of labels and annotations.
-const LOCAL_KEYS: [&str; 12] = [
+const LOCAL_KEYS: [&str; 11] = [
     "deployment.kubernetes.io/",
     "deprecated.daemonset.template.generation",
     "objectset.rio.cattle.io/",
@@ -21,7 +21,6 @@ const LOCAL_KEYS: [&str; 12] = [
     BIND_COMPLETED,
     BOUND_BY_CONTROLLER,
     annotation::BETA_STORAGE_PROVISIONER,
-    annotation::LAST_APPLIED,
     annotation::LEADER,
     annotation::SERVICE_ACCOUNT_UID,
     label::JOB_CONTROLLER_UID,

@@ -42,7 +42,7 @@ pub(super) fn relocate_record(request: &Request, object: &mut Value, kinds: &[Ki
     write(object, &release)
 }
 
-pub(super) fn read(record: &Value) -> Result<Value> {
+pub(in crate::ctl) fn read(record: &Value) -> Result<Value> {
     let mut bytes = BASE64_STANDARD.decode(meta::text(record, &RELEASE))?;
     if record["kind"] == "Secret" {
         bytes = BASE64_STANDARD.decode(bytes)?;

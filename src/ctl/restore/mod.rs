@@ -15,7 +15,7 @@ mod claims;
 mod copy;
 mod fields;
 mod fill;
-mod helm;
+pub(super) mod helm;
 mod objects;
 mod request;
 mod sets;

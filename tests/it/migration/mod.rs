@@ -71,6 +71,15 @@ fn each_object_gets_its_verdict_and_the_export_is_served() {
             [cluster.get("job reset-database"), cluster.get("pod pruner")],
             [Value::Null, Value::Null]
         );
+
+        for (name, flags) in [("of-helm", "--field-manager helm"), ("of-kubectl", "")] {
+            let next = json!({"apiVersion": "v1", "kind": "ConfigMap",
+                "metadata": {"name": name}, "data": {"kept": "2"}});
+            cluster.ctl(format!("apply -f {} {flags}", cluster.write("next.json", next)).trim());
+
+            let data = &cluster.get(&format!("configmap {name}"))["data"];
+            assert_eq!(*data, json!({"kept": "2", "foreign": "1"}), "{name}");
+        }
     });
 }
 
@@ -173,7 +182,8 @@ fn a_database_moves_with_the_command_of_the_report() {
 #[test]
 fn a_node_port_outside_the_default_range_needs_a_setting() {
     let home = tempfile::tempdir().unwrap();
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "game"},
+    let service = json!({"apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": "game", "annotations": {"without-value": null}},
         "spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": 25_565}]}});
     fs::write(home.path().join("game.yaml"), service.to_string()).unwrap();
 

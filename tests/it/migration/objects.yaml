@@ -173,3 +173,50 @@ apiVersion: v1
 kind: Node
 metadata: {name: public, annotations: {expect: "needsStep node-external-ip: 192.0.2.1"}}
 status: {addresses: [{type: ExternalIP, address: 192.0.2.1}]}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: of-helm
+  uid: "5"
+  annotations: {expect: works}
+  managedFields:
+  - manager: helm
+    operation: Apply
+    apiVersion: v1
+    fieldsType: FieldsV1
+    fieldsV1: {"f:data": {"f:kept": {}, "f:dropped": {}}}
+data: {kept: "1", dropped: "1", foreign: "1"}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: of-kubectl
+  uid: "6"
+  annotations:
+    expect: works
+    kubectl.kubernetes.io/last-applied-configuration: >
+      {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "of-kubectl"},
+      "data": {"kept": "1", "dropped": "1"}}
+data: {kept: "1", dropped: "1", foreign: "1"}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: from-traefik, annotations: {expect: needsStep clusterd-routes}}
+spec:
+  podSelector: {matchLabels: {app: none}}
+  ingress:
+  - from: [{namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: traefik}}}]
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: tunnel, annotations: {expect: needsStep .data.url names Traefik's Service}}
+stringData: {url: "http://never-printed@traefik.kube-system.svc:80"}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: second-address
+  namespace: kube-system
+  annotations: {expect: needsStep .spec.selector selects Traefik}
+spec: {selector: {app.kubernetes.io/name: traefik}, ports: [{port: 80}]}

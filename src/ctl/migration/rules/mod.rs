@@ -1,12 +1,15 @@
 //! What an object needs beyond being accepted: settings, data, and things on the hosts.
 
 mod add_ons;
+mod decode;
 mod network;
 mod nodes;
 mod pods;
 mod storage;
+mod traefik;
 
 pub(super) use self::add_ons::{is_known_as_namespaced, missing_definition};
+use self::decode::decode;
 pub(crate) use self::network::{K3S_DNS_ADDRESS, K3S_SERVICE_CIDR};
 pub(super) use self::storage::{bound_volume, is_k3s_volume};
 use super::entry::{Entry, Handling, pod_template_path, was_stored};
@@ -21,30 +24,34 @@ pub(super) struct Surroundings<'a> {
     original: &'a Inventory,
     is_cluster: bool,
     claims: storage::Claims<'a>,
+    traefik: traefik::Traefik<'a>,
 }
 
 impl<'a> Surroundings<'a> {
-    pub(super) fn new(original: &'a Inventory, is_cluster: bool) -> Self {
+    pub(super) fn new(original: &'a Inventory, moved: &'a Inventory, is_cluster: bool) -> Self {
         let classes = original.of_kind("storage.k8s.io", "StorageClass").map(|(_, class)| class);
         let default_class =
             storage_class::default_class_name(classes).unwrap_or(storage_class::BUILT_IN);
 
-        Self { original, is_cluster, claims: storage::Claims { original, default_class } }
+        let claims = storage::Claims { original, default_class };
+        Self { original, is_cluster, claims, traefik: traefik::Traefik::new(moved) }
     }
 }
 
 /// Sets aside an object whose job a setting or a built-in feature does, or nothing can do.
 pub(super) fn set_aside_if_replaced(entry: &mut Entry) {
     let setting = match entry.id.group_kind() {
-        ("", "Node") => Some(nodes::check(&entry.object)),
+        ("", "Node") => Some(decode(&entry.object).map(|node| nodes::check(&node))),
         ("networking.k8s.io", "ServiceCIDR") if entry.id.name == "kubernetes" => {
-            Some(network::check_service_range(&entry.object))
+            Some(decode(&entry.object).map(network::check_service_range))
         }
-        ("", "PersistentVolume") => storage::check_unclaimed(&entry.object),
+        ("", "PersistentVolume") if is_k3s_volume(&entry.object) => {
+            decode(&entry.object).map(storage::check_unclaimed).transpose()
+        }
         _ => None,
     };
 
-    if let Some(finding) = setting {
+    if let Some(Ok(finding) | Err(finding)) = setting {
         entry.set_aside(Handling::Omit, finding);
     } else if let Some(finding) = add_ons::replacement(&entry.id, &entry.object) {
         entry.set_aside(Handling::HoldBack, finding);
@@ -60,8 +67,13 @@ pub(super) fn check(
     let original = surroundings.original.get(id).unwrap_or(object);
 
     let mut findings = match id.group_kind() {
-        ("", "Service") => network::check_service(original),
-        ("", "PersistentVolume") => vec![storage::check_volume(object)],
+        ("", "Service") => match decode(original) {
+            Ok(service) => network::check_service(&service),
+            Err(finding) => vec![finding],
+        },
+        ("", "PersistentVolume") => {
+            vec![storage::check_volume(object).unwrap_or_else(|unreadable| unreadable)]
+        }
         ("", "PersistentVolumeClaim") => Vec::from_iter(surroundings.claims.check(id, original)),
         ("", "Secret") => Vec::from_iter(check_token(original)),
         ("storage.k8s.io", "StorageClass") => Vec::from_iter(storage::check_class(object)),
@@ -72,6 +84,7 @@ pub(super) fn check(
         _ => Vec::new(),
     };
 
+    findings.extend(surroundings.traefik.check(id, object));
     if let Some(path) = pod_template_path(id) {
         findings.extend(pods::check(object, path));
     }

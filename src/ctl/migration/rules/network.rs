@@ -6,7 +6,6 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use crate::model::floating::ADDRESS_REQUESTS;
 use crate::model::migration::Finding;
 use crate::model::migration::Verdict::{NeedsStep, NotNeeded};
-use crate::object::Value;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 use crate::object::node_ports::PortRange;
 use crate::reconcile::Object;
@@ -15,9 +14,8 @@ use crate::reconcile::Object;
 pub(crate) const K3S_SERVICE_CIDR: &str = "10.43.0.0/16";
 pub(crate) const K3S_DNS_ADDRESS: &str = "10.43.0.10";
 
-pub(super) fn check_service_range(object: &Value) -> Finding {
-    let spec = ServiceCIDR::from_value(object.clone()).ok().and_then(|it| it.spec);
-    let ranges = spec.and_then(|spec| spec.cidrs).unwrap_or_default().join(",");
+pub(super) fn check_service_range(range: ServiceCIDR) -> Finding {
+    let ranges = range.spec.and_then(|spec| spec.cidrs).unwrap_or_default().join(",");
 
     if ranges.contains(':') {
         let step =
@@ -31,12 +29,10 @@ pub(super) fn check_service_range(object: &Value) -> Finding {
     }
 }
 
-pub(super) fn check_service(object: &Value) -> Vec<Finding> {
-    let Ok(service) = Service::from_value(object.clone()) else { return Vec::new() };
-
-    let mut findings = check_load_balancer(&service);
-    findings.extend(check_node_ports(&service));
-    findings.extend(check_families(&service));
+pub(super) fn check_service(service: &Service) -> Vec<Finding> {
+    let mut findings = check_load_balancer(service);
+    findings.extend(check_node_ports(service));
+    findings.extend(check_families(service));
     findings
 }
 

@@ -4,7 +4,6 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::model::migration::Finding;
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
-use crate::object::Value;
 use crate::object::well_known::label;
 use crate::reconcile::Object;
 
@@ -18,8 +17,7 @@ pub(super) const OWN_LABELS: [&str; 6] = [
     label::OS,
 ];
 
-pub(super) fn check(object: &Value) -> Finding {
-    let node = Node::from_value(object.clone()).unwrap_or_default();
+pub(super) fn check(node: &Node) -> Finding {
     if let Some(other) = node.label(label::ARCH).filter(|it| !["amd64", "arm64"].contains(it)) {
         let reason = format!("clusterd has no package for {other}");
         return CannotMove.because(reason, "Use a host with 64-bit Linux.");

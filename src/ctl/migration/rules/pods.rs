@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use serde_json::json;
 
 use super::add_ons::KEEP_NETWORK_PLUG_IN;
+use super::decode::decode;
 use super::nodes::OWN_LABELS;
 use super::storage::{COPY_HOST_FILES, NFS_CLIENT};
 use crate::model::migration::Finding;
@@ -14,7 +15,6 @@ use crate::object::pod_security::SAFE_SYSCTLS;
 use crate::object::pod_support::{Effect, unsupported_fields};
 use crate::object::well_known::label;
 use crate::object::{Value, meta};
-use crate::reconcile::Object;
 
 const CNI_PATHS: [&str; 2] = ["/etc/cni", "/opt/cni"];
 /// The files of k3s and of its container runtime.
@@ -54,11 +54,14 @@ pub(super) fn check(workload: &Value, template_path: &[&str]) -> Vec<Finding> {
         }
     }
 
-    let pod = Pod::from_value(json!({"metadata": {}, "spec": spec}));
-    if let Some(spec) = pod.ok().and_then(|pod| pod.spec) {
-        findings.extend(spec.volumes.iter().flatten().filter_map(check_volume));
-        findings.extend(check_placement(&spec));
-        findings.extend(check_runtime(&spec));
+    match decode::<Pod>(&json!({"metadata": {}, "spec": spec})) {
+        Ok(pod) => {
+            let spec = pod.spec.unwrap_or_default();
+            findings.extend(spec.volumes.iter().flatten().filter_map(check_volume));
+            findings.extend(check_placement(&spec));
+            findings.extend(check_runtime(&spec));
+        }
+        Err(finding) => findings.push(finding),
     }
     findings
 }

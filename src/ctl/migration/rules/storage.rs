@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use serde::Deserialize;
 
+use super::decode::decode;
 use crate::ctl::view::{self, Metadata, Quantities};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
 use crate::model::migration::{Finding, Inventory, ObjectId};
@@ -10,7 +11,6 @@ use crate::object::csi_migration::Plugin;
 use crate::object::storage_class::{BUILT_IN, PROVISIONER};
 use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
-use crate::reconcile::Object;
 
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
 
@@ -54,8 +54,8 @@ pub(in crate::ctl::migration) fn bound_volume<'a>(
     all.find("", "PersistentVolume", "", &view::read::<Claim>(claim).spec.volume_name)
 }
 
-fn volume_spec(object: &Value) -> PersistentVolumeSpec {
-    PersistentVolume::from_value(object.clone()).ok().and_then(|it| it.spec).unwrap_or_default()
+fn volume_spec(object: &Value) -> Result<PersistentVolumeSpec, Finding> {
+    Ok(decode::<PersistentVolume>(object)?.spec.unwrap_or_default())
 }
 
 fn host_path(volume: &PersistentVolumeSpec) -> Option<&str> {
@@ -72,17 +72,17 @@ fn node_of(volume: &PersistentVolumeSpec) -> &str {
 }
 
 /// Checks a volume of k3s's provisioner that no claim leads to.
-pub(super) fn check_unclaimed(object: &Value) -> Option<Finding> {
-    let volume = is_k3s_volume(object).then(|| volume_spec(object))?;
+pub(super) fn check_unclaimed(volume: PersistentVolume) -> Option<Finding> {
+    let volume = volume.spec?;
     let reason =
         format!("it has no claim; its data is in {} on {}", host_path(&volume)?, node_of(&volume));
     Some(NeedsStep.because(reason, "Save the data before you remove k3s, if you still need it."))
 }
 
-pub(super) fn check_volume(object: &Value) -> Finding {
-    let volume = volume_spec(object);
+pub(super) fn check_volume(object: &Value) -> Result<Finding, Finding> {
+    let volume = volume_spec(object)?;
 
-    if let Some(path) = host_path(&volume) {
+    Ok(if let Some(path) = host_path(&volume) {
         NeedsStep.because(format!("its data is in {path} on {}", node_of(&volume)), COPY_HOST_FILES)
     } else if let Some(csi) = &volume.csi {
         NeedsStep.because(format!("it belongs to {}", csi.driver), KEEP_DRIVER)
@@ -99,7 +99,7 @@ pub(super) fn check_volume(object: &Value) -> Finding {
     } else {
         let reason = "Kubernetes has removed the driver of its type";
         CannotMove.because(reason, "Use the storage system's CSI driver (docs/csi.md).")
-    }
+    })
 }
 
 pub(super) fn check_class(class: &Value) -> Option<Finding> {
@@ -159,7 +159,7 @@ impl Claims<'_> {
 
 /// The command makes a claim with the same spec, so that the exported one can be applied over it.
 fn import_command(id: &ObjectId, claim: &ClaimSpec, volume: &Value) -> Finding {
-    let volume = volume_spec(volume);
+    let volume = volume_spec(volume).unwrap_or_default();
     let Some(path) = host_path(&volume) else {
         return NeedsStep.because("it would start empty", IMPORT);
     };
