@@ -145,6 +145,12 @@ fn external_addresses(family: Family) -> Vec<LinkAddress> {
     found
 }
 
+/// Returns an address of the link with this name, in IPv4 if it has one.
+pub(super) fn on_link(name: &str) -> Option<IpAddr> {
+    let mut all = Family::ALL.into_iter().flat_map(external_addresses);
+    all.find(|own| own.link == name).map(|own| own.address)
+}
+
 /// Returns the address of the first external link that has one.
 pub(super) fn on_external_link(family: Family) -> Option<IpAddr> {
     external_addresses(family).first().map(|own| own.address)

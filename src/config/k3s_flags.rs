@@ -1,23 +1,14 @@
-//! Accepts some keys of k3s as flags too, because the instructions of add-ons give them in that form.
+//! Treats the flags of k3s as it does its keys: each takes effect, or is refused with its replacement.
 
 use std::ffi::OsString;
+use std::iter::Peekable;
 use std::path::PathBuf;
+use std::vec::IntoIter;
 
 use super::file::{Entry, Form};
 use super::merge::{Merged, Origin, RoleFlags, Setting, Settings};
 use super::{Error, k3s};
 
-/// No key that holds a secret belongs here.
-const WITH_VALUE: [&str; 7] = [
-    "flannel-backend",
-    "kube-apiserver-arg",
-    "kube-controller-arg",
-    "kube-controller-manager-arg",
-    "kube-proxy-arg",
-    "kube-scheduler-arg",
-    "kubelet-arg",
-];
-const SWITCHES: [&str; 2] = ["disable-helm-controller", "disable-network-policy"];
 const DISABLE: &str = "disable";
 
 /// What the flags in k3s's spelling set, under clusterd's names.
@@ -29,12 +20,10 @@ impl K3sFlags {
     pub(crate) fn take(arguments: &mut Vec<OsString>, role: &RoleFlags) -> Result<Self, Error> {
         let mut merged = Merged::new(Settings::new());
 
-        let mut rest = std::mem::take(arguments).into_iter();
+        let mut rest = std::mem::take(arguments).into_iter().peekable();
         while let Some(argument) = rest.next() {
-            match read_flag(argument.to_str().unwrap_or_default(), &mut rest)? {
-                Some(entry) => {
-                    k3s::translate_key(&entry, role, &mut merged);
-                }
+            match read_flag(argument.to_str().unwrap_or_default(), &mut rest, role)? {
+                Some(entry) => k3s::translate_flag(&entry, role, &mut merged),
                 None => arguments.push(argument),
             }
         }
@@ -56,6 +45,18 @@ impl K3sFlags {
             append(settings, DISABLE, &disabled.values);
         }
     }
+
+    /// Fails if only k3s's variable names the cluster to join. A server would start a cluster of its own.
+    pub(crate) fn check_join_variable(settings: &Settings) -> Result<(), Error> {
+        let is_set = std::env::var_os("K3S_URL").is_some_and(|url| !url.is_empty());
+        if !is_set || settings.contains_key("join") {
+            return Ok(());
+        }
+
+        let text = "$K3S_URL is not read: pass --join \"$K3S_URL\", and set $CLUSTERD_TOKEN to a join \
+                    token of clusterd in place of $K3S_TOKEN";
+        Err(Error::Value(text.to_owned()))
+    }
 }
 
 fn append(settings: &mut Settings, name: &str, new: &[String]) {
@@ -66,22 +67,27 @@ fn append(settings: &mut Settings, name: &str, new: &[String]) {
     settings.insert(name.to_owned(), Setting { values, origin: Origin::CommandLine });
 }
 
-/// Returns `None` if `argument` is not one of the flags. Its value may be the next argument.
+/// Returns `None` if `argument` is not a flag that only k3s has. Its value may be the next argument.
 fn read_flag(
     argument: &str,
-    rest: &mut impl Iterator<Item = OsString>,
+    rest: &mut Peekable<IntoIter<OsString>>,
+    role: &RoleFlags,
 ) -> Result<Option<Entry>, Error> {
     let flag = argument.strip_prefix("--").unwrap_or_default();
     let key = flag.split('=').next().unwrap_or_default();
-    if !WITH_VALUE.contains(&key) && !SWITCHES.contains(&key) {
+    if role.own.contains(key) || !k3s::has_key(key) {
         return Ok(None);
     }
 
     let value = match flag.split_once('=') {
-        Some((_, value)) => Some(value.to_owned()),
-        None if SWITCHES.contains(&key) => Some("true".to_owned()),
-        None => rest.next().and_then(|value| value.into_string().ok()),
+        Some((_, value)) => Some(value.into()),
+        None if k3s::needs_value(key) => rest.next(),
+        // The roles have no positional arguments, so any other word is this flag's value.
+        None => {
+            rest.next_if(|next| !next.to_string_lossy().starts_with('-')).or(Some("true".into()))
+        }
     };
+    let value = value.and_then(|value: OsString| value.into_string().ok());
     let value = value.ok_or_else(|| Error::Value(format!("--{key} needs a value")))?;
 
     Ok(Some(Entry {

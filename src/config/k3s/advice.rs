@@ -52,9 +52,14 @@ const KEYS: &[(&str, &str)] = &[
         "pods run on Docker: use docker-host for its socket",
     ),
     (
-        "snapshotter default-runtime nonroot-devices selinux",
+        "default-runtime nonroot-devices",
         "pods run on Docker: configure it in /etc/docker/daemon.json",
     ),
+    (
+        "snapshotter",
+        "remove it: pods run on Docker, with storage-driver in /etc/docker/daemon.json",
+    ),
+    ("selinux", "remove it: pods run on Docker, with selinux-enabled in /etc/docker/daemon.json"),
     ("pause-image system-default-registry", "remove it: clusterd pulls no images of its own"),
     (
         "airgap-extra-registry \
@@ -66,6 +71,7 @@ const KEYS: &[(&str, &str)] = &[
         "volumes are in the data directory: mount a disk at its storage/",
     ),
     ("protect-kernel-defaults", "remove it, and run `clusterd check` for the kernel's settings"),
+    ("no-deploy", "use disable"),
     ("rootless", "run clusterd as root"),
     ("log alsologtostderr vmodule", "logs go to standard error: use log-format and debug"),
 ];
@@ -75,6 +81,19 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("config config-dir", "write each setting as its own key; see --help"),
     ("feature-gates runtime-config", "remove it: the features are those that are on by default"),
     ("v", "use debug: true"),
+    (
+        "bind-address metrics-bind-address",
+        "remove it: the metrics are at /metrics on the API port and the kubelet port",
+    ),
+    (
+        "cloud-provider",
+        "remove it, and set node-ip and node-external-ip: no node waits for a cloud controller",
+    ),
+    (
+        "provider-id",
+        "remove it, and run `clusterd ctl patch node NAME -p '{\"spec\":{\"providerID\":\"ID\"}}'`",
+    ),
+    ("flex-volume-plugin-dir", "remove it, and set volume-plugin-dir on the nodes"),
     ("root-dir", "use data-dir"),
     ("cgroup-driver", "remove it: the driver is Docker's"),
     ("cluster-dns cluster-domain", "remove it: agents get it from the servers"),
@@ -97,8 +116,8 @@ pub(super) fn for_key(key: &str) -> Option<&'static str> {
 }
 
 /// Returns the advice for an item of `kubelet-arg` or `kube-apiserver-arg`.
-pub(super) fn for_argument(name: &str) -> &'static str {
-    find(ARGUMENTS, name).unwrap_or("remove it; --help lists the flags that exist")
+pub(super) fn for_argument(name: &str) -> Option<&'static str> {
+    find(ARGUMENTS, name)
 }
 
 /// Returns whether an item of `kubelet-arg` or `kube-apiserver-arg` asks for what clusterd always does.

@@ -9,6 +9,7 @@ mod snapshots;
 
 use super::file::Entry;
 use super::flags::{self, Flags, parse_boolean};
+use super::interfaces;
 use super::merge::{Merged, Origin, RoleFlags, VERBOSITY};
 use crate::membership::token::JoinToken;
 use crate::stdx::files::memory_file;
@@ -130,6 +131,12 @@ enum TokenError {
          key, and give agents the content of /var/lib/clusterd/token"
     )]
     OnFirstServer,
+    #[error(
+        "every user of the host can read an argument. Remove it on the first server, which writes \
+         the agents' token to /var/lib/clusterd/token; a further server needs one from `clusterd \
+         token create --master`. Pass it with --token-file FILE or in $CLUSTERD_TOKEN"
+    )]
+    InArgument,
     #[error(transparent)]
     MemoryFile(#[from] std::io::Error),
 }
@@ -142,11 +149,35 @@ pub(super) fn keys<'a>() -> impl Iterator<Item = &'a str> {
     all.into_iter()
 }
 
+/// Returns whether a key of k3s is understood or has advice.
+pub(super) fn has_key(key: &str) -> bool {
+    advice::for_key(key).is_some() || keys().any(|known| known == key)
+}
+
+/// Returns whether the word after a flag is its value even if it starts with a dash.
+pub(super) fn needs_value(key: &str) -> bool {
+    key.ends_with("-arg") || key == "token" || RENAMED.iter().any(|(name, _)| *name == key)
+}
+
+/// Translates or refuses a key that is given as a flag.
+pub(super) fn translate_flag(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
+    let key = entry.key.as_str();
+
+    if key == "token" {
+        merged.refuse(entry, TokenError::InArgument);
+    } else if snapshots::KEYS.contains(&key) {
+        // They are translated together, and some of them are secrets.
+        merged.refuse(entry, format!("write `{key}: VALUE` in the configuration file instead"));
+    } else {
+        translate_key(entry, role, merged);
+    }
+}
+
 /// Translates or refuses one key. Returns false if k3s does not have it.
 pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> bool {
     let key = entry.key.as_str();
     let advice = advice::for_key(key);
-    if advice.is_none() && !keys().any(|known| known == key) {
+    if !has_key(key) {
         return false;
     }
     if entry.items.iter().all(String::is_empty) {
@@ -158,6 +189,13 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
             true => merged.set_from_entry(name, entry, &role.own),
             false => merged.refuse(entry, SERVERS_ONLY),
         }
+        return true;
+    }
+
+    if key == "flannel-iface"
+        && let Some(address) = entry.scalar().and_then(interfaces::on_link)
+    {
+        merged.refuse(entry, format!("remove it, and set node-ip to its address, {address}"));
         return true;
     }
 
@@ -241,6 +279,8 @@ fn translate_proxy_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merge
         let (name, value) = argument.split_once(['=', ' ']).unwrap_or((argument, ""));
         if PROXY_ARGUMENTS.contains(&name) {
             merged.set(name, vec![value.to_owned()], entry, &role.own);
+        } else if let Some(advice) = advice::for_argument(name) {
+            merged.refuse(entry, format!("{name} is not supported: {advice}"));
         } else {
             let known = PROXY_ARGUMENTS.join(" and ");
             merged.refuse(entry, format!("{name} is not supported: only {known} are"));
@@ -298,9 +338,10 @@ fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
             (None, _) if advice::is_satisfied(name, value.unwrap_or("true")) => {}
             (None, _) => {
                 let others = known.iter().map(|(upstream, _)| *upstream).filter(|it| *it != name);
-                let advice = match closest_name(name, others) {
-                    Some(closest) => format!("did you mean {closest}?"),
-                    None => advice::for_argument(name).to_owned(),
+                let advice = match (advice::for_argument(name), closest_name(name, others)) {
+                    (Some(advice), _) => advice.to_owned(),
+                    (None, Some(closest)) => format!("did you mean {closest}?"),
+                    (None, None) => "remove it; --help lists the flags that exist".to_owned(),
                 };
                 merged.refuse(entry, format!("{name} is not supported: {advice}"));
             }

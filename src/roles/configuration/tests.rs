@@ -435,3 +435,23 @@ fn ipv6_masquerading_is_a_switch_that_can_be_turned_off() {
     assert_eq!(server("flannel-ipv6-masq: false").flannel_ipv6_masq, Some(false));
     assert_eq!(server_flags("", &["--flannel-ipv6-masq"]).flannel_ipv6_masq, Some(true));
 }
+
+#[test]
+fn the_flags_of_k3s_installers_work_or_name_their_replacement() {
+    let load = |role, line: &str| load_role(role, "", &Vec::from_iter(line.split(' ')));
+    load("server", "--cluster-init --tls-san a.test --docker --disable traefik").unwrap();
+    let agent = load("agent", "--server https://a.test:6443 --docker=true --debug").unwrap();
+    assert!(agent.given["join"].to_string().contains("a.test"));
+
+    for (line, replacement) in [
+        ("--cluster-init --token hidden", "--token-file FILE"),
+        ("--flannel-iface none0", "set node-ip"),
+        ("--selinux --docker", "selinux-enabled"),
+        ("--etcd-s3-secret-key=hidden", "`etcd-s3-secret-key: VALUE`"),
+        ("--kube-scheduler-arg bind-address=0.0.0.0", "/metrics"),
+        ("--kubelet-arg=provider-id=hidden", "ctl patch node"),
+    ] {
+        let error = load("server", line).err().unwrap();
+        assert!(error.contains(replacement) && !error.contains("hidden"), "{error}");
+    }
+}
