@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{HOST, SET_COOKIE, WWW_AUTHENTICATE};
+use http::header::{CONTENT_LENGTH, HOST, SET_COOKIE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -19,6 +19,7 @@ use super::{RequestInfo, error_response, headers, rewrite};
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
 use crate::ingress::table::{Backend, ObjectName, ServicePort};
+use crate::stdx::regex::Regex;
 use crate::stdx::sockets;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,8 +28,10 @@ const CACHED_HOSTS_MAX: usize = 256;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts nested authentication requests, which ends the loop of an `auth-url` that needs itself.
-const DEPTH_HEADER: &str = "x-clusterd-auth-depth";
+pub(super) const DEPTH_HEADER: &str = "x-clusterd-auth-depth";
 const DEPTH_MAX: usize = 3;
+/// For the names of one message's headers, in bytes of expression times bytes of text.
+const SEARCH_COST_MAX: usize = 16 << 20;
 
 /// Headers that describe the body or the connection, or that a service could take for the proxy's own.
 const OMITTED_HEADERS: [&str; 9] = [
@@ -64,6 +67,8 @@ enum AuthError {
     Request(#[from] SubrequestError),
     #[error("the status {0} is not 2xx, 401 or 403")]
     UnexpectedStatus(StatusCode),
+    #[error("the names of the headers are too long for authResponseHeadersRegex")]
+    TooManyNames,
 }
 
 /// Why a text is not an [`AuthUrl`]. The messages do not quote the URL, which may hold a token.
@@ -271,9 +276,40 @@ pub(super) struct Relay {
     pub(super) client_headers: Vec<HeaderName>,
     /// The names of the service's cookies that the response of an admitted request carries.
     pub(super) cookies: Vec<String>,
+    /// Matches the names of further identity headers.
+    pub(super) identity_pattern: Option<Regex>,
+    /// Whether the service gets X-Forwarded-Proto as an earlier Middleware has set it.
+    pub(super) keeps_forwarded_proto: bool,
+    /// An answer with a longer body admits nobody.
+    pub(super) body_bytes_max: Option<usize>,
 }
 
 impl Relay {
+    /// Turns a copy of the request's headers into those that Traefik sends.
+    fn prepare(&self, headers: &mut HeaderMap, request: &Parts, info: &RequestInfo<'_>) {
+        for name in request.headers.keys().filter(|name| !self.passes_header(name)) {
+            headers.remove(name);
+        }
+
+        let proto = request.headers.get("x-forwarded-proto").filter(|_| self.keeps_forwarded_proto);
+        for (name, value) in [
+            ("x-forwarded-method", request.method.as_str()),
+            ("x-forwarded-proto", proto.and_then(|it| it.to_str().ok()).unwrap_or(info.scheme())),
+            ("x-forwarded-uri", variables::path_and_query(&request.uri)),
+        ] {
+            if let Ok(value) = HeaderValue::from_str(value) {
+                headers.insert(name, value);
+            }
+        }
+    }
+
+    fn is_too_long(&self, answer: &Response<Bytes>) -> bool {
+        // Only the start of a long body has been read.
+        let announced = answer.headers().get(CONTENT_LENGTH);
+        let announced: Option<usize> = announced.and_then(|it| it.to_str().ok()?.parse().ok());
+        self.body_bytes_max.is_some_and(|max| announced.unwrap_or(answer.body().len()) > max)
+    }
+
     fn passes_header(&self, name: &HeaderName) -> bool {
         self.client_headers.is_empty()
             || self.client_headers.contains(name)
@@ -324,6 +360,9 @@ impl ExternalAuth {
             .send(subrequest, &location.addresses, chosen_by, TIMEOUT)
             .await
             .map_err(|error| fail(error.into()))?;
+        if self.relay.as_ref().is_some_and(|relay| relay.is_too_long(&answer)) {
+            return Err(error_response(StatusCode::UNAUTHORIZED));
+        }
         if self.relay.is_some() && !answer.status().is_success() {
             return Err(relayed(answer));
         }
@@ -336,11 +375,7 @@ impl ExternalAuth {
 
         match answer.status() {
             status if status.is_success() => {
-                self.remove_identity_headers(&mut request.headers);
-                for name in &self.identity_headers {
-                    copy_header(name, answer.headers(), &mut request.headers);
-                }
-                Ok(())
+                self.copy_identity(answer.headers(), &mut request.headers).map_err(fail)
             }
             status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
                 let mut response = error_response(status);
@@ -349,6 +384,28 @@ impl ExternalAuth {
             }
             status => Err(fail(AuthError::UnexpectedStatus(status))),
         }
+    }
+
+    /// Replaces the request's identity headers with those of the service's answer.
+    fn copy_identity(&self, answer: &HeaderMap, request: &mut HeaderMap) -> Result<(), AuthError> {
+        self.remove_identity_headers(request);
+
+        let mut matched = Vec::new();
+        if let Some(pattern) = self.relay.as_ref().and_then(|it| it.identity_pattern.as_ref()) {
+            for name in matching_names(pattern, request)? {
+                request.remove(name);
+            }
+            matched = matching_names(pattern, answer)?;
+        }
+
+        // Going by the answer copies a header once, however often it is listed.
+        for name in answer.keys() {
+            if self.identity_headers.contains(name) || matched.contains(name) {
+                copy_header(name, answer, request);
+            }
+        }
+
+        Ok(())
     }
 
     /// The client's headers without its body, and the headers that ingress-nginx adds.
@@ -374,9 +431,7 @@ impl ExternalAuth {
             headers.remove(name);
         }
         if let Some(relay) = &self.relay {
-            for name in request.headers.keys().filter(|name| !relay.passes_header(name)) {
-                headers.remove(name);
-            }
+            relay.prepare(&mut headers, request, info);
         }
 
         let added: [(&'static str, &str); 8] = [
@@ -409,6 +464,35 @@ impl ExternalAuth {
     }
 }
 
+/// Returns the names that match, also if `_` is read as `-`, except those that only the proxy sets.
+fn matching_names(pattern: &Regex, message: &HeaderMap) -> Result<Vec<HeaderName>, AuthError> {
+    let bytes: usize = message.keys().map(|name| name.as_str().len()).sum();
+    if pattern.size().saturating_mul(bytes) > SEARCH_COST_MAX {
+        return Err(AuthError::TooManyNames);
+    }
+
+    let matching = message.keys().filter(|name| {
+        let name = name.as_str();
+        let is_reserved = ["host", "x-forwarded-for", DEPTH_HEADER].contains(&name)
+            || headers::modifiable_name(name).is_err();
+        let alias = name.contains('_').then(|| name.replace('_', "-"));
+
+        let mut spellings = [Some(name), alias.as_deref()].into_iter().flatten();
+        !is_reserved && spellings.any(|it| pattern.is_match(capitalized(it).as_str()))
+    });
+    Ok(matching.cloned().collect())
+}
+
+/// Spells a name as Go does, such as `X-Auth-User`. Users write their expressions for that.
+fn capitalized(name: &str) -> String {
+    let mut text = String::with_capacity(name.len());
+    for character in name.chars() {
+        let starts_word = text.is_empty() || text.ends_with('-');
+        text.push(if starts_word { character.to_ascii_uppercase() } else { character });
+    }
+    text
+}
+
 /// The service's answer, without the headers that describe its connection.
 fn relayed(answer: Response<Bytes>) -> Response<Bytes> {
     let (head, body) = answer.into_parts();
@@ -424,6 +508,26 @@ fn relayed(answer: Response<Bytes>) -> Response<Bytes> {
 
 fn copy_header(name: &HeaderName, from: &HeaderMap, to: &mut HeaderMap) {
     for value in from.get_all(name).iter().filter(|value| !value.is_empty()) {
-        to.append(name, value.clone());
+        headers::append(to, name, value.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ingress::table::budget::object_charge;
+    use crate::stdx::regex::Options;
+
+    #[test]
+    fn an_expression_matches_aliases_but_not_the_headers_of_the_proxy() {
+        let mut message = HeaderMap::new();
+        for name in ["host", "content-length", DEPTH_HEADER, "x-auth-id", "x_auth_id", "accept"] {
+            message.insert(name, HeaderValue::from_static("1"));
+        }
+
+        for (pattern, expected) in [("^X-Auth-", 2), ("^x-auth-", 0), (".", 3)] {
+            let regex = Regex::compile(pattern, Options::default(), &mut object_charge()).unwrap();
+            assert_eq!(matching_names(&regex, &message).unwrap().len(), expected, "{pattern}");
+        }
     }
 }

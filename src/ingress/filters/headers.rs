@@ -1,4 +1,7 @@
 //! Changes to request and response headers, and reading of cookies.
+//!
+//! A `HeaderMap` panics when it outgrows its table, which 6,554 names with colliding hashes can cause. So
+//! every header whose name comes from an object is added by [`append`], which stops well before that.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
@@ -10,6 +13,29 @@ use super::variables::{Template, TooLong};
 
 /// The limit of all headers that one filter sets, after their variables are replaced.
 const EXPANDED_BYTES_MAX: usize = 128 * 1024;
+/// The limits on their bytes let a client send fewer than 1,000 headers, and a backend fewer than 2,000.
+const HEADERS_MAX: usize = 4096;
+
+/// Adds a header unless the message is full. [`is_over_limit`] then keeps the request from its backend.
+pub(super) fn append(headers: &mut HeaderMap, name: &HeaderName, value: HeaderValue) {
+    if headers.len() < HEADERS_MAX {
+        headers.append(name, value);
+    }
+}
+
+/// An existing header keeps its place.
+fn set(headers: &mut HeaderMap, name: &HeaderName, value: HeaderValue) {
+    if headers.contains_key(name) {
+        headers.insert(name, value);
+    } else {
+        append(headers, name, value);
+    }
+}
+
+/// Whether the request may have lost a header, or its response could lose one.
+pub(super) fn is_over_limit(request: &HeaderMap, response_edits: &[ResponseEdit]) -> bool {
+    request.len().max(response_edits.len()) > HEADERS_MAX / 2
+}
 
 /// Removes, replaces and adds headers, in this order.
 #[derive(Clone, Debug)]
@@ -35,10 +61,10 @@ impl HeaderModifier {
             headers.remove(name);
         }
         for (name, value) in &self.set {
-            headers.insert(name, value.clone());
+            set(headers, name, value.clone());
         }
         for (name, value) in &self.add {
-            headers.append(name, value.clone());
+            append(headers, name, value.clone());
         }
     }
 }
@@ -74,7 +100,7 @@ pub(super) fn edit_response(edits: &[ResponseEdit], status: StatusCode, headers:
         if let Some(value) = value
             && (*kind != EditKind::AddUnlessError || is_plain_success(status))
         {
-            headers.append(name, value.clone());
+            append(headers, name, value.clone());
         }
     }
 }
@@ -114,7 +140,7 @@ pub(super) fn replace_all(
 ) {
     for (name, value) in values {
         if !value.is_empty() {
-            headers.insert(name, value);
+            set(headers, &name, value);
         } else if name != HOST {
             headers.remove(name);
         }

@@ -68,12 +68,22 @@ impl RateLimit {
         counters: &Arc<ClientCounters>,
         client: IpAddr,
     ) -> Result<Option<ConnectionPermit>, StatusCode> {
+        self.admit_as(self.id, counters, client)
+    }
+
+    /// Counts a request under `id` instead of the limit's own.
+    pub(super) fn admit_as(
+        &self,
+        id: LimitId,
+        counters: &Arc<ClientCounters>,
+        client: IpAddr,
+    ) -> Result<Option<ConnectionPermit>, StatusCode> {
         const REFUSED: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         if self.exempt.contains(client) {
             return Ok(None);
         }
 
-        let key = (self.id, limited_as(client));
+        let key = (id, limited_as(client));
         let acquire = |limit| ConnectionPermit::acquire(counters, key, limit).ok_or(REFUSED);
         let permit = self.connections_max.map(acquire).transpose()?;
 
@@ -167,14 +177,13 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// `limit` is not zero.
     fn acquire(counters: &Arc<ClientCounters>, key: ClientKey, limit: u32) -> Option<Self> {
         let mut connections = counters.connections.lock();
-        let count = connections.entry(key).or_default();
-        if *count >= limit {
+        if connections.get(&key).copied().unwrap_or(0) >= limit {
             return None;
         }
-        *count += 1;
+
+        *connections.entry(key).or_default() += 1;
         Some(Self { counters: counters.clone(), key })
     }
 }

@@ -6,7 +6,6 @@ use serde::de::IgnoredAny;
 
 use crate::ingress::filters::error::FilterError;
 use crate::stdx::budget::Exceeded;
-use crate::stdx::regex::Error as RegexError;
 
 /// The settings that a middleware does not know.
 pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
@@ -22,6 +21,10 @@ pub(crate) enum MiddlewareError {
     Malformed(#[from] serde_json::Error),
     #[error("the field {field} {problem}")]
     Invalid { field: &'static str, problem: String },
+    #[error("it sets nothing, which Traefik refuses too")]
+    Empty,
+    #[error("the Middlewares of a route may name {count} headers, and set {bytes} bytes of them")]
+    TooManyHeaders { count: usize, bytes: usize },
     #[error(transparent)]
     Filter(#[from] FilterError),
     #[error(transparent)]
@@ -31,15 +34,6 @@ pub(crate) enum MiddlewareError {
 impl MiddlewareError {
     pub(super) fn invalid(field: &'static str, problem: &str) -> Self {
         Self::Invalid { field, problem: problem.to_owned() }
-    }
-}
-
-impl From<RegexError> for MiddlewareError {
-    fn from(error: RegexError) -> Self {
-        match error {
-            RegexError::TooLarge(exceeded) => Self::TooLarge(exceeded),
-            other => Self::invalid("regex", &format!("is not supported: {other}")),
-        }
     }
 }
 

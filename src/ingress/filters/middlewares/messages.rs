@@ -2,32 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use http::header::STRICT_TRANSPORT_SECURITY;
+use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde::Deserialize;
 
+use super::cors::{CorsHeaders, CorsSpec};
 use super::error::{MiddlewareError, OtherFields, refuse_other_fields};
-use crate::ingress::filters::error::FilterError;
-use crate::ingress::filters::headers::{EditKind, ResponseEdit, modifiable_name, replace_all};
-use crate::ingress::filters::{Cors, ExchangeState, RequestInfo};
+use super::header_budget::HeaderBudget;
+use crate::ingress::filters::headers::{EditKind, ResponseEdit, replace_all};
+use crate::ingress::filters::redirect::{format_url, redirect_response};
+use crate::ingress::filters::variables::path_and_query;
+use crate::ingress::filters::{ExchangeState, RequestInfo};
 use crate::object::Value;
+use crate::stdx::budget::Charge;
 
-/// Fields that make no difference here: Vary is always sent, and only trusted proxies tell host and scheme.
-const WITHOUT_EFFECT: [&str; 3] = ["addVaryHeader", "hostsProxyHeaders", "sslProxyHeaders"];
+/// In Traefik 3, the first only serves `allowedHosts`, and the others do nothing.
+const WITHOUT_EFFECT: [&str; 3] = ["hostsProxyHeaders", "sslForceHost", "sslHost"];
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "camelCase")]
 struct HeadersSpec {
     custom_request_headers: BTreeMap<String, String>,
     custom_response_headers: BTreeMap<String, String>,
-    access_control_allow_credentials: bool,
-    access_control_allow_headers: Vec<String>,
-    access_control_allow_methods: Vec<String>,
-    access_control_allow_origin_list: Vec<String>,
-    access_control_expose_headers: Vec<String>,
-    access_control_max_age: u32,
-    sts_seconds: u64,
+    ssl_redirect: bool,
+    ssl_temporary_redirect: bool,
+    ssl_proxy_headers: BTreeMap<String, String>,
+    sts_seconds: Option<u64>,
     sts_include_subdomains: bool,
     sts_preload: bool,
     #[serde(rename = "forceSTSHeader")]
@@ -44,6 +45,8 @@ struct HeadersSpec {
     permissions_policy: Option<String>,
     feature_policy: Option<String>,
     #[serde(flatten)]
+    cors: CorsSpec,
+    #[serde(flatten)]
     other: OtherFields,
 }
 
@@ -51,55 +54,81 @@ struct HeadersSpec {
 pub(crate) struct HeaderStep {
     request: Vec<(HeaderName, HeaderValue)>,
     response: Vec<ResponseEdit>,
+    sts: Option<ResponseEdit>,
     sends_sts_without_tls: bool,
+    /// A request with one of these counts as one with TLS.
+    tls_marks: Vec<(HeaderName, HeaderValue)>,
+    pub(super) https_redirect: Option<StatusCode>,
+    pub(super) cors: Option<CorsHeaders>,
 }
 
-pub(super) fn parse(settings: &Value) -> Result<(HeaderStep, Option<Cors>), MiddlewareError> {
+pub(super) fn parse(
+    settings: &Value,
+    budget: &mut HeaderBudget,
+    charge: &mut Charge,
+) -> Result<HeaderStep, MiddlewareError> {
     let spec = HeadersSpec::deserialize(settings)?;
     refuse_other_fields(&spec.other, &WITHOUT_EFFECT)?;
+    if spec == HeadersSpec::default() {
+        return Err(MiddlewareError::Empty);
+    }
 
-    let mut request = Vec::new();
-    for (name, value) in &spec.custom_request_headers {
-        request.push(parse_header(name, value)?);
+    // A custom header replaces a security header of the same name.
+    let custom = spec.custom_response_headers.iter().map(|(name, value)| (&name[..], &value[..]));
+    let mut response = Vec::new();
+    for (name, value) in spec.security_headers().into_iter().chain(custom) {
+        response.push(parse_edit(name, value, budget)?);
     }
 
     let sts = spec.strict_transport_security();
-    let security = spec.security_headers(sts.as_deref());
-    let custom = spec.custom_response_headers.iter().map(|(name, value)| (&name[..], &value[..]));
-    let mut response = Vec::new();
-    for (name, value) in custom.chain(security) {
-        let (name, value) = parse_header(name, value)?;
-        let value = (!value.is_empty()).then_some(value);
-        response.push(ResponseEdit { name, value, kind: EditKind::Set });
-    }
+    let sts = sts.map(|value| parse_edit("strict-transport-security", &value, budget));
+    let status = if spec.ssl_temporary_redirect {
+        StatusCode::TEMPORARY_REDIRECT
+    } else {
+        StatusCode::MOVED_PERMANENTLY
+    };
 
-    // A custom header of that name is sent whatever the scheme.
-    let sends_sts_without_tls = spec.force_sts_header || sts.is_none();
-    Ok((HeaderStep { request, response, sends_sts_without_tls }, spec.cors()?))
+    Ok(HeaderStep {
+        request: parse_headers(&spec.custom_request_headers, budget)?,
+        response,
+        sts: sts.transpose()?,
+        sends_sts_without_tls: spec.force_sts_header,
+        tls_marks: parse_headers(&spec.ssl_proxy_headers, budget)?,
+        https_redirect: spec.ssl_redirect.then_some(status),
+        cors: CorsHeaders::new(spec.cors, budget, charge)?,
+    })
 }
 
-fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), FilterError> {
-    let name = modifiable_name(name)?;
-    match HeaderValue::try_from(value.trim().replace(['\r', '\n'], " ")) {
-        Ok(value) => Ok((name, value)),
-        Err(_) => Err(FilterError::InvalidHeaderValue(name)),
-    }
+fn parse_headers(
+    headers: &BTreeMap<String, String>,
+    budget: &mut HeaderBudget,
+) -> Result<Vec<(HeaderName, HeaderValue)>, MiddlewareError> {
+    headers.iter().map(|(name, value)| budget.header(name, value)).collect()
+}
+
+fn parse_edit(
+    name: &str,
+    value: &str,
+    budget: &mut HeaderBudget,
+) -> Result<ResponseEdit, MiddlewareError> {
+    let (name, value) = budget.header(name, value)?;
+    Ok(ResponseEdit { name, value: (!value.is_empty()).then_some(value), kind: EditKind::Set })
 }
 
 impl HeadersSpec {
     fn strict_transport_security(&self) -> Option<String> {
+        let seconds = self.sts_seconds.filter(|seconds| *seconds > 0)?;
         let subdomains = if self.sts_include_subdomains { "; includeSubDomains" } else { "" };
         let preload = if self.sts_preload { "; preload" } else { "" };
-        (self.sts_seconds > 0).then(|| format!("max-age={}{subdomains}{preload}", self.sts_seconds))
+        Some(format!("max-age={seconds}{subdomains}{preload}"))
     }
 
-    fn security_headers<'a>(&'a self, sts: Option<&'a str>) -> Vec<(&'a str, &'a str)> {
-        let frames = self.custom_frame_options_value.as_deref();
-        let scripts = self.custom_browser_xss_value.as_deref();
+    fn security_headers(&self) -> Vec<(&str, &str)> {
+        let frames = self.custom_frame_options_value.as_deref().filter(|it| !it.is_empty());
+        let scripts = self.custom_browser_xss_value.as_deref().filter(|it| !it.is_empty());
         let report_only = self.content_security_policy_report_only.as_deref();
 
         let headers = [
-            ("strict-transport-security", sts),
             ("x-frame-options", frames.or(self.frame_deny.then_some("DENY"))),
             ("x-content-type-options", self.content_type_nosniff.then_some("nosniff")),
             ("x-xss-protection", scripts.or(self.browser_xss_filter.then_some("1; mode=block"))),
@@ -112,40 +141,51 @@ impl HeadersSpec {
         let set = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
         set.filter(|(_, value)| !value.is_empty()).collect()
     }
-
-    fn cors(&self) -> Result<Option<Cors>, FilterError> {
-        let origins = &self.access_control_allow_origin_list;
-        if origins.is_empty() {
-            return Ok(None);
-        }
-
-        // Traefik answers `*`, with which browsers send no credentials. This filter names the origin.
-        let is_open = origins.iter().any(|origin| origin == "*");
-        let cors = Cors::new(
-            origins,
-            &self.access_control_allow_methods,
-            &self.access_control_allow_headers,
-            &self.access_control_expose_headers,
-            self.access_control_allow_credentials && !is_open,
-            self.access_control_max_age,
-        );
-        cors.map(Some)
-    }
 }
 
 impl HeaderStep {
+    /// Whether it tells later Middlewares and the backend that every request came with TLS.
+    pub(super) fn claims_https(&self) -> bool {
+        let mut schemes = self.request.iter().filter(|(name, _)| name == "x-forwarded-proto");
+        schemes.any(|(_, value)| is_secure_scheme(value) == Some(true))
+    }
+
     pub(super) fn apply(
         &self,
         request: &mut Parts,
         info: &RequestInfo<'_>,
         exchange: &mut ExchangeState,
-    ) {
+    ) -> Result<(), Response<Bytes>> {
+        let budget = &mut exchange.chain.searches;
+        if let Some(answer) = self.cors.as_ref().and_then(|it| it.answer_preflight(request, budget))
+        {
+            return Err(answer);
+        }
+
         replace_all(self.request.iter().cloned(), &mut request.headers);
 
+        let has_tls = info.https
+            || self.tls_marks.iter().any(|(name, value)| request.headers.get(name) == Some(value));
+        if let Some(status) = self.https_redirect.filter(|_| !has_tls) {
+            let target = path_and_query(&request.uri);
+            let url = format_url(true, info.host, Some(info.https_port), target);
+            return Err(redirect_response(status, &url));
+        }
+
+        let sts = self.sts.iter().filter(|_| has_tls || self.sends_sts_without_tls);
+        let cors = self.cors.as_ref().map(|cors| cors.edits(request, budget)).unwrap_or_default();
+
         // A response passes the middlewares in reverse order.
-        let sends_sts = info.https || self.sends_sts_without_tls;
-        let edits =
-            self.response.iter().filter(|it| sends_sts || it.name != STRICT_TRANSPORT_SECURITY);
-        exchange.response_edits.splice(..0, edits.cloned());
+        exchange.response_edits.splice(..0, sts.chain(&self.response).cloned().chain(cors));
+        Ok(())
+    }
+}
+
+/// Reads a value of X-Forwarded-Proto.
+pub(super) fn is_secure_scheme(value: &HeaderValue) -> Option<bool> {
+    match value.to_str().ok()?.to_ascii_lowercase().as_str() {
+        "https" | "wss" => Some(true),
+        "http" | "ws" => Some(false),
+        _ => None,
     }
 }

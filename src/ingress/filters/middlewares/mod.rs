@@ -3,9 +3,14 @@
 //! What only tunes Traefik is ignored with a warning. Anything else that is not supported is an error, for
 //! which the caller makes the route refuse all requests.
 
+mod cors;
 mod error;
 mod guards;
+mod header_budget;
+mod limits;
 mod messages;
+mod patterns;
+mod scheme;
 mod step;
 mod urls;
 
@@ -14,9 +19,14 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde::Deserialize;
 
+use self::cors::CorsHeaders;
 pub(crate) use self::error::MiddlewareError;
 use self::error::OtherFields;
-pub(super) use self::step::Step;
+use self::header_budget::HeaderBudget;
+use self::limits::Limit;
+use self::messages::HeaderStep;
+use self::scheme::SchemeRedirect;
+pub(super) use self::step::{ChainState, Step};
 use self::urls::UrlStep;
 use super::{FilterRule, Filters, RouteSettings};
 use crate::ingress::table::{ObjectName, References};
@@ -32,6 +42,8 @@ const TUNING_ONLY: [&str; 6] =
 /// A Middleware, as one Ingress or IngressRoute uses it.
 pub(crate) struct MiddlewareUse<'a> {
     pub(crate) name: ObjectName,
+    /// Whether the Middleware is annotated to serve HTTP wherever Traefik 3 does.
+    pub(crate) is_strict: bool,
     pub(crate) user: &'a ObjectName,
     pub(crate) references: &'a References,
 }
@@ -43,6 +55,9 @@ pub(crate) struct Chain {
     pub(super) rules: Vec<FilterRule>,
     pub(super) body_bytes_max: Option<u64>,
     is_refusing: bool,
+    headers: HeaderBudget,
+    /// Whether a Middleware so far sets X-Forwarded-Proto to https.
+    claims_https: bool,
 }
 
 #[derive(Deserialize)]
@@ -65,21 +80,39 @@ impl Chain {
         charge.add_each(settings.to_string().len(), PARSED_BYTES_PER_BYTE)?;
 
         match kind {
-            "basicAuth" => self.push(Step::Password(guards::basic_auth(settings, usage, charge)?)),
-            "forwardAuth" => self.rules.push(guards::forward_auth(settings, usage)?),
+            "basicAuth" => {
+                let guard = guards::basic_auth(settings, usage, &mut self.headers, charge)?;
+                self.push(Step::Password(guard));
+            }
+            "forwardAuth" => {
+                self.rules.push(guards::forward_auth(settings, usage, &mut self.headers, charge)?);
+            }
             "ipAllowList" | "ipWhiteList" => self.rules.push(guards::allow_list(settings)?),
-            "rateLimit" => self.push(Step::RateLimit(guards::rate_limit(settings, usage)?)),
+            "inFlightReq" | "rateLimit" => {
+                self.push(Step::Limit(Limit::parse(kind, settings, &usage.name, usage.user)?));
+            }
             "headers" => {
-                let (headers, cors) = messages::parse(settings)?;
-                self.push(Step::Headers(headers));
-                self.rules.extend(cors.map(FilterRule::Cors));
+                let mut step = messages::parse(settings, &mut self.headers, charge)?;
+                step.https_redirect.take_if(|_| usage.is_strict);
+                self.push_headers(step, &usage.name);
+            }
+            "redirectScheme" => {
+                self.push_redirect(SchemeRedirect::parse(settings, usage.is_strict)?, &usage.name)
             }
             "buffering" => {
                 let buffering = Buffering::deserialize(settings)?;
-                self.body_bytes_max = buffering.max_request_body_bytes.filter(|bytes| *bytes > 0);
+                let limit = buffering.max_request_body_bytes.filter(|bytes| *bytes > 0);
+                self.body_bytes_max = self.body_bytes_max.into_iter().chain(limit).min();
                 if let Some(field) = buffering.other.keys().next() {
                     self.ignore(&format!("field {field:.100} of the Middleware {}", usage.name));
                 }
+            }
+            // Traefik serves no route with one of these.
+            "retry" if settings["attempts"].as_u64().is_none_or(|attempts| attempts == 0) => {
+                return Err(MiddlewareError::invalid("attempts", "must be 1 or more"));
+            }
+            "circuitBreaker" if settings["expression"].as_str().is_none_or(str::is_empty) => {
+                return Err(MiddlewareError::invalid("expression", "is missing"));
             }
             _ if TUNING_ONLY.contains(&kind) => {
                 self.ignore(&format!("{kind} Middleware {}", usage.name));
@@ -88,6 +121,36 @@ impl Chain {
         }
 
         Ok(())
+    }
+
+    fn push_headers(&mut self, step: HeaderStep, name: &ObjectName) {
+        if step.https_redirect.is_some() {
+            self.warnings.push(format!(
+                "The Middleware {name} redirects to HTTPS, as in Traefik 2. Traefik 3 ignores \
+                 sslRedirect: remove it, or use redirectScheme"
+            ));
+        }
+        if step.cors.as_ref().is_some_and(CorsHeaders::offers_credentials_to_all) {
+            self.warnings.push(format!(
+                "The Middleware {name} allows the origin *, for which browsers refuse \
+                 credentials: list the origins that need them"
+            ));
+        }
+
+        self.claims_https |= step.claims_https();
+        self.push(Step::Headers(Box::new(step)));
+    }
+
+    fn push_redirect(&mut self, redirect: SchemeRedirect, name: &ObjectName) {
+        if redirect.needs_real_tls && self.claims_https {
+            self.warnings.push(format!(
+                "The Middleware {name} redirects HTTP although an earlier one sets \
+                 X-Forwarded-Proto, unlike in Traefik. Name the proxy that ends TLS in \
+                 --ingress-trusted-proxies, or annotate {name} with clusterd.io/strict-traefik=true"
+            ));
+        }
+
+        self.push(Step::Scheme(redirect));
     }
 
     fn push(&mut self, step: Step) {

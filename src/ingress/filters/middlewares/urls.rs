@@ -4,55 +4,54 @@ use bytes::Bytes;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
 
 use super::error::{MiddlewareError, OtherFields, refuse_other_fields};
-use crate::ingress::filters::redirect::{format_url, redirect_response};
+use super::patterns::{SearchBudget, compile, compile_all};
+use crate::ingress::filters::redirect::redirect_response;
 use crate::ingress::filters::rewrite::{self, PathModifier};
 use crate::ingress::filters::variables::{TooLong, path_and_query};
-use crate::ingress::filters::{RequestInfo, error_response};
-use crate::ingress::table::{SEARCH_COST_MAX, decode_path};
+use crate::ingress::filters::{ExchangeState, RequestInfo, error_response};
+use crate::ingress::table::decode_path;
 use crate::object::Value;
 use crate::stdx::budget::Charge;
-use crate::stdx::regex::{Options, Regex};
+use crate::stdx::regex::Regex;
 
-const KINDS: [&str; 6] = [
-    "addPrefix",
-    "redirectRegex",
-    "redirectScheme",
-    "replacePath",
-    "replacePathRegex",
-    "stripPrefix",
-];
+const KINDS: [&str; 5] =
+    ["addPrefix", "redirectRegex", "replacePath", "replacePathRegex", "stripPrefix"];
 const REPLACEMENT_BYTES_MAX: usize = 2048;
 /// With the limit of the result, this bounds the memory of one replacement.
 const REFERENCES_MAX: usize = 16;
 const RESULT_BYTES_MAX: usize = 32 * 1024;
-/// The share of one middleware in the time that a request may spend in regular expressions.
-const STEP_COST_MAX: usize = SEARCH_COST_MAX / 8;
 
-/// The settings of all these middlewares.
+/// The settings of the middlewares in [`KINDS`].
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct UrlSpec {
-    scheme: String,
-    port: Option<IntOrString>,
     permanent: bool,
     regex: Option<String>,
     replacement: String,
     prefixes: Vec<String>,
+    force_slash: bool,
     prefix: String,
     path: String,
     #[serde(flatten)]
     other: OtherFields,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StripRegexSpec {
+    regex: Vec<String>,
+    #[serde(flatten)]
+    other: OtherFields,
+}
+
 #[derive(Debug)]
 pub(crate) enum UrlStep {
-    RedirectScheme { https: bool, port: Option<u16>, is_permanent: bool },
     RedirectRegex { replacement: Replacement, is_permanent: bool },
-    StripPrefix(Vec<String>),
+    StripPrefix { prefixes: Vec<String>, keeps_slash: bool },
+    StripPrefixRegex(Vec<Regex>),
     AddPrefix(String),
     ReplacePath(String),
     ReplacePathRegex(Replacement),
@@ -64,21 +63,28 @@ impl UrlStep {
         settings: &Value,
         charge: &mut Charge,
     ) -> Result<Self, MiddlewareError> {
+        if kind == "stripPrefixRegex" {
+            let spec = StripRegexSpec::deserialize(settings)?;
+            refuse_other_fields(&spec.other, &[])?;
+            return Ok(Self::StripPrefixRegex(compile_all("regex", &spec.regex, charge)?));
+        }
         if !KINDS.contains(&kind) {
             return Err(MiddlewareError::UnsupportedType(kind.to_owned()));
         }
 
-        // A stripped path always starts with a slash.
         let spec = UrlSpec::deserialize(settings)?;
-        refuse_other_fields(&spec.other, &["forceSlash"])?;
+        refuse_other_fields(&spec.other, &[])?;
 
         Ok(match kind {
-            "redirectScheme" => redirect_scheme(&spec)?,
             "redirectRegex" => {
                 let replacement = Replacement::new(&spec, charge)?;
                 Self::RedirectRegex { replacement, is_permanent: spec.permanent }
             }
-            "stripPrefix" => Self::StripPrefix(spec.prefixes),
+            "stripPrefix" => {
+                let prefixes = spec.prefixes.iter().map(|it| decode_path(it.trim()).into_owned());
+                Self::StripPrefix { prefixes: prefixes.collect(), keeps_slash: spec.force_slash }
+            }
+            "addPrefix" if spec.prefix.is_empty() => return Err(MiddlewareError::Empty),
             "addPrefix" => Self::AddPrefix(spec.prefix),
             "replacePath" => Self::ReplacePath(spec.path),
             _ => Self::ReplacePathRegex(Replacement::new(&spec, charge)?),
@@ -89,76 +95,84 @@ impl UrlStep {
         &self,
         request: &mut Parts,
         info: &RequestInfo<'_>,
+        exchange: &mut ExchangeState,
     ) -> Result<(), Response<Bytes>> {
         let uri = request.uri.clone();
-        match self {
-            Self::RedirectScheme { https, port, is_permanent } => {
-                if *https == info.https {
-                    return Ok(());
-                }
-                let port = port.or(https.then_some(info.https_port));
-                let url = format_url(*https, info.host, port, path_and_query(&uri));
-                Err(redirect(request, &url, *is_permanent))
-            }
+        let path = if exchange.chain.is_path_empty { "" } else { uri.path() };
+        let budget = &mut exchange.chain.searches;
+
+        let new_path = match self {
             Self::RedirectRegex { replacement, is_permanent } => {
                 let host = request.headers.get(HOST).and_then(|host| host.to_str().ok());
                 let host = host.unwrap_or(info.host);
                 let old = format!("{}://{host}{}", info.scheme(), path_and_query(&uri));
-                match replacement.apply(&old).map_err(|error| error_response(error.into()))? {
+                return match replacement.apply(&old, budget).map_err(too_long)? {
                     Some(new) if new != old => Err(redirect(request, &new, *is_permanent)),
                     _ => Ok(()),
-                }
+                };
             }
-            Self::StripPrefix(prefixes) => {
-                let found = prefixes.iter().find_map(|it| Some((it, strip(uri.path(), it)?)));
-                let Some((prefix, rest)) = found else { return Ok(()) };
-                set_header(request, "x-forwarded-prefix", prefix);
-                set_path(request, rest)
+            Self::StripPrefix { prefixes, keeps_slash } => {
+                let decoded = rewrite::decode_with_offsets(path);
+                let prefix = prefixes.iter().find(|it| decoded.text.starts_with(it.as_str()));
+                let rest = prefix.and_then(|it| strip(request, path, decoded.offsets[it.len()]));
+                if *keeps_slash { rest.map(rewrite::with_leading_slash) } else { rest }
             }
-            Self::AddPrefix(prefix) => set_path(request, &format!("{prefix}{}", uri.path())),
-            Self::ReplacePath(path) => {
-                set_header(request, "x-replaced-path", uri.path());
-                set_path(request, path)
+            Self::StripPrefixRegex(patterns) => {
+                let decoded = rewrite::decode_with_offsets(path);
+                let length = matched_start(patterns, &decoded.text, budget).map_err(too_long)?;
+                length.and_then(|length| strip(request, path, decoded.offsets[length]))
             }
+            Self::AddPrefix(prefix) => Some(format!("{prefix}{path}")),
+            Self::ReplacePath(new) => Some(new.clone()),
             Self::ReplacePathRegex(replacement) => {
-                let path = replacement.apply(uri.path()).map_err(|it| error_response(it.into()))?;
-                let Some(path) = path else { return Ok(()) };
-                set_header(request, "x-replaced-path", uri.path());
-                set_path(request, &path)
+                replacement.apply(path, budget).map_err(too_long)?
             }
+        };
+        let Some(new_path) = new_path else { return Ok(()) };
+
+        if matches!(self, Self::ReplacePath(_) | Self::ReplacePathRegex(_))
+            && let Ok(old) = HeaderValue::from_str(path)
+        {
+            request.headers.insert("x-replaced-path", old);
+        }
+
+        exchange.chain.is_path_empty = new_path.is_empty();
+        set_path(request, &new_path)
+    }
+}
+
+fn too_long(error: TooLong) -> Response<Bytes> {
+    error_response(error.into())
+}
+
+/// Returns the length of the first match with which the path starts.
+fn matched_start(
+    patterns: &[Regex],
+    path: &str,
+    budget: &mut SearchBudget,
+) -> Result<Option<usize>, TooLong> {
+    for pattern in patterns {
+        budget.pay(pattern, path)?;
+        let matched = pattern.find(path).map_or("", |found| &path[found.range()]);
+        if !matched.is_empty() && path.starts_with(matched) {
+            return Ok(Some(matched.len()));
         }
     }
+
+    Ok(None)
 }
 
-fn redirect_scheme(spec: &UrlSpec) -> Result<UrlStep, MiddlewareError> {
-    if !matches!(spec.scheme.as_str(), "http" | "https") {
-        return Err(MiddlewareError::invalid("scheme", "is not http or https"));
+/// Returns an encoded path without its first `length` bytes, which a header tells the backend.
+fn strip(request: &mut Parts, path: &str, length: usize) -> Option<String> {
+    let (prefix, rest) = path.split_at_checked(length)?;
+    if let Ok(prefix) = HeaderValue::from_str(&decode_path(prefix)) {
+        request.headers.append("x-forwarded-prefix", prefix);
     }
 
-    let port = match &spec.port {
-        Some(IntOrString::Int(number)) => Some(u16::try_from(*number).ok()),
-        Some(IntOrString::String(text)) if !text.is_empty() => Some(text.parse().ok()),
-        _ => None,
-    };
-    let port = port.map(|port| port.ok_or_else(|| MiddlewareError::invalid("port", "is invalid")));
-
-    let https = spec.scheme == "https";
-    Ok(UrlStep::RedirectScheme { https, port: port.transpose()?, is_permanent: spec.permanent })
+    Some(rest.to_owned())
 }
 
-/// Returns the rest of an encoded path. As in routing, the prefix is compared with the decoded path.
-fn strip<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
-    let prefix = decode_path(prefix);
-    if !path.contains('%') {
-        return path.strip_prefix(&*prefix);
-    }
-
-    let decoded = rewrite::decode_with_offsets(path);
-    let start = decoded.offsets.get(prefix.len()).filter(|_| decoded.text.starts_with(&*prefix))?;
-    path.get(*start..)
-}
-
-fn redirect(request: &Parts, url: &str, is_permanent: bool) -> Response<Bytes> {
+pub(super) fn redirect(request: &Parts, url: &str, is_permanent: bool) -> Response<Bytes> {
     let status = match (is_permanent, request.method == Method::GET) {
         (true, true) => StatusCode::MOVED_PERMANENTLY,
         (true, false) => StatusCode::PERMANENT_REDIRECT,
@@ -168,14 +182,14 @@ fn redirect(request: &Parts, url: &str, is_permanent: bool) -> Response<Bytes> {
     redirect_response(status, url)
 }
 
-fn set_header(request: &mut Parts, name: &'static str, value: &str) {
-    if let Ok(value) = HeaderValue::try_from(value) {
-        request.headers.insert(name, value);
-    }
-}
-
 /// Keeps the query.
 fn set_path(request: &mut Parts, path: &str) -> Result<(), Response<Bytes>> {
+    // A replacement can cut an escape in two.
+    let mut escapes = path.split('%').skip(1).map(|rest| rest.as_bytes().get(..2));
+    if !escapes.all(|digits| digits.is_some_and(|it| it.iter().all(u8::is_ascii_hexdigit))) {
+        return Err(error_response(StatusCode::INTERNAL_SERVER_ERROR));
+    }
+
     let target = rewrite::modified_target(Some(&PathModifier::full(path)), &request.uri);
     rewrite::set_target(request, &target).map_err(error_response)
 }
@@ -194,23 +208,19 @@ impl Replacement {
             return Err(MiddlewareError::invalid("replacement", "is too long"));
         }
 
-        let pattern = spec.regex.as_deref().map(str::trim);
+        let pattern = spec.regex.as_deref();
         let pattern = pattern.ok_or_else(|| MiddlewareError::invalid("regex", "is missing"))?;
-        let regex = Regex::compile(pattern, Options::default(), charge)?;
+        let regex = compile("regex", pattern, charge)?;
         Ok(Self { regex, text: text.to_owned() })
     }
 
     /// `None` if nothing matches.
-    fn apply(&self, old: &str) -> Result<Option<String>, TooLong> {
-        // Each search may read the whole text.
-        let search_cost = self.regex.size().saturating_mul(old.len());
-        let mut searches_left = STEP_COST_MAX / search_cost.max(1);
-
+    fn apply(&self, old: &str, budget: &mut SearchBudget) -> Result<Option<String>, TooLong> {
         let mut matches = self.regex.captures_iter(old);
         let mut new = String::new();
         let mut end = None;
         loop {
-            searches_left = searches_left.checked_sub(1).ok_or(TooLong)?;
+            budget.pay(&self.regex, old)?;
             let Some(groups) = matches.next() else { break };
             let Some(found) = groups.get_match() else { break };
 
