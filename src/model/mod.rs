@@ -13,6 +13,7 @@ pub mod local_path;
 pub(crate) mod migration;
 pub(crate) mod network_policy;
 pub(crate) mod new_volume;
+pub(crate) mod ownership;
 pub(crate) mod pod_credentials;
 pub(crate) mod policy_budget;
 pub mod predicates;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::controllers::load_balancer::Port;
 use crate::model::floating::{POOL_ADDRESSES_MAX, Settings};
+use crate::model::ownership::services::Port;
 use crate::stdx::ip::{Family, HasFamily};
 
 /// With whom a claim may share its address.

@@ -9,19 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::allocate::{Claim, Refusal, Sharing};
 use crate::controllers::common::service_pods::ip_families;
-use crate::controllers::load_balancer::{current_ingress, ports};
 use crate::model::floating::{
     ADDRESS_REQUESTS, CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, KUBE_VIP_REQUEST,
-    Settings,
+    SHARING_KEYS, Settings,
 };
+use crate::model::ownership::services::{Frontends, ports};
 use crate::reconcile::{Object, custom_kind};
 use crate::stdx::ip::{DualStack, Family, HasFamily};
-
-const SHARING_KEYS: [&str; 3] = [
-    "clusterd.io/allow-shared-ip",
-    "metallb.io/allow-shared-ip",
-    "metallb.universe.tf/allow-shared-ip",
-];
 
 pub(super) fn is_local(service: &Service) -> bool {
     let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
@@ -76,8 +70,9 @@ pub(super) fn service_claims(
         return Err(Refusal::OtherFamily(*address));
     }
 
+    let own = Frontends::of(service);
     let published: Vec<IpAddr> =
-        current_ingress(service).iter().filter_map(|text| text.parse().ok()).collect();
+        own.published.iter().copied().filter(|address| own.has(*address, None)).collect();
 
     // A Service without a selector has endpoints of its own.
     let selector = match service.spec.as_ref().and_then(|spec| spec.selector.as_ref()) {
@@ -197,7 +192,7 @@ pub(super) fn gateway_need(
         return GatewayNeed::Claims(Vec::new());
     }
 
-    // `kubectl replace` removes the annotation, but not the status.
+    // A Gateway that has stopped naming an address has it only in its status.
     let current: Vec<IpAddr> = match GatewayGrant::of(gateway) {
         Some(GatewayGrant::Address(addresses)) => addresses.iter().collect(),
         _ => parse_all(&gateway.status.addresses).collect(),

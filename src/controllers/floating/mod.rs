@@ -28,12 +28,14 @@ use self::candidates::{Fault, Host};
 use self::claims::{Gateway, GatewayClass, is_local};
 use self::plan::{Notice, Snapshot};
 pub(crate) use self::record::{OwnFlags, record_flags};
-use super::load_balancer::{
-    BY_SERVICE, MANAGED, is_managed, managed_services, nodes_with_endpoints,
-};
+use super::load_balancer::{BY_SERVICE, MANAGED, managed_services, nodes_with_endpoints};
 use crate::client::SharedClient;
 use crate::model::cluster_identity::Record;
-use crate::model::floating::{GATEWAY_ANNOTATION, RESERVED_ANNOTATION, SettingsCache, stable_hash};
+use crate::model::floating::{
+    GATEWAY_ANNOTATION, GatewayGrant, RESERVED_ANNOTATION, SettingsCache, stable_hash,
+};
+use crate::model::ownership;
+use crate::model::ownership::services::{is_managed, pool_key};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::meta;
 use crate::object::status::Result;
@@ -47,7 +49,6 @@ use crate::reconcile::{
 };
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
-use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The user of the controller, and of the masters when they record their flags.
@@ -105,11 +106,21 @@ struct FloatingController {
     tasks: Tasks,
 }
 
-fn oldest_first<T: Object>(mut objects: Vec<Arc<T>>) -> Vec<Arc<T>> {
-    objects.retain(|object| !object.is_deleting());
-    objects
-        .sort_stable_by_key(|object| (object.metadata().creation_timestamp.clone(), object.key()));
-    objects
+/// Sorts objects by `rank`, and leaves out those that are being deleted.
+fn ranked<T: Object, R: Ord>(objects: Vec<Arc<T>>, rank: fn(&T) -> R) -> Vec<Arc<T>> {
+    let objects = objects.into_iter().filter(|object| !object.is_deleting());
+    let sorted: BTreeMap<_, _> = objects.map(|it| ((rank(&it), it.key()), it)).collect();
+    sorted.into_values().collect()
+}
+
+fn service_rank(service: &Service) -> i64 {
+    ownership::Record::of(&service.metadata).since(&pool_key(service))
+}
+
+/// Those that have been given an address come first, and the others wait in the order of their creation.
+fn gateway_rank(gateway: &Gateway) -> impl Ord + use<> {
+    let is_waiting = !matches!(GatewayGrant::of(gateway), Some(GatewayGrant::Address(_)));
+    (is_waiting, gateway.metadata.creation_timestamp.clone())
 }
 
 impl FloatingController {
@@ -152,8 +163,8 @@ impl FloatingController {
             cluster: stable_hash(elections),
             now: u32::try_from(self.context.clock.now().as_second()).unwrap_or(0),
             nodes: self.nodes.list(""),
-            services: oldest_first(managed_services(&self.services)),
-            gateways: oldest_first(self.gateways.list("")),
+            services: ranked(managed_services(&self.services), service_rank),
+            gateways: ranked(self.gateways.list(""), gateway_rank),
             classes: self.classes.list(""),
             endpoint_nodes: &|service| self.endpoint_nodes(service),
         })

@@ -28,9 +28,9 @@ pub(super) struct Snapshot<'a> {
     /// The Unix time.
     pub(super) now: u32,
     pub(super) nodes: Vec<Arc<Node>>,
-    /// The LoadBalancer Services, oldest first.
+    /// The LoadBalancer Services. Of two that compete, the earlier wins.
     pub(super) services: Vec<Arc<Service>>,
-    /// Oldest first.
+    /// In order of precedence too.
     pub(super) gateways: Vec<Arc<Gateway>>,
     pub(super) classes: Vec<Arc<GatewayClass>>,
     /// Returns the nodes on which a Service has ready endpoints.
@@ -68,6 +68,12 @@ fn reserved_addresses(settings: &Settings, hosts: &[Host]) -> BTreeMap<IpAddr, S
     for host in hosts {
         reserved.extend(host.addresses.iter().map(|ip| (*ip, format!("the node {}", host.name))));
     }
+
+    // What a node reports about itself does not take an address that is in use.
+    for assignment in hosts.iter().flat_map(|host| &host.assignments.addresses) {
+        reserved.remove(&assignment.address);
+    }
+
     reserved.extend(settings.api.iter().map(|ip| (*ip, "the API (--api-vip)".to_owned())));
     reserved
         .extend(settings.ingress.iter().map(|ip| (*ip, "the ingress (--ingress-vip)".to_owned())));
@@ -84,6 +90,7 @@ pub(super) fn plan(snapshot: &Snapshot<'_>) -> Plan {
     let mut planner = Planner { snapshot, plan: Plan::default(), needs, users: BTreeMap::new() };
 
     planner.plan_pool(&reserved_addresses(settings, &hosts));
+    planner.warn_nodes(&hosts);
     planner.hold_back();
     let assignments = assign(&planner.needs, &hosts, snapshot.now);
     planner.plan_nodes(&hosts, &assignments);
@@ -105,7 +112,7 @@ impl Planner<'_> {
             of_gateways.push((gateway, gateway_need(gateway, class.map(Arc::as_ref), settings)));
         }
 
-        // Services come first, because a user can write what a Gateway has, but not a Service's status.
+        // Services come first, because a Gateway counts as having every address that it names.
         let mut claims: Vec<&Claim> =
             of_services.iter().flat_map(|(_, own)| own).flatten().collect();
         for (_, need) in &of_gateways {
@@ -131,6 +138,22 @@ impl Planner<'_> {
                 }
             };
             self.annotate_gateway(gateway, grant);
+        }
+    }
+
+    /// Warns the nodes that report an address of a Service or Gateway as their own.
+    fn warn_nodes(&mut self, hosts: &[Host]) {
+        for (node, host) in self.snapshot.nodes.iter().zip(hosts) {
+            let taken = host.addresses.iter().filter(|address| self.users.contains_key(address));
+            self.plan.notices.extend(taken.map(|address| Notice {
+                regarding: reference_to(&**node),
+                kind: EventType::Warning,
+                reason: "AddressConflict",
+                message: format!(
+                    "The node reports {address}, which --load-balancer-pool has given to a Service \
+                     or Gateway: check its --node-ip and --node-external-ip"
+                ),
+            }));
         }
     }
 

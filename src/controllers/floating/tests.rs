@@ -86,8 +86,11 @@ async fn addresses_outlast_leaders_and_end_with_the_flags() {
     let report = Report { problems: [(POOL, Problem::NoNetwork)].into(), ..Report::default() };
     let mut reporting = node(&server).to_value();
     reporting["metadata"]["annotations"][REPORT_ANNOTATION] = encode(&report).into();
+    reporting["status"]["addresses"] = json!([{"type": "ExternalIP", "address": POOL}]);
     server.put(&Node::gvr(), reporting);
     settle().await;
+    assert_eq!(addresses(&server), [Value::Null, json!(POOL)]);
+    assert!(reasons(&server).contains("AddressConflict"));
     assert!(reasons(&server).contains("AddressNotUsable"));
 
     let revision = server.revision();

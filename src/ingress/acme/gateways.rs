@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::annotations::{OPT_IN, opts_in};
 use crate::client::SharedClient;
-use crate::ingress::claims::{ClaimKey, Stamps};
+use crate::ingress::claims::host_key;
 use crate::ingress::table::HostMatch;
 use crate::model::floating::GATEWAY_CONTROLLER;
+use crate::model::ownership::{ClaimKey, Record};
 use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object, ObjectKey, custom_kind};
@@ -217,11 +218,11 @@ impl GatewayCaches {
         for gateway in self.gateways.list("").iter().filter(|gateway| self.serves(gateway)) {
             let class = &gateway.spec.gateway_class_name;
             for listener in gateway.spec.listeners.iter().filter(|it| is_wanted(&it.hostname)) {
-                // The keys of stamps are the same in all releases. See `gateway::claims`.
+                // The keys are the same in all releases. See `gateway::places`.
                 let port = listener.port.to_string();
                 let key = ClaimKey::new(&["listener", class, &listener.hostname, &port]);
                 claims.push(Claim {
-                    since: Stamps::of(&gateway.metadata).since(&key),
+                    since: Record::of(&gateway.metadata).since(&key),
                     object: gateway.key(),
                     kind: "Gateway",
                     host: listener.hostname.clone(),
@@ -248,14 +249,14 @@ impl GatewayCaches {
 
         for route in routes.list("") {
             for host in route.spec.hostnames.iter().filter(|host| is_wanted(host)) {
-                let stamps = Stamps::of(&route.metadata);
-                let host_since = stamps.since(&ClaimKey::of_host(&HostMatch::gateway(host)));
+                let record = Record::of(&route.metadata);
+                let host_since = record.since(&host_key(&HostMatch::gateway(host)));
 
                 for parent in route.spec.parent_refs.iter().filter(|it| it.is_to("Gateway")) {
                     let gateway = parent.target(route.namespace());
                     if self.gateways.get_by_key(&gateway).is_some_and(|it| self.serves(&it)) {
                         claims.push(Claim {
-                            since: host_since.max(stamps.since(&parent_key(parent))),
+                            since: host_since.max(record.since(&parent_key(parent))),
                             object: route.key(),
                             kind: <Resource<RouteSpec, KIND> as k8s_openapi::Resource>::KIND,
                             host: host.clone(),

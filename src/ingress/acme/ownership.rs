@@ -10,11 +10,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 use super::annotations::is_wildcard;
 use super::dns::DnsSettings;
 use super::gateways::{Claim, GatewayCaches};
-use crate::ingress::claims::{ClaimKey, Stamps};
-use crate::ingress::filters::server_aliases;
+use crate::ingress::claims::{host_key, named_hosts};
 use crate::ingress::node::Classes;
 use crate::ingress::table::HostMatch;
 use crate::ingress::traefik::{IngressRoute, hosts_of};
+use crate::model::ownership::Record;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Informer, Object};
 
@@ -22,16 +22,6 @@ pub(super) static BY_HOST: IndexBy<Ingress> =
     IndexBy(|ingress| named_hosts(ingress).into_iter().collect());
 
 pub(super) static ROUTES_BY_HOST: IndexBy<IngressRoute> = IndexBy(hosts_of);
-
-pub(super) fn named_hosts(ingress: &Ingress) -> BTreeSet<String> {
-    let mut hosts: BTreeSet<String> = server_aliases(ingress).into_iter().collect();
-    if let Some(spec) = &ingress.spec {
-        hosts.extend(spec.rules.iter().flatten().filter_map(|rule| rule.host.clone()));
-        hosts.extend(spec.tls.iter().flatten().flat_map(|tls| tls.hosts.iter().flatten().cloned()));
-    }
-
-    hosts
-}
 
 /// Returns the wildcard whose certificate is valid for an exact host.
 pub(super) fn covering_wildcard(host: &str) -> Option<String> {
@@ -44,8 +34,8 @@ fn is_covered(host: &str, wildcards: &BTreeSet<String>) -> bool {
 }
 
 fn claim<T: Object>(object: &T, host: &str) -> Claim {
-    let key = ClaimKey::of_host(&HostMatch::ingress(host));
-    let since = Stamps::of(object.metadata()).since(&key);
+    let key = host_key(&HostMatch::ingress(host));
+    let since = Record::of(object.metadata()).since(&key);
     Claim {
         since,
         object: object.key(),

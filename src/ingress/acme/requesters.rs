@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::annotations::{OrderState, order_states, requested_hosts};
 use super::gateways::{Gateway, GatewayCaches, Resource, RouteSpec};
-use super::ownership::{BY_HOST, ROUTES_BY_HOST, covering_wildcard, named_hosts};
+use super::ownership::{BY_HOST, ROUTES_BY_HOST, covering_wildcard};
+use crate::ingress::claims::named_hosts;
 use crate::ingress::node::class_name;
 use crate::ingress::traefik::{IngressRoute, hosts_of};
 use crate::reconcile::change::Pass;

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::Caches;
 use super::nodes::ServingNode;
+use crate::model::ownership::services::{self, Frontends};
 use crate::model::predicates::{self, HostPort};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Object};
@@ -42,13 +43,6 @@ pub(super) fn node_name(pod: &CachedPod) -> Option<&str> {
     Some(pod.node_name.as_str()).filter(|name| !name.is_empty())
 }
 
-fn has_external_address(service: &Service, address: IpAddr) -> bool {
-    let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
-    let published = status.flat_map(|status| status.ingress.iter().flatten());
-    let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
-    published.filter_map(|it| it.ip.as_ref()).chain(external).any(|it| it.parse() == Ok(address))
-}
-
 /// Describes what receives the traffic for a listener's port on a node, if the ingress does not.
 pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<String> {
     let port = node.ports.host_port(listener);
@@ -57,7 +51,8 @@ pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> 
 
 fn owner_at(caches: &Caches, node: &ServingNode, address: IpAddr, port: u16) -> Option<String> {
     let services = caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
-    if let Some(service) = services.iter().find(|it| has_external_address(it, address)) {
+    let tcp = services::port(None, port.into());
+    if let Some(service) = services.iter().find(|it| Frontends::of(it).has(address, Some(&tcp))) {
         return Some(format!("port {port} is taken by the Service {}", service.key()));
     }
 

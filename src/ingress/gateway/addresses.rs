@@ -4,15 +4,17 @@
 //! nodes compute the same one as the leader. A floating address is allocated by `controllers::floating`,
 //! which records it in an annotation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::conditions::Problem;
+use super::places::unnamed_key;
 use super::resources::{Gateway, GatewayClass};
 use crate::model::floating::{
     AddressRange, CLASS_POOL_ANNOTATION as POOL_ANNOTATION, GatewayGrant,
 };
+use crate::model::ownership::Record;
 use crate::reconcile::Object;
 use crate::stdx::ip::{Family, HasFamily, IpCidr};
 
@@ -63,21 +65,35 @@ pub(super) fn assign_addresses(gateways: &[(Arc<Gateway>, Vec<IpCidr>)]) -> Vec<
     let requested: Vec<_> =
         gateways.iter().map(|(gateway, pool)| requested_addresses(gateway, pool)).collect();
 
-    let mut used = BTreeSet::new();
-    for addresses in &requested {
+    let mut named: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
+    for ((gateway, _), addresses) in gateways.iter().zip(&requested) {
         if let Some(Addresses::Dedicated(addresses)) = addresses {
-            used.extend(addresses.iter().copied());
+            named.entry(gateway.namespace()).or_default().extend(addresses);
         }
     }
 
-    // A Gateway keeps the addresses in its status, before any new one is allocated.
-    let mut kept = Vec::new();
-    for ((gateway, pool), requested) in gateways.iter().zip(&requested) {
-        kept.push(match requested {
-            Some(_) => Vec::new(),
-            None => keep_addresses(gateway, pool, &mut used),
-        });
+    // A Gateway keeps the addresses in its status, before any new one is allocated. That of a Gateway which
+    // has just stopped naming an address may be another's, so it comes last.
+    let mut keeping: Vec<(i64, usize)> = Vec::new();
+    for (index, (gateway, _)) in gateways.iter().enumerate() {
+        if requested[index].is_none() {
+            keeping.push((Record::of(&gateway.metadata).since(&unnamed_key(gateway, true)), index));
+        }
     }
+    keeping.sort_unstable();
+
+    let mut used = BTreeSet::new();
+    let mut kept = vec![Vec::new(); gateways.len()];
+    for (_, index) in keeping {
+        let (gateway, pool) = &gateways[index];
+        kept[index] = keep_addresses(gateway, pool, &mut used);
+
+        // Only its own namespace can take an address from a Gateway. Another that names it shares it.
+        if let Some(named) = named.get(gateway.namespace()) {
+            kept[index].retain(|address| !named.contains(address));
+        }
+    }
+    used.extend(named.into_values().flatten());
 
     let mut assigned = Vec::new();
     for (((_, pool), requested), kept) in gateways.iter().zip(requested).zip(kept) {

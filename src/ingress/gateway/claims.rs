@@ -1,51 +1,60 @@
-//! What Gateways and routes claim. See [`crate::ingress::claims`].
+//! What Gateways and routes claim in the [record of ownership](crate::model::ownership).
 //!
-//! A route has all its matches on all its hosts and parents, so each of the three is stamped by itself.
+//! A route has all its matches on all its hosts and parents, so each of the three has a time of its own.
 
 use serde::Deserialize;
 
-use super::resources::{
-    Gateway, ListenerSpec, Match, MethodMatch, NamedValue, Reference, RouteObject,
-};
-use crate::ingress::claims::{ClaimKey, Claims};
+use super::gateways::valid_scheme;
+use super::places::{address_key, listener_key, named_addresses, port_key, unnamed_key};
+use super::resources::{Gateway, Match, MethodMatch, NamedValue, Reference, RouteObject};
+use crate::ingress::claims::add_host;
 use crate::ingress::table::HostMatch;
+use crate::model::floating::{CLASS_POOL_ANNOTATION, GatewayGrant};
+use crate::model::ownership::{ClaimKey, Claims};
 use crate::object::Value;
 
-/// The resources whose objects claim hosts.
-pub(crate) const CLAIMING_RESOURCES: [&str; 6] =
-    ["gateways", "httproutes", "grpcroutes", "tlsroutes", "tcproutes", "udproutes"];
+pub(crate) const ROUTE_RESOURCES: [&str; 5] =
+    ["httproutes", "grpcroutes", "tlsroutes", "tcproutes", "udproutes"];
 
-/// Returns the claims of an object of one of the [`CLAIMING_RESOURCES`]. It has none if it is malformed.
-pub(crate) fn claims_of(resource: &str, object: &Value) -> Claims {
-    let claims = match resource {
-        "gateways" => Gateway::deserialize(object).map(|gateway| gateway_claims(&gateway)),
-        _ => RouteObject::deserialize(object).map(|route| route_claims(&route)),
-    };
-    claims.unwrap_or_default()
-}
-
-fn gateway_claims(gateway: &Gateway) -> Claims {
+/// Returns the claims of a Gateway whose `class` is ours.
+pub(crate) fn gateway_claims(object: &Value, class: &Value) -> Claims {
     let mut claims = Claims::default();
+    let Ok(gateway) = Gateway::deserialize(object) else { return claims };
+
     for listener in &gateway.spec.listeners {
-        claims.add(&HostMatch::gateway(&listener.hostname), listener_key(gateway, listener));
+        claims.hosts.insert(HostMatch::gateway(&listener.hostname).to_string());
+        claims.add(listener_key(&gateway, listener));
+        if let Some(scheme) = valid_scheme(&gateway, listener) {
+            claims.add(port_key(listener.port, scheme));
+        }
     }
+
+    let named = named_addresses(&gateway);
+    if named.is_empty() {
+        let is_from_pool = class["metadata"]["annotations"][CLASS_POOL_ANNOTATION].is_string()
+            && GatewayGrant::of(&gateway) != Some(GatewayGrant::Shared);
+        claims.add(unnamed_key(&gateway, is_from_pool));
+    }
+    named.into_iter().for_each(|address| claims.add(address_key(address)));
 
     claims
 }
 
-fn route_claims(route: &RouteObject) -> Claims {
+pub(crate) fn route_claims(object: &Value) -> Claims {
     let mut claims = Claims::default();
-    for host in route_hosts(route) {
-        claims.add(&host, ClaimKey::of_host(&host));
+    let Ok(route) = RouteObject::deserialize(object) else { return claims };
+
+    for host in route_hosts(&route) {
+        add_host(&mut claims, &host);
     }
     for parent in route.spec.gateway_refs() {
-        claims.add_on_all_hosts(parent_key(parent));
+        claims.add(parent_key(parent));
     }
     for rule in &route.spec.rules {
         if rule.matches.is_empty() {
-            claims.add_on_all_hosts(match_key(&Match::default()));
+            claims.add(match_key(&Match::default()));
         }
-        rule.matches.iter().for_each(|spec| claims.add_on_all_hosts(match_key(spec)));
+        rule.matches.iter().for_each(|spec| claims.add(match_key(spec)));
     }
 
     claims
@@ -56,11 +65,6 @@ pub(super) fn route_hosts(route: &RouteObject) -> Vec<HostMatch> {
         return vec![HostMatch::Any];
     }
     route.spec.hostnames.iter().map(|name| HostMatch::gateway(name)).collect()
-}
-
-pub(super) fn listener_key(gateway: &Gateway, listener: &ListenerSpec) -> ClaimKey {
-    let class = &gateway.spec.gateway_class_name;
-    ClaimKey::new(&["listener", class, &listener.hostname, &listener.port.to_string()])
 }
 
 pub(super) fn parent_key(parent: &Reference) -> ClaimKey {

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use super::resources::{Filter, Gateway, Match, NamedValue, Rule};
 use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES, object_charge};
-use crate::stdx::budget::{Charge, Exceeded, KIB};
+use crate::stdx::budget::{Charge, Exceeded, KIB, Resource};
 
+/// A Gateway's listeners are compared in pairs. The standard definition allows 64.
+const LISTENERS_MAX: usize = 512;
 /// The cost of a port, for which every serving node has a socket and a task.
 const PORT_BYTES: usize = 32 * KIB;
 /// The cost of an entry in a list of strings, without its text.
@@ -26,6 +28,8 @@ impl Default for GatewayAccount {
 impl GatewayAccount {
     pub(super) fn add(&mut self, gateway: &Gateway) -> Result<(), Exceeded> {
         let listeners = &gateway.spec.listeners;
+        Charge::standalone(Resource::Count("listeners"), LISTENERS_MAX).add(listeners.len())?;
+
         let certificates = listeners.iter().flat_map(|listener| &listener.tls.certificate_refs);
         let entries = listeners.len() + certificates.clone().count();
         let secrets: BTreeSet<_> = certificates.map(|it| (&it.namespace, &it.name)).collect();

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::addresses::{Addresses, assign_addresses, parse_pool};
 use super::caches::Caches;
-use super::claims::listener_key;
 use super::conditions::Problem;
 use super::cost::GatewayAccount;
+use super::places::{address_key, listener_key, named_addresses, port_key, unnamed_key};
 use super::resources::{Gateway, GatewayClass, ListenerSpec, RouteKind};
 use super::{CONTROLLER_NAME, GROUP};
-use crate::ingress::claims::Stamps;
 use crate::ingress::table::{Listener, Scheme, creation_seconds};
+use crate::model::ownership::Record;
 use crate::object::selector::{Selector, is_dns_subdomain};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::ip::{DualStack, IpCidr};
@@ -41,6 +41,8 @@ pub(super) struct ResolvedGateway {
     /// Why the Gateway as a whole is not accepted.
     pub(super) rejection: Option<Problem>,
     pub(super) addresses: Addresses,
+    /// The recorded time of each address, or 0. `None` stands for the shared ones.
+    address_times: BTreeMap<Option<IpAddr>, i64>,
     pub(super) listeners: Vec<ResolvedListener>,
 }
 
@@ -54,6 +56,8 @@ pub(super) struct ResolvedListener {
     pub(super) hostname: String,
     /// Since when the Gateway has had this hostname and port, in milliseconds since the epoch.
     pub(super) since: i64,
+    /// The recorded time of this port and protocol.
+    port_time: Option<i64>,
     pub(super) kinds: Vec<RouteKind>,
     /// The namespaces whose routes may attach, or `None` for only that of the Gateway.
     pub(super) namespaces: Option<Selector>,
@@ -82,15 +86,14 @@ impl ResolvedListener {
     }
 }
 
-/// Returns the scheme for which a listener's port is bound. Listeners with the same one can share a port.
-pub(super) fn port_scheme(scheme: Scheme) -> Scheme {
-    match scheme {
-        Scheme::Tls | Scheme::Passthrough => Scheme::Https,
-        other => other,
-    }
-}
-
 impl ResolvedGateway {
+    /// Returns since when a listener has been at one of its [`Self::table_listeners`].
+    pub(super) fn placed(&self, listener: &ResolvedListener, at: Listener) -> i64 {
+        // A node's own address is served as the shared ones are.
+        let address = self.address_times.get(&at.address).or(self.address_times.values().max());
+        address.copied().max(listener.port_time).unwrap_or(0)
+    }
+
     /// Returns where one of the Gateway's listeners is served, which may be nowhere. An address in
     /// `node_ips` stays shared, so that a Gateway that names it does not hide the node's other routes.
     pub(super) fn table_listeners(
@@ -148,7 +151,6 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
     ours.sort_stable_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
 
     let mut gateways = Gateways::new();
-    let mut port_owners = BTreeMap::new();
     let mut accounts: BTreeMap<&str, GatewayAccount> = BTreeMap::new();
     for ((gateway, _), addresses) in ours.iter().zip(assign_addresses(&ours)) {
         let class = &gateway.spec.gateway_class_name;
@@ -164,19 +166,44 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
         let specs = if limit_problem.is_none() { &gateway.spec.listeners[..] } else { &[] };
         let rejection = class_problem.or(limit_problem).or_else(|| check_gateway(gateway).err());
 
-        let stamps = Stamps::of(&gateway.metadata);
+        let record = Record::of(&gateway.metadata);
         let mut listeners: Vec<_> =
-            specs.iter().map(|spec| resolve_listener(caches, gateway, &stamps, spec)).collect();
+            specs.iter().map(|spec| resolve_listener(caches, gateway, &record, spec)).collect();
         reject_conflicting_listeners(&mut listeners);
-        if rejection.is_none() {
-            claim_ports(&gateway.key(), &mut listeners, &mut port_owners);
-        }
 
         let generation = gateway.metadata.generation;
-        let resolved = ResolvedGateway { generation, rejection, addresses, listeners };
+        let address_times = address_times(gateway, &record, &addresses);
+        let resolved =
+            ResolvedGateway { generation, rejection, addresses, address_times, listeners };
         gateways.insert(gateway.key(), resolved);
     }
+
+    let created = ours.iter().map(|(it, _)| (it.key(), creation_seconds(&it.metadata) * 1000));
+    claim_ports(&mut gateways, &created.collect());
     gateways
+}
+
+fn address_times(
+    gateway: &Gateway,
+    record: &Record,
+    addresses: &Addresses,
+) -> BTreeMap<Option<IpAddr>, i64> {
+    let Addresses::Dedicated(addresses) = addresses else {
+        return [(None, record.listed(&unnamed_key(gateway, false)).unwrap_or(0))].into();
+    };
+
+    let is_from_pool = named_addresses(gateway).is_empty();
+    let times = addresses.iter().map(|&address| {
+        let key = if is_from_pool { unnamed_key(gateway, true) } else { address_key(address) };
+        (Some(address), record.listed(&key).unwrap_or(0))
+    });
+    times.collect()
+}
+
+/// Returns the scheme of a listener, unless it or its Gateway is invalid. Such a listener holds no port.
+pub(super) fn valid_scheme(gateway: &Gateway, spec: &ListenerSpec) -> Option<Scheme> {
+    let scheme = scheme_of(spec);
+    check_gateway(gateway).and(check_listener(spec, scheme)).ok().and(scheme)
 }
 
 /// Resolves the Gateways again, and returns the keys of those that were added, changed or removed.
@@ -238,7 +265,7 @@ fn route_kinds(scheme: Scheme) -> Vec<RouteKind> {
 fn resolve_listener(
     caches: &Caches,
     gateway: &Gateway,
-    stamps: &Stamps,
+    record: &Record,
     spec: &ListenerSpec,
 ) -> ResolvedListener {
     let scheme = scheme_of(spec);
@@ -270,7 +297,8 @@ fn resolve_listener(
         port: spec.port,
         scheme,
         hostname: spec.hostname.clone(),
-        since: stamps.since(&listener_key(gateway, spec)),
+        since: record.since(&listener_key(gateway, spec)),
+        port_time: scheme.and_then(|scheme| record.listed(&port_key(spec.port, scheme))),
         kinds,
         certificates,
         rejection: check_listener(spec, scheme).err().or_else(|| namespaces.clone().err()),
@@ -333,7 +361,7 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
     };
 
     let reserved = if scheme == Scheme::Udp { &RESERVED_UDP_PORTS[..] } else { &RESERVED_PORTS };
-    let owner = match (port, port_scheme(scheme)) {
+    let owner = match (port, scheme.of_socket()) {
         (80, Scheme::Https | Scheme::Tcp) => Some("HTTP"),
         (443, Scheme::Http | Scheme::Tcp) => Some("HTTPS and TLS"),
         _ => reserved.iter().find(|(own, _)| *own == port).map(|(_, owner)| *owner),
@@ -377,31 +405,34 @@ fn conflict_with(listener: &ResolvedListener, other: &ResolvedListener) -> Optio
         return None;
     }
 
-    let (reason, difference) = if other.scheme.map(port_scheme) != listener.scheme.map(port_scheme)
-    {
-        ("ProtocolConflict", "another protocol")
-    } else if other.hostname == listener.hostname {
-        ("HostnameConflict", "the same hostname")
-    } else {
-        return None;
-    };
+    let (reason, difference) =
+        if other.scheme.map(Scheme::of_socket) != listener.scheme.map(Scheme::of_socket) {
+            ("ProtocolConflict", "another protocol")
+        } else if other.hostname == listener.hostname {
+            ("HostnameConflict", "the same hostname")
+        } else {
+            return None;
+        };
 
     let message = format!("listener {} has the same port and {difference}", other.name);
     Some(Problem::new(reason, message))
 }
 
-/// Rejects the listeners whose port an older Gateway uses with another protocol. A node has one socket
+/// Rejects the listeners whose port another Gateway had first, with another protocol. A node has one socket
 /// per port for all addresses.
-fn claim_ports(
-    gateway: &ObjectKey,
-    listeners: &mut [ResolvedListener],
-    owners: &mut BTreeMap<Socket, (ObjectKey, Option<Scheme>)>,
-) {
-    for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
+fn claim_ports(gateways: &mut Gateways, created: &BTreeMap<ObjectKey, i64>) {
+    let mut listeners = Vec::new();
+    for (key, gateway) in gateways.iter_mut().filter(|(_, it)| it.rejection.is_none()) {
+        let accepted = gateway.listeners.iter_mut().filter(|it| it.rejection.is_none());
+        listeners.extend(accepted.map(|listener| (key, listener)));
+    }
+    listeners.sort_stable_by_key(|(key, listener)| listener.port_time.unwrap_or(created[*key]));
+
+    let mut owners = BTreeMap::new();
+    for (gateway, listener) in listeners {
         let port = listener.port;
-        let wanted = listener.scheme.map(port_scheme);
-        let (owner, scheme) =
-            owners.entry(listener.socket()).or_insert_with(|| (gateway.clone(), wanted));
+        let wanted = listener.scheme.map(Scheme::of_socket);
+        let (owner, scheme) = owners.entry(listener.socket()).or_insert((gateway, wanted));
         if *scheme != wanted {
             let message = format!("Gateway {owner} uses port {port} with another protocol");
             listener.rejection = Some(Problem::new("ProtocolConflict", message));

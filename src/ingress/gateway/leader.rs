@@ -20,7 +20,7 @@ use super::installation::{Installation, spawn_per_installation};
 use super::resources::{Gateway, GatewayClass, RouteKey, RouteKind, RouteObject};
 use super::rules::{TranslatedRules, translate_rules};
 use super::status::{GatewayInputs, class_status, gateway_status, route_rejection, route_status};
-use super::translate::{ServedHosts, off_the_workers};
+use super::translate::ServedHosts;
 use super::{CLASS_NAME, CONTROLLER_NAME, GROUP};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::ingress::table::budget::object_charge;
@@ -32,6 +32,7 @@ use crate::reconcile::errors::log_failure;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::budget::Exceeded;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::retry::Retry;
@@ -264,13 +265,13 @@ impl Planner {
             // Without a Gateway, all policies are meant for other controllers.
             let has_gateways = !self.gateways.is_empty();
             let objects = if has_gateways { self.caches.policies.list("") } else { Vec::new() };
-            off_the_workers(|| self.policies.refresh(objects));
+            run_in_place(|| self.policies.refresh(objects));
             self.update_demand();
         }
 
         let mut route_writes = Vec::new();
         for key in self.caches.affected_routes(changes) {
-            route_writes.extend(off_the_workers(|| self.plan_route(key, &now)));
+            route_writes.extend(run_in_place(|| self.plan_route(key, &now)));
             tokio::task::yield_now().await;
         }
 

@@ -17,6 +17,7 @@ mod gateways;
 mod installation;
 mod leader;
 mod node;
+mod places;
 pub(super) mod preview;
 mod resources;
 mod rules;
@@ -25,7 +26,7 @@ mod status;
 mod tests;
 mod translate;
 
-pub(crate) use claims::{CLAIMING_RESOURCES, claims_of};
+pub(crate) use claims::{ROUTE_RESOURCES, gateway_claims, route_claims};
 pub(crate) use leader::{Demand, LeaderContext, remove_class, start_leader};
 pub(crate) use node::start_node;
 

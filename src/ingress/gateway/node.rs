@@ -12,17 +12,18 @@ use tokio::sync::watch;
 use super::attachment::attach_route;
 use super::backend_tls::Policies;
 use super::caches::{Caches, ChangeQueue, Changes};
-use super::gateways::{Gateways, ResolvedGateway, port_scheme, refresh_gateways, resolve_gateways};
+use super::gateways::{Gateways, ResolvedGateway, refresh_gateways, resolve_gateways};
 use super::installation::{Installation, spawn_per_installation};
 use super::resources::{RouteKind, RouteObject};
 use super::rules::translate_rules;
-use super::translate::{ServedHosts, off_the_workers};
+use super::translate::ServedHosts;
 use crate::client::SharedClient;
 use crate::ingress::table::{
     Backlog, HostCertificate, HostMatch, Listener, ObjectName, RETRY_INTERVAL, RouteSet, Router,
     Source, Translated, creation_seconds,
 };
 use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::Tasks;
@@ -76,7 +77,7 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
         // Policies come first, so that no new route reaches its backend without them.
         let changes = queue.take();
         if changes.recheck_policies {
-            off_the_workers(|| policies.refresh(caches.policies.list("")));
+            run_in_place(|| policies.refresh(caches.policies.list("")));
             table.router.tls_policies().replace(policies.by_service());
         }
 
@@ -94,7 +95,7 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
 }
 
 async fn load_policies(policies: &mut Policies, caches: &Caches, queue: &ChangeQueue) {
-    off_the_workers(|| policies.refresh(caches.policies.list("")));
+    run_in_place(|| policies.refresh(caches.policies.list("")));
     while policies.is_loading() {
         queue.wait().await;
     }
@@ -161,8 +162,7 @@ impl TableWriter {
         }
 
         let mut backlog = std::mem::take(&mut self.backlog);
-        updates
-            .extend(off_the_workers(|| backlog.run_round(|source| self.translate(caches, source))));
+        updates.extend(run_in_place(|| backlog.run_round(|source| self.translate(caches, source))));
         self.backlog = backlog;
 
         self.router.update(updates);
@@ -173,20 +173,18 @@ impl TableWriter {
         let mut set = RouteSet::default();
         for resolved in &gateway.listeners {
             for own in gateway.table_listeners(resolved, Some(self.node_ips)) {
-                let listener = Listener { scheme: port_scheme(own.scheme), ..own };
-                for needed in [listener, own] {
-                    if !set.listeners.contains(&needed) {
-                        set.listeners.push(needed);
-                    }
+                if !set.listeners.contains(&own) {
+                    set.listeners.push(own);
                 }
 
+                let listener = Listener { scheme: own.scheme.of_socket(), ..own };
                 for key in &resolved.certificates {
                     let name = ObjectName::new(&key.namespace, &key.name);
                     set.certificates.push(HostCertificate {
                         listener,
                         host: HostMatch::gateway(&resolved.hostname),
                         secret: self.router.references().secret(name),
-                        since: resolved.since,
+                        since: resolved.since.max(gateway.placed(resolved, own)),
                     });
                 }
             }

@@ -21,7 +21,6 @@ use super::resources::{
     BackendRef, Filter, HeaderFilter, Match, MethodMatch, NamedValue, OtherFields, RouteKind,
     RouteObject, Rule, UrlFilter,
 };
-use crate::ingress::claims::ClaimKey;
 use crate::ingress::filters::{
     BackendProtocol, Cors, FilterError, FilterRule, Filters, HeaderModifier, PathModifier,
     Redirect, RouteSettings, UrlRewrite,
@@ -30,6 +29,7 @@ use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Action, Conditions, ObjectName, PathMatch, References, ServicePort, ValueMatch, WeightedBackend,
 };
+use crate::model::ownership::ClaimKey;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::duration;

@@ -4,18 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tokio::runtime::{Handle, RuntimeFlavor};
-
 use super::attachment::{Attachment, served_hostnames};
 use super::claims::{parent_key, route_hosts};
 use super::cost::ITEM_BYTES;
 use super::resources::RouteObject;
 use super::rules::{TranslatedMatch, TranslatedRules};
-use crate::ingress::claims::{ClaimKey, Stamps};
+use crate::ingress::claims::host_key;
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Claim, Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_seconds,
 };
+use crate::model::ownership::Record;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::ip::DualStack;
 
@@ -25,6 +24,8 @@ struct ServedHost<'a> {
     /// The hosts that belong to more specific listeners.
     excluded: Vec<&'a str>,
     gateway_namespace: &'a str,
+    /// See [`Claim::placed`].
+    placed: i64,
 }
 
 /// Where a route is served for a host, and since when it has been, in milliseconds since the epoch.
@@ -44,35 +45,42 @@ impl<'a> ServedHosts<'a> {
         charge: &mut Charge,
     ) -> Result<Self, Exceeded> {
         let mut hosts: BTreeMap<ServedHost<'a>, Presence> = BTreeMap::new();
-        let stamps = Stamps::of(&object.metadata);
+        let record = Record::of(&object.metadata);
         let own_hosts: BTreeMap<HostMatch, i64> = route_hosts(object)
             .into_iter()
-            .map(|host| (host.clone(), stamps.since(&ClaimKey::of_host(&host))))
+            .map(|host| (host.clone(), record.since(&host_key(&host))))
             .collect();
         let latest_host = own_hosts.values().copied().max().unwrap_or(0);
 
         for attachment in attachments {
             let gateway = attachment.gateway;
             let gateway_namespace = attachment.key.namespace.as_str();
-            let parent_since = stamps.since(&parent_key(attachment.parent));
+            let parent_since = record.since(&parent_key(attachment.parent));
             for &resolved in attachment.listeners.iter().flatten() {
-                let listeners = gateway.table_listeners(resolved, node_ips);
-                if listeners.is_empty() {
+                let mut by_time: BTreeMap<i64, Vec<Listener>> = BTreeMap::new();
+                for listener in gateway.table_listeners(resolved, node_ips) {
+                    by_time.entry(gateway.placed(resolved, listener)).or_default().push(listener);
+                }
+                if by_time.is_empty() {
                     continue;
                 }
 
                 for (name, excluded) in served_hostnames(gateway, resolved, object) {
-                    charge.add(ENTRY_BYTES + (listeners.len() + excluded.len()) * ITEM_BYTES)?;
-
                     // A name that the route does not have itself is the listener's.
                     let own = own_hosts.get(&HostMatch::gateway(name)).copied();
                     let since = own.unwrap_or(latest_host.max(resolved.since)).max(parent_since);
 
-                    let host = ServedHost { name, excluded, gateway_namespace };
-                    let presence =
-                        hosts.entry(host).or_insert(Presence { listeners: BTreeSet::new(), since });
-                    presence.listeners.extend(&listeners);
-                    presence.since = presence.since.min(since);
+                    for (&placed, listeners) in &by_time {
+                        charge
+                            .add(ENTRY_BYTES + (listeners.len() + excluded.len()) * ITEM_BYTES)?;
+
+                        let excluded = excluded.clone();
+                        let host = ServedHost { name, excluded, gateway_namespace, placed };
+                        let empty = Presence { listeners: BTreeSet::new(), since };
+                        let presence = hosts.entry(host).or_insert(empty);
+                        presence.listeners.extend(listeners);
+                        presence.since = presence.since.min(since);
+                    }
                 }
             }
         }
@@ -105,7 +113,7 @@ impl<'a> ServedHosts<'a> {
         rules: &TranslatedRules,
     ) -> RouteSet {
         let created = creation_seconds(&object.metadata);
-        let stamps = Stamps::of(&object.metadata);
+        let record = Record::of(&object.metadata);
 
         let mut set = RouteSet::default();
         for (served, Presence { listeners, since }) in &self.0 {
@@ -128,7 +136,8 @@ impl<'a> ServedHosts<'a> {
                 );
                 route.claim = Claim {
                     host_since: *since,
-                    path_since: stamps.since(key).max(*since),
+                    path_since: record.since(key).max(*since),
+                    placed: served.placed,
                     gateway_namespace: Some(gateway_namespace.clone()),
                 };
                 route.filters = filters.clone();
@@ -139,13 +148,5 @@ impl<'a> ServedHosts<'a> {
         }
 
         set
-    }
-}
-
-/// Runs a translation, which may compile expressions, without holding up the other tasks of this thread.
-pub(super) fn off_the_workers<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-        _ => work(),
     }
 }

@@ -249,7 +249,12 @@ async fn find_tls_route(
     };
 
     let name = Box::pin(client_hello::peek_server_name(socket)).await?;
-    Ok(name.and_then(|name| state.router.table().tls_route(listener, &name)))
+    let table = state.router.table();
+    let route = name.and_then(|name| table.tls_route(listener, &name));
+    if route.is_none() && !table.has_listener(listener) {
+        return Err(io::Error::other("the server name has no route, and the port has no HTTPS"));
+    }
+    Ok(route)
 }
 
 async fn open_tls_stream(

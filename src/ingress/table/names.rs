@@ -38,7 +38,7 @@ impl Source {
 }
 
 /// What a listener does with its clients. A port for `Https` also serves `Tls` and `Passthrough`, by the
-/// server name, so an object that lists one of these lists `Https` too.
+/// server name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Scheme {
     Http,
@@ -52,6 +52,14 @@ pub(crate) enum Scheme {
 }
 
 impl Scheme {
+    /// Returns the scheme for which the port is bound. Listeners with the same one can share a port.
+    pub(crate) const fn of_socket(self) -> Self {
+        match self {
+            Self::Tls | Self::Passthrough => Self::Https,
+            other => other,
+        }
+    }
+
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Http => "http",

@@ -14,16 +14,47 @@ use super::route::{HostCertificate, Route};
 use crate::stdx::sort::StableSort;
 
 /// Whoever answers the paths below it can get a certificate for the host.
-pub(super) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 /// An expression that matches a path followed by this element is not meant for particular paths below it.
 const ARBITRARY_ELEMENT: &str = "q7xw";
 /// So many pairs of routes are compared to find the conflicts of one host, for events only.
 const COMPARISONS_MAX: usize = 100_000;
+/// No longer path of another namespace is tried on an expression, since that is done for each request.
+const SAMPLE_BYTES_MAX: usize = 256;
+
+/// Since when something has been served where it is. The earliest wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Since {
+    time: i64,
+    /// Routes that came along with their Gateway keep their order.
+    before_move: Option<i64>,
+}
+
+impl Since {
+    fn new(claimed: i64, placed: i64) -> Self {
+        Self { time: claimed.max(placed), before_move: (claimed <= placed).then_some(claimed) }
+    }
+
+    pub(super) fn of_host(route: &Route) -> Self {
+        Self::new(route.claim.host_since, route.claim.placed)
+    }
+
+    pub(super) fn of_offer(offer: &HostCertificate) -> Self {
+        Self::new(offer.since, 0)
+    }
+}
+
+impl Route {
+    /// Returns the path with which the `PathRegexp` of an IngressRoute starts.
+    pub(crate) fn expression_start(&self) -> Option<&str> {
+        self.rule.as_ref()?.expression_start.as_deref()
+    }
+}
 
 /// The object that claimed a host first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner<'a> {
-    since: i64,
+    since: Since,
     source: &'a Source,
     gateway_namespace: Option<&'a str>,
 }
@@ -47,8 +78,8 @@ fn is_senior(route: &Route, other: &Route) -> bool {
     route.source.namespace != other.source.namespace && seniority(route) < seniority(other)
 }
 
-pub(super) fn seniority(route: &Route) -> (i64, i64, &Source) {
-    (route.claim.path_since, route.created, &route.source)
+pub(super) fn seniority(route: &Route) -> (Since, i64, &Source) {
+    (Since::new(route.claim.path_since, route.claim.placed), route.created, &route.source)
 }
 
 /// Returns the path of a route, or the literal start of its expression.
@@ -67,6 +98,10 @@ fn trimmed_stem(route: &Route) -> &str {
 fn repeats(route: &Route, senior: &Route) -> bool {
     let base = trimmed_stem(senior);
     if route.path.regex().is_some() {
+        if stem(senior).len() > SAMPLE_BYTES_MAX {
+            return stem(route).len() <= stem(senior).len();
+        }
+
         let samples =
             [stem(senior).to_owned(), format!("{base}/"), format!("{base}/{ARBITRARY_ELEMENT}")];
         let mut samples = samples.iter().filter(|sample| senior.path.matches(sample));
@@ -107,8 +142,42 @@ pub(super) fn choose<'a>(candidates: &[&'a Arc<Route>], path: &str) -> Option<&'
     let mut best_of_each = candidates.to_vec();
     best_of_each.retain(|route| namespaces.insert(route.source.namespace.clone()));
 
-    let mut candidates = candidates.iter().copied();
-    candidates.find(|route| !best_of_each.iter().any(|other| gives_way(route, other, path)))
+    let expressions = Expressions::among(candidates);
+    candidates.iter().copied().find(|route| {
+        expressions.owner_of(route).is_none()
+            && !best_of_each.iter().any(|other| gives_way(route, other, path))
+    })
+}
+
+/// The first route for each path with which a `PathRegexp` starts. It has that path as a prefix would.
+struct Expressions<'a>(BTreeMap<&'a str, &'a Route>);
+
+impl<'a> Expressions<'a> {
+    fn among(routes: &[&'a Arc<Route>]) -> Self {
+        let mut first: BTreeMap<&str, &Route> = BTreeMap::new();
+        for &route in routes {
+            let Some(start) = route.expression_start() else { continue };
+            if first.get(start).is_none_or(|known| seniority(route) < seniority(known)) {
+                first.insert(start, route);
+            }
+        }
+
+        Self(first)
+    }
+
+    /// Returns the route of another namespace that had the path of `route` first.
+    fn owner_of(&self, route: &Route) -> Option<&'a Route> {
+        let own = trimmed_stem(route);
+        if route.path.regex().is_none() {
+            return self.0.get(own).copied().filter(|other| is_senior(other, route));
+        }
+
+        // Only a longer start makes an expression surely different.
+        let mut covered = self.0.iter().filter(|(start, _)| {
+            start.get(..own.len()).is_some_and(|start| start.eq_ignore_ascii_case(own))
+        });
+        covered.find(|(_, other)| is_senior(other, route)).map(|(_, other)| *other)
+    }
 }
 
 impl RouteTable {
@@ -124,7 +193,7 @@ impl RouteTable {
         let routes =
             routes.filter(|it| it.listeners.iter().any(|own| own.address == listener.address));
         let by_route = routes.map(|route| Owner {
-            since: route.claim.host_since,
+            since: Since::of_host(route),
             source: &route.source,
             gateway_namespace: route.claim.gateway_namespace.as_deref(),
         });
@@ -132,7 +201,7 @@ impl RouteTable {
         let offers = self.certificates.get(name).into_iter().flatten();
         let offers = offers.filter(|(_, offer)| offer.listener.address == listener.address);
         let by_offer = offers.map(|(source, offer)| Owner {
-            since: offer.since,
+            since: Since::of_offer(offer),
             source,
             gateway_namespace: None,
         });
@@ -201,6 +270,7 @@ fn find_path_conflicts(
     let mut all: Vec<&Arc<Route>> = routes.main_routes().collect();
     all.sort_stable_by(|a, b| seniority(a).cmp(&seniority(b)));
 
+    let expressions = Expressions::among(&all);
     let mut comparisons_left = COMPARISONS_MAX;
     for (position, &route) in all.iter().enumerate() {
         let same_stem = by_stem.entry(trimmed_stem(route)).or_default();
@@ -209,12 +279,14 @@ fn find_path_conflicts(
 
         let found = earlier.iter().position(|other| is_conflict(route, other));
         comparisons_left -= found.map_or(earlier.len(), |index| index + 1);
-        if let Some(index) = found {
+
+        let owner = found.map(|index| &**earlier[index]);
+        if let Some(owner) = owner.or_else(|| expressions.owner_of(route)) {
             let path = Some(route.path.as_str()).filter(|path| !path.is_empty()).unwrap_or("/");
             let what = format!("the path {path:.200} of {host}");
             messages
                 .entry(route.source.clone())
-                .or_insert_with(|| conflict_message(&what, &earlier[index].source));
+                .or_insert_with(|| conflict_message(&what, &owner.source));
         }
         same_stem.push(route);
     }

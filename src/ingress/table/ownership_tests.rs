@@ -153,3 +153,16 @@ fn a_later_namespace_may_add_tls_but_forces_no_redirect() {
     assert!(!table.has_tls_host("a.test", &route("first", 1, "a.test", "/")));
     assert!(table.has_tls_host("a.test", &route("third", 3, "a.test", "/third")));
 }
+
+#[test]
+fn the_expression_of_a_rule_has_the_path_with_which_it_starts() {
+    for (later, expected) in [("/app", "first"), ("~/APP.*", "first"), ("/app/x", "later")] {
+        let expression_start = Some("/app".into());
+        let rule = RuleMatch { priority: 1, conditions: Vec::new(), expression_start };
+        let first = Route { rule: Some(Box::new(rule)), ..route("first", 1, "h", "/") };
+
+        let router = router_with([first, route("later", 2, "h", later)]);
+        assert_eq!(find(&router, "GET h/app/x"), expected, "{later}");
+        assert_eq!(losers(&router).is_empty(), expected == "later", "{later}");
+    }
+}

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::RouteTable;
 use super::matches::HostMatch;
 use super::names::{Listener, Scheme, Source};
-use super::ownership::conflict_message;
+use super::ownership::{Since, conflict_message};
 use super::paths::HostRoutes;
 use super::route::Route;
 
@@ -39,11 +39,15 @@ fn competes(listener: &Listener, other: &Listener) -> bool {
     is_web_pair || is_same_socket(listener, other)
 }
 
-fn seniority(route: &Route) -> (i64, &Source, u32) {
-    (route.claim.host_since, &route.source, route.index)
+fn seniority(route: &Route) -> (Since, &Source, u32) {
+    (Since::of_host(route), &route.source, route.index)
 }
 
 impl RouteTable {
+    pub(crate) fn has_listener(&self, listener: Listener) -> bool {
+        self.listeners.contains_key(&listener)
+    }
+
     /// Whether the server name of a connection to an HTTPS listener must be read before the handshake.
     pub(crate) fn has_tls_routes(&self, listener: Listener) -> bool {
         let mut schemes = [Scheme::Tls, Scheme::Passthrough].into_iter();
@@ -107,13 +111,13 @@ impl RouteTable {
     ) -> &'a Source {
         let routes = self.routes_of(name);
         let routes = routes.filter(|it| it.listeners.iter().any(|other| competes(listener, other)));
-        let by_route = routes.map(|it| (it.claim.host_since, &it.source));
+        let by_route = routes.map(|it| (Since::of_host(it), &it.source));
 
         let offers = self.certificates.get(name).into_iter().flatten().filter(|(source, offer)| {
             is_same_socket(listener, &offer.listener)
                 && route.claim.gateway_namespace.as_ref() != Some(&source.namespace)
         });
-        let by_offer = offers.map(|(source, offer)| (offer.since, source));
+        let by_offer = offers.map(|(source, offer)| (Since::of_offer(offer), source));
 
         by_route.chain(by_offer).min().map_or(&route.source, |(_, source)| source)
     }

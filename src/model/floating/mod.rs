@@ -20,7 +20,7 @@ use crate::reconcile::Object;
 use crate::stdx::ip::DualStack;
 
 /// On a Node: its [`Assignments`].
-pub(crate) const ASSIGNMENTS_ANNOTATION: &str = "clusterd.io/floating-addresses";
+pub(crate) const ASSIGNMENTS_ANNOTATION: &str = crate::object::node_identity::FLOATING_ADDRESSES;
 /// On a Node: its [`Report`].
 pub(crate) const REPORT_ANNOTATION: &str = "clusterd.io/floating-addresses-status";
 /// On a Gateway: its [`GatewayGrant`].
@@ -35,6 +35,12 @@ pub(crate) const KUBE_VIP_REQUEST: &str = "kube-vip.io/loadbalancerIPs";
 /// The annotations that stand for a Service's `spec.loadBalancerIP`.
 pub(crate) const ADDRESS_REQUESTS: [&str; 3] =
     ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs", KUBE_VIP_REQUEST];
+/// The annotations by which Services agree to share an address.
+pub(crate) const SHARING_KEYS: [&str; 3] = [
+    "clusterd.io/allow-shared-ip",
+    "metallb.io/allow-shared-ip",
+    "metallb.universe.tf/allow-shared-ip",
+];
 /// On a GatewayClass: addresses for its Gateways that the user routes to the nodes. They do not float.
 pub(crate) const CLASS_POOL_ANNOTATION: &str = "clusterd.io/address-pool";
 

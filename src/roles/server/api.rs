@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 
-use super::host_claims::HostClaims;
+use super::ownership::Ownership;
 use super::warnings::NetworkingWarnings;
 use super::{Master, authentication, backup_source, components};
 use crate::api::authn::MASTERS;
@@ -53,7 +53,7 @@ pub(super) fn build_api(
         objects: objects.clone(),
         disabled: options.disable.clone(),
     }));
-    plugins.push(Arc::new(HostClaims::new(objects.clone(), store.clone(), clock.clone())));
+    plugins.push(Arc::new(Ownership::new(objects.clone(), store.clone(), clock.clone())));
 
     let api = Api::new(Parts {
         data: ObjectStore::new(store.clone()),

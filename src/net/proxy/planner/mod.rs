@@ -21,6 +21,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
 use crate::client::node::IpPortMapping;
 use crate::model::floating::RESERVED_ANNOTATION;
+use crate::model::ownership::{Record, services};
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
 use crate::object::annotations::ALL_PORTS;
@@ -246,6 +247,7 @@ pub(super) fn plan_in_zone(
     let external = parse_addresses(spec.external_ips.iter().flatten(), family);
     let load_balancer = load_balancer_ips(&state.service, family);
     let ranges = source_ranges(spec, family);
+    let record = Record::of(&state.service.metadata);
     let has_all_ports = state.service.annotation(ALL_PORTS) == Some("true")
         && session_affinity_seconds(spec).is_none();
 
@@ -270,12 +272,17 @@ pub(super) fn plan_in_zone(
         if !has_all_ports {
             addresses.iter().for_each(|address| add(*address, port.port, &internal_targets, &[]));
         }
-        external.iter().for_each(|address| add(*address, port.port, &external_targets, &[]));
-        load_balancer
-            .iter()
-            .for_each(|address| add(*address, port.port, &external_targets, &ranges));
-        if is_on_localhost(localhost, protocol, port.port) {
-            add(family.loopback(), port.port, &external_targets, &ranges);
+
+        let claimed = services::port(port.protocol.as_deref(), port.port);
+        for address in external.iter().filter(|it| !record.withholds_at(**it, Some(&claimed))) {
+            add(*address, port.port, &external_targets, &[]);
+        }
+        // A node adds addresses of its own to those of a load balancer, so they stand and fall together.
+        if !load_balancer.iter().any(|address| record.withholds_at(*address, Some(&claimed))) {
+            let local = is_on_localhost(localhost, protocol, port.port).then(|| family.loopback());
+            for address in load_balancer.iter().copied().chain(local) {
+                add(address, port.port, &external_targets, &ranges);
+            }
         }
         if matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer")) {
             add(family.unspecified(), port.node_port.unwrap_or(0), &external_targets, &[]);

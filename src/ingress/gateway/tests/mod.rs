@@ -1,5 +1,7 @@
 //! Tests of the translation and status of Gateway API objects, on caches without a server.
 
+mod ownership;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,8 +18,7 @@ use super::leader::check_rules;
 use super::node::TableWriter;
 use super::resources::{GatewayClass, RouteKind};
 use super::status::{GatewayInputs, class_status, gateway_status, route_status};
-use super::{CONTROLLER_NAME, GROUP, claims_of};
-use crate::ingress::claims::STAMPS_ANNOTATION;
+use super::{CONTROLLER_NAME, GROUP};
 use crate::ingress::table::{Action, Listener, Route, RouteRequest, Router};
 use crate::object::{Value, meta};
 use crate::reconcile::informer::Subscription;
@@ -83,7 +84,8 @@ impl Fixture {
         let table = self.router.table();
         let listener = table.listener(local_ip.parse::<IpAddr>().unwrap(), Listener::HTTP);
         let (method, headers) = (&Method::GET, &HeaderMap::new());
-        let request = RouteRequest { listener, host, path, query: None, method, headers };
+        let origin = crate::ingress::table::Origin::default();
+        let request = RouteRequest { listener, host, path, query: None, method, headers, origin };
         table.find(&request).map(|found| found.route.clone())
     }
 
@@ -497,30 +499,6 @@ async fn a_gateway_with_too_many_secrets_is_not_accepted() {
     assert_eq!(condition(&fixture.gateway_status("large"), "Accepted"), "False LimitExceeded");
     assert_eq!(condition(&fixture.gateway_status("public"), "Accepted"), "True Accepted");
     assert!(fixture.router.references().secrets().is_empty());
-}
-
-#[tokio::test]
-async fn an_older_route_that_is_edited_does_not_take_a_host() {
-    let older =
-        with(route("older", "public", &["own.test"]), "/metadata", "namespace", json!("other"));
-    let objects = [shared_gateway(), older.clone(), route("web", "public", &["web.test"])];
-    let mut fixture = Fixture::new(&objects).await;
-
-    let mut edited = with(older.clone(), "/spec", "hostnames", json!(["own.test", "web.test"]));
-    let old = claims_of("httproutes", &older);
-    let new = claims_of("httproutes", &edited);
-    let now = NOW.parse::<jiff::Timestamp>().unwrap().as_millisecond();
-    let stamps = new.next_annotation(&old, None, &new.extended_hosts(&old), now);
-    edited["metadata"]["annotations"] = json!({STAMPS_ANNOTATION: stamps});
-    edited["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
-    fixture.cache(&edited).upsert(edited.to_string().into());
-    fixture.apply(&[]).await;
-
-    assert_eq!(
-        [fixture.outcome("web.test", "/"), fixture.outcome("own.test", "/")],
-        ["web", "older"]
-    );
-    assert_eq!(&*fixture.router.table().conflicts()[0].source.name, "older");
 }
 
 fn on_port(name: &str, protocol: &str, port: u16) -> Value {

@@ -3,10 +3,12 @@
 //! Every node's proxy accepts traffic for a Service's ingress addresses, so no external load balancer is
 //! needed. Services with a `loadBalancerClass` are left to that class's controller. The service account
 //! and event reasons are those of upstream's cloud-provider service controller. Two Services cannot share
-//! a port in one IP family: the older one gets it, and the other gets a warning event. Nor does a Service
+//! a port in one IP family: the first to ask keeps it, and the other gets a warning event. Nor does a Service
 //! get a port that the built-in ingress uses on a node.
 //!
 //! With `--load-balancer-pool`, `floating` gives the Services their addresses instead.
+
+mod conflicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,10 +20,12 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
+use self::conflicts::{EXPOSED, is_exposed};
 use super::common::node_addresses;
 use super::common::service_pods::ip_families;
 use crate::client::PatchKind;
 use crate::model::floating::SettingsCache;
+use crate::model::ownership::services::{Frontends, Port, is_managed, ports};
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
 use crate::object::well_known::label;
@@ -31,9 +35,8 @@ use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscr
 use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
 use crate::reconcile::{Change, Encoded, Object, ObjectKey};
-use crate::stdx::ip::{Family, HasFamily};
+use crate::stdx::ip::{DualStack, Family, HasFamily};
 use crate::stdx::limits::RESERVED_PORTS;
-use crate::stdx::sort::StableSort;
 
 /// Maximum number of ingress addresses of one family in a Service's status, to keep it small. Unlisted
 /// nodes also accept its traffic.
@@ -54,9 +57,6 @@ pub(super) static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> = IndexBy(|slice| 
 /// The Services that this controller manages, all under "".
 pub(super) static MANAGED: IndexBy<Service> =
     IndexBy(|service| Vec::from_iter(is_managed(service).then(String::new)));
-
-/// Protocol and port number.
-pub(super) type Port = (String, i32);
 
 /// The fields of a Node that determine whether its address is published as a load balancer ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,19 +94,6 @@ fn ingress_nodes(nodes: &[Arc<Node>], family: Family) -> Vec<IngressNode> {
     nodes.iter().filter_map(|node| to_ingress_node(node, family)).collect()
 }
 
-/// Whether the Service has type LoadBalancer and no `loadBalancerClass`.
-pub(super) fn is_managed(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| {
-        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
-    })
-}
-
-pub(super) fn ports(service: &Service) -> BTreeSet<Port> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let protocol = |name: &Option<String>| name.clone().unwrap_or_else(|| "TCP".to_owned());
-    ports.map(|port| (protocol(&port.protocol), port.port)).collect()
-}
-
 /// The names of the nodes that host a ready endpoint in these EndpointSlices.
 pub(super) fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
     let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
@@ -116,12 +103,26 @@ pub(super) fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<St
     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
 }
 
+/// A Service that may have the same port at a node's address.
+struct Rival {
+    frontends: Frontends,
+    /// The families in which it asks this controller for addresses.
+    families: Option<DualStack<Family>>,
+}
+
+impl Rival {
+    fn of(service: &Service) -> Self {
+        let families = is_managed(service).then(|| ip_families(service));
+        Self { frontends: Frontends::of(service), families }
+    }
+}
+
 /// The cluster state from which one Service's ingress addresses of one family are computed.
 struct PlanInput<'a> {
     service: &'a Service,
     family: Family,
-    /// All Services that this controller manages.
-    others: &'a [Arc<Service>],
+    own: &'a Frontends,
+    others: &'a [Rival],
     hosts: &'a [IngressNode],
     /// The nodes with ready endpoints of the Service.
     serving: BTreeSet<String>,
@@ -168,7 +169,7 @@ enum Refusal {
     NoNodeOfFamily(Family),
 }
 
-/// Checks that neither the nodes nor an older Service use the Service's ports.
+/// Checks that neither the nodes nor another Service have the Service's ports.
 fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
     let wanted = ports(input.service);
     let servers = input.hosts.iter().filter_map(|host| host.kubelet).chain([input.api_port]);
@@ -187,20 +188,35 @@ fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
         return Err(Refusal::ReservedPort { protocol: protocol.clone(), port: *port });
     }
 
-    let age = |service: &Service| (service.metadata.creation_timestamp.clone(), service.key());
-    let own = age(input.service);
-    let mut older: Vec<_> = input.others.iter().filter(|other| age(other) < own).collect();
-    older.retain(|other| ip_families(other).get(input.family).is_some());
-    older.sort_stable_by_key(|other| age(other));
-    for other in older {
-        if let Some((protocol, port)) = ports(other).intersection(&wanted).next() {
-            return Err(Refusal::TakenByService {
-                protocol: protocol.clone(),
-                port: *port,
-                service: other.key(),
-            });
+    let family = input.family;
+    let asking =
+        input.others.iter().filter(|it| it.families.is_some_and(|it| it.get(family).is_some()));
+    let contested = asking.flat_map(|Rival { frontends, .. }| {
+        let common = frontends.ports.intersection(&wanted);
+        common.map(move |port| (frontends.rank(family, port), port, &frontends.service))
+    });
+    let first = contested.filter(|(rank, port, _)| *rank < input.own.rank(family, port)).min();
+    first.map_or(Ok(()), |(_, port, service)| Err(taken_by(service, port)))
+}
+
+fn taken_by(service: &ObjectKey, (protocol, port): &Port) -> Refusal {
+    Refusal::TakenByService { protocol: protocol.clone(), port: *port, service: service.clone() }
+}
+
+/// Checks that no other namespace had one of the Service's ports at an address first, through `externalIPs`.
+fn check_address(input: &PlanInput<'_>, address: IpAddr) -> std::result::Result<(), Refusal> {
+    let own = input.own;
+    for Rival { frontends: other, .. } in input.others {
+        if other.external.contains(&address) && other.service.namespace != own.service.namespace {
+            let mut common = other.ports.intersection(&own.ports);
+            let taken =
+                common.find(|it| other.has(address, Some(it)) && !own.has(address, Some(it)));
+            if let Some(port) = taken {
+                return Err(taken_by(&other.service, port));
+            }
         }
     }
+
     Ok(())
 }
 
@@ -237,6 +253,12 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     let any_ready = input.hosts.iter().any(|host| host.ready);
     let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready);
     let mut hosts: Vec<&IngressNode> = hosts.filter(is_free).collect();
+
+    let refusal = hosts.first().and_then(|host| check_address(input, host.address).err());
+    hosts.retain(|host| check_address(input, host.address).is_ok());
+    if let Some(refusal) = refusal.filter(|_| hosts.is_empty()) {
+        return Err(refusal);
+    }
 
     // A Service has addresses before its first pod. `healthCheckNodePort` tells that none of them serves.
     if local && hosts.iter().any(|host| input.serving.contains(&host.name)) {
@@ -282,7 +304,7 @@ impl LoadBalancerController {
         let slices = informers.of::<Encoded<EndpointSlice>>();
         slices.add_index(&BY_SERVICE);
         let services = informers.of::<Service>();
-        services.add_index(&MANAGED);
+        services.add_index(&EXPOSED);
         let floating = SettingsCache::new(informers);
         Self {
             services,
@@ -319,7 +341,7 @@ impl Controller for LoadBalancerController {
     fn keys(&self) -> Vec<ObjectKey> {
         let services = self.services.list("").into_iter();
         services
-            .filter(|it| is_managed(it) || !current_ingress(it).is_empty())
+            .filter(|it| is_exposed(it) || !current_ingress(it).is_empty())
             .map(|it| it.key())
             .collect()
     }
@@ -329,7 +351,8 @@ impl Controller for LoadBalancerController {
             let services = self.services.clone();
             let queue = queue.clone();
             move || {
-                managed_services(&services)
+                services
+                    .by_index(&EXPOSED, "")
                     .iter()
                     .for_each(|service| queue.add_batched(service.key()))
             }
@@ -344,11 +367,17 @@ impl Controller for LoadBalancerController {
             self.classes.subscribe(move |_| enqueue_all_for_class()),
             self.floating.informer.subscribe(move |_| enqueue_all_for_pool()),
             self.services.subscribe(move |event| {
-                if event.old_and_new().any(|service| is_managed(service)) {
+                if event.old_and_new().any(|service| is_exposed(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
                     // A port that one Service releases may unblock another.
                     let relevant_fields = |service: &Arc<Service>| {
-                        is_managed(service).then(|| (ports(service), ip_families(service)))
+                        let Rival { frontends, families } = Rival::of(service);
+                        (
+                            families,
+                            frontends.published.is_empty(),
+                            frontends.external,
+                            frontends.ports,
+                        )
                     };
                     if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                         all();
@@ -376,6 +405,8 @@ impl Controller for LoadBalancerController {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
+        pass.apply_all(self.plan_conflicts(&service)).await?;
+
         let current = current_ingress(&service);
         let wants = is_managed(&service);
         let foreign = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
@@ -414,16 +445,39 @@ impl Controller for LoadBalancerController {
 }
 
 impl LoadBalancerController {
+    fn ingress_listeners(&self) -> BTreeSet<u16> {
+        self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class)).unwrap_or_default()
+    }
+
+    fn plan_conflicts(&self, service: &Service) -> Vec<Change> {
+        let own = is_exposed(service).then(|| Frontends::of(service));
+        let Some(own) = own.filter(|it| !it.external.is_empty() || it.record.withholds_any())
+        else {
+            return Vec::new();
+        };
+
+        let snapshot = conflicts::Snapshot {
+            exposed: self.services.by_index(&EXPOSED, ""),
+            nodes: self.nodes.list(""),
+            settings: self.floating.current(),
+            listeners: self.ingress_listeners(),
+        };
+        conflicts::plan(service, &own, &snapshot)
+    }
+
     fn plan_ingress_addresses(
         &self,
         service: &Service,
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, Refusal> {
         let nodes = self.nodes.list("");
-        let others = managed_services(&self.services);
+        let own = Frontends::of(service);
+        let mut others = self.services.by_index(&EXPOSED, "");
+        others.retain(|other| !ports(other).is_disjoint(&own.ports) && other.key() != *key);
+        let others: Vec<Rival> = others.iter().map(|other| Rival::of(other)).collect();
+
         let slices = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
-        let listeners = self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class));
-        let ingress_ports = ports_taken_by_ingress(service, &listeners.unwrap_or_default(), &nodes);
+        let ingress_ports = ports_taken_by_ingress(service, &self.ingress_listeners(), &nodes);
         let families = ip_families(service);
 
         let mut addresses = Vec::new();
@@ -434,6 +488,7 @@ impl LoadBalancerController {
             addresses.extend(plan(&PlanInput {
                 service,
                 family,
+                own: &own,
                 others: &others,
                 hosts: &ingress_nodes(&nodes, family),
                 serving: nodes_with_endpoints(&slices),
@@ -455,124 +510,4 @@ impl LoadBalancerController {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::object::ingress::NODE_PORTS_ANNOTATION;
-
-    fn service(name: &str, port: i32, more: Value) -> Arc<Service> {
-        let mut spec = json!({"type": "LoadBalancer", "ports": [{"port": port}]});
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        let meta = json!({"name": name, "namespace": "ns"});
-        Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap())
-    }
-
-    fn node(name: &str, address: &str, ready: &str, more: Value) -> Node {
-        let mut meta = json!({"name": name});
-        meta.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        serde_json::from_value(json!({"metadata": meta, "status": {
-            "addresses": [{"type": "InternalIP", "address": address}],
-            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
-            "conditions": [{"type": "Ready", "status": ready}]}}))
-        .unwrap()
-    }
-
-    fn planned_addresses(
-        service: &Service,
-        others: &[Arc<Service>],
-    ) -> std::result::Result<String, String> {
-        planned_with_pods_on(&["b"], service, others)
-    }
-
-    fn planned_with_pods_on(
-        serving: &[&str],
-        service: &Service,
-        others: &[Arc<Service>],
-    ) -> std::result::Result<String, String> {
-        let labels = json!({"labels": {EXCLUDED: ""}});
-        let nodes = [
-            node(
-                "a",
-                "192.168.0.1",
-                "True",
-                json!({"annotations": {NODE_PORTS_ANNOTATION: "81,82"}}),
-            ),
-            node("b", "192.168.0.2", "True", json!({})),
-            node("beside-a", "192.168.0.1", "True", json!({})),
-            node("c", "192.168.0.3", "Unknown", json!({})),
-            node("d", "192.168.0.4", "True", labels),
-            node("e", "2001:DB8::5", "True", json!({})),
-        ];
-        let nodes = nodes.map(Arc::new);
-        let family = ip_families(service).primary();
-        let hosts = ingress_nodes(&nodes, family);
-        let serving = serving.iter().map(|name| (*name).to_owned()).collect();
-        let ingress_ports = &ports_taken_by_ingress(service, &[80].into(), &nodes);
-        let input = PlanInput {
-            service,
-            family,
-            others,
-            hosts: &hosts,
-            serving,
-            api_port: 6443,
-            ingress_ports,
-        };
-        plan(&input).map(|addresses| addresses.join(" ")).map_err(|refusal| refusal.to_string())
-    }
-
-    #[test]
-    fn ingress_has_ready_nodes_and_honors_the_local_policy() {
-        let plain = service("web", 80, json!({}));
-        assert_eq!(
-            planned_addresses(&plain, std::slice::from_ref(&plain)).unwrap(),
-            "192.168.0.1 192.168.0.2"
-        );
-        let local = service("web", 80, json!({"externalTrafficPolicy": "Local"}));
-        assert_eq!(planned_addresses(&local, &[]).unwrap(), "192.168.0.2");
-        assert_eq!(planned_with_pods_on(&[], &local, &[]).unwrap(), "192.168.0.1 192.168.0.2");
-        let requested =
-            |ip: &str| planned_addresses(&service("web", 80, json!({"loadBalancerIP": ip})), &[]);
-        assert_eq!(requested("192.168.0.1").unwrap(), "192.168.0.1");
-        assert!(requested("8.8.8.8").unwrap_err().contains("not the address of a node"));
-        assert!(!is_managed(&service("web", 80, json!({"loadBalancerClass": "example.org/lb"}))));
-    }
-
-    #[test]
-    fn a_port_has_one_owner() {
-        let (first, second) = (service("a", 80, json!({})), service("b", 80, json!({})));
-        let all = [first.clone(), second.clone()];
-        assert!(planned_addresses(&first, &all).is_ok());
-        assert!(
-            planned_addresses(&second, &all)
-                .unwrap_err()
-                .contains("80/TCP is taken by the Service ns/a")
-        );
-        // The ingress has port 81 on one node.
-        assert_eq!(planned_addresses(&service("c", 81, json!({})), &[]).unwrap(), "192.168.0.2");
-        assert!(planned_addresses(&service("c", 6443, json!({})), &[]).is_err());
-        assert!(planned_addresses(&service("c", 10250, json!({})), &[]).is_err());
-        assert!(planned_addresses(&service("c", 22, json!({})), &[]).is_err());
-        assert!(planned_addresses(&service("c", 8472, json!({})), &[]).is_ok());
-        let tunnel = service("c", 8472, json!({"ports": [{"port": 8472, "protocol": "UDP"}]}));
-        assert!(
-            planned_addresses(&tunnel, &[])
-                .unwrap_err()
-                .contains("8472/UDP is reserved by the nodes")
-        );
-        let git_server = service("c", 22, json!({"ports": [{"port": 22}, {"port": 443}]}));
-        assert!(planned_addresses(&git_server, &[]).is_ok());
-    }
-
-    #[test]
-    fn ports_and_requested_addresses_concern_only_their_family() {
-        let older = [service("a", 80, json!({}))];
-        let planned = |families: &[&str], requested: &str| {
-            let more = json!({"ipFamilies": families, "loadBalancerIP": requested});
-            planned_addresses(&service("b", 80, more), &older)
-        };
-
-        assert_eq!(planned(&["IPv6"], "").unwrap(), "2001:db8::5");
-        assert_eq!(planned(&["IPv6"], "2001:db8:0::5").unwrap(), "2001:db8::5");
-        assert_eq!(planned(&["IPv6", "IPv4"], "192.168.0.1").unwrap(), "2001:db8::5");
-        assert!(planned(&["IPv6"], "192.168.0.1").unwrap_err().contains("ipFamilies"));
-    }
-}
+mod tests;

@@ -1,0 +1,183 @@
+//! Finds who else has the addresses and ports at which a Service asks to be served.
+//!
+//! The kernel translates a Service's traffic before anything else sees it, so a Service would win every such
+//! conflict. The masters therefore mark what it adds and another has as withheld, and nodes leave that out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+
+use super::services::{Frontends, Port, frontend_key, port};
+use super::{ClaimKey, ENTRIES_MAX};
+use crate::model::floating::Settings;
+use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, NodePorts, ServingNodes};
+use crate::reconcile::Object;
+use crate::stdx::ip::{HasFamily, IpCidr};
+
+const INGRESS: &str = "the built-in ingress";
+
+/// An address, or one port of it, that is not the Service's to take.
+pub(crate) struct Conflict {
+    pub(crate) address: IpAddr,
+    pub(crate) port: Option<Port>,
+    holder: String,
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some((protocol, number)) = &self.port {
+            write!(out, "port {number}/{protocol} of ")?;
+        }
+        write!(out, "{} belongs to {}", self.address, self.holder)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "more than {ENTRIES_MAX} of its addresses and ports belong to others; remove those from \
+     spec.externalIPs and spec.ports"
+)]
+pub(crate) struct TooManyConflicts;
+
+/// Collects the conflicts of one Service, as it is shown the rest of the cluster.
+pub(crate) struct Holders<'a> {
+    wanted: &'a Frontends,
+    node_addresses: BTreeSet<IpAddr>,
+    conflicts: BTreeMap<ClaimKey, Conflict>,
+}
+
+impl<'a> Holders<'a> {
+    /// Starts with what the nodes, the pool and the ingress have. `listeners` are the ingress's ports in use.
+    pub(crate) fn new(
+        wanted: &'a Frontends,
+        nodes: &[Arc<Node>],
+        settings: &Settings,
+        listeners: &BTreeSet<u16>,
+    ) -> Self {
+        let mut this = Self { wanted, node_addresses: BTreeSet::new(), conflicts: BTreeMap::new() };
+
+        let serving = ServingNodes::new(nodes);
+        let mut floating_ports = BTreeSet::from([tcp(HTTP_PORT), tcp(HTTPS_PORT)]);
+        for node in nodes {
+            let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+            let addresses: BTreeSet<IpAddr> =
+                entries.filter_map(|entry| entry.address.parse().ok()).collect();
+
+            if let Some(own) = NodePorts::from_node(node).filter(|_| serving.contains(node)) {
+                let bound = listeners.iter().map(|it| tcp(own.host_port(*it))).collect();
+                this.add_ports(&addresses, &bound, INGRESS);
+                floating_ports.extend(bound);
+            }
+            for range in node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten()) {
+                this.add_range(range, "the pod network");
+            }
+            this.node_addresses.extend(addresses);
+        }
+        this.add_ports(&settings.ingress, &floating_ports, INGRESS);
+
+        // A free address of the pool counts too, or a Service could wait there for the next to get it.
+        for address in wanted.addresses() {
+            let is_shared = this.node_addresses.contains(&address)
+                || settings.ingress.contains(&address)
+                || settings.api.contains(&address);
+            if address.is_unspecified() || address.is_loopback() {
+                this.add(address, None, "the nodes");
+            } else if settings.is_in_pool(address) && !is_shared {
+                this.add(address, None, "--load-balancer-pool");
+            }
+        }
+        this
+    }
+
+    /// Adds a CIDR or a single address, with all its ports.
+    pub(crate) fn add_range(&mut self, text: &str, holder: &str) {
+        let single = text.parse().ok().map(IpCidr::host);
+        let Some(range) = single.or_else(|| text.parse().ok()) else { return };
+
+        let wanted = self.wanted;
+        for addresses in [&wanted.external, &wanted.published] {
+            for address in addresses.range(range.base()..=range.last()) {
+                self.add(*address, None, holder);
+            }
+        }
+    }
+
+    pub(crate) fn add_ports(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        ports: &BTreeSet<Port>,
+        holder: &str,
+    ) {
+        self.add_ports_if(addresses, ports, holder, &|_, _| true);
+    }
+
+    pub(crate) fn add_service(&mut self, service: &Service) {
+        if service.namespace() == self.wanted.service.namespace {
+            return;
+        }
+        let holder = format!("the Service {}", service.key());
+        let other = Frontends::of(service);
+        let addresses = other.addresses().filter(|address| other.has(*address, None)).collect();
+        self.add_ports_if(&addresses, &other.ports, &holder, &|at, it| other.has(at, Some(it)));
+
+        // A load balancer on the nodes also has the addresses behind NAT, and those of nodes that are down.
+        let nodes = std::mem::take(&mut self.node_addresses);
+        let on_nodes: Vec<IpAddr> = other.published.intersection(&nodes).copied().collect();
+        if !on_nodes.is_empty() {
+            self.add_ports_if(&nodes, &other.ports, &holder, &|at, it| {
+                on_nodes.iter().any(|own| own.family() == at.family() && other.has(*own, Some(it)))
+            });
+        }
+
+        let specs = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        let node_ports = specs.filter_map(|it| Some(port(it.protocol.as_deref(), it.node_port?)));
+        self.add_ports(&nodes, &node_ports.collect(), &holder);
+        self.node_addresses = nodes;
+    }
+
+    fn add_ports_if(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        ports: &BTreeSet<Port>,
+        holder: &str,
+        is_held: &dyn Fn(IpAddr, &Port) -> bool,
+    ) {
+        let wanted = self.wanted;
+        let ports: Vec<&Port> = ports.intersection(&wanted.ports).collect();
+        if ports.is_empty() {
+            return;
+        }
+
+        let external = addresses.intersection(&wanted.external);
+        for &address in external.chain(addresses.intersection(&wanted.published)) {
+            if self.is_full() {
+                return;
+            }
+            for port in ports.iter().filter(|port| is_held(address, port)) {
+                self.add(address, Some(port), holder);
+            }
+        }
+    }
+
+    fn add(&mut self, address: IpAddr, port: Option<&Port>, holder: &str) {
+        if !self.is_full() {
+            let conflict = Conflict { address, port: port.cloned(), holder: holder.to_owned() };
+            self.conflicts.entry(frontend_key(address, port)).or_insert(conflict);
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.conflicts.len() > ENTRIES_MAX
+    }
+
+    pub(crate) fn conflicts(self) -> Result<BTreeMap<ClaimKey, Conflict>, TooManyConflicts> {
+        if self.is_full() { Err(TooManyConflicts) } else { Ok(self.conflicts) }
+    }
+}
+
+fn tcp(number: u16) -> Port {
+    port(None, number.into())
+}

@@ -1,0 +1,222 @@
+//! The record of ownership: since when an object has claimed each host, path, port and address.
+//!
+//! Between namespaces, the earliest claim wins, and no edit makes a claim earlier than its namespace had it.
+//! Admission is the only writer (`roles::server::ownership`). Each object carries its part of the record in an
+//! annotation, so a claim and its time are stored in one write, and a node decides without a master.
+//!
+//! A claim that the record does not list counts from the object's creation. That keeps the owners of objects
+//! which an earlier release has written, and spares most objects the annotation.
+
+pub(crate) mod holders;
+pub(crate) mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::network_policy::hash_name;
+use crate::object::well_known::annotation;
+
+/// The annotation with a JSON object that maps each [`ClaimKey`] to milliseconds since the epoch.
+pub(crate) const RECORD_ANNOTATION: &str = annotation::CLAIMED_AT;
+/// So many times take a quarter of the room for an object's annotations.
+pub(crate) const ENTRIES_MAX: usize = 2000;
+
+const KEY_CHARACTERS: usize = 16;
+/// The entry with the time of all claims that have none, if they did not all fit.
+const UNLISTED: &str = "unlisted";
+/// The entry with the earliest time that an object has inherited from before its creation.
+const INHERITED: &str = "inherited";
+/// The time of a claim that has no effect.
+const WITHHELD: i64 = i64::MAX;
+
+/// The digest of something that an object claims. It must be the same in all releases.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClaimKey(String);
+
+impl ClaimKey {
+    pub(crate) fn new(parts: &[&str]) -> Self {
+        let mut digest = hash_name(parts.join("\n").as_bytes());
+        digest.truncate(KEY_CHARACTERS);
+        Self(digest)
+    }
+}
+
+/// Everything that one version of an object claims.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Claims {
+    /// Each with a wider claim that includes it, if there is one.
+    keys: BTreeMap<ClaimKey, Option<ClaimKey>>,
+    /// The hosts that the claims are about, with `*` for all.
+    pub(crate) hosts: BTreeSet<String>,
+}
+
+impl Claims {
+    pub(crate) fn add(&mut self, key: ClaimKey) {
+        self.keys.entry(key).or_default();
+    }
+
+    /// Adds a claim that whoever had `wider` has had just as long.
+    pub(crate) fn add_within(&mut self, key: ClaimKey, wider: ClaimKey) {
+        self.keys.insert(key, Some(wider));
+    }
+
+    /// Forgets the claims that `other` does not make.
+    pub(crate) fn retain_common(&mut self, other: &Self) {
+        self.keys.retain(|key, _| other.keys.contains_key(key));
+        self.hosts.clear();
+    }
+
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        other.keys.keys().all(|key| self.keys.contains_key(key))
+    }
+}
+
+/// What a stored object claims, and since when.
+#[derive(Default)]
+pub(crate) struct Holding {
+    pub(crate) claims: Claims,
+    pub(crate) record: Record,
+}
+
+impl Holding {
+    fn since(&self, key: &ClaimKey) -> Option<i64> {
+        self.claims.keys.contains_key(key).then(|| self.record.since(key))
+    }
+
+    /// Returns the record of the object's next version, or of a new object if `self` is the default.
+    ///
+    /// A new claim counts from `now`, or else from the object's creation. But what the namespace has through
+    /// one of `siblings` keeps its time, so that an object can be replaced under another name.
+    pub(crate) fn next(&self, claims: &Claims, siblings: &[Self], now: Option<i64>) -> Record {
+        let mut entries = Vec::new();
+        for (key, wider) in &claims.keys {
+            let time = if self.claims.keys.contains_key(key) {
+                self.record.listed(key)
+            } else {
+                // The millisecond leaves a sibling ahead for as long as it exists.
+                let inherited = siblings.iter().filter_map(|it| it.since(key));
+                let inherited = inherited.map(|time| time.saturating_add(1));
+                let narrowed = wider.as_ref().and_then(|wider| self.since(wider));
+                inherited.chain(narrowed).min().or(now)
+            };
+            entries.extend(time.map(|time| (time, key)));
+        }
+
+        let mut record = Record { created: self.record.created, times: BTreeMap::new() };
+        if entries.len() > ENTRIES_MAX {
+            // The latest claims share one time, so the earliest ones must all be listed.
+            let listed: BTreeSet<_> = entries.iter().map(|(_, key)| *key).collect();
+            let original = self.claims.keys.keys().filter(|key| claims.keys.contains_key(key));
+            let original = original.filter(|key| !listed.contains(key));
+            entries.extend(original.map(|key| (record.created, key)));
+            entries.sort_unstable();
+
+            let latest = entries.last().map(|(time, _)| *time);
+            let is_complete = entries.len() == claims.keys.len();
+            if let Some(latest) = latest.filter(|_| is_complete) {
+                record.times.insert(UNLISTED.to_owned(), latest);
+                entries.retain(|(time, _)| *time < latest);
+            }
+            entries.truncate(ENTRIES_MAX);
+        }
+        record.times.extend(entries.into_iter().map(|(time, key)| (key.0.clone(), time)));
+
+        let has_inherited = !siblings.is_empty() || self.record.times.contains_key(INHERITED);
+        let earliest = record.times.values().copied().min().filter(|_| has_inherited);
+        record.times.extend(earliest.map(|time| (INHERITED.to_owned(), time)));
+        record
+    }
+}
+
+/// The times of a stored object's claims, in milliseconds since the epoch.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Record {
+    created: i64,
+    times: BTreeMap<String, i64>,
+}
+
+impl Record {
+    pub(crate) fn of(metadata: &ObjectMeta) -> Self {
+        let text = metadata.annotations.as_ref().and_then(|all| all.get(RECORD_ANNOTATION));
+        let created = metadata.creation_timestamp.as_ref();
+
+        Self {
+            created: created.map_or(0, |time| time.0.as_second() * 1000),
+            times: text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+        }
+    }
+
+    /// Whether all claims count from the object's creation.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.times.is_empty()
+    }
+
+    pub(crate) fn since(&self, key: &ClaimKey) -> i64 {
+        self.listed(key).unwrap_or(self.created)
+    }
+
+    /// Returns the time of a claim, unless that is only implied by the object's creation.
+    pub(crate) fn listed(&self, key: &ClaimKey) -> Option<i64> {
+        let time = *self.times.get(&key.0).or(self.times.get(UNLISTED))?;
+
+        // A user may have written an early time before the masters guarded the annotation.
+        Some(time.max(self.times.get(INHERITED).copied().unwrap_or(self.created)))
+    }
+
+    pub(crate) fn withhold(&mut self, key: ClaimKey) {
+        self.times.insert(key.0, WITHHELD);
+    }
+
+    pub(crate) fn withholds_any(&self) -> bool {
+        self.times.values().any(|time| *time == WITHHELD)
+    }
+
+    fn withholds(&self, key: &ClaimKey) -> bool {
+        self.times.get(&key.0) == Some(&WITHHELD)
+    }
+
+    pub(crate) fn to_annotation(&self) -> Option<String> {
+        serde_json::to_string(&self.times).ok().filter(|_| !self.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: usize) -> ClaimKey {
+        ClaimKey::new(&[&number.to_string()])
+    }
+
+    fn claims(count: usize) -> Claims {
+        let mut claims = Claims::default();
+        (0..count).for_each(|number| claims.add(key(number)));
+        claims
+    }
+
+    fn created_at_10(count: usize) -> Holding {
+        Holding { claims: claims(count), record: Record { created: 10, ..Record::default() } }
+    }
+
+    #[test]
+    fn a_record_stays_small_and_exact_when_an_edit_adds_very_many_claims() {
+        let many = claims(3 * ENTRIES_MAX);
+        let record = created_at_10(1).next(&many, &[], Some(20));
+        assert_eq!(record.times.len(), 2);
+        assert_eq!([0, 1].map(|it| record.since(&key(it))), [10, 20]);
+
+        let record = Holding { claims: many, record }.next(&claims(2), &[], Some(30));
+        assert_eq!([0, 1].map(|it| record.since(&key(it))), [10, 20]);
+    }
+
+    #[test]
+    fn only_an_inherited_time_precedes_the_creation() {
+        let record = Holding::default().next(&claims(2), &[created_at_10(1)], None);
+        let mut record = Record { created: 50, ..record };
+        assert_eq!([0, 1].map(|it| record.since(&key(it))), [11, 50]);
+
+        record.times.remove(INHERITED);
+        assert_eq!(record.since(&key(0)), 50);
+    }
+}

@@ -1,0 +1,135 @@
+//! What a Service claims, and at which addresses outside the Service range it is served.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Service;
+use serde_json::json;
+
+use super::{ClaimKey, Claims, Record};
+use crate::model::floating::{ADDRESS_REQUESTS, SHARING_KEYS};
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::ip::{Family, HasFamily};
+
+/// Protocol and port number.
+pub(crate) type Port = (String, i32);
+
+/// Whether the Service has type LoadBalancer and no `loadBalancerClass`.
+pub(crate) fn is_managed(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| {
+        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
+    })
+}
+
+pub(crate) fn port(protocol: Option<&str>, number: i32) -> Port {
+    (protocol.unwrap_or("TCP").to_owned(), number)
+}
+
+pub(crate) fn ports(service: &Service) -> BTreeSet<Port> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|it| port(it.protocol.as_deref(), it.port)).collect()
+}
+
+/// Returns what a Service asks of the built-in load balancer.
+pub(crate) fn claims(service: &Service) -> Claims {
+    let mut claims = Claims::default();
+    if is_managed(service) {
+        claims.add(pool_key(service));
+        ports(service).iter().for_each(|port| claims.add(port_key(port)));
+    }
+
+    claims
+}
+
+fn port_key((protocol, number): &Port) -> ClaimKey {
+    ClaimKey::new(&["port", protocol, &number.to_string()])
+}
+
+/// Covers all that decides whether two Services can share an address of the pool. So if they no longer can,
+/// the one that has changed has the later claim.
+pub(crate) fn pool_key(service: &Service) -> ClaimKey {
+    let names = SHARING_KEYS.iter().chain(&ADDRESS_REQUESTS);
+    let annotations: Vec<_> = names.map(|name| service.annotation(name)).collect();
+    let may_share = annotations.iter().any(Option::is_some);
+
+    let spec = service.spec.as_ref();
+    let requested = spec.map(|spec| &spec.load_balancer_ip);
+    let sharing = spec
+        .filter(|_| may_share)
+        .map(|spec| json!([ports(service), spec.external_traffic_policy, spec.selector]));
+
+    let terms = json!([annotations, requested, sharing]).to_string();
+    ClaimKey::new(&["pool", service.name(), &terms])
+}
+
+/// The key of one port at an address, or of all its ports.
+pub(super) fn frontend_key(address: IpAddr, port: Option<&Port>) -> ClaimKey {
+    let port = port.map(|(protocol, number)| format!("{number}/{protocol}")).unwrap_or_default();
+    ClaimKey::new(&["frontend", &address.to_string(), &port])
+}
+
+impl Record {
+    /// Whether a Service must not be served at an address, or at one port of it.
+    pub(crate) fn withholds_at(&self, address: IpAddr, port: Option<&Port>) -> bool {
+        !self.is_empty()
+            && (self.withholds(&frontend_key(address, None))
+                || self.withholds(&frontend_key(address, port)))
+    }
+}
+
+/// Where a Service asks to be served, besides its cluster IPs and node ports.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Frontends {
+    pub(crate) service: ObjectKey,
+    /// From `spec.externalIPs`.
+    pub(crate) external: BTreeSet<IpAddr>,
+    /// From the load balancer's status.
+    pub(crate) published: BTreeSet<IpAddr>,
+    pub(crate) ports: BTreeSet<Port>,
+    pub(crate) record: Record,
+}
+
+/// A Service's place among those that ask for a port of the nodes' addresses. The lowest gets it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank<'a> {
+    is_waiting: bool,
+    since: i64,
+    service: &'a ObjectKey,
+}
+
+impl Frontends {
+    pub(crate) fn of(service: &Service) -> Self {
+        let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
+        let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
+        let published = status.flat_map(|status| status.ingress.iter().flatten());
+
+        Self {
+            service: service.key(),
+            external: external.filter_map(|text| text.parse().ok()).collect(),
+            published: published.filter_map(|it| it.ip.as_ref()?.parse().ok()).collect(),
+            ports: ports(service),
+            record: Record::of(&service.metadata),
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.external.union(&self.published).copied()
+    }
+
+    /// Whether the Service is served at an address, or at one port of it.
+    pub(crate) fn has(&self, address: IpAddr, port: Option<&Port>) -> bool {
+        (self.external.contains(&address) || self.published.contains(&address))
+            && port.is_none_or(|port| self.ports.contains(port))
+            && !self.record.withholds_at(address, port)
+    }
+
+    pub(crate) fn rank(&self, family: Family, port: &Port) -> Rank<'_> {
+        let mut published = self.published.iter().filter(|address| address.family() == family);
+
+        Rank {
+            is_waiting: !published.any(|address| self.has(*address, Some(port))),
+            since: self.record.since(&port_key(port)),
+            service: &self.service,
+        }
+    }
+}

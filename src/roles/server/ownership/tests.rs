@@ -1,0 +1,258 @@
+//! Sends writes through the plug-in, and asks the route table and the Service proxy who gets the traffic.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderMap, Method};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::networking::v1::Ingress;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+use super::stored::{INGRESS_CLASSES, INGRESSES, Resource, Scope};
+use super::*;
+use crate::api::admission::tests::request;
+use crate::api::objects::StoreObjects;
+use crate::api::storage;
+use crate::ingress::claims::{host_key, named_hosts};
+use crate::ingress::node::try_translation;
+use crate::ingress::table::{HostMatch, Listener, RouteRequest, Router, Source};
+use crate::model::floating::{CONFIG_MAP, NAMESPACE};
+use crate::model::ownership::Record;
+use crate::model::ownership::services::{Frontends, is_managed, port};
+use crate::net::proxy::planner::{self, Frontend, NodeInfo, Protocol, ReservedPorts, ServiceState};
+use crate::object::ingress::CONTROLLER_NAME;
+use crate::reconcile::Object;
+use crate::stdx::clock::{Clock, ManualClock};
+use crate::stdx::ip::Family;
+use crate::stdx::tasks::Tasks;
+use crate::store::{Config, Keyspace, Op, Txn};
+
+const SHOP: &str = "shop.test";
+const SHOP_ADDRESS: &str = "192.0.2.1";
+const INGRESS_ADDRESS: &str = "192.0.2.2";
+const POOL_ADDRESS: &str = "192.0.2.3";
+const FREE_ADDRESS: &str = "192.0.2.4";
+
+struct Cluster {
+    plugin: Ownership,
+    store: Store,
+    clock: Arc<ManualClock>,
+    _tasks: Tasks,
+    _directory: tempfile::TempDir,
+}
+
+impl Cluster {
+    async fn new() -> Self {
+        let _directory = tempfile::tempdir().unwrap();
+        let _tasks = Tasks::new();
+        let store = Store::open(Config::new(_directory.path()), &_tasks).await.unwrap();
+        let clock = ManualClock::at("2026-01-01T00:00:00Z".parse().unwrap());
+        let objects = Arc::new(StoreObjects::new(store.clone()));
+        let plugin = Ownership::new(objects, store.clone(), clock.clone());
+        let cluster = Self { plugin, store, clock, _tasks, _directory };
+
+        let class = json!({"spec": {"controller": CONTROLLER_NAME}});
+        cluster.write(INGRESS_CLASSES, "/clusterd", class).await;
+        let flags = json!({"version": 1, "ingress": [INGRESS_ADDRESS], "pool": [POOL_ADDRESS]});
+        let maps = Resource { name: "configmaps", group: "" };
+        let map = json!({"data": {"master": flags.to_string()}});
+        cluster.write(maps, &format!("{NAMESPACE}/{CONFIG_MAP}"), map).await;
+        cluster
+    }
+
+    /// Creates or replaces "NAMESPACE/NAME". An object with a status is sent to that subresource.
+    async fn write(&self, resource: Resource, key: &str, mut object: Value) {
+        self.clock.advance(Duration::from_millis(400));
+        let (namespace, name) = key.split_once('/').unwrap();
+        let old: Option<Value> = self.plugin.reader.stored.get(resource, namespace, name);
+
+        let is_status = old.is_some() && object["status"].is_object();
+        let kept = if is_status { "spec" } else { "status" };
+        object[kept] = old.as_ref().map(|old| old[kept].clone()).unwrap_or_default();
+        if resource == SERVICES && object["spec"]["type"] != "LoadBalancer" {
+            object["status"] = Value::Null;
+        }
+        let created = old.as_ref().map(|old| old["metadata"]["creationTimestamp"].clone());
+        let created = created.unwrap_or(self.clock.now().to_string().into());
+        object["metadata"]["creationTimestamp"] = created;
+        object["metadata"]["namespace"] = namespace.into();
+        object["metadata"]["name"] = name.into();
+
+        let mut request = request(resource.name, resource.group, namespace, object);
+        request.old = old.map(Arc::new);
+        request.attributes.subresource = if is_status { "status" } else { "" }.to_owned();
+        self.plugin.admit(&mut request).await.unwrap();
+
+        let key = storage::key(resource.name, resource.group, namespace, name);
+        let put = Op::put(key, serde_json::to_vec(&request.object).unwrap());
+        self.store.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
+    }
+
+    fn all<T: serde::de::DeserializeOwned>(&self, resource: Resource) -> Vec<Arc<T>> {
+        let mut all = Vec::new();
+        self.plugin.reader.stored.scan(resource, Scope::All, &mut |text| {
+            all.push(Arc::new(serde_json::from_str(text).unwrap()));
+        });
+        all
+    }
+
+    /// Returns the namespaces that get the shop's page and its certificate.
+    async fn shop_owners(&self) -> [String; 2] {
+        let mut ingresses = self.all::<Ingress>(INGRESSES);
+        ingresses.retain(|it| it.spec.as_ref().unwrap().ingress_class_name != Some("other".into()));
+
+        let router = Router::default();
+        for ingress in &ingresses {
+            let routes = try_translation(ingress, |it| it.routes).await.ok();
+            let source = Source::new("Ingress", ingress.namespace(), ingress.name());
+            router.update(vec![(source, routes)]);
+        }
+        let request = RouteRequest {
+            listener: Listener::HTTP,
+            host: SHOP,
+            path: "/app",
+            query: None,
+            method: &Method::GET,
+            headers: &HeaderMap::new(),
+            origin: Default::default(),
+        };
+        let of_page = router.table().find(&request).unwrap().route.source.namespace.to_string();
+
+        let key = host_key(&HostMatch::ingress(SHOP));
+        ingresses.retain(|ingress| named_hosts(ingress).contains(SHOP));
+        let first = ingresses.iter().min_by_key(|it| Record::of(&it.metadata).since(&key));
+        [of_page, first.unwrap().namespace().to_owned()]
+    }
+
+    /// Returns the namespace of each Service for which a node has a rule at port 80 of an address.
+    fn served_at(&self, address: &str) -> Vec<String> {
+        let node = NodeInfo { name: "n".into(), dns: [10, 43, 0, 10].into() };
+        let address = address.parse().unwrap();
+        let key = planner::dispatch_key(&Frontend { address, protocol: Protocol::Tcp, port: 80 });
+
+        let mut services = self.all::<Service>(SERVICES);
+        services.retain(|service| {
+            let state = ServiceState { service: service.clone(), slices: Vec::new() };
+            planner::plan(&state, &node, &ReservedPorts::default()).keys().any(|it| it.1 == key)
+        });
+        services.iter().map(|service| service.namespace().to_owned()).collect()
+    }
+}
+
+fn ingress(host: &str, path: &str, path_type: &str) -> Value {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let paths = [json!({"path": path, "pathType": path_type, "backend": backend})];
+    json!({"spec": {"ingressClassName": "clusterd",
+        "rules": [{"host": host, "http": {"paths": paths}}]}})
+}
+
+fn service(kind: &str, address: &str, port: u16) -> Value {
+    json!({"spec": {"type": kind, "externalIPs": [address], "ports": [{"port": port}]}})
+}
+
+fn pick<'a>(random: &mut StdRng, choices: &[&'a str]) -> &'a str {
+    choices.choose(random).unwrap()
+}
+
+fn any_ingress(random: &mut StdRng) -> Value {
+    let host = pick(random, &[SHOP, "own.test", "www.shop.test", "*.test"]);
+    let path = pick(random, &["/", "/app", "/app/", "/%61pp", "/APP(/|$)(.*)", "/(.{999}){999}"]);
+    let path_type = pick(random, &["Exact", "Prefix", "ImplementationSpecific"]);
+    let mut object = ingress(host, path, path_type);
+
+    let options = [("use-regex", "true"), ("server-alias", SHOP), ("from-to-www-redirect", "true")];
+    let (name, value) = *options.choose(random).unwrap();
+    object["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")] = value.into();
+    match random.random_range(0..7) {
+        0 => object["spec"]["ingressClassName"] = "other".into(),
+        1 => object["spec"]["tls"] = json!([{"hosts": [SHOP], "secretName": "tls"}]),
+        2 => object["spec"]["rules"] = json!([{"host": SHOP}]),
+        3 => object["status"] = json!({}),
+        _ => {}
+    }
+    object
+}
+
+fn any_service(random: &mut StdRng) -> Value {
+    let address = pick(random, &[SHOP_ADDRESS, INGRESS_ADDRESS, POOL_ADDRESS, FREE_ADDRESS]);
+    let kind = pick(random, &["ClusterIP", "LoadBalancer"]);
+
+    let mut object = service(kind, address, random.random_range(80..82));
+    if random.random_ratio(1, 4) {
+        object["status"] = json!({"loadBalancer": {"ingress": [{"ip": address}]}});
+    }
+    object
+}
+
+#[tokio::test]
+async fn no_sequence_of_edits_takes_what_another_namespace_has() {
+    for seed in 0..4 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let cluster = Cluster::new().await;
+
+        // The rival's objects are older, and their names sort first.
+        cluster.write(INGRESSES, "rival/a", ingress("own.test", "/", "Prefix")).await;
+        cluster.write(SERVICES, "rival/a", service("LoadBalancer", FREE_ADDRESS, 81)).await;
+        cluster.write(INGRESSES, "shop/web", ingress(SHOP, "/app", "Prefix")).await;
+        let mut shop = service("LoadBalancer", SHOP_ADDRESS, 80);
+        cluster.write(SERVICES, "shop/web", shop.clone()).await;
+        shop["status"] = json!({"loadBalancer": {"ingress": [{"ip": SHOP_ADDRESS}]}});
+        cluster.write(SERVICES, "shop/web", shop).await;
+
+        for _ in 0..40 {
+            let key = pick(random, &["rival/a", "rival/a", "rival/b"]);
+            for (kind, mut object) in
+                [(INGRESSES, any_ingress(random)), (SERVICES, any_service(random))]
+            {
+                let forged = pick(random, &["", r#"{"inherited":1,"unlisted":1}"#]);
+                meta::set(&mut object, &ANNOTATION, forged);
+                cluster.write(kind, key, object).await;
+            }
+
+            assert_eq!(cluster.shop_owners().await, ["shop", "shop"], "seed {seed}");
+            assert_eq!(cluster.served_at(SHOP_ADDRESS), ["shop"], "seed {seed}");
+            assert!(cluster.served_at(INGRESS_ADDRESS).is_empty(), "seed {seed}");
+            assert!(cluster.served_at(POOL_ADDRESS).is_empty(), "seed {seed}");
+
+            let web = port(None, 80);
+            let services = cluster.all::<Service>(SERVICES);
+            let balancers = services.iter().filter(|it| is_managed(it)).map(|it| Frontends::of(it));
+            let balancers: Vec<_> = balancers.filter(|it| it.ports.contains(&web)).collect();
+            let first = balancers.iter().min_by_key(|it| it.rank(Family::V4, &web)).unwrap();
+            assert_eq!(first.service.namespace, "shop", "seed {seed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_namespace_keeps_a_path_through_another_name_and_spelling_until_it_gives_it_up() {
+    let cluster = Cluster::new().await;
+    let elsewhere = ingress("own.test", "/", "Prefix");
+    for key in ["shop/old", "rival/waiting", "shop/new"] {
+        cluster.write(INGRESSES, key, ingress(SHOP, "/app", "Prefix")).await;
+    }
+
+    cluster.write(INGRESSES, "shop/old", elsewhere.clone()).await;
+    cluster.write(INGRESSES, "shop/new", ingress(SHOP, "/app", "Exact")).await;
+    assert_eq!(cluster.shop_owners().await, ["shop", "shop"]);
+
+    cluster.write(INGRESSES, "shop/new", elsewhere).await;
+    cluster.write(INGRESSES, "shop/old", ingress(SHOP, "/app", "Prefix")).await;
+    assert_eq!(cluster.shop_owners().await, ["rival", "rival"]);
+}
+
+#[tokio::test]
+async fn an_external_ip_is_shared_by_port_and_passes_on_when_it_is_free() {
+    let cluster = Cluster::new().await;
+    for (key, port, owner) in [("b/s", 80, "b"), ("a/s", 80, "b"), ("b/s", 80, "b")] {
+        cluster.write(SERVICES, key, service("ClusterIP", FREE_ADDRESS, port)).await;
+        assert_eq!(cluster.served_at(FREE_ADDRESS), [owner]);
+    }
+
+    cluster.write(SERVICES, "b/s", service("ClusterIP", FREE_ADDRESS, 81)).await;
+    cluster.write(SERVICES, "a/s", json!({"status": {}})).await;
+    assert_eq!(cluster.served_at(FREE_ADDRESS), ["a"]);
+}
