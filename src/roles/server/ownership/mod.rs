@@ -1,6 +1,6 @@
 //! The admission plug-in that writes the [record of ownership](crate::model::ownership).
 //!
-//! The next record follows from the stored one alone, so nothing that a client sends in the annotation counts,
+//! The next record follows from stored objects, so nothing that a client sends in the annotation counts,
 //! through whichever subresource. It is defined here because the API server does not know the ingress.
 
 mod routes;

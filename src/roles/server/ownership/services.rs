@@ -112,7 +112,7 @@ impl Write {
             || (after.published != before.published && !is_checked)
     }
 
-    /// Whether the Service is served in spite of a conflict, because it was before or has been assigned there.
+    /// Whether the Service is served despite a conflict, because it was before or has been assigned there.
     fn keeps(&self, conflict: &Conflict, before: &Frontends, after: &Frontends) -> bool {
         let address = conflict.address;
         let was_served = before.has(address, conflict.port.as_ref());
