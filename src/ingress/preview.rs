@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::control::{check_backend, default_class, service_backends};
+use super::filters::TraefikRouter;
 use super::node::{Classes, Translation, class_name, translate_with_middlewares};
 use super::table::budget::object_charge;
-use super::table::{ObjectName, References, Router, Source};
-use super::traefik::{self, IngressRoute, Middlewares, translate_ingress_route};
+use super::table::{ObjectName, References, Router, SecretHandle, Source};
+use super::traefik::{self, IngressRoute, Lookups, Middlewares, translate_ingress_route};
 use super::{acme, gateway};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
 use crate::model::migration::{Finding, Findings, Inventory, ObjectId};
@@ -29,9 +31,11 @@ const OTHER_CONTROLLER: &str = "Keep its controller; or give it the class cluste
 struct Preview<'a> {
     objects: &'a Inventory,
     classes: Classes,
-    middlewares: Middlewares,
+    lookups: Lookups,
     /// Has the routes of all objects, to find those that hide each other.
     router: Router,
+    /// Whether there are objects or definitions of Traefik.
+    had_traefik: bool,
     has_cert_manager: bool,
     /// The Secrets that cert-manager's Certificates name.
     issued: BTreeSet<ObjectName>,
@@ -69,6 +73,11 @@ pub(crate) fn check(objects: &Inventory, findings: &mut Findings) {
     gateway::preview::check(objects, &|secret| preview.check_secret(secret), findings);
 }
 
+fn id_of(source: &Source) -> ObjectId {
+    let group = if source.kind == traefik::ROUTE_KIND { traefik::GROUP } else { NETWORKING };
+    ObjectId::new(group, source.kind, &source.namespace, &source.name)
+}
+
 impl<'a> Preview<'a> {
     fn new(objects: &'a Inventory) -> Self {
         let mut classes = objects.cache::<IngressClass>().list("");
@@ -84,7 +93,13 @@ impl<'a> Preview<'a> {
         Self {
             objects,
             classes: Classes::new(classes.iter().map(Arc::as_ref)),
-            middlewares: Middlewares::new(objects.cache()),
+            lookups: Lookups {
+                middlewares: Middlewares::new(objects.cache()),
+                services: Some(objects.cache()),
+            },
+            had_traefik: objects
+                .ids()
+                .any(|id| id.group == traefik::GROUP || id.name.ends_with(traefik::GROUP)),
             router: Router::default(),
             has_cert_manager: definition.is_some(),
             issued: issued.collect(),
@@ -99,14 +114,10 @@ impl<'a> Preview<'a> {
         }
 
         let references = References::default();
-        let translation = translate_with_middlewares(
-            ingress,
-            &self.middlewares,
-            &references,
-            &mut object_charge(),
-        );
+        let translation =
+            translate_with_middlewares(ingress, &self.lookups, &references, &mut object_charge());
 
-        let mut findings = Vec::new();
+        let mut findings = Vec::from_iter(self.check_missing_class(ingress));
         if acme::is_requested(ingress) {
             let step = "Set acme-server on the masters, and delete a copied Secret after the switch \
                         (docs/acme.md).";
@@ -129,6 +140,25 @@ impl<'a> Preview<'a> {
         findings
     }
 
+    /// Traefik has served an Ingress without a class, which here gets the behaviour of ingress-nginx.
+    fn check_missing_class(&self, ingress: &Ingress) -> Option<Finding> {
+        let was_traefiks =
+            self.had_traefik || TraefikRouter::read(ingress, &mut Vec::new()).is_some();
+
+        let reason = "without a class, it gets ingress-nginx's redirect to HTTPS, default backend \
+                      and other defaults in place of Traefik's";
+        let step = "Set ingressClassName: traefik (docs/traefik.md#annotations-of-ingresses).";
+        (was_traefiks && class_name(ingress).is_none()).then(|| NeedsStep.because(reason, step))
+    }
+
+    /// Fills in a TLS Secret, so that the table can tell which hosts have a certificate.
+    fn load_certificate(&self, handle: &SecretHandle) -> Option<()> {
+        let object = self.objects.find("", "Secret", &handle.name.namespace, &handle.name.name)?;
+        let data = Secret::from_value(object.clone()).ok()?.data?;
+        handle.set_data(Some(data.into_iter().map(|(key, value)| (key, value.0)).collect()));
+        Some(())
+    }
+
     fn check_ingress_route(&self, route: &IngressRoute) -> Vec<Finding> {
         if !self.classes.replaces_traefik() || !route.has_our_class() {
             return vec![NeedsStep.because("it is left to your own Traefik", OTHER_CONTROLLER)];
@@ -136,7 +166,7 @@ impl<'a> Preview<'a> {
 
         let references = References::default();
         let translation =
-            translate_ingress_route(route, &self.middlewares, &references, &mut object_charge());
+            translate_ingress_route(route, &self.lookups, &references, &mut object_charge());
 
         let secrets = references.secrets();
         let mut findings: Vec<Finding> =
@@ -164,6 +194,9 @@ impl<'a> Preview<'a> {
                 return vec![CannotMove.because(error.to_string(), step)];
             }
         };
+        for offer in &routes.certificates {
+            self.load_certificate(&offer.secret);
+        }
         self.router.update(vec![(source, Some(routes))]);
 
         let warnings = warnings.into_iter().chain(middleware_warnings);
@@ -172,12 +205,14 @@ impl<'a> Preview<'a> {
 
     fn add_conflicts(&self, findings: &mut Findings) {
         for conflict in self.router.table().conflicts() {
-            let Source { kind, namespace, name } = conflict.source;
-            let group = if kind == traefik::ROUTE_KIND { traefik::GROUP } else { NETWORKING };
-
             let step = "Give each host and path to one object (docs/ingress.md#hosts-that-namespaces-share).";
             let finding = NeedsStep.because(conflict.message, step);
-            findings.add(&ObjectId::new(group, kind, &namespace, &name), [finding]);
+            findings.add(&id_of(&conflict.source), [finding]);
+        }
+
+        for (source, message) in self.router.table().traefik_differences() {
+            let step = "Change it, or accept the difference (docs/traefik.md#differences).";
+            findings.add(&id_of(&source), [NeedsStep.because(message, step)]);
         }
     }
 
@@ -203,8 +238,13 @@ impl<'a> Preview<'a> {
     fn check_middleware(&self, id: &ObjectId) -> Vec<Finding> {
         let user = ObjectName::new(&id.namespace, &id.name);
         let references = References::default();
-        let chain =
-            self.middlewares.for_annotation(&id.name, &user, &references, &mut object_charge());
+        let name = format!("{}-{}@kubernetescrd", id.namespace, id.name);
+        let chain = self.lookups.middlewares.for_annotation(
+            &name,
+            &user,
+            &references,
+            &mut object_charge(),
+        );
 
         let warnings = chain.map_or_else(|error| vec![error.to_string()], |chain| chain.warnings);
         warnings.into_iter().map(|warning| NeedsStep.because(warning, CHANGE_ROUTE)).collect()

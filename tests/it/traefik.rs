@@ -53,6 +53,9 @@ fn the_objects_of_traefik_are_served_until_traefik_is_installed() {
         checks_passwords(&cluster);
         asks_an_authentication_service(&cluster);
         applies_middlewares_to_an_ingress(&cluster);
+        follows_the_annotations_of_a_service(&cluster);
+        keeps_a_displaced_guard(&cluster);
+        matches_headers_of_the_proxy(&cluster);
         keeps_a_host_with_its_first_namespace(&cluster);
         reports_missing_objects(&cluster);
         gives_way_to_traefik(&cluster);
@@ -157,10 +160,65 @@ fn applies_middlewares_to_an_ingress(cluster: &Cluster) {
 
     let url = "http://annotated.test/app/a";
     assert_eq!(wait_for_backend(url, "web").json()["uri"], "/a");
+    assert_eq!(curl("http://annotated.test/app/a/%2e", &[]).status, 400);
 
     cluster.apply(&[object("Middleware", "app", json!({"digestAuth": {"secret": "users"}}))]);
     wait_for_status(url, &[], 503);
     cluster.wait_for_event("annotated", "digestAuth is not supported");
+}
+
+fn follows_the_annotations_of_a_service(cluster: &Cluster) {
+    let _ash = cluster.backend("ash");
+    let url = "http://ash.test/";
+    let allow = |range: &str| {
+        object("Middleware", "office", json!({"ipAllowList": {"sourceRange": [range]}}))
+    };
+    cluster.apply(&[allow("203.0.113.0/24"), ingress("ash", "ash.test", "/", "ash")]);
+    wait_for_backend(url, "ash");
+
+    let prefix = "traefik.ingress.kubernetes.io/service";
+    cluster.ctl(&format!(
+        "annotate service ash {prefix}.middlewares=default-office@kubernetescrd \
+         {prefix}.passhostheader=false {prefix}.sticky.cookie.name=seat"
+    ));
+    wait_for_status(url, &[], 403);
+
+    cluster.apply(&[allow("0.0.0.0/0")]);
+    let reply = wait_for_backend(url, "ash");
+    let headers = &reply.json()["headers"];
+    headers["host"].as_str().unwrap().parse::<std::net::SocketAddr>().unwrap();
+    assert_eq!(headers["x-forwarded-host"], "ash.test");
+
+    let (cookie, attributes) = reply.header("set-cookie").unwrap().split_once("; ").unwrap();
+    assert!(cookie.starts_with("seat=") && attributes == "Path=/", "{cookie}; {attributes}");
+    assert_eq!(curl(url, &["-b", cookie]).header("set-cookie"), None);
+}
+
+fn keeps_a_displaced_guard(cluster: &Cluster) {
+    let mut wide = route("wide", &[]);
+    wide["spec"]["routes"][0]["match"] = json!("HostRegexp(`^basic`) && Path(`/health`)");
+    cluster.apply(&[wide]);
+
+    let url = "http://basic.test/health";
+    let event = cluster.wait_for_event("wide", "guards and redirects of IngressRoute basic");
+    assert_eq!(event["involvedObject"]["uid"], cluster.get("ingressroute wide")["metadata"]["uid"]);
+    assert_eq!(curl(url, &[]).status, 401);
+    assert_eq!(curl(url, &["-u", "bob:a:b"]).status, 200);
+
+    cluster.ctl("annotate ingressroute basic clusterd.io/strict-traefik=true");
+    wait_for_backend(url, "web");
+    assert_eq!(curl("http://basic.test//%68ealth", &["--path-as-is"]).json()["uri"], "/health");
+    assert_eq!(curl("http://basic.test/health/.", &["--path-as-is"]).status, 400);
+}
+
+fn matches_headers_of_the_proxy(cluster: &Cluster) {
+    let mut plain = route("proto", &[]);
+    plain["spec"]["routes"][0]["match"] =
+        json!("Host(`proto.test`) && Header(`X-Forwarded-Proto`, `http`) && ClientIP(`0.0.0.0/0`)");
+    cluster.apply(&[plain]);
+
+    wait_for_backend("http://proto.test/", "web");
+    assert_eq!(curl("https://proto.test/", &["-k", "-H", "X-Forwarded-Proto: http"]).status, 404);
 }
 
 fn keeps_a_host_with_its_first_namespace(cluster: &Cluster) {

@@ -12,12 +12,15 @@ use super::port_conflicts::port_owner;
 use super::{Caches, get_secret};
 use crate::client::SharedClient;
 use crate::ingress::acme;
-use crate::ingress::filters::parse_annotations;
+use crate::ingress::filters::{auth_secret_name, parse_annotations};
+pub(crate) use crate::ingress::node::service_backends;
+use crate::ingress::table::budget::object_charge;
 use crate::ingress::table::{References, SecretData, parse_certificate};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, SERVING_LABEL};
 use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::blocking::run_in_place;
 
 /// The content of a warning event.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -65,13 +68,6 @@ pub(super) fn reachable_nodes(
         Problem::new("PortConflict", message)
     });
     (nodes, problem)
-}
-
-pub(crate) fn service_backends(ingress: &Ingress) -> impl Iterator<Item = &IngressServiceBackend> {
-    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-    let paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths);
-    let default = ingress.spec.iter().filter_map(|spec| spec.default_backend.as_ref());
-    paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref())
 }
 
 pub(crate) fn check_backend(
@@ -137,8 +133,13 @@ impl ReferenceCheck<'_> {
             problems.extend(self.check_tls_secret(ingress, name, secret));
         }
 
-        let annotations = parse_annotations(ingress, &References::default());
-        if let Some(name) = annotations.auth_secret() {
+        let annotations = auth_secret_name(ingress).and_then(|_| {
+            let references = References::default();
+            run_in_place(|| parse_annotations(ingress, &references, &mut object_charge())).ok()
+        });
+        if let Some(annotations) = annotations
+            && let Some(name) = annotations.auth_secret()
+        {
             let data = self.read_secret(namespace, &name.name).await?.map(secret_data);
             let message = annotations.check_auth_secret(data.as_ref());
             problems.extend(message.map(|message| Problem::new("InvalidAuthSecret", message)));

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use http::{HeaderMap, HeaderValue};
 use jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
 
 use super::headers;
 
@@ -44,11 +45,59 @@ pub(crate) struct CookieAffinity {
     /// Further attributes, each with its leading `; `.
     pub(super) attributes: String,
     pub(super) expires_seconds: Option<u32>,
-    pub(super) is_always_secure: bool,
+    /// By default, the cookie is secure if the request is.
+    pub(super) is_secure: Option<bool>,
+    pub(super) is_http_only: bool,
     /// Whether sessions stay on their endpoint when endpoints are added.
     pub(super) is_persistent: bool,
     /// Whether a session moves to the endpoint that answered after its own failed.
     pub(super) changes_on_failure: bool,
+}
+
+/// The cookie of a Service in Traefik.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct StickyCookie {
+    pub(crate) name: String,
+    pub(crate) path: String,
+    pub(crate) domain: String,
+    pub(crate) same_site: String,
+    pub(crate) max_age: i64,
+    pub(crate) secure: bool,
+    pub(crate) http_only: bool,
+}
+
+impl StickyCookie {
+    /// `None` if a cookie cannot have this name, path or domain.
+    pub(super) fn affinity(&self, service: &str) -> Option<CookieAffinity> {
+        let name = match self.name.as_str() {
+            "" => format!("_{:05x}", stable_hash(service.as_bytes()) >> 44),
+            name => headers::parse_name(name).ok().map(|_| name.to_owned())?,
+        };
+        let mut texts = self.path.bytes().chain(self.domain.bytes());
+        if !texts.all(|byte| byte.is_ascii_graphic() && byte != b';') {
+            return None;
+        }
+
+        let mut same_site = ["None", "Lax", "Strict"].into_iter();
+        let same_site = same_site.find(|value| value.eq_ignore_ascii_case(&self.same_site));
+        let attributes = [
+            (!self.domain.is_empty()).then(|| format!("; Domain={}", self.domain)),
+            (self.max_age != 0).then(|| format!("; Max-Age={}", self.max_age.max(0))),
+            same_site.map(|value| format!("; SameSite={value}")),
+        ];
+
+        Some(CookieAffinity {
+            name,
+            path: if self.path.is_empty() { "/".to_owned() } else { self.path.clone() },
+            attributes: attributes.into_iter().flatten().collect(),
+            expires_seconds: None,
+            is_secure: Some(self.secure),
+            is_http_only: self.http_only,
+            is_persistent: true,
+            changes_on_failure: true,
+        })
+    }
 }
 
 /// The content of the cookie. The key is an endpoint's ID, or a random key for [`endpoint_for_key`].
@@ -117,8 +166,9 @@ impl Session {
             cookie += &expiry.strftime("; Expires=%a, %d %b %Y %H:%M:%S GMT").to_string();
         }
 
-        let secure = if self.https || affinity.is_always_secure { "; Secure" } else { "" };
-        cookie += &format!("; Path={}{}{secure}; HttpOnly", affinity.path, affinity.attributes);
+        let secure = if affinity.is_secure.unwrap_or(self.https) { "; Secure" } else { "" };
+        let http_only = if affinity.is_http_only { "; HttpOnly" } else { "" };
+        cookie += &format!("; Path={}{}{secure}{http_only}", affinity.path, affinity.attributes);
         HeaderValue::try_from(cookie).ok()
     }
 }

@@ -17,6 +17,7 @@ mod middlewares;
 mod password_hash;
 mod rate_limit;
 mod redirect;
+mod request_info;
 mod response_rewrite;
 mod rewrite;
 mod settings;
@@ -25,7 +26,7 @@ mod snippet;
 mod tests;
 mod variables;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
@@ -34,10 +35,11 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 
 use self::access::AccessControl;
+pub(crate) use self::affinity::StickyCookie;
 use self::affinity::{CookieAffinity, Session};
 pub(crate) use self::annotations::{
-    ParsedAnnotations, annotation_cost, auth_secret_name, middleware_names, parse_annotations,
-    server_aliases,
+    ParsedAnnotations, STRICT_TRAEFIK, TraefikRouter, auth_secret_name, middleware_names,
+    parse_annotations, parse_bool, server_aliases, traefik_annotations, traefik_timeouts,
 };
 use self::basic_auth::PasswordChecker;
 use self::canary::Canary;
@@ -51,6 +53,7 @@ pub(crate) use self::middlewares::{Chain, MiddlewareError, MiddlewareUse};
 use self::rate_limit::{ClientCounters, ConnectionPermit, RateLimit};
 use self::redirect::TemplateRedirect;
 pub(crate) use self::redirect::{Redirect, redirect_to_https};
+pub(crate) use self::request_info::RequestInfo;
 use self::response_rewrite::{LocationRewrite, ResponseRewrite};
 use self::rewrite::TemplateRewrite;
 pub(crate) use self::rewrite::{PathModifier, UrlRewrite};
@@ -59,27 +62,6 @@ use self::snippet::Snippet;
 use self::variables::Template;
 use super::proxy::AddressGuard;
 use super::table::PathMatch;
-
-/// What the proxy knows about a request besides its head.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RequestInfo<'a> {
-    /// The client's address, after the PROXY protocol and trusted forwarded headers.
-    pub(crate) client: IpAddr,
-    /// Whether the client used TLS, to this node or to a trusted proxy.
-    pub(crate) https: bool,
-    /// In lower case and without a port.
-    pub(crate) host: &'a str,
-    /// The listener's port.
-    pub(crate) port: u16,
-    /// The port for redirects to HTTPS.
-    pub(crate) https_port: u16,
-}
-
-impl RequestInfo<'_> {
-    fn scheme(&self) -> &'static str {
-        if self.https { "https" } else { "http" }
-    }
-}
 
 /// The state that all routes of a node share. It outlives changes of the routes.
 pub(crate) struct FilterState {
@@ -162,6 +144,25 @@ impl Filters {
         })
     }
 
+    pub(crate) fn refuses_or_redirects(&self) -> bool {
+        let mut rules = self.rules.as_deref().unwrap_or_default().iter();
+        self.restricts_access()
+            || rules.any(|rule| match rule {
+                FilterRule::Redirect(_)
+                | FilterRule::TemplateRedirect(_)
+                | FilterRule::Snippet(..) => true,
+                FilterRule::Middleware(step) => step.redirects(),
+                _ => false,
+            })
+    }
+
+    /// Appends the sticky cookie of a Service. `None` if the cookie is invalid.
+    pub(crate) fn with_cookie(&self, cookie: &StickyCookie, service: &str) -> Option<Self> {
+        let mut rules = self.rules.as_deref().unwrap_or_default().to_vec();
+        rules.push(FilterRule::CookieAffinity(Arc::new(cookie.affinity(service)?)));
+        Some(Self::new(self.settings, rules))
+    }
+
     /// Estimates the memory of the rules, without the parts that the paths of an Ingress share.
     fn unshared_bytes(&self) -> usize {
         let rules = self.rules.as_deref().unwrap_or_default();
@@ -227,6 +228,7 @@ struct ExchangeState {
     session: Option<Session>,
     hash_key: Option<u64>,
     connection: Option<ConnectionPermit>,
+    chain: middlewares::ChainState,
     response_edits: Vec<ResponseEdit>,
     rewritten_target: Option<Uri>,
     skips_access_log: bool,
@@ -280,6 +282,11 @@ impl ExchangeState {
                     request.uri = target;
                 }
             }
+        }
+
+        if headers::is_over_limit(&request.headers, &self.response_edits) {
+            self.response_edits.clear();
+            return Err(error_response(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
         }
         Ok(())
     }

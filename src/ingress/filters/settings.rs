@@ -40,4 +40,30 @@ pub(crate) struct RouteSettings {
     /// Whether requests go to the Service's cluster IP instead of its endpoints.
     pub(crate) use_cluster_address: bool,
     pub(crate) skip_access_log: bool,
+    /// Whether the Host header names the endpoint, and not what the client asked for.
+    pub(crate) names_endpoint_as_host: bool,
+}
+
+impl RouteSettings {
+    /// Adds the settings that one backend of the route can have.
+    pub(crate) fn with(&self, backend: &Self) -> Self {
+        Self {
+            protocol: self.protocol.or(backend.protocol),
+            body_bytes_max: self.body_bytes_max.into_iter().chain(backend.body_bytes_max).min(),
+            use_cluster_address: self.use_cluster_address || backend.use_cluster_address,
+            names_endpoint_as_host: backend.names_endpoint_as_host,
+            ..*self
+        }
+    }
+
+    /// Replaces the default timeouts. Traefik waits for a quiet backend without a limit; ours frees the
+    /// connections of peers that have vanished.
+    pub(crate) fn waiting_like_traefik(self) -> Self {
+        let day = Some(Duration::from_secs(24 * 3600));
+        Self {
+            send_timeout: self.send_timeout.or(day),
+            read_timeout: self.read_timeout.or(day),
+            ..self
+        }
+    }
 }

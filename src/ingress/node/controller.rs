@@ -1,7 +1,7 @@
 //! The node's control loop: decides whether the node serves, and keeps the routes of Ingresses and
 //! IngressRoutes current.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,20 +11,21 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::NodeContext;
 use super::classes::Classes;
+use super::permission;
 use super::routed::Routed;
 use super::secrets::SecretWatches;
-use super::translate::INGRESS_KIND;
-use crate::ingress::filters::middleware_names;
+use super::translate::{INGRESS_KIND, service_backends};
+use crate::ingress::filters::{middleware_names, traefik_annotations};
 use crate::ingress::gateway;
 use crate::ingress::table::{
     Backlog, RETRY_INTERVAL, Router, Source, Translated, creation_seconds,
 };
-use crate::ingress::traefik::{self, Middlewares, ROUTE_KIND};
+use crate::ingress::traefik::{self, Lookups, ROUTE_KIND};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
@@ -40,11 +41,18 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 struct PendingChanges {
     sources: Mutex<BTreeSet<Source>>,
     has_changed_middlewares: AtomicBool,
+    /// The names of the Services whose settings for Traefik may have changed, by namespace.
+    services: Mutex<BTreeMap<String, BTreeSet<String>>>,
     ingress_changed: Notify,
     classes_or_nodes_changed: Notify,
 }
 
 impl PendingChanges {
+    fn add_service(&self, service: &Service) {
+        let mut services = self.services.lock();
+        services.entry(service.namespace().into()).or_default().insert(service.name().into());
+    }
+
     fn mark(&self, sources: impl IntoIterator<Item = Source>) {
         self.sources.lock().extend(sources);
         self.ingress_changed.notify_one();
@@ -65,6 +73,7 @@ struct Controller {
     ingresses: Informer<Ingress>,
     classes: Informer<IngressClass>,
     nodes: Informer<Node>,
+    services: Informer<Service>,
     pending: Arc<PendingChanges>,
 }
 
@@ -78,6 +87,7 @@ pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) 
         ingresses: context.informers.optional(),
         classes: context.informers.optional(),
         nodes: context.informers.of(),
+        services: context.informers.of(),
         pending: Arc::default(),
     });
     tasks.spawn_loop("ingress routes", RESTART, move || controller.clone().run());
@@ -105,11 +115,16 @@ impl Controller {
         self.classes.synced().await;
         self.nodes.synced().await;
         self.ingresses.synced().await;
-        self.context.informers.of::<Service>().synced().await;
+        self.services.synced().await;
         self.context.informers.of::<EndpointSlice>().synced().await;
 
         loop {
             if let Some(classes) = self.served_classes() {
+                if permission::is_missing(self.context.informers.client()).await {
+                    tracing::info!("waiting for the ClusterRoleBinding clusterd:ingress-routes");
+                    tokio::time::sleep(permission::RETRY).await;
+                    continue;
+                }
                 self.serve(classes).await?;
             }
 
@@ -142,7 +157,9 @@ impl Controller {
         let mut gateways =
             gateway::start_node(self.router.clone(), self.context.node_ips, client, &tasks);
 
-        let traefik = traefik::Caches::start(self.context.informers.client(), &tasks);
+        let replaces_traefik = watch::Sender::new(classes.replaces_traefik());
+        let client = self.context.informers.client();
+        let traefik = traefik::Caches::start_on_node(client, replaces_traefik.subscribe(), &tasks);
         tokio::time::timeout(LOAD_TIMEOUT, traefik.synced()).await.ok();
         let _traefik_subscriptions = self.subscribe_to_traefik(&traefik);
         let _subscription = self.subscribe_to_ingresses();
@@ -178,6 +195,7 @@ impl Controller {
                 () = self.pending.classes_or_nodes_changed.notified() => {
                     let Some(current) = self.served_classes() else { break };
                     if current != served.classes {
+                        replaces_traefik.send_replace(current.replaces_traefik());
                         served.classes = current;
                         self.mark_all(&served.traefik);
                     }
@@ -218,10 +236,18 @@ impl Controller {
         })
     }
 
-    fn subscribe_to_traefik(&self, traefik: &traefik::Caches) -> [Subscription; 2] {
+    fn subscribe_to_traefik(&self, traefik: &traefik::Caches) -> [Subscription; 3] {
+        let on_service = self.pending.clone();
         let on_route = self.pending.clone();
         let on_middleware = self.pending.clone();
         [
+            self.services.subscribe(move |event| {
+                let versions = event.old.zip(event.new);
+                if !versions.is_some_and(|(old, new)| traefik::has_same_settings(old, new)) {
+                    event.newest().into_iter().for_each(|service| on_service.add_service(service));
+                    on_service.ingress_changed.notify_one();
+                }
+            }),
             traefik.on_route_change(move |key| on_route.mark([source_of(ROUTE_KIND, &key)])),
             traefik.on_middleware_change(move |_| {
                 on_middleware.has_changed_middlewares.store(true, Ordering::Relaxed);
@@ -248,6 +274,23 @@ impl Controller {
         ingresses.chain(routes.iter().map(|it| source_of(ROUTE_KIND, &it.key()))).collect()
     }
 
+    /// Returns the objects that name a changed Service.
+    fn take_service_users(&self, traefik: &traefik::Caches) -> Vec<Source> {
+        let changed = std::mem::take(&mut *self.pending.services.lock());
+
+        let mut users = Vec::new();
+        for (namespace, names) in changed {
+            let mut ingresses = self.ingresses.list(&namespace);
+            ingresses.retain(|it| service_backends(it).any(|it| names.contains(&it.name)));
+            users.extend(ingresses.iter().map(|it| source_of(INGRESS_KIND, &it.key())));
+
+            let mut routes = traefik.routes.list(&namespace);
+            routes.retain(|route| route.service_names().any(|name| names.contains(name)));
+            users.extend(routes.iter().map(|it| source_of(ROUTE_KIND, &it.key())));
+        }
+        users
+    }
+
     /// Adds the changed objects to the backlog, and gives each namespace in it one turn.
     async fn apply_changes(
         self: &Arc<Self>,
@@ -257,7 +300,14 @@ impl Controller {
         let mut sources = std::mem::take(&mut *self.pending.sources.lock());
         if self.pending.has_changed_middlewares.swap(false, Ordering::Relaxed) {
             sources.extend(self.middleware_users(&served.traefik));
+            for service in self.services.list("") {
+                if traefik_annotations(service.metadata.annotations.as_ref()).next().is_some() {
+                    self.pending.add_service(&service);
+                }
+            }
         }
+        sources.extend(self.take_service_users(&served.traefik));
+
         if backlog.is_empty() {
             let retries = self.router.ledger().worth_retrying();
             sources.extend(retries.into_iter().filter(is_translated_here));
@@ -310,13 +360,15 @@ impl Controller {
             return Translated { change: Some((source, None)), spent: 0 };
         };
 
-        let middlewares = match served.classes.replaces_traefik() {
-            true => served.traefik.middlewares(),
-            false => Middlewares::default(),
-        };
+        let mut lookups = Lookups::default();
+        if served.classes.replaces_traefik() {
+            lookups.middlewares = served.traefik.middlewares();
+            lookups.services = Some(self.services.clone());
+        }
+
         let mut charge = ledger.open(&source);
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            object.translate(&middlewares, self.router.references(), &mut charge)
+            object.translate(&lookups, self.router.references(), &mut charge)
         }));
         let spent = charge.amount();
         let Ok(translation) = outcome else {

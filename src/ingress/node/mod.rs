@@ -8,6 +8,7 @@ mod budget_tests;
 mod classes;
 mod controller;
 mod endpoints;
+mod permission;
 mod port_events;
 mod route_events;
 mod routed;
@@ -22,7 +23,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use self::classes::{Classes, class_name, is_ours};
-pub(crate) use self::translate::{Translation, translate_with_middlewares};
+pub(crate) use self::translate::{Translation, service_backends, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};

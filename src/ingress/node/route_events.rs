@@ -99,6 +99,11 @@ fn find_problems(router: &Router) -> Vec<Problem> {
     }
 
     let table = Arc::clone(&router.table());
+    for (source, message) in table.traefik_differences() {
+        let uid = router.uid_of(&source);
+        problems.push(Problem { source, uid, reason: "TraefikDifference", message });
+    }
+
     for conflict in table.conflicts() {
         let message = conflict.message;
         problems.push(Problem {

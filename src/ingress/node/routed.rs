@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::translate::{Translation, refusing_routes, translate_with_middlewares};
 use crate::ingress::table::{References, RouteSet, Warnings};
-use crate::ingress::traefik::{self, IngressRoute, Middlewares, translate_ingress_route};
+use crate::ingress::traefik::{self, IngressRoute, Lookups, translate_ingress_route};
 use crate::stdx::budget::{Charge, Exceeded};
 
 pub(super) enum Routed {
@@ -25,13 +25,13 @@ impl Routed {
 
     pub(super) fn translate(
         &self,
-        middlewares: &Middlewares,
+        lookups: &Lookups,
         references: &References,
         charge: &mut Charge,
     ) -> Result<Translation, Exceeded> {
         match self {
-            Self::Ingress(it) => translate_with_middlewares(it, middlewares, references, charge),
-            Self::IngressRoute(it) => translate_ingress_route(it, middlewares, references, charge),
+            Self::Ingress(it) => translate_with_middlewares(it, lookups, references, charge),
+            Self::IngressRoute(it) => translate_ingress_route(it, lookups, references, charge),
         }
     }
 

@@ -52,7 +52,8 @@ impl Fixture {
 
     fn find(&self, host: &str, path: &str) -> Option<(Arc<Route>, Option<Arc<Route>>)> {
         let (listener, method, headers) = (Listener::HTTP, &Method::GET, &HeaderMap::new());
-        let request = RouteRequest { listener, host, path, query: None, method, headers };
+        let origin = crate::ingress::table::Origin::default();
+        let request = RouteRequest { listener, host, path, query: None, method, headers, origin };
         self.router.table().find(&request).map(|it| (it.route.clone(), it.canary.cloned()))
     }
 

@@ -6,22 +6,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::StatusCode;
-use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
+use k8s_openapi::api::networking::v1::{
+    HTTPIngressPath, Ingress, IngressBackend, IngressServiceBackend, IngressSpec,
+};
 
 use super::classes::{NGINX_CLASS_NAME, class_name};
 use crate::ingress::acme;
-use crate::ingress::claims::Stamps;
+use crate::ingress::claims;
 use crate::ingress::filters::{
-    Filters, ParsedAnnotations, annotation_cost, middleware_names, parse_annotations,
+    Filters, ParsedAnnotations, TraefikRouter, middleware_names, parse_annotations,
 };
-use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES};
+use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES, object_charge};
 use crate::ingress::table::{
-    Action, Claim, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
-    RouteSet, SecretHandle, ServicePort, Source, WeightedBackend, creation_seconds, literal_start,
+    Action, Claim, EntryPoints, HostCertificate, HostMatch, Listener, ObjectName, PathMatch,
+    References, Route, RouteSet, SecretHandle, ServicePort, Source, TraefikMatch, WeightedBackend,
+    creation_seconds, literal_start,
 };
-use crate::ingress::traefik::{self, Middlewares};
+use crate::ingress::traefik::{BackendBuilder, Lookups};
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::regex::Error as RegexError;
 
 /// The [`Source::kind`] of an Ingress's routes.
 pub(super) const INGRESS_KIND: &str = "Ingress";
@@ -34,7 +38,7 @@ const WARNINGS_MAX: usize = 20;
 pub(crate) struct Translation {
     pub(crate) routes: RouteSet,
     pub(crate) warnings: Vec<String>,
-    /// The warnings that depend on Middlewares, which only nodes look at.
+    /// The warnings that depend on Middlewares and Services, which only nodes look at.
     pub(crate) middleware_warnings: Vec<String>,
 }
 
@@ -44,54 +48,47 @@ pub(crate) fn translate_ingress(
     references: &References,
     charge: &mut Charge,
 ) -> Result<Translation, Exceeded> {
-    translate_with_middlewares(ingress, &Middlewares::default(), references, charge)
+    translate_with_middlewares(ingress, &Lookups::default(), references, charge)
 }
 
 /// Translates an Ingress. Each part is added to `charge` before it is built.
 pub(crate) fn translate_with_middlewares(
     ingress: &Ingress,
-    middlewares: &Middlewares,
+    lookups: &Lookups,
     references: &References,
     charge: &mut Charge,
 ) -> Result<Translation, Exceeded> {
     let Some(spec) = &ingress.spec else { return Ok(Translation::default()) };
 
-    charge.add(ENTRY_BYTES + annotation_cost(ingress))?;
-    let mut annotations = parse_annotations(ingress, references);
+    charge.add(ENTRY_BYTES)?;
+    let mut annotations = parse_annotations(ingress, references, charge)?;
     charge.add_each(annotations.server_aliases.len(), ENTRY_BYTES)?;
 
     let mut middleware_warnings = Vec::new();
     if let Some(names) = middleware_names(ingress.metadata.annotations.as_ref()) {
         let user = ObjectName::new(ingress.namespace(), ingress.name());
-        let mut chain = middlewares.for_annotation(names, &user, references, charge)?;
+        let mut chain = lookups.middlewares.for_annotation(names, &user, references, charge)?;
         middleware_warnings = std::mem::take(&mut chain.warnings);
         annotations.set_middlewares(chain);
-    }
-    if class_name(ingress) == Some(traefik::CLASS_NAME) {
-        annotations.keep_plain_http();
     }
 
     let mut translator = Translator {
         source: Source::new(INGRESS_KIND, ingress.namespace(), ingress.name()),
         created: creation_seconds(&ingress.metadata),
         aliases: annotations.server_aliases.iter().map(|it| HostMatch::ingress(it)).collect(),
+        is_nginx: class_name(ingress) == Some(NGINX_CLASS_NAME),
         annotations,
+        lookups,
         references,
         charge,
         routes: Vec::new(),
         warnings: Vec::new(),
+        middleware_warnings,
     };
 
     let hosts = translator.add_rules(spec)?;
     if let Some(backend) = &spec.default_backend {
-        for host in &hosts {
-            translator.add_routes(host, "/", PathMatch::Fallback, backend)?;
-        }
-        // ingress-nginx sends other hosts to the default backend only if its Ingress has no rules.
-        let is_nginx = class_name(ingress) == Some(NGINX_CLASS_NAME);
-        if hosts.is_empty() || !(is_nginx || hosts.contains(&"")) {
-            translator.add_catch_all(backend, !hosts.is_empty())?;
-        }
+        translator.add_default_backend(backend, &hosts)?;
     }
 
     let mut listeners = LISTENERS.to_vec();
@@ -102,21 +99,23 @@ pub(crate) fn translate_with_middlewares(
 
     let certificates = translator.certificates(spec, &hosts)?;
 
-    let Translator { mut routes, mut warnings, annotations, charge, .. } = translator;
+    let Translator { mut routes, mut warnings, middleware_warnings, annotations, charge, .. } =
+        translator;
     warnings.extend(annotations.warnings);
     routes.extend(acme::challenge_routes(ingress, charge)?);
 
     let mut routes = RouteSet { listeners, certificates, routes };
-    Stamps::of(&ingress.metadata).apply(&mut routes);
+    claims::date_routes(&ingress.metadata, &mut routes);
     Ok(Translation { routes, warnings, middleware_warnings })
 }
 
-/// Returns what stands in for an Ingress that is over a limit. If it restricts access, its paths answer 503,
+/// Returns what stands in for an Ingress that is over a limit. If it may be a guard, its paths answer 503,
 /// because a shorter path of the same backend would otherwise take their requests. That needs one route for
 /// each path, and so less memory than the Ingress itself.
 pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
-    let annotations = parse_annotations(ingress, &References::default());
-    if !annotations.is_protected() || annotations.is_canary() {
+    let annotations = parse_annotations(ingress, &References::default(), &mut object_charge());
+    let router = TraefikRouter::read(ingress, &mut Vec::new());
+    if annotations.is_ok_and(|it| it.is_canary() || !(it.is_protected() || router.is_some())) {
         return None;
     }
 
@@ -127,6 +126,10 @@ pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
         let host = HostMatch::ingress(rule.host.as_deref().unwrap_or_default());
         for path in rule.http.iter().flat_map(|http| &http.paths) {
             let path = PathMatch::string_prefix(literal_start(path_text(path)));
+            let traefik = router.map(|router| {
+                let base = router.for_default_backend("");
+                Box::new(TraefikMatch { priority: i64::MAX, path: path.clone(), ..base })
+            });
             let route = Route::new(
                 source.clone(),
                 created,
@@ -136,11 +139,24 @@ pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
                 path,
                 unavailable(),
             );
-            set.routes.push(Arc::new(Route { claim: Claim::since(Claim::LAST), ..route }));
+            let claim = Claim::since(Claim::LAST);
+            set.routes.push(Arc::new(Route {
+                claim,
+                traefik,
+                filters: Filters::denying(),
+                ..route
+            }));
         }
     }
 
     Some(set)
+}
+
+pub(crate) fn service_backends(ingress: &Ingress) -> impl Iterator<Item = &IngressServiceBackend> {
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    let paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths);
+    let default = ingress.spec.iter().filter_map(|spec| spec.default_backend.as_ref());
+    paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref())
 }
 
 fn path_text(path: &HTTPIngressPath) -> &str {
@@ -157,10 +173,13 @@ struct Translator<'a> {
     created: i64,
     annotations: ParsedAnnotations,
     aliases: Vec<HostMatch>,
+    is_nginx: bool,
+    lookups: &'a Lookups,
     references: &'a References,
     charge: &'a mut Charge,
     routes: Vec<Arc<Route>>,
     warnings: Vec<String>,
+    middleware_warnings: Vec<String>,
 }
 
 impl Translator<'_> {
@@ -223,7 +242,41 @@ impl Translator<'_> {
             "Prefix" => PathMatch::prefix(text),
             _ => PathMatch::string_prefix(text),
         };
-        self.add_routes(host, text, declared, &path.backend)
+
+        let router = self.annotations.traefik;
+        let traefik = match router.map(|it| it.for_path(host, path, self.charge)).transpose() {
+            Ok(traefik) => traefik,
+            Err(RegexError::TooLarge(exceeded)) => return Err(exceeded),
+            Err(error) => {
+                self.warn(format!("The path {text:.200} is not served: {error}"));
+                let entry_points = EntryPoints::default();
+                router.map(|it| TraefikMatch { entry_points, ..it.for_default_backend(host) })
+            }
+        };
+        self.add_routes(host, text, declared, traefik, &path.backend)
+    }
+
+    fn add_default_backend(
+        &mut self,
+        backend: &IngressBackend,
+        hosts: &[&str],
+    ) -> Result<(), Exceeded> {
+        let mut router = self.annotations.traefik;
+        if let Some(router) = router.as_mut().filter(|it| it.has_class && !hosts.is_empty()) {
+            router.entry_points = EntryPoints::default();
+            self.warn("As in Traefik, defaultBackend is ignored beside rules; add a path /".into());
+        }
+
+        for host in hosts {
+            let traefik = router.map(|router| router.for_default_backend(host));
+            self.add_routes(host, "/", PathMatch::Fallback, traefik, backend)?;
+        }
+
+        // ingress-nginx sends other hosts to the default backend only if its Ingress has no rules.
+        if hosts.is_empty() || !(self.is_nginx || hosts.contains(&"")) {
+            self.add_catch_all(backend, router, !hosts.is_empty())?;
+        }
+        Ok(())
     }
 
     fn add_routes(
@@ -231,6 +284,7 @@ impl Translator<'_> {
         host: &str,
         text: &str,
         path: PathMatch,
+        mut traefik: Option<TraefikMatch>,
         backend: &IngressBackend,
     ) -> Result<(), Exceeded> {
         self.charge.add(ENTRY_BYTES + host.len() + text.len())?;
@@ -238,30 +292,34 @@ impl Translator<'_> {
         else {
             return Ok(());
         };
-        if path.regex().is_none() && !filters.is_canary() && text.contains(['*', '(', '[', '|']) {
+        if let Some(traefik) = traefik.as_mut().filter(|it| it.path.regex().is_none())
+            && self.annotations.is_pattern(text)
+        {
+            traefik.path = path.clone();
+        }
+
+        let served_path = traefik.as_ref().map_or(&path, |traefik| &traefik.path);
+        if served_path.regex().is_none()
+            && !filters.is_canary()
+            && text.contains(['*', '(', '[', '|'])
+        {
             self.warn(format!(
                 "the path {text:?} is matched literally; a regular expression needs pathType \
                  ImplementationSpecific and the annotation nginx.ingress.kubernetes.io/use-regex"
             ));
         }
 
-        let action = self.action(backend);
+        let action = self.action(backend)?;
         for host in self.with_aliases(host)? {
             let route = self.route(host, path.clone(), filters.clone(), action.clone());
-            self.routes.push(Arc::new(route));
+            self.routes.push(Arc::new(Route { traefik: traefik.clone().map(Box::new), ..route }));
         }
         Ok(())
     }
 
     /// As in ingress-nginx, the backend of the path `/` gets all TLS connections for the rule's host.
     fn add_passthrough(&mut self, spec: &IngressSpec) -> Result<(), Exceeded> {
-        let is_closed = self.annotations.is_protected();
-        if is_closed {
-            let warning = "TLS connections are closed, because access control cannot be applied to \
-                           them with ssl-passthrough; remove one of the two";
-            self.warn(warning.into());
-        }
-
+        let is_private = self.annotations.traefik.is_some_and(|it| !it.entry_points.websecure);
         for rule in spec.rules.iter().flatten() {
             let host = rule.host.as_deref().unwrap_or_default();
             let mut paths = rule.http.iter().flat_map(|http| &http.paths);
@@ -272,8 +330,14 @@ impl Translator<'_> {
                 continue;
             };
 
-            let action =
-                if is_closed { Action::Forward(Vec::new()) } else { self.action(&root.backend) };
+            let mut action = self.action(&root.backend)?;
+            if is_private || self.annotations.is_protected() || action.restricts_access() {
+                let warning = "TLS connections are closed, because access control cannot be \
+                               applied to them with ssl-passthrough; remove one of the two";
+                self.warn(warning.into());
+                action = Action::Forward(Vec::new());
+            }
+
             let filters = self.annotations.passthrough_filters();
             for host in self.with_aliases(host)? {
                 let route =
@@ -287,13 +351,19 @@ impl Translator<'_> {
     }
 
     /// Adds the default backend for all hosts. That of an Ingress without rules takes precedence.
-    fn add_catch_all(&mut self, backend: &IngressBackend, has_rules: bool) -> Result<(), Exceeded> {
+    fn add_catch_all(
+        &mut self,
+        backend: &IngressBackend,
+        router: Option<TraefikRouter>,
+        has_rules: bool,
+    ) -> Result<(), Exceeded> {
         self.charge.add_each(2, ENTRY_BYTES)?;
         let matched = self.annotations.for_path("", "/", PathMatch::Fallback, self.charge)?;
         let Some((path, filters)) = matched else { return Ok(()) };
 
-        let action = self.action(backend);
+        let action = self.action(backend)?;
         let mut route = self.route(HostMatch::Any, path, filters, action);
+        route.traefik = router.map(|router| Box::new(router.for_default_backend("")));
         if has_rules {
             route.created += i64::MAX / 2;
             route.claim.path_since += Claim::LAST;
@@ -302,10 +372,10 @@ impl Translator<'_> {
         Ok(())
     }
 
-    fn action(&mut self, backend: &IngressBackend) -> Action {
+    fn action(&mut self, backend: &IngressBackend) -> Result<Action, Exceeded> {
         let Some(service) = &backend.service else {
             self.warn("a resource backend is not supported and answers 503; use a Service".into());
-            return unavailable();
+            return Ok(unavailable());
         };
 
         let port = service.port.clone().unwrap_or_default();
@@ -314,8 +384,22 @@ impl Translator<'_> {
             None => ServicePort::Number(port.number.and_then(|it| it.try_into().ok()).unwrap_or(0)),
         };
 
-        let backend = Some(self.references.backend(self.object_name(&service.name), port));
-        Action::Forward(vec![WeightedBackend { weight: 1, backend, filters: None }])
+        let backend = self.references.backend(self.object_name(&service.name), port);
+        let builder = BackendBuilder {
+            lookups: self.lookups,
+            backend: &backend,
+            user: self.object_name(&self.source.name),
+            references: self.references,
+            charge: self.charge,
+            warnings: &mut self.middleware_warnings,
+        };
+        let for_traefik = self.annotations.traefik.is_some();
+        let filters = if self.is_nginx { None } else { builder.for_ingress(for_traefik)? };
+
+        // Many paths name the same Service.
+        let mut seen = HashSet::new();
+        self.middleware_warnings.retain(|it| seen.len() < WARNINGS_MAX && seen.insert(it.clone()));
+        Ok(Action::Forward(vec![WeightedBackend { weight: 1, backend: Some(backend), filters }]))
     }
 
     fn certificates(

@@ -124,6 +124,17 @@ impl<'a> Forwarded<'a> {
         }
     }
 
+    /// Returns one header for the rules of routes. As in Traefik, they see only a trusted X-Forwarded-For.
+    pub(super) fn header(&self, wanted: &str, host: Option<&HeaderValue>) -> Option<Vec<u8>> {
+        let mut found = None;
+        self.for_each_header(host, |name, value| {
+            if name == wanted && name != REQUEST_ID && (name != FOR || self.trusted.is_some()) {
+                found = Some(value.to_vec());
+            }
+        });
+        found
+    }
+
     pub(super) fn insert_into(&self, headers: &mut HeaderMap) {
         let host = headers.get(HOST).cloned();
         self.for_each_header(host.as_ref(), |name, value| {

@@ -2,14 +2,14 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use http::header::SERVER;
+use http::header::{HOST, SERVER};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Method, Response, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body::Body;
 
 use super::backend::{self, BackendBody, BackendRequest, Destination};
@@ -23,11 +23,18 @@ use super::tls_policy::required_tls;
 use super::tunnel::Tunnel;
 use super::written_target::WrittenTarget;
 use super::{headers, path, target};
-use crate::ingress::filters::{self, Exchange, Filters, HttpsRedirect, RequestInfo};
-use crate::ingress::table::{Action, Backend, Route, RouteRequest};
+use crate::ingress::filters::{self, Exchange, Filters, RequestInfo};
+use crate::ingress::table::{
+    Action, Backend, Effort, NeedsEffort, Origin, Route, RouteRequest, WeightedBackend,
+};
+use crate::stdx::blocking::run_in_place;
+use crate::stdx::budget::{Tenant, Turns};
 
 /// The maximum length of the path and query. A longer one gets a 414.
 const URI_BYTES_MAX: usize = 16 * 1024;
+
+/// The threads for searches that are too long for an async one. No namespace gets both.
+static LONG_SEARCHES: LazyLock<Turns> = LazyLock::new(|| Turns::new(2));
 
 /// Why a request is answered without a backend.
 enum LocalAnswer {
@@ -45,6 +52,49 @@ impl From<Failure> for LocalAnswer {
 impl From<Response<Bytes>> for LocalAnswer {
     fn from(response: Response<Bytes>) -> Self {
         Self::Response(Box::new(response))
+    }
+}
+
+/// What selects the route of a request.
+struct Lookup<'a> {
+    client: &'a Client,
+    request: &'a Parts,
+    info: &'a RequestInfo<'a>,
+    forwarded: &'a Forwarded<'a>,
+    upgrade: Option<&'a HeaderValue>,
+}
+
+/// What the table has for a request.
+struct Found {
+    route: Arc<Route>,
+    canary: Option<Arc<Route>>,
+    displaced: Option<Box<Displaced>>,
+}
+
+/// A route that has lost a request to Traefik's order, and still refuses or redirects it as before.
+struct Displaced {
+    filters: Arc<Filters>,
+    redirects_to_https: bool,
+    /// A copy, so that neither route sees what the other changes.
+    request: Parts,
+}
+
+impl Displaced {
+    async fn check(
+        mut self: Box<Self>,
+        client: &Client,
+        info: &RequestInfo<'_>,
+        forwarded: &Forwarded<'_>,
+    ) -> Result<(), Response<Bytes>> {
+        if self.redirects_to_https {
+            let target = self.request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+            return Err(filters::redirect_to_https(target, info));
+        }
+
+        if self.filters.refuses_or_redirects() {
+            run_filters(client, &self.filters, &mut self.request, info, Some(forwarded)).await?;
+        }
+        Ok(())
     }
 }
 
@@ -84,7 +134,12 @@ pub(super) async fn handle(
     };
 
     let responder = record.endpoint.filter(|_| record.failure.is_none());
-    for exchange in [&record.route_exchange, &record.backend_exchange].into_iter().flatten() {
+    let mut exchanges = [&record.route_exchange, &record.backend_exchange];
+    if record.route.as_ref().is_some_and(|route| route.traefik.is_some()) {
+        // In Traefik, a route's Middlewares enclose those of its Service.
+        exchanges.reverse();
+    }
+    for exchange in exchanges.into_iter().flatten() {
         exchange.on_response(head.status, &mut head.headers, responder);
     }
     head.headers.entry(SERVER).or_insert(const { HeaderValue::from_static("clusterd") });
@@ -130,49 +185,44 @@ async fn respond(
         port: client.listener.port,
         https_port: client.state.options.ingress_https_port,
     };
-    let (route, canary) = find_route(client, request, &mut written, &info, record)?;
+    let lookup =
+        Lookup { client, request, info: &info, forwarded: &forwarded, upgrade: upgrade.as_ref() };
+    let Found { route, canary, displaced } = find_route(lookup, &mut written, record).await?;
 
-    let mut forwarded = Some(&forwarded);
+    let mut pending = Some(&forwarded);
     if route.filters.has_rules() {
-        let run = run_filters(client, &route.filters, request, &info, forwarded.take());
+        let run = run_filters(client, &route.filters, request, &info, pending.take());
         record.route_exchange = Some(Box::pin(run).await?);
     }
-
-    let exchange = record.route_exchange.as_mut();
-    let canary = canary.filter(|canary| {
-        has_ready_endpoint(canary) && canary.filters.selects_canary(&request.headers, exchange)
-    });
-    if let Some(canary) = &canary {
-        record.route = Some(canary.clone());
+    if let Some(mut displaced) = displaced {
+        // A limit notes there that it has counted the request.
+        displaced.request.extensions = request.extensions.clone();
+        Box::pin(displaced.check(client, &info, &forwarded)).await?;
     }
 
-    let target = canary.as_ref().unwrap_or(&route);
+    let target = canary.as_ref().filter(|it| takes_canary(it, request, record)).unwrap_or(&route);
     if let Action::Respond { status, body } = &target.action {
         return Err(response::plain_text(*status, body.clone()).into());
     }
 
     let chosen = target.choose_backend().ok_or(Failure::InvalidBackend)?;
     if let Some(filters) = chosen.filters.as_ref().filter(|filters| filters.has_rules()) {
-        let run = run_filters(client, filters, request, &info, forwarded.take());
+        let run = run_filters(client, filters, request, &info, pending.take());
         record.backend_exchange = Some(Box::pin(run).await?);
     }
 
-    let backend = chosen.backend.as_ref().ok_or(Failure::InvalidBackend)?;
-    // Gateway API treats a missing Service as an invalid reference, and ingress-nginx as one without pods.
-    if route.source.kind != "Ingress" && !backend.endpoints().service_exists {
-        return Err(Failure::InvalidBackend.into());
-    }
-
+    let backend = usable_backend(&route, chosen).ok_or(Failure::InvalidBackend)?;
     let tls = required_tls(&client.state.router, target, backend)?;
-    let settings = &route.filters.settings;
+    let of_backend = chosen.filters.as_ref().map(|it| route.filters.settings.with(&it.settings));
+    let settings = of_backend.as_ref().unwrap_or(&route.filters.settings);
     let body = RequestBody::new(body, settings.body_bytes_max).await?;
-    let preferred = preferred_endpoint(record.route_exchange.as_ref(), backend);
+    let preferred = preferred_endpoint(record, backend);
     let destination = Destination::Service { backend, preferred, tls: tls.as_deref() };
 
     // A filter that has rewritten the target decides what the backend gets.
     let written = written.filter(|it| request.uri.path_and_query() == Some(&it.normalized));
     let target = written.as_ref().map(|written| &written.original[..]);
-    let mut request = BackendRequest { head: request, target, forwarded, upgrade, body };
+    let mut request = BackendRequest { head: request, target, forwarded: pending, upgrade, body };
     let pool = &client.state.pool;
     let endpoint = &mut record.endpoint;
     Ok(backend::forward(pool, &mut request, destination, settings, endpoint).await?)
@@ -218,13 +268,34 @@ fn check_and_normalize(
 
 /// Returns the request's route and that route's canary, or redirects the request to HTTPS. Clears
 /// `written` if the backend must get the normalized target.
-fn find_route(
-    client: &Client,
-    request: &Parts,
+async fn find_route(
+    lookup: Lookup<'_>,
     written: &mut Option<Box<WrittenTarget>>,
-    info: &RequestInfo<'_>,
     record: &mut RequestRecord,
-) -> Result<(Arc<Route>, Option<Arc<Route>>), LocalAnswer> {
+) -> Result<Found, LocalAnswer> {
+    let tenant = match search(&lookup, Effort::Quick, written, record) {
+        Ok(outcome) => return outcome,
+        Err(NeedsEffort(namespace)) => Tenant::Namespace(namespace),
+    };
+
+    let _turn = Box::pin(LONG_SEARCHES.acquire(&tenant)).await;
+    let outcome = run_in_place(|| search(&lookup, Effort::Full, written, record));
+    outcome.map_err(|_| Failure::UriTooLong)?
+}
+
+fn search(
+    lookup: &Lookup<'_>,
+    effort: Effort,
+    written: &mut Option<Box<WrittenTarget>>,
+    record: &mut RequestRecord,
+) -> Result<Result<Found, LocalAnswer>, NeedsEffort> {
+    let Lookup { client, request, info, forwarded, upgrade } = *lookup;
+    let proxy_header = |name: &HeaderName| match name.as_str() {
+        "connection" => upgrade.map(|_| b"Upgrade".to_vec()),
+        "upgrade" => upgrade.map(|protocol| protocol.as_bytes().to_vec()),
+        name => forwarded.header(name, request.headers.get(HOST)),
+    };
+
     let table = client.state.router.table();
     let wanted = RouteRequest {
         listener: table.listener(client.local_ip, client.listener),
@@ -233,24 +304,57 @@ fn find_route(
         query: request.uri.query(),
         method: &request.method,
         headers: &request.headers,
+        origin: Origin {
+            client: Some(info.client),
+            is_https: info.https,
+            proxy_header: Some(&proxy_header),
+        },
     };
-    let found = table.find(&wanted).ok_or(Failure::NoRoute)?;
+    let Some(found) = table.search(&wanted, effort)? else {
+        return Ok(Err(Failure::NoRoute.into()));
+    };
     record.route = Some(found.route.clone());
 
-    let redirects = !info.https
-        && match found.route.filters.settings.https_redirect {
-            HttpsRedirect::Never => false,
-            HttpsRedirect::IfCertificate => table.has_tls_host(info.host, found.route),
-            HttpsRedirect::Always => true,
-        };
-    if redirects {
+    if !info.https && table.redirects_to_https(info.host, found.route) {
         let target = written.as_ref().map(|it| &it.parsed).or(request.uri.path_and_query());
         let target = target.map_or("/", PathAndQuery::as_str);
-        return Err(filters::redirect_to_https(target, info).into());
+        return Ok(Err(filters::redirect_to_https(target, info).into()));
     }
 
-    written.take_if(|written| !written.is_safe_for(found.route, &table, &wanted));
-    Ok((found.route.clone(), found.canary.cloned()))
+    // We read `/a/.` as `/a/`, and Traefik as `/a`, which may have other guards.
+    if written.as_ref().is_some_and(|written| written.ends_in_dot_segment()) {
+        let cleaned = RouteRequest { path: wanted.path.trim_end_matches('/'), ..wanted };
+        let other = if cleaned.path.is_empty() { None } else { table.search(&cleaned, effort)? };
+        if other.into_iter().chain([found]).any(|it| it.route.traefik.is_some()) {
+            return Ok(Err(Failure::BadRequest("the path ends in a dot segment").into()));
+        }
+    }
+
+    if let Some(target) = written.as_ref()
+        && target.is_ambiguous_for_traefik(found.route, &table, &wanted, effort)?
+    {
+        return Ok(Err(Failure::BadRequest("the path has an ambiguous dot segment").into()));
+    }
+
+    written.take_if(|written| !written.is_safe_for(found.route, &table, &wanted, effort));
+    let displaced = found.displaced.map(|route| {
+        Box::new(Displaced {
+            filters: route.filters.clone(),
+            redirects_to_https: !info.https && table.redirects_to_https(info.host, route),
+            request: request.clone(),
+        })
+    });
+    Ok(Ok(Found { route: found.route.clone(), canary: found.canary.cloned(), displaced }))
+}
+
+/// Decides whether a canary takes the request, and records it as the route if so.
+fn takes_canary(canary: &Arc<Route>, request: &Parts, record: &mut RequestRecord) -> bool {
+    let takes = has_ready_endpoint(canary)
+        && canary.filters.selects_canary(&request.headers, record.route_exchange.as_mut());
+    if takes {
+        record.route = Some(canary.clone());
+    }
+    takes
 }
 
 /// Filters see the forwarded headers, so those are inserted first if `forwarded` is still pending.
@@ -267,14 +371,24 @@ async fn run_filters(
     filters.on_request(&client.state.filters, request, info).await
 }
 
+/// Gateway API treats a missing Service as an invalid reference, and ingress-nginx as one without pods.
+fn usable_backend<'a>(route: &Route, chosen: &'a WeightedBackend) -> Option<&'a Arc<Backend>> {
+    chosen
+        .backend
+        .as_ref()
+        .filter(|it| route.source.kind == "Ingress" || it.endpoints().service_exists)
+}
+
 fn has_ready_endpoint(route: &Route) -> bool {
     let Action::Forward(backends) = &route.action else { return false };
     let mut backends = backends.iter().filter_map(|weighted| weighted.backend.as_ref());
     backends.any(|backend| !backend.endpoints().addresses.is_empty())
 }
 
-fn preferred_endpoint(exchange: Option<&Exchange>, backend: &Backend) -> Option<SocketAddr> {
-    let exchange = exchange?;
-    let endpoints = backend.endpoints();
-    endpoints.addresses.get(exchange.preferred_endpoint(&endpoints.addresses)?).copied()
+fn preferred_endpoint(record: &RequestRecord, backend: &Backend) -> Option<SocketAddr> {
+    let mut exchanges = record.backend_exchange.iter().chain(&record.route_exchange);
+    exchanges.find_map(|exchange| {
+        let endpoints = backend.endpoints();
+        endpoints.addresses.get(exchange.preferred_endpoint(&endpoints.addresses)?).copied()
+    })
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 
-use crate::ingress::table::{Route, RouteRequest, RouteTable};
+use crate::ingress::table::{Effort, NeedsEffort, Route, RouteRequest, RouteTable};
 
 /// A target that differs from its normalized form.
 pub(super) struct WrittenTarget {
@@ -17,27 +17,70 @@ pub(super) struct WrittenTarget {
 }
 
 impl WrittenTarget {
+    /// Whether Traefik would select another route than `route`, because it reads `/a/.` as `/a`, not `/a/`.
+    pub(super) fn is_ambiguous_for_traefik(
+        &self,
+        route: &Route,
+        table: &RouteTable,
+        request: &RouteRequest<'_>,
+        effort: Effort,
+    ) -> Result<bool, NeedsEffort> {
+        let path = request.path.trim_end_matches('/');
+        if path == request.path || path.is_empty() || self.parsed.path().ends_with('/') {
+            return Ok(false);
+        }
+
+        let found = table.search(&RouteRequest { path, ..*request }, effort)?;
+        Ok(match found.map(|found| &**found.route) {
+            Some(other) if std::ptr::eq(other, route) => false,
+            other => route.traefik.is_some() || other.is_some_and(|it| it.traefik.is_some()),
+        })
+    }
+
+    pub(super) fn ends_in_dot_segment(&self) -> bool {
+        let last = self.parsed.path().rsplit('/').next().unwrap_or_default();
+        DotSegments::of(last) != DotSegments::None
+    }
+
     /// Whether the backend of `route`, which `request` selected by its normalized path, may get the original.
     pub(super) fn is_safe_for(
         &self,
         route: &Route,
         table: &RouteTable,
         request: &RouteRequest<'_>,
+        effort: Effort,
     ) -> bool {
         let path = self.parsed.path();
+
+        // Traefik sends the cleaned path.
+        if route.traefik.is_some()
+            && path != request.path
+            && (path.contains("//")
+                || path.contains('%')
+                || DotSegments::of(path) != DotSegments::None)
+        {
+            return false;
+        }
         if path == request.path || table.takes_all_paths(request.host, route) {
             return true;
         }
 
         // A backend that does not normalize serves what the path says as it is written.
         let written = RouteRequest { path, ..*request };
-        let literal = table.find_undecoded(&written).map(|found| &**found.route);
+        let Ok(literal) = table.search_undecoded(&written, effort) else { return false };
+        if literal.is_some_and(|found| found.displaced.is_some()) {
+            return false;
+        }
+
+        let literal = literal.map(|found| &**found.route);
         match DotSegments::of(path) {
-            DotSegments::None => literal.is_none_or(|other| {
-                std::ptr::eq(other, route) || !other.filters.restricts_access()
-            }),
+            DotSegments::None => {
+                literal.is_none_or(|other| std::ptr::eq(other, route) || !other.restricts_access())
+            }
             DotSegments::Plain => {
-                let decoded = table.find(&written).map(|found| &**found.route);
+                let decoded = table.search(&written, effort).ok().flatten();
+                let decoded = decoded.filter(|found| found.displaced.is_none());
+                let decoded = decoded.map(|found| &**found.route);
                 [literal, decoded]
                     .iter()
                     .all(|other| other.is_some_and(|it| std::ptr::eq(it, route)))

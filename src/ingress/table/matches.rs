@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, Method};
@@ -19,7 +20,7 @@ pub(crate) const REGEX_OPERATORS: [char; 10] = ['\\', '(', '[', '{', '|', '*', '
 pub(crate) const SEARCH_COST_MAX: usize = 2 << 30;
 
 /// The parts of a request that select its route.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
     pub(crate) listener: Listener,
     /// In lower case, without a port or a trailing dot.
@@ -29,6 +30,20 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) query: Option<&'a str>,
     pub(crate) method: &'a Method,
     pub(crate) headers: &'a HeaderMap,
+    pub(crate) origin: Origin<'a>,
+}
+
+/// Returns a header that the proxy has taken out of a request, as the backend will get it.
+type ProxyHeader<'a> = &'a dyn Fn(&HeaderName) -> Option<Vec<u8>>;
+
+/// How a request has arrived.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Origin<'a> {
+    /// After the PROXY protocol and trusted forwarded headers.
+    pub(crate) client: Option<IpAddr>,
+    /// Whether the client used TLS, to this node or to a trusted proxy.
+    pub(crate) is_https: bool,
+    pub(crate) proxy_header: Option<ProxyHeader<'a>>,
 }
 
 /// A host name or wildcard in lower case. The variants are in order of precedence.
@@ -262,44 +277,5 @@ impl Conditions {
         self.headers.is_empty()
             && self.query.is_empty()
             && (self.method.is_none() || self.method == other.method)
-    }
-
-    /// Returns the total size of the expressions.
-    pub(super) fn regex_size(&self) -> usize {
-        let headers = self.headers.iter().map(|(_, value)| value);
-        let query = self.query.iter().map(|(_, value)| value);
-        headers.chain(query).map(ValueMatch::regex_size).sum()
-    }
-
-    /// Returns the size of each expression times the length of what it reads of the request.
-    pub(super) fn search_cost(&self, request: &RouteRequest<'_>) -> usize {
-        let mut cost = 0;
-        for (name, expected) in &self.headers {
-            let length: usize = request.headers.get_all(name).iter().map(|it| it.len()).sum();
-            cost += expected.regex_size() * length;
-        }
-        for (_, expected) in &self.query {
-            cost += expected.regex_size() * request.query.map_or(0, str::len);
-        }
-
-        cost
-    }
-
-    pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
-        let has_header = |(name, expected): &(HeaderName, ValueMatch)| {
-            let mut values = request.headers.get_all(name).iter();
-            values.any(|value| expected.matches(&String::from_utf8_lossy(value.as_bytes())))
-        };
-        let has_parameter = |(name, expected): &(String, ValueMatch)| {
-            let query = request.query.unwrap_or_default();
-            let mut parameters = url::form_urlencoded::parse(query.as_bytes());
-            let first = parameters.find(|(key, _)| key == name);
-            first.is_some_and(|(_, value)| expected.matches(&value))
-        };
-
-        self.method.as_ref().is_none_or(|method| method == request.method)
-            && self.headers.iter().all(has_header)
-            && self.query.iter().all(has_parameter)
-            && !self.excluded_hosts.iter().any(|host| host.matches(request.host))
     }
 }

@@ -22,6 +22,8 @@ mod secret;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod traefik_differences;
+mod traefik_order;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,21 +37,25 @@ pub(crate) use self::backend::{
 pub(crate) use self::backlog::{Backlog, RETRY_INTERVAL, Translated};
 use self::hosts::HostMap;
 pub(crate) use self::matches::{
-    Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, SEARCH_COST_MAX, ValueMatch,
-    decode_path, literal_start,
+    Conditions, HostMatch, Origin, PathMatch, REGEX_OPERATORS, RouteRequest, SEARCH_COST_MAX,
+    ValueMatch, decode_path, literal_start,
 };
 pub(crate) use self::names::{Listener, ObjectName, Scheme, Source};
-use self::ownership::CHALLENGE_PATH;
+pub(crate) use self::ownership::CHALLENGE_PATH;
 use self::paths::HostRoutes;
 pub(crate) use self::references::References;
 pub(crate) use self::route::{
     Action, Claim, HostCertificate, Route, RouteSet, WeightedBackend, creation_seconds,
 };
 pub(crate) use self::router::{Router, Warnings};
-pub(crate) use self::rule::{RuleCondition, RuleMatch, RuleTest};
+pub(crate) use self::rule::{EntryPoints, RuleCondition, RuleMatch, RuleTest, TraefikMatch};
+use self::search_cost::Search;
+pub(crate) use self::search_cost::{Effort, NeedsEffort};
 use self::secret::Certificate;
 pub(crate) use self::secret::{CertificateError, SecretData, SecretHandle, parse_certificate};
 pub(crate) use self::streams::TlsRoute;
+use self::traefik_order::TraefikSearch;
+use crate::ingress::filters::HttpsRedirect;
 use crate::stdx::sort::StableSort;
 
 /// The routes, certificates and listeners of all objects that a node serves.
@@ -60,7 +66,13 @@ pub(crate) struct RouteTable {
     certificates: HostMap<Vec<(Source, HostCertificate)>>,
     /// The number of objects that need each listener.
     listeners: BTreeMap<Listener, usize>,
+    /// The number of routes for Traefik without an exact host. They can outrank a route that has one.
+    wide_traefik_routes: usize,
+    /// The TLS Secrets of the objects that are written for Traefik, by namespace.
+    traefik_secrets: imbl::OrdMap<Arc<str>, SecretsBySource>,
 }
+
+type SecretsBySource = imbl::OrdMap<Source, Vec<Arc<SecretHandle>>>;
 
 /// What is needed to remove an object's [`RouteSet`] from the table.
 struct InsertedSet {
@@ -81,22 +93,39 @@ pub(crate) struct RouteMatch<'a> {
     pub(crate) route: &'a Arc<Route>,
     /// A route whose backend may take the request instead.
     pub(crate) canary: Option<&'a Arc<Route>>,
+    /// A route whose guards and redirects the request must pass too.
+    pub(crate) displaced: Option<&'a Arc<Route>>,
 }
 
 impl RouteTable {
     /// Returns the listener of a connection that the socket for `bound` accepted at `local_ip`.
     pub(crate) fn listener(&self, local_ip: IpAddr, bound: Listener) -> Listener {
         let specific = Listener { address: Some(local_ip.to_canonical()), ..bound };
-        if self.listeners.contains_key(&specific) { specific } else { bound }
+        let has_own = self.has_listener(specific)
+            || (bound.scheme == Scheme::Https && self.has_tls_routes(specific));
+        if has_own { specific } else { bound }
     }
 
+    #[cfg(test)]
     pub(crate) fn find(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
-        self.find_by_path(request, &matches::decode_path(request.path))
+        self.search(request, Effort::Quick).or_else(|_| self.search(request, Effort::Full)).unwrap()
     }
 
-    /// Like [`Self::find`], but takes the escapes in the path for ordinary characters.
-    pub(crate) fn find_undecoded(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
-        self.find_by_path(request, request.path)
+    pub(crate) fn search(
+        &self,
+        request: &RouteRequest<'_>,
+        effort: Effort,
+    ) -> Result<Option<RouteMatch<'_>>, NeedsEffort> {
+        self.find_by_path(request, &matches::decode_path(request.path), effort)
+    }
+
+    /// Like [`Self::search`], but takes the escapes in the path for ordinary characters.
+    pub(crate) fn search_undecoded(
+        &self,
+        request: &RouteRequest<'_>,
+        effort: Effort,
+    ) -> Result<Option<RouteMatch<'_>>, NeedsEffort> {
+        self.find_by_path(request, request.path, effort)
     }
 
     /// Whether every path of the host leads to this route.
@@ -104,15 +133,33 @@ impl RouteTable {
         let most_specific = self.routes.find_map(host, Some);
         route.path.as_str().is_empty()
             && !route.has_rule_conditions()
+            && route.traefik.as_ref().is_none_or(|it| it.path.as_str().len() <= 1)
+            && self.routes.find_map(host, |routes| routes.other_for_traefik(route)).is_none()
             && most_specific
                 .is_some_and(|routes| routes.main_routes().all(|it| std::ptr::eq(&**it, route)))
     }
 
-    fn find_by_path(&self, request: &RouteRequest<'_>, path: &str) -> Option<RouteMatch<'_>> {
+    fn find_by_path(
+        &self,
+        request: &RouteRequest<'_>,
+        path: &str,
+        effort: Effort,
+    ) -> Result<Option<RouteMatch<'_>>, NeedsEffort> {
         let is_challenge = path.starts_with(CHALLENGE_PATH);
         let owner = if is_challenge { self.owner(request.host, request.listener) } else { None };
 
-        self.routes.find_map(request.host, |routes| routes.find(request, path, owner))
+        let search = Search::new(request, effort);
+        let mut concerns_traefik = self.wide_traefik_routes > 0;
+        let mut found = self.routes.find_map(request.host, |routes| {
+            concerns_traefik |= !routes.for_traefik.is_empty();
+            routes.find(&search, path, owner)
+        });
+        if concerns_traefik {
+            found = TraefikSearch::new(self, &search, path).find(found);
+        }
+
+        search.finish()?;
+        Ok(found)
     }
 
     /// Selects the certificate for a server name. One that has expired or is for other names is used only
@@ -148,11 +195,44 @@ impl RouteTable {
             None
         });
 
+        if own_valid.is_none()
+            && let Some(certificate) = self.certificate_by_name(listener, &host, now)
+        {
+            return Some(certificate.key.clone());
+        }
+
         // A namespace that came later cannot replace the owner's certificate, even if that is not valid.
         let foreign_valid =
             foreign_valid.filter(|it| own_invalid.as_ref().is_none_or(|own| it.since < own.since));
         let chosen = own_valid.or(foreign_valid).or(own_invalid).or(foreign_invalid)?;
         Some(chosen.certificate.key.clone())
+    }
+
+    /// Traefik picks a certificate by the names in it, whichever object has loaded it. Here, that object
+    /// must be in the namespace that has the host, or any namespace could answer under a wildcard's names.
+    fn certificate_by_name(
+        &self,
+        listener: Listener,
+        host: &str,
+        now_seconds: i64,
+    ) -> Option<Arc<Certificate>> {
+        let owner = self.owner(host, listener);
+        let route = self.routes.find_map(host, |routes| {
+            let mut all = routes.for_traefik.iter().filter(|it| it.listeners.contains(&listener));
+            all.find(|route| owner.is_none_or(|owner| owner.includes(&route.source)))
+        })?;
+
+        let secrets = self.traefik_secrets.get(&route.source.namespace)?.values().flatten();
+        secrets.filter_map(|it| it.certificate()).find(|it| it.is_valid_for(host, now_seconds))
+    }
+
+    /// Whether a route redirects the requests for a host that come without TLS.
+    pub(crate) fn redirects_to_https(&self, host: &str, route: &Route) -> bool {
+        match route.filters.settings.https_redirect {
+            HttpsRedirect::Never => false,
+            HttpsRedirect::IfCertificate => self.has_tls_host(host, route),
+            HttpsRedirect::Always => true,
+        }
     }
 
     /// Whether an object lists the host for TLS on port 443, even if its Secret is missing. Another
@@ -174,7 +254,9 @@ impl RouteTable {
     /// Returns one listener per TCP or UDP port. If both schemes are wanted, 443 gets HTTPS and
     /// other ports HTTP.
     fn listeners_to_bind(&self) -> Vec<Listener> {
-        let listeners = self.listeners.keys().map(|it| Listener { address: None, ..*it });
+        let listeners = self.listeners.keys();
+        let listeners =
+            listeners.map(|it| Listener { address: None, scheme: it.scheme.of_socket(), ..*it });
         let mut listeners: Vec<Listener> = listeners.collect();
         listeners.sort_stable_by_key(|it| (it.port, *it != Listener::HTTPS, it.scheme));
         listeners.dedup_by_key(|it| (it.port, it.scheme == Scheme::Udp));
@@ -196,6 +278,14 @@ impl RouteTable {
             });
         }
 
+        self.wide_traefik_routes += count_wide_traefik_routes(&set.routes);
+        if !set.certificates.is_empty() && set.routes.iter().any(|route| route.traefik.is_some()) {
+            let mut secrets: Vec<_> = set.certificates.iter().map(|it| it.secret.clone()).collect();
+            secrets.dedup_by(|a, b| Arc::ptr_eq(a, b));
+            let by_source = self.traefik_secrets.entry(source.namespace.clone()).or_default();
+            by_source.insert(source.clone(), secrets);
+        }
+
         for route in &set.routes {
             self.routes.update(&route.host, |routes| {
                 routes.insert(route);
@@ -209,6 +299,14 @@ impl RouteTable {
             self.listeners.entry(*listener).and_modify(|count| *count -= 1);
         }
         self.listeners.retain(|_, count| *count > 0);
+
+        self.wide_traefik_routes -= count_wide_traefik_routes(&set.routes);
+        if let Some(by_source) = self.traefik_secrets.get_mut(&source.namespace) {
+            by_source.remove(source);
+            if by_source.is_empty() {
+                self.traefik_secrets.remove(&source.namespace);
+            }
+        }
 
         for host in set.certificate_hosts.iter().collect::<BTreeSet<_>>() {
             self.certificates.update(host, |offers| {
@@ -224,4 +322,9 @@ impl RouteTable {
             });
         }
     }
+}
+
+fn count_wide_traefik_routes(routes: &[Arc<Route>]) -> usize {
+    let wide = routes.iter().filter(|route| !matches!(route.host, HostMatch::Exact(_)));
+    wide.filter(|route| route.traefik.is_some()).count()
 }

@@ -4,21 +4,24 @@
 //! Ties are broken as the Gateway API specifies: by method, number of headers, number of query parameters,
 //! age, name, and position in the object. Between namespaces, `ownership` has the last word.
 //!
-//! Where a namespace has routes of an IngressRoute, priorities decide between its own routes.
+//! Where a namespace has routes of an IngressRoute, priorities decide between its own routes. For routes
+//! that are written for Traefik, `traefik_order` continues from this result.
 
 use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use super::RouteMatch;
-use super::matches::{PathMatch, RouteRequest};
+use super::matches::{PathMatch, SEARCH_COST_MAX};
 use super::names::Source;
 use super::ownership::{self, Owner};
 use super::route::Route;
 use super::rule::priority;
-use super::search_cost::{RegexSizes, TOO_COSTLY, namespaces_over_limit};
+use super::search_cost::{Search, TOO_COSTLY};
 
 /// A shorter list of routes has no spare capacity.
 const EXACT_CAPACITY_MAX: usize = 16;
+/// The cost of a matching route on a shared host, where it is compared with the other matching routes.
+const CANDIDATE_COST: usize = SEARCH_COST_MAX / 4096;
 
 #[derive(Clone, Default)]
 pub(super) struct HostRoutes {
@@ -29,7 +32,8 @@ pub(super) struct HostRoutes {
     fallbacks: Vec<Arc<Route>>,
     /// Routes that only take a share of the requests of another route.
     canaries: Vec<Arc<Route>>,
-    regex_sizes: RegexSizes,
+    /// The main routes that are written for Traefik, once more, in its order.
+    pub(super) for_traefik: Vec<Arc<Route>>,
     /// Whether the main routes belong to several namespaces.
     is_shared: bool,
     has_priorities: bool,
@@ -39,7 +43,7 @@ fn path_bytes(route: &Route) -> &[u8] {
     route.path.as_str().as_bytes()
 }
 
-fn is_exact(route: &Route) -> bool {
+pub(super) fn is_exact(route: &Route) -> bool {
     matches!(route.path, PathMatch::Exact(_))
 }
 
@@ -54,9 +58,23 @@ pub(super) fn specificity(route: &Route) -> (bool, bool, usize, usize) {
 }
 
 /// Orders two routes whose paths are equally specific.
-fn compare_precedence(a: &Route, b: &Route) -> Ordering {
+pub(super) fn compare_precedence(a: &Route, b: &Route) -> Ordering {
     let a = (Reverse(specificity(a)), a.created, &a.source, a.index);
     a.cmp(&(Reverse(specificity(b)), b.created, &b.source, b.index))
+}
+
+/// Orders routes as Traefik does: by priority, and then IngressRoutes first. It leaves further ties to
+/// chance, so a guarded route gets them.
+pub(super) fn compare_as_traefik(a: &Route, b: &Route) -> Ordering {
+    fn rank(route: &Route) -> (i64, bool) {
+        let priority = route.traefik.as_ref().map_or_else(|| priority(route), |it| it.priority);
+        (priority, route.rule.is_some())
+    }
+
+    let by_rank = rank(b).cmp(&rank(a));
+    by_rank
+        .then_with(|| b.restricts_access().cmp(&a.restricts_access()))
+        .then_with(|| compare_precedence(a, b))
 }
 
 fn trimmed_path(route: &Route) -> &str {
@@ -117,8 +135,10 @@ impl HostRoutes {
         }
         list.insert(position, route.clone());
 
-        if !route.filters.is_canary() {
-            self.regex_sizes.add(route);
+        if route.traefik.is_some() {
+            let list = &mut self.for_traefik;
+            let position = list.partition_point(|other| compare_as_traefik(other, route).is_le());
+            list.insert(position, route.clone());
         }
     }
 
@@ -128,10 +148,7 @@ impl HostRoutes {
         {
             list.retain(|route| route.source != *source);
         }
-
-        let mut sizes = RegexSizes::default();
-        self.main_routes().for_each(|route| sizes.add(route));
-        self.regex_sizes = sizes;
+        self.for_traefik.retain(|route| route.source != *source);
 
         let first = self.main_routes().next().map(|route| &route.source.namespace);
         let is_shared = self.main_routes().any(|route| Some(&route.source.namespace) != first);
@@ -149,6 +166,12 @@ impl HostRoutes {
         self.main_routes().next().is_none() && self.canaries.is_empty()
     }
 
+    /// Returns a route that may take requests from `route` by its priority.
+    pub(super) fn other_for_traefik(&self, route: &Route) -> Option<&Arc<Route>> {
+        let mut others = self.for_traefik.iter().filter(|it| !std::ptr::eq(&***it, route));
+        others.find(|other| other.source.namespace == route.source.namespace)
+    }
+
     /// Returns all routes but the canaries.
     pub(super) fn main_routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.literals.iter().chain(&self.regexes).chain(&self.fallbacks)
@@ -157,35 +180,44 @@ impl HostRoutes {
     /// Finds the route of a request whose decoded path is `path`. With an `owner`, only its routes count.
     pub(super) fn find(
         &self,
-        request: &RouteRequest<'_>,
+        search: &Search<'_>,
         path: &str,
         owner: Option<Owner<'_>>,
     ) -> Option<RouteMatch<'_>> {
         let accepts = |route: &Route| {
-            owner.is_none_or(|owner| owner.includes(&route.source)) && route.accepts(request, path)
-        };
-        let route = if self.regex_sizes.is_affordable(request) {
-            self.select(path, accepts)?
-        } else {
-            self.select_within_limit(request, path, accepts)?
+            owner.is_none_or(|owner| owner.includes(&route.source))
+                && self.accepts(route, search, path)
         };
 
-        Some(RouteMatch { route, canary: self.find_canary(route) })
+        let mut selected = self.select(path, accepts);
+        if search.has_refused() {
+            // Routes may have matched before their namespace ran out.
+            let again = self.select(path, accepts).filter(|route| !search.is_exhausted(route));
+            selected = again.or(Some(&*TOO_COSTLY));
+        }
+
+        let route = selected?;
+        Some(RouteMatch { route, canary: self.find_canary(route), displaced: None })
     }
 
-    /// Leaves out all routes of a namespace whose expressions are too expensive. Leaving out only the
-    /// expressions would let a long request pass a protected one, and reach a shorter path.
-    fn select_within_limit(
-        &self,
-        request: &RouteRequest<'_>,
-        path: &str,
-        accepts: impl Fn(&Route) -> bool,
-    ) -> Option<&Arc<Route>> {
-        let excluded = namespaces_over_limit(self.main_routes(), request);
-        let selected = self
-            .select(path, |route| !excluded.contains(&*route.source.namespace) && accepts(route));
+    fn accepts(&self, route: &Route, search: &Search<'_>, path: &str) -> bool {
+        !search.is_exhausted(route)
+            && route.accepts(search, path)
+            && (!self.is_shared || search.pay(route, CANDIDATE_COST))
+    }
 
-        selected.or((!excluded.is_empty()).then(|| &*TOO_COSTLY))
+    /// Finds the best route of a namespace among those that are not written for Traefik.
+    pub(super) fn find_ordinary(
+        &self,
+        search: &Search<'_>,
+        path: &str,
+        namespace: &str,
+    ) -> Option<&Arc<Route>> {
+        self.select_by_path(path, |route| {
+            route.traefik.is_none()
+                && *route.source.namespace == *namespace
+                && self.accepts(route, search, path)
+        })
     }
 
     /// Returns the first route in order of precedence that `accepts`.
@@ -258,7 +290,7 @@ impl HostRoutes {
 
     /// Finds the oldest canary with the namespace and path of `route`. The kinds of match may differ,
     /// because a canary does not repeat the annotations that make a path a regular expression.
-    fn find_canary(&self, route: &Route) -> Option<&Arc<Route>> {
+    pub(super) fn find_canary(&self, route: &Route) -> Option<&Arc<Route>> {
         fn identity(route: &Route) -> (&str, &str, &str, bool) {
             (route.source.kind, &route.source.namespace, trimmed_path(route), is_fallback(route))
         }

@@ -8,9 +8,10 @@ use http::StatusCode;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::backend::Backend;
-use super::matches::{Conditions, HostMatch, PathMatch, RouteRequest};
+use super::matches::{Conditions, HostMatch, PathMatch};
 use super::names::{Listener, Source};
-use super::rule::RuleMatch;
+use super::rule::{RuleMatch, TraefikMatch};
+use super::search_cost::Search;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
 use crate::ingress::proxy::RouteMetrics;
@@ -44,6 +45,8 @@ pub(crate) struct Claim {
     pub(crate) host_since: i64,
     /// Since when the object has had this path on that host.
     pub(crate) path_since: i64,
+    /// Since when the route's Gateway has had the addresses and ports of its listeners, or 0.
+    pub(crate) placed: i64,
     /// The namespace of the Gateway through which the route is served.
     pub(crate) gateway_namespace: Option<Arc<str>>,
 }
@@ -53,7 +56,7 @@ impl Claim {
     pub(crate) const LAST: i64 = i64::MAX / 2;
 
     pub(crate) fn since(time: i64) -> Self {
-        Self { host_since: time, path_since: time, gateway_namespace: None }
+        Self { host_since: time, path_since: time, placed: 0, gateway_namespace: None }
     }
 }
 
@@ -72,6 +75,8 @@ pub(crate) struct Route {
     pub(crate) conditions: Arc<Conditions>,
     /// For the routes of an IngressRoute.
     pub(crate) rule: Option<Box<RuleMatch>>,
+    /// For those, and for the routes of an Ingress that is written for Traefik.
+    pub(crate) traefik: Option<Box<TraefikMatch>>,
     pub(crate) filters: Arc<Filters>,
     pub(crate) action: Action,
     /// Set by the proxy at the first request.
@@ -85,6 +90,13 @@ pub(crate) enum Action {
     Forward(Vec<WeightedBackend>),
     /// Respond with plain text.
     Respond { status: StatusCode, body: Bytes },
+}
+
+impl Action {
+    pub(crate) fn restricts_access(&self) -> bool {
+        let Self::Forward(backends) = self else { return false };
+        backends.iter().flat_map(|it| &it.filters).any(|filters| filters.restricts_access())
+    }
 }
 
 /// A backend and its share of a route's requests.
@@ -118,6 +130,7 @@ impl Route {
             path,
             conditions: NO_CONDITIONS.clone(),
             rule: None,
+            traefik: None,
             filters: Arc::default(),
             action,
             metrics: OnceLock::new(),
@@ -125,11 +138,16 @@ impl Route {
     }
 
     /// Whether the route matches a request to its host, whose decoded path is `path`.
-    pub(super) fn accepts(&self, request: &RouteRequest<'_>, path: &str) -> bool {
-        self.listeners.contains(&request.listener)
-            && self.conditions.matches(request)
-            && self.path.matches(path)
-            && self.rule.as_ref().is_none_or(|rule| rule.matches(request, path))
+    pub(super) fn accepts(&self, search: &Search<'_>, path: &str) -> bool {
+        self.listeners.contains(&search.request.listener)
+            && search.meets_conditions(self)
+            && search.path_matches(self, &self.path, path)
+            && self.rule.as_ref().is_none_or(|rule| rule.matches(self, search, path))
+    }
+
+    /// Whether the route, or the way to one of its backends, may refuse a request.
+    pub(crate) fn restricts_access(&self) -> bool {
+        self.filters.restricts_access() || self.action.restricts_access()
     }
 
     pub(super) fn has_rule_conditions(&self) -> bool {

@@ -118,10 +118,15 @@ impl Router {
     /// Replaces the warnings of an object. They are reported after the next update.
     pub(crate) fn set_warnings(&self, source: &Source, warnings: Option<Warnings>) {
         let mut all = self.warnings.lock();
-        match warnings.filter(|it| !it.messages.is_empty()) {
+        // The reporter can look up the UID of an Ingress, but not that of an IngressRoute.
+        match warnings.filter(|it| !it.messages.is_empty() || source.kind != "Ingress") {
             Some(warnings) => all.insert(source.clone(), warnings),
             None => all.remove(source),
         };
+    }
+
+    pub(crate) fn uid_of(&self, source: &Source) -> Option<String> {
+        self.warnings.lock().get(source).map(|warnings| warnings.uid.clone())
     }
 
     pub(crate) fn clear_warnings(&self) {

@@ -1,8 +1,14 @@
 //! What the rules of Traefik add to a route: a priority, and conditions that may be negated.
 
-use super::matches::{Conditions, PathMatch, RouteRequest, ValueMatch};
+use http::header::HOST;
+use http::{HeaderName, Method};
+use ipnet::IpNet;
+
+use super::matches::{HostMatch, PathMatch, ValueMatch};
+use super::names::Listener;
 use super::ownership::CHALLENGE_PATH;
 use super::route::Route;
+use super::search_cost::{COMPARISON_COST, Search};
 
 /// The length of ``Host(``) && PathPrefix(``)``, the rule that Traefik writes for the path of an Ingress.
 const INGRESS_RULE_BYTES: usize = 26;
@@ -13,6 +19,8 @@ pub(crate) struct RuleMatch {
     pub(crate) priority: i64,
     /// All of them must hold.
     pub(crate) conditions: Vec<RuleCondition>,
+    /// The path with which its `PathRegexp` starts, and which it claims.
+    pub(crate) expression_start: Option<Box<str>>,
 }
 
 #[derive(Clone, Debug)]
@@ -23,41 +31,81 @@ pub(crate) struct RuleCondition {
 
 #[derive(Clone, Debug)]
 pub(crate) enum RuleTest {
-    Host(ValueMatch),
+    Host(HostMatch),
+    HostPattern(ValueMatch),
     Path(PathMatch),
-    Request(Conditions),
+    Method(Method),
+    Header(HeaderName, ValueMatch),
+    /// Unlike in Gateway API, any value of a repeated parameter may match.
+    Query(String, ValueMatch),
+    Client(IpNet),
 }
 
 impl RuleMatch {
-    pub(super) fn matches(&self, request: &RouteRequest<'_>, path: &str) -> bool {
+    pub(super) fn matches(&self, route: &Route, search: &Search<'_>, path: &str) -> bool {
         self.conditions.iter().all(|condition| {
-            let holds = match &condition.test {
-                RuleTest::Host(host) => host.matches(request.host),
-                RuleTest::Path(expected) => expected.matches(path),
-                RuleTest::Request(conditions) => conditions.matches(request),
-            };
-            holds != condition.is_negated
+            search.pay(route, COMPARISON_COST)
+                && condition.test.holds(route, search, path) != condition.is_negated
         })
     }
+}
 
-    /// Returns the total size of the expressions.
-    pub(super) fn regex_size(&self) -> usize {
-        let sizes = self.conditions.iter().map(|condition| match &condition.test {
-            RuleTest::Host(host) => host.regex_size(),
-            RuleTest::Path(path) => path.regex().map_or(0, |regex| regex.size()),
-            RuleTest::Request(conditions) => conditions.regex_size(),
-        });
-        sizes.sum()
+impl RuleTest {
+    fn holds(&self, route: &Route, search: &Search<'_>, path: &str) -> bool {
+        let request = search.request;
+        match self {
+            Self::Host(host) => host.matches(request.host),
+            Self::HostPattern(pattern) => {
+                search.any_matches(route, pattern, &mut std::iter::once(request.host.as_bytes()))
+            }
+            Self::Path(expected) => search.path_matches(route, expected, path),
+            Self::Method(method) => method == request.method,
+            // Go keeps the host apart from the headers.
+            Self::Header(name, _) if name == HOST => false,
+            Self::Header(name, expected) => {
+                let of_proxy = request.origin.proxy_header.and_then(|read| read(name));
+                let values = request.headers.get_all(name).iter().map(|it| it.as_bytes());
+                search.any_matches(route, expected, &mut values.chain(of_proxy.as_deref()))
+            }
+            Self::Query(name, expected) => {
+                let mut values = search.traefik_parameter(name).iter().map(String::as_bytes);
+                search.any_matches(route, expected, &mut values)
+            }
+            Self::Client(range) => {
+                request.origin.client.is_some_and(|it| range.contains(&it.to_canonical()))
+            }
+        }
+    }
+}
+
+/// How Traefik would match a route. The route's own path and listeners remain what it claims and guards.
+#[derive(Clone, Debug)]
+pub(crate) struct TraefikMatch {
+    pub(crate) priority: i64,
+    /// A condition on the path with the escapes of its reserved characters.
+    pub(crate) path: PathMatch,
+    pub(crate) entry_points: EntryPoints,
+    /// Whether the route keeps no guard or redirect on the requests that Traefik does not give it.
+    pub(crate) is_strict: bool,
+}
+
+/// The entry points of k3s on which Traefik would serve a route. By default there are none.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct EntryPoints {
+    pub(crate) web: bool,
+    pub(crate) websecure: bool,
+}
+
+impl EntryPoints {
+    pub(crate) const BOTH: Self = Self { web: true, websecure: true };
+
+    pub(crate) fn of(listeners: &[Listener]) -> Self {
+        let web = listeners.contains(&Listener::HTTP);
+        Self { web, websecure: listeners.contains(&Listener::HTTPS) }
     }
 
-    /// Returns the size of each expression times the length of what it reads of the request.
-    pub(super) fn search_cost(&self, request: &RouteRequest<'_>) -> usize {
-        let costs = self.conditions.iter().map(|condition| match &condition.test {
-            RuleTest::Host(host) => host.regex_size() * request.host.len(),
-            RuleTest::Path(path) => path.regex().map_or(0, |it| it.size()) * request.path.len(),
-            RuleTest::Request(conditions) => conditions.search_cost(request),
-        });
-        costs.sum()
+    pub(super) fn contains(self, listener: Listener) -> bool {
+        (self.web && listener == Listener::HTTP) || (self.websecure && listener == Listener::HTTPS)
     }
 }
 
@@ -65,7 +113,7 @@ impl RuleMatch {
 pub(super) fn priority(route: &Route) -> i64 {
     match (&route.rule, &route.path) {
         (Some(rule), _) => rule.priority,
-        (None, PathMatch::Fallback) => i64::MIN,
+        (None, PathMatch::Fallback) => i64::MIN + i64::from(route.host != HostMatch::Any),
         // A route that redirects a whole host must not keep it from getting its certificate.
         (None, path) if path.as_str().starts_with(CHALLENGE_PATH) => i64::MAX,
         (None, path) => {

@@ -35,7 +35,15 @@ pub(super) fn find(router: &Router, request: &str) -> String {
     let (url, query) = url.split_once('?').map_or((url, None), |(url, query)| (url, Some(query)));
     let (host, path) = url.split_at(url.find('/').unwrap());
     let listener = Listener::HTTP;
-    let request = RouteRequest { listener, host, path, query, method: &method, headers: &headers };
+    let request = RouteRequest {
+        listener,
+        host,
+        path,
+        query,
+        method: &method,
+        headers: &headers,
+        origin: Origin::default(),
+    };
     router.table().find(&request).map(|it| it.route.source.name.to_string()).unwrap_or_default()
 }
 
@@ -271,4 +279,29 @@ fn expensive_expressions_refuse_long_requests_of_their_own_namespace_only() {
     assert_eq!(find(&router, "GET host/ax"), "regex");
     assert_eq!(find(&router, &format!("GET host/x{long}")), &*search_cost::TOO_COSTLY.source.name);
     assert_eq!(find(&router, &format!("GET host/other/{long}")), "neighbour");
+}
+
+#[test]
+fn a_large_ordinary_host_needs_only_a_quick_search() {
+    let by_path = (0..100).map(|number| {
+        let pattern = format!("/shop{number}(/|$)(.*)");
+        let path = PathMatch::nginx_regex(&pattern, &mut object_charge()).unwrap();
+        route(&pattern, HostMatch::Any, path)
+    });
+    let by_header = (0..500).map(|number: u32| {
+        let headers = vec![(http::header::FROM, ValueMatch::Exact(number.to_string()))];
+        let conditions = Arc::new(Conditions { headers, ..Conditions::default() });
+        Route { conditions, ..route(&number.to_string(), HostMatch::Any, PathMatch::prefix("/")) }
+    });
+
+    let request = RouteRequest {
+        listener: Listener::HTTP,
+        host: "host",
+        path: &"/a".repeat(100),
+        query: None,
+        method: &Method::GET,
+        headers: &HeaderMap::from_iter([(http::header::FROM, "nobody".parse().unwrap())]),
+        origin: Origin::default(),
+    };
+    router_with(by_path.chain(by_header)).table().search(&request, Effort::Quick).unwrap();
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use tokio::sync::watch;
+
 use super::Middlewares;
 use super::resources::{IngressRoute, Middleware};
 use crate::client::SharedClient;
-use crate::reconcile::definitions::watch_when_defined;
+use crate::reconcile::definitions::{watch_when_defined, watch_while_needed};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::stdx::tasks::Tasks;
@@ -18,8 +20,17 @@ pub(crate) struct Caches {
 
 impl Caches {
     pub(crate) fn start(client: SharedClient, tasks: &Tasks) -> Self {
+        Self::start_on_node(client, watch::channel(true).1, tasks)
+    }
+
+    /// A node may read Middlewares only while it serves Traefik's objects.
+    pub(crate) fn start_on_node(
+        client: SharedClient,
+        replaces_traefik: watch::Receiver<bool>,
+        tasks: &Tasks,
+    ) -> Self {
         let routes = watch_when_defined(client.clone(), tasks);
-        Self { routes, middlewares: watch_when_defined(client, tasks) }
+        Self { routes, middlewares: watch_while_needed(replaces_traefik, client, tasks) }
     }
 
     pub(crate) fn all(&self) -> [Arc<dyn CacheSync>; 2] {

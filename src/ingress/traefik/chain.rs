@@ -5,10 +5,8 @@
 
 use std::sync::Arc;
 
-use serde::Deserialize;
-
 use super::resources::{Middleware, MiddlewareRef};
-use crate::ingress::filters::{Chain, MiddlewareError, MiddlewareUse};
+use crate::ingress::filters::{Chain, MiddlewareError, MiddlewareUse, STRICT_TRAEFIK};
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{ObjectName, References, creation_seconds};
 use crate::object::Value;
@@ -20,6 +18,8 @@ const SHARED_WITH: &str = "clusterd.io/shared-with";
 const PROVIDER_SUFFIX: &str = "@kubernetescrd";
 /// The limit for one route. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 32;
+/// No name of a Middleware is longer, with its namespace and provider.
+const NAME_BYTES_MAX: usize = 340;
 
 /// The Middlewares of the cluster. By default there are none.
 #[derive(Clone, Default)]
@@ -37,15 +37,12 @@ enum Problem {
     TooMany,
     #[error("must have exactly one type")]
     NotOneType,
+    #[error("must have a list of middlewares with names")]
+    MalformedChain,
     #[error("may hold credentials, and its annotation {SHARED_WITH} does not list this namespace")]
     NotShared,
     #[error("cannot be applied: {0}")]
     Invalid(#[from] MiddlewareError),
-}
-
-#[derive(Deserialize)]
-struct ChainSpec {
-    middlewares: Vec<MiddlewareRef>,
 }
 
 impl Middlewares {
@@ -67,7 +64,12 @@ impl Middlewares {
             .map(|name| MiddlewareRef { name: name.to_owned(), namespace: None })
             .collect();
 
-        self.for_route(&list, user, references, charge)
+        let mut chain = self.for_route(&list, user, references, charge)?;
+        if let Some(MiddlewareRef { name, .. }) = list.iter().find(|it| !it.name.contains('@')) {
+            let form = format!("NAMESPACE-NAME{PROVIDER_SUFFIX}");
+            chain.refuse(&format!("Traefik finds the Middleware {name:.200} only as {form}"));
+        }
+        Ok(chain)
     }
 
     pub(super) fn for_route(
@@ -86,6 +88,7 @@ impl Middlewares {
     fn find(&self, wanted: &MiddlewareRef, namespace: &str) -> Result<Arc<Middleware>, Problem> {
         let cache = self.0.as_ref().ok_or(Problem::NotServed)?;
         let found = match wanted.name.strip_suffix(PROVIDER_SUFFIX) {
+            _ if wanted.name.len() > NAME_BYTES_MAX => None,
             Some(joined) => find_by_joined_name(cache, joined, namespace),
             None if wanted.name.contains('@') => return Err(Problem::OtherProvider),
             None => {
@@ -155,19 +158,41 @@ impl Builder<'_> {
         let middleware = self.middlewares.find(wanted, namespace)?;
         let entry = middleware.spec.first_key_value().filter(|_| middleware.spec.len() == 1);
         let (kind, settings) = entry.ok_or(Problem::NotOneType)?;
+        let shared_with = middleware.annotation(SHARED_WITH).unwrap_or_default();
+        self.charge.add(shared_with.len()).map_err(MiddlewareError::from)?;
         if holds_credentials(kind, settings) && !is_shared_with(&middleware, &self.user.namespace) {
             return Err(Problem::NotShared);
         }
 
         if kind == "chain" {
-            let chain = ChainSpec::deserialize(settings).map_err(MiddlewareError::from)?;
-            let added = self.add_all(&chain.middlewares, middleware.namespace());
+            let members = self.members_of(settings)?;
+            let added = self.add_all(&members, middleware.namespace());
             return Ok(added.map_err(MiddlewareError::from)?);
         }
 
         let name = ObjectName::new(middleware.namespace(), middleware.name());
-        let usage = MiddlewareUse { name, user: self.user, references: self.references };
+        let is_strict = middleware.annotation(STRICT_TRAEFIK) == Some("true");
+        let usage = MiddlewareUse { name, is_strict, user: self.user, references: self.references };
         Ok(self.chain.add(kind, settings, &usage, self.charge)?)
+    }
+
+    /// Reads the list of a chain, which every route that uses it does again.
+    fn members_of(&mut self, settings: &Value) -> Result<Vec<MiddlewareRef>, Problem> {
+        let list = settings["middlewares"].as_array().ok_or(Problem::MalformedChain)?;
+        if self.count + list.len() > MIDDLEWARES_MAX {
+            return Err(Problem::TooMany);
+        }
+
+        let mut members = Vec::new();
+        for entry in list {
+            let name = entry["name"].as_str().ok_or(Problem::MalformedChain)?;
+            let namespace = entry["namespace"].as_str();
+
+            let bytes = size_of::<MiddlewareRef>() + name.len() + namespace.map_or(0, str::len);
+            self.charge.add(bytes).map_err(MiddlewareError::from)?;
+            members.push(MiddlewareRef { name: name.into(), namespace: namespace.map(From::from) });
+        }
+        Ok(members)
     }
 }
 

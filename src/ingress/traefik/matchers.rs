@@ -5,10 +5,10 @@ use std::sync::Arc;
 use http::{HeaderName, Method};
 
 use super::rule::Matcher;
+use crate::ingress::addresses::parse_range;
+use crate::ingress::claims::expression_start;
 use crate::ingress::table::budget::ENTRY_BYTES;
-use crate::ingress::table::{
-    Conditions, HostMatch, PathMatch, RuleCondition, RuleTest, ValueMatch,
-};
+use crate::ingress::table::{HostMatch, PathMatch, RuleCondition, RuleTest, ValueMatch};
 use crate::object::names;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::regex::{Error as RegexError, Options, Regex};
@@ -25,7 +25,10 @@ enum MatcherError {
 pub(super) struct Selection {
     pub(super) host: HostMatch,
     pub(super) path: PathMatch,
+    /// The same path with its escapes, as Traefik compares it.
+    pub(super) written_path: PathMatch,
     pub(super) conditions: Vec<RuleCondition>,
+    pub(super) expression_start: Option<Box<str>>,
     /// Why a matcher is left out. The selection is then too wide, and its route must refuse requests.
     pub(super) problem: Option<String>,
 }
@@ -40,6 +43,7 @@ impl Selection {
     ) -> Result<Self, Exceeded> {
         let mut host = None;
         let mut path = None;
+        let mut written_path = PathMatch::prefix("/");
         let mut conditions = Vec::new();
         let mut problem = None;
 
@@ -53,6 +57,7 @@ impl Selection {
                 path_of(matcher).filter(|_| path.is_none() && !matcher.is_negated)
             {
                 path = Some(found);
+                written_path = as_written(matcher);
             } else if has_conditions {
                 match test_of(matcher, charge) {
                     Ok(test) => {
@@ -64,8 +69,18 @@ impl Selection {
             }
         }
 
+        let expression = matchers.iter().find(|it| it.name == "PathRegexp" && !it.is_negated);
+        let expression_start = expression.and_then(|it| expression_start(it.first));
+
         let host = host.unwrap_or(HostMatch::Any);
-        Ok(Self { host, path: path.unwrap_or_else(|| PathMatch::prefix("/")), conditions, problem })
+        Ok(Self {
+            host,
+            path: path.unwrap_or_else(|| PathMatch::prefix("/")),
+            written_path,
+            conditions,
+            expression_start,
+            problem,
+        })
     }
 }
 
@@ -89,44 +104,49 @@ fn path_of(matcher: &Matcher<'_>) -> Option<PathMatch> {
     }
 }
 
-fn test_of(matcher: &Matcher<'_>, charge: &mut Charge) -> Result<RuleTest, MatcherError> {
-    if let Some(path) = path_of(matcher) {
-        return Ok(RuleTest::Path(path));
+fn as_written(matcher: &Matcher<'_>) -> PathMatch {
+    match matcher.name {
+        "Path" => PathMatch::Exact(matcher.first.into()),
+        _ => PathMatch::StringPrefix(matcher.first.into()),
     }
-    if let Some(HostMatch::Exact(host)) = host_of(matcher) {
-        return Ok(RuleTest::Host(ValueMatch::Exact(host.to_string())));
+}
+
+fn test_of(matcher: &Matcher<'_>, charge: &mut Charge) -> Result<RuleTest, MatcherError> {
+    if path_of(matcher).is_some() {
+        return Ok(RuleTest::Path(as_written(matcher)));
     }
 
     let Matcher { name, first, second, .. } = *matcher;
-    let mut conditions = Conditions::default();
-    match (name, second) {
-        ("HostRegexp", None) if !has_placeholder(first) => {
-            return Ok(RuleTest::Host(compile(first, charge)?));
+    Ok(match (name, second) {
+        ("Host", None) if first == "*" => RuleTest::Host(HostMatch::Any),
+        ("Host" | "HostHeader", None)
+            if first.is_ascii() && !first.trim_matches('.').is_empty() =>
+        {
+            RuleTest::Host(HostMatch::ingress(first.trim_end_matches('.')))
         }
-        ("PathRegexp", None) => {
-            return Ok(RuleTest::Path(PathMatch::unanchored_regex(first, false, charge)?));
+        ("HostRegexp", None) if !has_placeholder(first) => {
+            RuleTest::HostPattern(compile(first, charge)?)
+        }
+        ("PathRegexp", None) => RuleTest::Path(PathMatch::unanchored_regex(first, false, charge)?),
+        ("ClientIP", None) => {
+            RuleTest::Client(parse_range(first).ok_or(MatcherError::Unsupported)?)
         }
         ("Method", None) => {
             let method = first.to_ascii_uppercase().parse::<Method>();
-            conditions.method = Some(method.map_err(|_| MatcherError::Unsupported)?);
+            RuleTest::Method(method.map_err(|_| MatcherError::Unsupported)?)
         }
         ("Header" | "Headers", Some(value)) => {
-            conditions.headers.push((header_name(first)?, ValueMatch::Exact(value.to_owned())));
+            RuleTest::Header(header_name(first)?, ValueMatch::Exact(value.to_owned()))
         }
         ("HeaderRegexp" | "HeadersRegexp", Some(pattern)) => {
-            conditions.headers.push((header_name(first)?, compile(pattern, charge)?));
+            RuleTest::Header(header_name(first)?, compile(pattern, charge)?)
         }
-        ("Query", value) if !first.contains('=') => {
-            let value = ValueMatch::Exact(value.unwrap_or_default().to_owned());
-            conditions.query.push((first.to_owned(), value));
-        }
-        ("QueryRegexp", Some(pattern)) => {
-            conditions.query.push((first.to_owned(), compile(pattern, charge)?));
+        ("QueryRegexp", Some(pattern)) => RuleTest::Query(first.into(), compile(pattern, charge)?),
+        ("Query" | "QueryRegexp", value) if !first.contains('=') => {
+            RuleTest::Query(first.into(), ValueMatch::Exact(value.unwrap_or_default().into()))
         }
         _ => return Err(MatcherError::Unsupported),
-    }
-
-    Ok(RuleTest::Request(conditions))
+    })
 }
 
 /// Whether a pattern has a `{name:...}` of version 2, and not a repetition.

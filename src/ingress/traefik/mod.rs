@@ -8,7 +8,10 @@ mod caches;
 mod chain;
 mod matchers;
 mod resources;
+#[cfg(test)]
+mod routing_tests;
 mod rule;
+mod services;
 #[cfg(test)]
 mod tests;
 mod translate;
@@ -16,6 +19,7 @@ mod translate;
 pub(crate) use self::caches::Caches;
 pub(crate) use self::chain::Middlewares;
 pub(crate) use self::resources::IngressRoute;
+pub(crate) use self::services::{BackendBuilder, Lookups, has_same_settings};
 pub(crate) use self::translate::{claims_of, hosts_of, refusing_routes, translate_ingress_route};
 
 pub(crate) const GROUP: &str = "traefik.io";

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::CLASS_NAME;
+use crate::ingress::filters::StickyCookie;
 use crate::ingress::table::ServicePort;
 use crate::object::well_known::annotation::INGRESS_CLASS;
 use crate::object::{Value, ingress};
@@ -44,9 +45,20 @@ impl IngressRoute {
         ["", CLASS_NAME, ingress::CLASS_NAME].contains(&name)
     }
 
+    pub(super) fn rules(&self) -> impl Iterator<Item = &Value> {
+        self.spec.get("routes").and_then(Value::as_array).into_iter().flatten()
+    }
+
+    fn services(&self) -> impl Iterator<Item = &Value> {
+        self.rules().filter_map(|rule| rule.get("services")?.as_array()).flatten()
+    }
+
+    pub(crate) fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.services().filter_map(|service| service.get("name")?.as_str())
+    }
+
     pub(crate) fn has_middlewares(&self) -> bool {
-        let mut rules = self.spec.get("routes").and_then(Value::as_array).into_iter().flatten();
-        rules.any(|rule| rule.get("middlewares").is_some())
+        self.rules().chain(self.services()).any(|it| it.get("middlewares").is_some())
     }
 
     /// Returns the Services that are served as backends. The translation warns of the others.
@@ -84,10 +96,25 @@ pub(super) struct RouteRule {
     #[serde(rename = "match")]
     pub(super) expression: String,
     pub(super) priority: i64,
+    pub(super) syntax: Option<String>,
     pub(super) services: Option<Vec<ServiceRef>>,
     pub(super) middlewares: Option<Vec<MiddlewareRef>>,
     #[serde(flatten)]
     pub(super) other: OtherFields,
+}
+
+impl RouteRule {
+    pub(super) fn has_middlewares(&self) -> bool {
+        let mut services = self.services.iter().flatten();
+        self.middlewares.is_some() || services.any(|service| service.middlewares.is_some())
+    }
+
+    pub(super) fn effective_priority(&self) -> i64 {
+        match self.priority {
+            0 => i64::try_from(self.expression.len()).unwrap_or(i64::MAX),
+            priority => priority,
+        }
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -102,8 +129,15 @@ pub(super) struct ServiceRef {
     pub(super) pass_host_header: Option<bool>,
     #[serde(rename = "nativeLB")]
     pub(super) native_lb: bool,
+    pub(super) sticky: Option<Sticky>,
+    pub(super) middlewares: Option<Vec<MiddlewareRef>>,
     #[serde(flatten)]
     pub(super) other: OtherFields,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Sticky {
+    pub(super) cookie: Option<StickyCookie>,
 }
 
 impl ServiceRef {

@@ -1,18 +1,27 @@
 //! Parses the rule of a route, such as ``Host(`a`) && (Path(`/b`) || !Method(`GET`))``, into alternatives.
 
+use std::collections::BTreeSet;
+
 const TEXT_BYTES_MAX: usize = 16 * 1024;
 const DEPTH_MAX: usize = 16;
 /// The limit on the matchers of all alternatives together.
 const MATCHERS_MAX: usize = 1024;
 
 /// In version 2 of Traefik, these take several values, of which one must match.
-const LIST_MATCHERS: [&str; 6] =
-    ["Host", "HostHeader", "HostRegexp", "Method", "Path", "PathPrefix"];
+const LIST_MATCHERS: [&str; 7] =
+    ["ClientIP", "Host", "HostHeader", "HostRegexp", "Method", "Path", "PathPrefix"];
+const OTHER_MATCHERS: [&str; 5] = ["Header", "HeaderRegexp", "PathRegexp", "Query", "QueryRegexp"];
+/// Version 3 has other names for these.
+const OLD_MATCHERS: [&str; 3] = ["Headers", "HeadersRegexp", "HostHeader"];
+/// A rule that cannot be read stands for all hosts if it names more than this.
+const NAMED_HOSTS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RuleError {
     #[error("it is too long, or has too many alternatives")]
     TooLarge,
+    #[error("a value with a backslash must be in backticks")]
+    Escape,
     #[error("{expected} is expected at byte {offset}")]
     Syntax { expected: &'static str, offset: usize },
 }
@@ -29,17 +38,39 @@ pub(super) struct Matcher<'a> {
 /// A rule holds if all matchers of one alternative do.
 pub(super) type Alternatives<'a> = Vec<Vec<Matcher<'a>>>;
 
-pub(super) fn parse(text: &str) -> Result<Alternatives<'_>, RuleError> {
+pub(super) struct Rule<'a> {
+    pub(super) alternatives: Alternatives<'a>,
+    /// Whether version 3 of Traefik rejects the rule: for a list, an empty value, or a matcher's name.
+    pub(super) is_outdated: bool,
+}
+
+/// Returns a short rule for all that some rules may match, as far as their hosts tell without parsing.
+pub(super) fn widen<'a>(rules: impl Iterator<Item = &'a str>) -> String {
+    let mut hosts = BTreeSet::new();
+    let mut is_for_any_host = false;
+    for rule in rules {
+        let lists = rule.split("Host(").skip(1).filter_map(|rest| rest.split(')').next());
+        let names = lists.flat_map(|list| list.split(['`', '"']).skip(1).step_by(2));
+        hosts.extend(names.map(|name| format!("Host(`{name}`)")));
+        is_for_any_host |= !rule.contains("Host(") || rule.contains("HostRegexp(");
+    }
+
+    is_for_any_host |= hosts.len() > NAMED_HOSTS_MAX;
+    let named = Vec::from_iter(hosts).join(" || ");
+    if is_for_any_host || parse(&named).is_err() { "PathPrefix(`/`)".to_owned() } else { named }
+}
+
+pub(super) fn parse(text: &str) -> Result<Rule<'_>, RuleError> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(RuleError::TooLarge);
     }
 
-    let mut parser = Parser { length: text.len(), rest: text, depth: 0 };
+    let mut parser = Parser { length: text.len(), rest: text, depth: 0, is_outdated: false };
     let alternatives = parser.any_of(false)?;
     if !parser.rest.trim().is_empty() {
         return Err(parser.expected("&& or ||"));
     }
-    Ok(alternatives)
+    Ok(Rule { alternatives, is_outdated: parser.is_outdated })
 }
 
 /// Negations move down to the matchers, so below one, `&&` and `||` change places.
@@ -47,6 +78,7 @@ struct Parser<'a> {
     length: usize,
     rest: &'a str,
     depth: usize,
+    is_outdated: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -93,16 +125,21 @@ impl<'a> Parser<'a> {
         }
         self.rest = rest;
 
+        let name = usual_spelling(name);
+        self.is_outdated |= OLD_MATCHERS.contains(&name);
+
         self.require("(")?;
         let mut matcher = Matcher { is_negated, name, first: self.string()?, second: None };
         let mut alternatives = vec![vec![matcher.clone()]];
-        while self.take(",") {
-            if LIST_MATCHERS.contains(&name) || name == "ClientIP" {
+        while self.take(",") && !self.rest.trim_start().starts_with(')') {
+            if LIST_MATCHERS.contains(&name) {
+                self.is_outdated = true;
                 matcher.first = self.string()?;
                 alternatives = join(alternatives, vec![vec![matcher.clone()]], is_negated)?;
             } else {
                 matcher.second = Some(self.string()?);
                 alternatives = vec![vec![matcher]];
+                self.take(",");
                 break;
             }
         }
@@ -114,10 +151,14 @@ impl<'a> Parser<'a> {
     fn string(&mut self) -> Result<&'a str, RuleError> {
         let quote = ["`", "\""].into_iter().find(|quote| self.take(quote));
         let parts = quote.and_then(|quote| self.rest.split_once(quote));
+        let (text, rest) = parts.ok_or_else(|| self.expected("a value in backticks"))?;
 
         // Between double quotes, Go would read a backslash as an escape.
-        let parts = parts.filter(|(text, _)| quote == Some("`") || !text.contains('\\'));
-        let (text, rest) = parts.ok_or_else(|| self.expected("a value in backticks"))?;
+        if quote != Some("`") && text.contains('\\') {
+            return Err(RuleError::Escape);
+        }
+
+        self.is_outdated |= text.is_empty();
         self.rest = rest;
         Ok(text)
     }
@@ -136,6 +177,13 @@ impl<'a> Parser<'a> {
     fn expected(&self, expected: &'static str) -> RuleError {
         RuleError::Syntax { expected, offset: self.length - self.rest.len() }
     }
+}
+
+/// Traefik also takes the name of a matcher in lower case, in upper case, and with one capital.
+fn usual_spelling(name: &str) -> &str {
+    let is_allowed = !name.contains(char::is_lowercase) || !name[1..].contains(char::is_uppercase);
+    let mut known = LIST_MATCHERS.into_iter().chain(OTHER_MATCHERS).chain(OLD_MATCHERS);
+    known.find(|known| is_allowed && known.eq_ignore_ascii_case(name)).unwrap_or(name)
 }
 
 fn count_matchers(alternatives: &Alternatives<'_>) -> usize {
@@ -157,6 +205,12 @@ fn join<'a>(
 
     if !needs_both {
         left.extend(right);
+        return Ok(left);
+    }
+
+    // Copying would take quadratic time for a long row of `&&`.
+    if let [only] = &right[..] {
+        left.iter_mut().for_each(|matchers| matchers.extend_from_slice(only));
         return Ok(left);
     }
 

@@ -10,7 +10,7 @@ use super::resources::Middleware;
 use super::*;
 use crate::ingress::filters::{FilterState, RequestInfo};
 use crate::ingress::table::budget::object_charge;
-use crate::ingress::table::{Listener, RouteRequest, Router, Source};
+use crate::ingress::table::{Listener, Origin, RouteRequest, Router, Source};
 use crate::reconcile::reflector::Sink;
 use crate::reconcile::{Informer, Object};
 
@@ -28,11 +28,11 @@ struct Outcome {
     response_headers: HeaderMap,
 }
 
-fn route(rule: &str, service: &str) -> Value {
+pub(super) fn route(rule: &str, service: &str) -> Value {
     json!({"kind": "Rule", "match": rule, "services": [{"name": service, "port": 80}]})
 }
 
-fn with(mut object: Value, field: &str, value: Value) -> Value {
+pub(super) fn with(mut object: Value, field: &str, value: Value) -> Value {
     object[field] = value;
     object
 }
@@ -56,10 +56,10 @@ impl Site {
         let object = IngressRoute::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
 
         let middlewares = Middlewares::new(self.middlewares.clone());
+        let lookups = Lookups { middlewares, services: None };
         let references = self.router.references();
         let translation =
-            translate_ingress_route(&object, &middlewares, references, &mut object_charge())
-                .unwrap();
+            translate_ingress_route(&object, &lookups, references, &mut object_charge()).unwrap();
         let source = Source::new(ROUTE_KIND, namespace, "web");
         self.router.update(vec![(source, Some(translation.routes))]);
         translation.warnings.join("\n")
@@ -100,6 +100,7 @@ impl Site {
             query: uri.query(),
             method: &head.method,
             headers: &head.headers,
+            origin: Origin::default(),
         };
         let found = self.router.table().find(&wanted).map(|found| Arc::clone(found.route));
 
@@ -137,7 +138,7 @@ impl Site {
 async fn rules_select_requests_in_order_of_priority() {
     let site = Site::new();
     let routes = [
-        route("Host(`a.test`) || Host(`B.test`, `c.test`)", "web"),
+        with(route("Host(`a.test`) || Host(`B.test`, `c.test`)", "web"), "syntax", json!("v2")),
         route("Host(`a.test`) && (PathPrefix(`/api`) || Path(`/rpc`)) && !Method(`DELETE`)", "api"),
         route("Host(`a.test`) && !(PathPrefix(`/api`) || !Query(`v`, `2`))", "next"),
         with(route("Host(`a.test`) && Header(`X-Beta`, `1`)", "beta"), "priority", json!(900)),
@@ -183,15 +184,17 @@ async fn what_is_not_supported_is_named_and_opens_nothing() {
     let web = || route("Host(`a.test`)", "web");
     let foreign = json!([{"name": "web", "namespace": "b", "port": 80}]);
     let explosive = vec!["(Path(`/a`) || Path(`/b`))"; 20].join(" && ");
+    let guard = with(route(&explosive, "web"), "middlewares", json!([{"name": "office"}]));
 
     for (spec, warning, expected) in [
-        (json!({"routes": [route("Host(`a.test`) && ClientIP(`::1`)", "web")]}), "ClientIP", "503"),
+        (json!({"routes": [route("Host(`a.test`) && ClientIP(`x`)", "web")]}), "ClientIP", "503"),
         (json!({"routes": [web()], "tls": {"options": {"name": "x"}}}), "tls.options", "503"),
         (json!({"routes": [with(web(), "middleware", json!([]))]}), "routes.middleware", "503"),
         (json!({"routes": [web()], "entryPoints": ["internal"]}), "internal", "404"),
         (json!({"routes": [with(web(), "services", foreign)]}), "namespace", "none /"),
         (json!({"routes": [route("Host(`a.test`", "web")]}), ") is expected", "404"),
         (json!({"routes": [route(&explosive, "web")]}), "too many", "404"),
+        (json!({"routes": [guard]}), "cannot be read", "503"),
         (json!({"routes": [route(&"(".repeat(9000), "web")]}), "too long", "404"),
         (json!({"routes": "all"}), "not served", "404"),
         (json!({"routes": [web()], "tls": {"certResolver": "x"}}), "certResolver", "web /"),

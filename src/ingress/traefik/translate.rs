@@ -1,22 +1,24 @@
 //! Translates an IngressRoute to routes: one for each alternative of each rule.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
+use serde_json::json;
 
 use super::matchers::Selection;
 use super::resources::{IngressRoute, OtherFields, RouteRule, RouteSpec, ServiceRef};
-use super::{Middlewares, ROUTE_KIND, rule};
-use crate::ingress::claims::{Claims, Stamps};
-use crate::ingress::filters::{BackendProtocol, Chain, Filters, RouteSettings};
+use super::rule::{self, Rule, RuleError};
+use super::{BackendBuilder, Lookups, ROUTE_KIND};
+use crate::ingress::claims;
+use crate::ingress::filters::{Filters, RouteSettings, STRICT_TRAEFIK, traefik_timeouts};
 use crate::ingress::node::Translation;
 use crate::ingress::table::budget::{ENTRY_BYTES, MEMORY, SECRET_BYTES, object_charge};
 use crate::ingress::table::{
-    Action, Claim, HostCertificate, Listener, ObjectName, References, Route, RouteSet, RuleMatch,
-    Source, WeightedBackend, creation_seconds,
+    Action, Claim, EntryPoints, HostCertificate, Listener, ObjectName, PathMatch, References,
+    Route, RouteSet, RuleMatch, Source, TraefikMatch, WeightedBackend, creation_seconds,
 };
+use crate::model::ownership::Claims;
 use crate::object::Value;
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, KIB};
@@ -26,9 +28,9 @@ const WARNINGS_MAX: usize = 20;
 /// The limit of the routes that stand in for a refused IngressRoute. Nobody is charged for them.
 const REFUSING_BYTES_MAX: usize = 256 * KIB;
 /// Fields whose values make no difference here.
-const WITHOUT_EFFECT: [&str; 3] = ["ingressClassName", "kind", "syntax"];
+const WITHOUT_EFFECT: [&str; 2] = ["ingressClassName", "kind"];
 /// Fields without which no more requests are admitted. Any other unknown field may be a misspelled guard.
-const TUNING_ONLY: [&str; 11] = [
+const TUNING_ONLY: [&str; 10] = [
     "certResolver",
     "domains",
     "healthCheck",
@@ -37,7 +39,6 @@ const TUNING_ONLY: [&str; 11] = [
     "passiveHealthCheck",
     "responseForwarding",
     "serversTransport",
-    "sticky",
     "store",
     "strategy",
 ];
@@ -45,30 +46,44 @@ const TUNING_ONLY: [&str; 11] = [
 /// Translates an IngressRoute. Each part is added to `charge` before it is built.
 pub(crate) fn translate_ingress_route(
     object: &IngressRoute,
-    middlewares: &Middlewares,
+    lookups: &Lookups,
     references: &References,
     charge: &mut Charge,
 ) -> Result<Translation, Exceeded> {
-    translate(object, Some(middlewares), references, charge)
+    translate(object, Some(lookups), references, charge)
 }
 
 /// Returns what stands in for an IngressRoute that is over a limit. Its hosts and paths answer 503, because
 /// a wider route to the same backend would otherwise take their requests.
 pub(crate) fn refusing_routes(object: &IngressRoute) -> Option<RouteSet> {
-    let mut charge = Charge::standalone(MEMORY, REFUSING_BYTES_MAX);
-    let mut set = translate(object, None, &References::default(), &mut charge).ok()?.routes;
+    let small_outline = |object: &IngressRoute| {
+        let mut charge = Charge::standalone(MEMORY, REFUSING_BYTES_MAX);
+        Some(translate(object, None, &References::default(), &mut charge).ok()?.routes)
+    };
+
+    // If there are too many paths, their hosts stand for them.
+    let mut set = small_outline(object).or_else(|| {
+        let rule = rule::widen(object.rules().filter_map(|rule| rule["match"].as_str()));
+        let spec = json!({"routes": [{"match": rule, "priority": i64::MAX}]});
+        small_outline(&IngressRoute { metadata: object.metadata.clone(), spec })
+    })?;
 
     set.certificates.clear();
-    for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
+    give_way(&mut set.routes);
+    Some(set)
+}
+
+/// Routes that only stand in for others take no path from another namespace.
+fn give_way(routes: &mut [Arc<Route>]) {
+    for route in routes.iter_mut().filter_map(Arc::get_mut) {
         route.claim = Claim::since(Claim::LAST);
     }
-    Some(set)
 }
 
 /// Returns the hosts and paths that an IngressRoute claims. It has none if it is malformed.
 pub(crate) fn claims_of(object: &Value) -> Claims {
     let outline = IngressRoute::deserialize(object).ok().as_ref().and_then(outline);
-    outline.map(|routes| Claims::of_routes(&routes)).unwrap_or_default()
+    outline.map(|routes| claims::of_routes(&routes)).unwrap_or_default()
 }
 
 /// Returns the hosts that an IngressRoute names, without repetitions.
@@ -83,10 +98,10 @@ fn outline(object: &IngressRoute) -> Option<RouteSet> {
     Some(translate(ours, None, &References::default(), &mut object_charge()).ok()?.routes)
 }
 
-/// Without `middlewares`, the result is an outline: routes that have only a host and a path, and refuse.
+/// Without `lookups`, the result is an outline: routes that have only a host and a path, and refuse.
 fn translate(
     object: &IngressRoute,
-    middlewares: Option<&Middlewares>,
+    lookups: Option<&Lookups>,
     references: &References,
     charge: &mut Charge,
 ) -> Result<Translation, Exceeded> {
@@ -99,33 +114,43 @@ fn translate(
     };
 
     charge.add(ENTRY_BYTES)?;
+    let mut translation = Translation::default();
     let mut translator = Translator {
         source: Source::new(ROUTE_KIND, object.namespace(), object.name()),
         created: creation_seconds(&object.metadata),
-        middlewares,
+        is_strict: object.annotation(STRICT_TRAEFIK) == Some("true"),
+        settings: traefik_timeouts(object.metadata.annotations.as_ref(), &mut translation.warnings),
+        lookups,
         references,
         charge,
-        translation: Translation::default(),
+        translation,
     };
 
     translator.choose_listeners(&spec);
     if !translator.translation.routes.listeners.is_empty() {
         let of_tls = spec.tls.as_ref().and_then(|tls| translator.check_fields("tls.", &tls.other));
         let refusal = translator.check_fields("", &spec.other).or(of_tls);
+
+        // Traefik names a route after its match, so a later one with the same text replaces it.
+        let texts = spec.routes.iter().map(|rule| rule.expression.as_str());
+        let last: BTreeMap<&str, usize> = texts.zip(1..).collect();
         for (number, rule) in (1..).zip(&spec.routes) {
-            translator.add_rule(number, rule, refusal.as_deref())?;
+            let is_replaced = last[rule.expression.as_str()] != number;
+            translator.add_rule(number, rule, is_replaced, refusal.as_deref())?;
         }
         translator.add_certificates(&spec)?;
     }
 
-    Stamps::of(&object.metadata).apply(&mut translator.translation.routes);
+    claims::date_routes(&object.metadata, &mut translator.translation.routes);
     Ok(translator.translation)
 }
 
 struct Translator<'a> {
     source: Source,
     created: i64,
-    middlewares: Option<&'a Middlewares>,
+    is_strict: bool,
+    settings: RouteSettings,
+    lookups: Option<&'a Lookups>,
     references: &'a References,
     charge: &'a mut Charge,
     translation: Translation,
@@ -172,35 +197,83 @@ impl Translator<'_> {
         &mut self,
         number: usize,
         rule: &RouteRule,
+        is_replaced: bool,
         refusal: Option<&str>,
     ) -> Result<(), Exceeded> {
         self.charge.add(ENTRY_BYTES + rule.expression.len())?;
-        let alternatives = match rule::parse(&rule.expression) {
-            Ok(alternatives) => alternatives,
+
+        let widened;
+        let mut problem = None;
+        let mut parsed = rule::parse(&rule.expression);
+        if let Err(error @ (RuleError::TooLarge | RuleError::Escape)) = &parsed
+            && (rule.has_middlewares() || refusal.is_some())
+        {
+            // Traefik can read this rule, and it may be a guard.
+            problem = Some(format!("its match cannot be read: {error}"));
+            widened = rule::widen(std::iter::once(rule.expression.as_str()));
+            parsed = rule::parse(&widened);
+        }
+        let Rule { alternatives, is_outdated } = match parsed {
+            Ok(parsed) => parsed,
             Err(error) => {
                 self.warn(format!("Route {number} is not served, because of its match: {error}"));
                 return Ok(());
             }
         };
 
-        let services = rule.services.as_deref().unwrap_or_default();
-        let filters = self.filters(rule, services, refusal)?;
-        let length = i64::try_from(rule.expression.len()).unwrap_or(i64::MAX);
-        let priority = if rule.priority == 0 { length } else { rule.priority };
+        let is_current_syntax = rule.syntax.as_deref() != Some("v2");
+        let is_rejected = is_outdated && is_current_syntax;
+        if is_rejected {
+            self.warn(format!(
+                "Traefik 3 does not serve route {number}: give its matchers their current names \
+                 and one value that is not empty, or set syntax: v2"
+            ));
+        }
 
-        self.charge.add_each(services.len(), ENTRY_BYTES)?;
-        let action = Action::Forward(services.iter().map(|it| self.backend(it)).collect());
-
+        let mut selections = Vec::new();
         for matchers in &alternatives {
+            selections.push(Selection::new(matchers, self.lookups.is_some(), self.charge)?);
+        }
+
+        // Traefik drops a rule with an invalid matcher, so what stands for it outranks no other host.
+        let of_matcher = selections.iter_mut().find_map(|selection| selection.problem.take());
+        let is_invalid = of_matcher.is_some() && is_current_syntax;
+        let mut filters = self.filters(rule, refusal)?;
+        if let Some(problem) = problem.as_ref().or(of_matcher.as_ref()) {
+            self.warn(format!("Route {number} refuses requests with 503 because {problem}"));
+            filters = Filters::denying();
+        }
+
+        let is_dropped = is_replaced || (is_rejected && self.is_strict);
+        let listeners = if is_dropped { &[][..] } else { &self.translation.routes.listeners[..] };
+        let traefik = TraefikMatch {
+            priority: if is_invalid { i64::MIN } else { rule.effective_priority() },
+            path: PathMatch::Fallback,
+            entry_points: EntryPoints::of(listeners),
+            is_strict: self.is_strict,
+        };
+        let first = self.translation.routes.routes.len();
+        self.add_routes(rule, selections, &filters, &traefik)?;
+        if problem.is_some() {
+            give_way(&mut self.translation.routes.routes[first..]);
+        }
+        Ok(())
+    }
+
+    /// Adds a route for each alternative of a rule. They share `traefik`, except for its path.
+    fn add_routes(
+        &mut self,
+        rule: &RouteRule,
+        selections: Vec<Selection>,
+        filters: &Arc<Filters>,
+        traefik: &TraefikMatch,
+    ) -> Result<(), Exceeded> {
+        let services = rule.services.as_deref().unwrap_or_default();
+        let action = self.action(services)?;
+        let priority = rule.effective_priority();
+
+        for selection in selections {
             self.charge.add(2 * ENTRY_BYTES + services.len() * size_of::<WeightedBackend>())?;
-            let selection = Selection::new(matchers, self.middlewares.is_some(), self.charge)?;
-            if let Some(problem) = &selection.problem {
-                self.warn(format!("Route {number} refuses requests with 503 because {problem}"));
-            }
-            let filters = match selection.problem {
-                Some(_) => Filters::denying(),
-                None => filters.clone(),
-            };
 
             let set = &mut self.translation.routes;
             let route = Route::new(
@@ -212,8 +285,13 @@ impl Translator<'_> {
                 selection.path,
                 action.clone(),
             );
-            let rule = Some(Box::new(RuleMatch { priority, conditions: selection.conditions }));
-            set.routes.push(Arc::new(Route { filters, rule, ..route }));
+            let rule = Some(Box::new(RuleMatch {
+                priority,
+                conditions: selection.conditions,
+                expression_start: selection.expression_start,
+            }));
+            let traefik = Some(Box::new(TraefikMatch { path: selection.written_path, ..*traefik }));
+            set.routes.push(Arc::new(Route { filters: filters.clone(), rule, traefik, ..route }));
         }
 
         Ok(())
@@ -222,22 +300,17 @@ impl Translator<'_> {
     fn filters(
         &mut self,
         rule: &RouteRule,
-        services: &[ServiceRef],
         refusal: Option<&str>,
     ) -> Result<Arc<Filters>, Exceeded> {
-        let Some(middlewares) = self.middlewares else { return Ok(Filters::denying()) };
+        let Some(lookups) = self.lookups else { return Ok(Filters::denying()) };
 
         let list = rule.middlewares.as_deref().unwrap_or_default();
         let user = self.object_name(&self.source.name);
-        let mut chain: Chain = middlewares.for_route(list, &user, self.references, self.charge)?;
+        let mut chain = lookups.middlewares.for_route(list, &user, self.references, self.charge)?;
 
         let mut problem = self.check_fields("routes.", &rule.other);
-        for service in services {
+        for service in rule.services.iter().flatten() {
             problem = self.check_fields("services.", &service.other).or(problem);
-        }
-        let protocol = services.first().and_then(protocol_of);
-        if services.iter().any(|service| protocol_of(service) != protocol) {
-            problem = Some("the services of a route have different schemes".to_owned());
         }
         if let Some(problem) = refusal.or(problem.as_deref()) {
             chain.refuse(problem);
@@ -246,22 +319,49 @@ impl Translator<'_> {
         for warning in std::mem::take(&mut chain.warnings) {
             self.warn(warning);
         }
-        let use_cluster_address = services.iter().any(|service| service.native_lb);
-        let settings = RouteSettings { protocol, use_cluster_address, ..RouteSettings::default() };
-        Ok(self.references.share_filters(Arc::new(chain.into_filters(settings))))
+        Ok(self.references.share_filters(Arc::new(chain.into_filters(self.settings))))
     }
 
-    fn backend(&mut self, service: &ServiceRef) -> WeightedBackend {
-        if service.pass_host_header == Some(false) {
-            self.warn("The field services.passHostHeader is ignored: it is always true".into());
+    /// As in Traefik, one unusable Service keeps requests from the route's others too.
+    fn action(&mut self, services: &[ServiceRef]) -> Result<Action, Exceeded> {
+        self.charge.add_each(services.len(), ENTRY_BYTES)?;
+
+        let mut backends = Vec::new();
+        for service in services {
+            backends.push(self.backend(service)?);
         }
 
-        let name = &service.name;
+        if backends.iter().any(|weighted| weighted.backend.is_none()) {
+            backends.iter_mut().for_each(|weighted| weighted.backend = None);
+        }
+        Ok(Action::Forward(backends))
+    }
+
+    fn backend(&mut self, service: &ServiceRef) -> Result<WeightedBackend, Exceeded> {
+        let weight = service.weight.unwrap_or(1);
+        let name = self.object_name(&service.name);
         let port = service.usable_port(&self.source.namespace).inspect_err(|why| {
-            self.warn(format!("Requests for the service {name:.100} get 500: {why}"));
+            self.warn(format!("Requests for the service {:.100} get 500: {why}", service.name));
         });
-        let backend = port.ok().map(|port| self.references.backend(self.object_name(name), port));
-        WeightedBackend { weight: service.weight.unwrap_or(1), backend, filters: None }
+        let Some((lookups, port)) = self.lookups.filter(|it| !it.lacks(&name)).zip(port.ok())
+        else {
+            return Ok(WeightedBackend { weight, backend: None, filters: None });
+        };
+
+        let backend = self.references.backend(name, port);
+        let mut warnings = Vec::new();
+        let builder = BackendBuilder {
+            lookups,
+            backend: &backend,
+            user: self.object_name(&self.source.name),
+            references: self.references,
+            charge: self.charge,
+            warnings: &mut warnings,
+        };
+        let filters = builder.for_route(service)?;
+
+        warnings.into_iter().for_each(|warning| self.warn(warning));
+        Ok(WeightedBackend { weight, backend: Some(backend), filters })
     }
 
     fn add_certificates(&mut self, spec: &RouteSpec) -> Result<(), Exceeded> {
@@ -292,17 +392,5 @@ impl Translator<'_> {
         if warnings.len() < WARNINGS_MAX && !warnings.contains(&warning) {
             warnings.push(warning);
         }
-    }
-}
-
-/// Without a scheme, Traefik uses TLS for port 443 and for a port whose name starts with `https`.
-fn protocol_of(service: &ServiceRef) -> Option<BackendProtocol> {
-    match (service.scheme.as_deref(), &service.port) {
-        (Some("https"), _) | (None, Some(IntOrString::Int(443))) => Some(BackendProtocol::Https),
-        (Some("h2c"), _) => Some(BackendProtocol::Grpc),
-        (None, Some(IntOrString::String(name))) if name.starts_with("https") => {
-            Some(BackendProtocol::Https)
-        }
-        _ => None,
     }
 }

@@ -92,7 +92,12 @@ fn read_external_auth(
     });
 
     let identity_headers = reader.parse_or_deny("auth-response-headers", |text| {
-        split_list(text).map(headers::modifiable_name).collect::<Result<Vec<_>, _>>()
+        // Each name is compared with each header of a request.
+        const NAMES_MAX: usize = 256;
+        if split_list(text).count() > NAMES_MAX {
+            return Err(AnnotationError::TooManyEntries(NAMES_MAX));
+        }
+        Ok(split_list(text).map(headers::modifiable_name).collect::<Result<Vec<_>, _>>()?)
     });
 
     let parameter = reader.text("auth-signin-redirect-param").unwrap_or("rd");

@@ -44,6 +44,7 @@ pub(super) fn read_settings(reader: &mut Reader<'_>) -> RouteSettings {
         tries: no_retry.or(tries.map(|tries| tries.unwrap_or(u8::MAX))),
         use_cluster_address: reader.flag("service-upstream"),
         skip_access_log: reader.parse("enable-access-log", parse_bool) == Some(false),
+        names_endpoint_as_host: false,
     }
 }
 
@@ -68,7 +69,8 @@ pub(super) fn read_cookie_affinity(reader: &mut Reader<'_>) -> Option<CookieAffi
         path: reader.parse("session-cookie-path", parse_cookie_attribute).unwrap_or_default(),
         attributes: attributes.into_iter().flatten().collect(),
         expires_seconds: reader.parse("session-cookie-expires", parse_number),
-        is_always_secure: reader.flag("session-cookie-secure"),
+        is_secure: reader.flag("session-cookie-secure").then_some(true),
+        is_http_only: true,
         is_persistent: reader.parse("affinity-mode", |text| parse_choice(text, &modes))
             == Some(true),
         changes_on_failure: reader.flag("session-cookie-change-on-failure"),
@@ -123,6 +125,7 @@ fn read_header_condition(reader: &mut Reader<'_>) -> Option<HeaderCondition> {
             Some(HeaderCondition::Value(value.to_owned()))
         }
         None if has_pattern => reader.parse(HEADER_PATTERN, |pattern| {
+            // `parse_annotations` has charged the Ingress this much.
             let mut charge = Charge::standalone(MEMORY, HEADER_PATTERN_BYTES);
             Regex::compile(pattern, Options::default(), &mut charge).map(HeaderCondition::Pattern)
         }),

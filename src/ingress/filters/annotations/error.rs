@@ -40,6 +40,8 @@ pub(in crate::ingress::filters) enum AnnotationError {
     InvalidSecretName,
     #[error("it must be at least {0}")]
     BelowMinimum(u32),
+    #[error("it may have at most {0} entries")]
+    TooManyEntries(usize),
     #[error(transparent)]
     Method(#[from] InvalidMethod),
     #[error(transparent)]

@@ -23,7 +23,10 @@ pub(super) use self::messages::is_absolute_url;
 use self::reader::{PREFIX, Reader};
 pub(super) use self::reader::{parse_size, parse_timeout};
 use self::snippets::Snippets;
-pub(crate) use self::traefik::middleware_names;
+pub(crate) use self::traefik::{
+    STRICT_TRAEFIK, TraefikRouter, middleware_names, parse_bool, traefik_annotations,
+    traefik_timeouts,
+};
 use super::access::AccessControl;
 use super::affinity::CookieAffinity;
 use super::basic_auth::BasicAuth;
@@ -68,6 +71,8 @@ pub(crate) struct ParsedAnnotations {
     pub(crate) is_http_only: bool,
     /// Whether TLS connections go to the backend without being decrypted.
     pub(crate) passes_tls: bool,
+    /// If the Ingress is written for Traefik.
+    pub(crate) traefik: Option<TraefikRouter>,
     is_denied: bool,
     /// The rules of Traefik's Middlewares. They refuse all requests until [`Self::set_middlewares`].
     middlewares: Vec<FilterRule>,
@@ -107,7 +112,7 @@ pub(crate) fn server_aliases(ingress: &Ingress) -> Vec<String> {
 }
 
 /// Estimates the memory of what [`parse_annotations`] returns.
-pub(crate) fn annotation_cost(ingress: &Ingress) -> usize {
+fn annotation_cost(ingress: &Ingress) -> usize {
     let mut cost = 0;
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
@@ -123,11 +128,17 @@ pub(crate) fn annotation_cost(ingress: &Ingress) -> usize {
     cost
 }
 
-pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> ParsedAnnotations {
+/// Compiles the annotations of an Ingress, after adding the most that they can cost to `charge`.
+pub(crate) fn parse_annotations(
+    ingress: &Ingress,
+    references: &References,
+    charge: &mut Charge,
+) -> Result<ParsedAnnotations, Exceeded> {
+    charge.add(annotation_cost(ingress))?;
+
     let metadata = &ingress.metadata;
-    let Some(annotations) = &metadata.annotations else {
-        return ParsedAnnotations { settings: PLAIN_FILTERS.settings, ..Default::default() };
-    };
+    let none = BTreeMap::new();
+    let annotations = metadata.annotations.as_ref().unwrap_or(&none);
 
     let mut reader = Reader::new(Some(annotations));
     let mut parsed = read_canary_ingress(&mut reader).unwrap_or_else(|| {
@@ -135,6 +146,10 @@ pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> P
         let name = ObjectName::new(namespace, metadata.name.as_deref().unwrap_or_default());
         let mut parsed = read_main_ingress(&mut reader, &name, references);
         parsed.read_for_traefik(annotations);
+        if let Some(router) = TraefikRouter::read(ingress, &mut reader.warnings) {
+            reader.is_for_traefik = true;
+            reader.warnings.extend(parsed.follow_traefik(router, ingress));
+        }
         unsupported::report_unread(&mut reader, annotations);
         parsed
     });
@@ -142,7 +157,7 @@ pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> P
     parsed.is_denied = !reader.denials.is_empty();
     parsed.warnings =
         reader.denials.into_iter().chain(reader.warnings).take(WARNINGS_MAX).collect();
-    parsed
+    Ok(parsed)
 }
 
 /// A canary's requests pass the filters of the main Ingress. Tools copy that Ingress's annotations to the
@@ -237,7 +252,8 @@ impl ParsedAnnotations {
 
     pub(crate) fn set_middlewares(&mut self, chain: Chain) {
         self.middlewares = chain.rules;
-        self.settings.body_bytes_max = chain.body_bytes_max.or(self.settings.body_bytes_max);
+        let limits = chain.body_bytes_max.into_iter().chain(self.settings.body_bytes_max);
+        self.settings.body_bytes_max = limits.min();
     }
 
     /// Returns the filters of connections that are passed through, on which no rule can run.
@@ -245,11 +261,56 @@ impl ParsedAnnotations {
         Arc::new(Filters::new(self.settings, Vec::new()))
     }
 
-    /// Redirects to HTTPS only if an annotation asks for it, as Traefik does.
-    pub(crate) fn keep_plain_http(&mut self) {
-        if self.settings.https_redirect == HttpsRedirect::IfCertificate {
+    /// Takes Traefik's defaults, and returns a warning about what remains of ingress-nginx's behaviour.
+    fn follow_traefik(&mut self, router: TraefikRouter, ingress: &Ingress) -> Option<String> {
+        self.traefik = Some(router);
+        self.settings = self.settings.waiting_like_traefik();
+
+        let mut of_nginx = Reader::new(ingress.metadata.annotations.as_ref()).unread;
+        let redirects = self.settings.https_redirect == HttpsRedirect::IfCertificate;
+        if !router.has_class {
+            let has_tls = ingress.spec.iter().flat_map(|spec| &spec.tls).any(|it| !it.is_empty());
+            return (redirects && has_tls && !of_nginx.contains_key("ssl-redirect")).then(|| {
+                format!(
+                    "Unlike in Traefik, HTTP is redirected to HTTPS: set the class traefik to end \
+                     that, or {PREFIX}ssl-redirect: \"true\" to confirm it"
+                )
+            });
+        }
+
+        if redirects {
             self.settings.https_redirect = HttpsRedirect::Never;
         }
+
+        // The first has no effect in this class, and `rewrites` reports the second.
+        of_nginx.retain(|name, _| !["ssl-redirect", "rewrite-target"].contains(name));
+        let names = of_nginx.into_keys().collect::<Vec<_>>().join(", ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "Unlike in Traefik, the annotations of ingress-nginx apply ({names:.300}); remove \
+                 those that are not wanted"
+            )
+        })
+    }
+
+    /// Whether `rewrite-target` applies to a path. Traefik ignores it. It stays where it confines requests to
+    /// a directory, and for a regular expression, which Traefik would never have matched.
+    fn rewrites(&mut self, path: &str) -> bool {
+        let Some((target, _)) = &self.rewrite_target else { return false };
+        if !self.traefik.is_some_and(|router| router.has_class) {
+            return true;
+        }
+
+        let stays = path.contains(REGEX_OPERATORS) || !["/", "/$1", "/$2"].contains(&&target[..]);
+        let key = format!("{PREFIX}rewrite-target");
+        self.warn(if stays {
+            format!(
+                "Unlike in Traefik, the annotation {key} applies; remove it if it is not wanted"
+            )
+        } else {
+            reader::format_warning(&key, "Traefik does not read it; use a Middleware")
+        });
+        stays
     }
 
     /// How to match one path of a rule, and its filters. `host` is empty if the rule has none, and `declared`
@@ -293,11 +354,17 @@ impl ParsedAnnotations {
             return Ok(Some((matcher, Filters::denying())));
         }
 
+        let rewrites = rewrites && self.rewrites(path);
         let filters = self.build_filters(path, &matcher, rewrites);
         charge.add(filters.unshared_bytes())?;
 
         let is_plain = !filters.has_rules() && filters.settings == PLAIN_FILTERS.settings;
         Ok(Some((matcher, if is_plain { PLAIN_FILTERS.clone() } else { Arc::new(filters) })))
+    }
+
+    /// Whether an annotation of ingress-nginx makes this path a regular expression that needs to be one.
+    pub(crate) fn is_pattern(&self, path: &str) -> bool {
+        (self.uses_regex || self.rewrite_target.is_some()) && path.contains(REGEX_OPERATORS)
     }
 
     /// Whether the Ingress restricts access to its paths.

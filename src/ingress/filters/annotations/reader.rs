@@ -18,6 +18,8 @@ pub(super) struct Reader<'a> {
     pub(super) warnings: Vec<String>,
     /// Why the Ingress must refuse all requests.
     pub(super) denials: Vec<String>,
+    /// Whether the Ingress is written for Traefik.
+    pub(super) is_for_traefik: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -25,7 +27,12 @@ impl<'a> Reader<'a> {
         let entries = annotations.into_iter().flatten();
         let unread =
             entries.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim())));
-        Self { unread: unread.collect(), warnings: Vec::new(), denials: Vec::new() }
+        Self {
+            unread: unread.collect(),
+            warnings: Vec::new(),
+            denials: Vec::new(),
+            is_for_traefik: false,
+        }
     }
 
     /// An empty value counts as a missing annotation.

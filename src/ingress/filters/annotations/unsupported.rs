@@ -142,7 +142,7 @@ fn report_other_controllers(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
 
         if may_restrict_access(name) && !matches!(value.trim(), "false" | "off" | "none") {
             reader.denials.push(format_denial(key, PROBLEM));
-        } else {
+        } else if !(reader.is_for_traefik && traefik::is_of_router(key)) {
             reader.warnings.push(format_warning(key, PROBLEM));
         }
     }

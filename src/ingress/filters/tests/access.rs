@@ -63,7 +63,9 @@ async fn access_control_that_cannot_be_applied_refuses_all_requests() {
 #[tokio::test]
 async fn a_protected_path_that_cannot_be_served_stays_closed() {
     let (references, path) = (References::default(), "/admins?/(?!public).*");
-    let mut open = parse_annotations(&ingress(&[("use-regex", "true")]), &references);
+    let mut open =
+        parse_annotations(&ingress(&[("use-regex", "true")]), &references, &mut object_charge())
+            .unwrap();
     assert!(
         open.for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
             .unwrap()
@@ -72,7 +74,7 @@ async fn a_protected_path_that_cannot_be_served_stays_closed() {
     assert_eq!(open.warnings.len(), 1);
 
     let protected = ingress(&[("use-regex", "true"), BASIC[0], BASIC[1]]);
-    let mut protected = parse_annotations(&protected, &references);
+    let mut protected = parse_annotations(&protected, &references, &mut object_charge()).unwrap();
     let (matcher, filters) = protected
         .for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
         .unwrap()
@@ -80,8 +82,12 @@ async fn a_protected_path_that_cannot_be_served_stays_closed() {
     assert!(matcher.regex().unwrap().is_match("/Admin/users"));
     assert_eq!(Site::with_filters(filters).status(&[]).await, 503);
 
-    let mut by_host =
-        parse_annotations(&ingress(&[("auth-url", "https://$host/auth")]), &references);
+    let mut by_host = parse_annotations(
+        &ingress(&[("auth-url", "https://$host/auth")]),
+        &references,
+        &mut object_charge(),
+    )
+    .unwrap();
     let (_, filters) =
         by_host.for_path("", "/", PathMatch::prefix("/"), &mut object_charge()).unwrap().unwrap();
     assert_eq!(Site::with_filters(filters).status(&[]).await, 503);
@@ -92,7 +98,9 @@ async fn a_protected_path_that_cannot_be_served_stays_closed() {
 fn a_protected_pattern_is_a_regular_expression_without_use_regex() {
     let path = "/admin/.*";
     for (annotations, is_regex) in [(&BASIC[..], true), (&[][..], false)] {
-        let mut parsed = parse_annotations(&ingress(annotations), &References::default());
+        let mut parsed =
+            parse_annotations(&ingress(annotations), &References::default(), &mut object_charge())
+                .unwrap();
         let (matcher, _) = parsed
             .for_path("a.org", path, PathMatch::string_prefix(path), &mut object_charge())
             .unwrap()
@@ -142,7 +150,8 @@ async fn basic_authentication_follows_its_secret() {
 
 #[test]
 fn problems_of_the_secret_are_reported_without_its_content() {
-    let parsed = parse_annotations(&ingress(&BASIC), &References::default());
+    let parsed =
+        parse_annotations(&ingress(&BASIC), &References::default(), &mut object_charge()).unwrap();
     assert_eq!(parsed.auth_secret(), auth_secret_name(&ingress(&BASIC)).as_ref());
     let check = |key, value: &str| parsed.check_auth_secret(Some(&secret_data(key, value)));
     assert!(parsed.check_auth_secret(None).unwrap().contains("default/users does not exist"));

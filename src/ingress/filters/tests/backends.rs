@@ -47,6 +47,7 @@ fn settings_are_read_with_nginx_units() {
         tries: Some(1),
         use_cluster_address: true,
         skip_access_log: true,
+        names_endpoint_as_host: false,
     };
     assert_eq!(site.filters.settings, expected);
     assert!(site.warnings.is_empty() && !site.filters.has_rules());

@@ -84,7 +84,8 @@ async fn redirects_replace_variables() {
 #[tokio::test]
 async fn app_root_and_www_add_routes() {
     let annotations = ingress(&[("app-root", "/app"), ("from-to-www-redirect", "true")]);
-    let parsed = parse_annotations(&annotations, &References::default());
+    let parsed =
+        parse_annotations(&annotations, &References::default(), &mut object_charge()).unwrap();
     let [root, www] = &parsed.redirect_routes("www.example.com")[..] else { panic!() };
     assert!(root.0.matches("www.example.com") && www.0.matches("example.com"));
     assert_eq!(

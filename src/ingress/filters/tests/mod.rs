@@ -4,9 +4,11 @@ mod access;
 mod backends;
 mod gateway;
 mod messages;
+mod middlewares;
 mod snippets;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -57,7 +59,9 @@ impl Site {
 
     fn new(path: &str, annotations: Pairs<'_>) -> Self {
         let site = Self::with_filters(Arc::default());
-        let mut parsed = parse_annotations(&ingress(annotations), &site.references);
+        let mut parsed =
+            parse_annotations(&ingress(annotations), &site.references, &mut object_charge())
+                .unwrap();
         let (_, filters) = parsed
             .for_path("example.com", path, PathMatch::prefix(path), &mut object_charge())
             .unwrap()
@@ -165,7 +169,8 @@ async fn an_unsupported_or_invalid_annotation_is_ignored_with_one_warning() {
         ("cors-allow-origin", "https://example.org", "without enable-cors"),
         ("canary-weight", "10", "without canary"),
         ("auth-signin", "https://example.org", "without auth-url"),
-        ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", "another ingress controller"),
+        ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", "not served"),
+        ("haproxy.org/timeout-server", "5s", "another ingress controller"),
     ] {
         let site = Site::new("/", &[(name, value)]);
         let [warning] = &site.warnings[..] else { panic!("{name}: {:?}", site.warnings) };

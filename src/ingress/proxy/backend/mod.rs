@@ -17,6 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Response};
 use http_body::Frame;
@@ -55,6 +56,23 @@ pub(super) struct BackendRequest<'a> {
     /// The protocol to which the client asks to switch.
     pub upgrade: Option<HeaderValue>,
     pub body: RequestBody,
+}
+
+impl BackendRequest<'_> {
+    /// Names an endpoint in the Host header. X-Forwarded-Host keeps the client's.
+    fn set_host(&mut self, address: SocketAddr, backend: Option<&Arc<Backend>>) {
+        if let Some(forwarded) = self.forwarded.take() {
+            forwarded.insert_into(&mut self.head.headers);
+        }
+
+        let host = match backend.and_then(|it| it.endpoints().external_name.clone()) {
+            Some(name) => format!("{name}:{}", address.port()),
+            None => address.to_string(),
+        };
+        if let Ok(host) = HeaderValue::try_from(host) {
+            self.head.headers.insert(HOST, host);
+        }
+    }
 }
 
 /// The endpoints among which a request is balanced.
@@ -235,6 +253,9 @@ pub(super) async fn forward(
             choose_target(pool, destination, settings, &tried).ok_or(failure)?;
         let body = request.body.reader().ok_or(failure)?;
         *endpoint = Some(target.address);
+        if settings.names_endpoint_as_host {
+            request.set_host(target.address, backend);
+        }
 
         let mut attempt = Attempt {
             pool,

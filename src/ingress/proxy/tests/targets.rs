@@ -16,7 +16,8 @@ fn protect_admin(fixture: &Fixture) {
     let annotations = json!({"nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.1"});
     let ingress: Ingress =
         serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-    let mut parsed = parse_annotations(&ingress, fixture.router.references());
+    let mut parsed =
+        parse_annotations(&ingress, fixture.router.references(), &mut object_charge()).unwrap();
     let matched =
         parsed.for_path("web", "/admin", PathMatch::prefix("/admin"), &mut object_charge());
     let (path, filters) = matched.unwrap().unwrap();

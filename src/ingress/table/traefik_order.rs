@@ -1,0 +1,157 @@
+//! Gives a request to the route that Traefik would choose, within the namespace that has its host and path.
+//!
+//! The usual search comes first, and selects the namespace, so no priority takes anything from another one.
+//! Between that namespace's routes, the greatest priority wins, whatever their hosts. If this displaces a
+//! route with a guard or a redirect, the request must pass those too: release 0.2.0 had only the usual
+//! search, and an upgrade must open nothing.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::matches::HostMatch;
+use super::names::Listener;
+use super::ownership::{CHALLENGE_PATH, seniority};
+use super::paths::compare_as_traefik;
+use super::route::Route;
+use super::search_cost::{Search, TOO_COSTLY};
+use super::{RouteMatch, RouteTable};
+use crate::ingress::filters::HttpsRedirect;
+use crate::stdx::percent;
+
+/// The characters whose escapes Traefik does not decode for routing. It also keeps those of brackets, but
+/// our normalization has escaped the ones that a client sent as they are.
+const RESERVED: &[u8] = b":/?#@!$&'()*+,;=%";
+
+/// One request, with both readings of its path.
+pub(super) struct TraefikSearch<'a, 's> {
+    table: &'a RouteTable,
+    search: &'s Search<'s>,
+    decoded_path: &'s str,
+    routing_path: Cow<'s, str>,
+}
+
+impl<'a, 's> TraefikSearch<'a, 's> {
+    pub(super) fn new(table: &'a RouteTable, search: &'s Search<'s>, path: &'s str) -> Self {
+        let written = search.request.path;
+        let routing_path =
+            if path == written { path.into() } else { decode_unreserved(written).into() };
+        Self { table, search, decoded_path: path, routing_path }
+    }
+
+    /// Continues from the result of the usual search.
+    pub(super) fn find(&self, usual: Option<RouteMatch<'a>>) -> Option<RouteMatch<'a>> {
+        let usual_route = usual.map(|found| found.route);
+        if usual_route.is_some_and(|route| Arc::ptr_eq(route, &TOO_COSTLY)) {
+            return usual;
+        }
+
+        let first = self.on_closer_host(usual_route).or(usual_route)?;
+        let best = self.best_in_namespace_of(first);
+        if self.search.is_exhausted(first) {
+            return Some(RouteMatch { route: &TOO_COSTLY, canary: None, displaced: None });
+        }
+
+        let Some(route) = best else {
+            return usual.filter(|found| self.only_redirects(found.route));
+        };
+        if usual_route.is_some_and(|usual| Arc::ptr_eq(usual, route)) {
+            return usual;
+        }
+
+        // A backend may decode what Traefik does not, so an escape leads around no guard.
+        let has_escapes = self.routing_path != self.decoded_path;
+        let displaced = usual_route.filter(|usual| {
+            usual.source.namespace == route.source.namespace
+                && (has_escapes || keeps_guards(usual, route))
+        });
+        let canary = self.table.routes.get(&route.host).and_then(|it| it.find_canary(route));
+        Some(RouteMatch { route, canary, displaced })
+    }
+
+    /// Finds a route that matches only as Traefik reads it, on a more specific host than that of `usual`.
+    fn on_closer_host(&self, usual: Option<&Arc<Route>>) -> Option<&'a Arc<Route>> {
+        if usual.is_some_and(|route| matches!(route.host, HostMatch::Exact(_)))
+            || self.decoded_path.starts_with(CHALLENGE_PATH)
+        {
+            return None;
+        }
+
+        self.table.routes.find_map(self.search.request.host, |routes| {
+            let all = routes.for_traefik.iter();
+            let closer = all.take_while(|route| usual.is_none_or(|it| route.host < it.host));
+            let matching = closer.filter(|route| self.accepts(route));
+            matching.min_by(|a, b| seniority(a).cmp(&seniority(b)))
+        })
+    }
+
+    fn best_in_namespace_of(&self, first: &'a Arc<Route>) -> Option<&'a Arc<Route>> {
+        let namespace = &first.source.namespace;
+        let mut ordinary = Some(first).filter(|route| route.traefik.is_none());
+        let mut best = None;
+
+        self.table.routes.find_map(self.search.request.host, |routes| {
+            let mut own = routes.for_traefik.iter().filter(|it| it.source.namespace == *namespace);
+            best = better(best, own.find(|route| self.accepts(route)));
+            ordinary = ordinary
+                .or_else(|| routes.find_ordinary(self.search, self.decoded_path, namespace));
+            None::<()>
+        });
+
+        better(best, ordinary)
+    }
+
+    fn accepts(&self, route: &Route) -> bool {
+        let Some(traefik) = &route.traefik else { return false };
+        let request = self.search.request;
+        let path = &*self.routing_path;
+
+        // A trusted proxy that ends TLS sends the redirected client to port 80 again.
+        let is_redirected = request.listener == Listener::HTTP
+            && request.origin.is_https
+            && traefik.entry_points.websecure
+            && keeps_redirect(route);
+
+        (traefik.entry_points.contains(request.listener) || is_redirected)
+            && self.search.path_matches(route, &traefik.path, path)
+            && route.rule.as_ref().is_none_or(|rule| rule.matches(route, self.search, path))
+    }
+
+    /// Whether a route may have a request that Traefik answers with 404, because no backend gets it.
+    fn only_redirects(&self, route: &Route) -> bool {
+        !self.search.request.origin.is_https && keeps_redirect(route)
+    }
+}
+
+fn better<'a>(a: Option<&'a Arc<Route>>, b: Option<&'a Arc<Route>>) -> Option<&'a Arc<Route>> {
+    a.into_iter().chain(b).min_by(|a, b| compare_as_traefik(a, b))
+}
+
+fn is_strict(route: &Route) -> bool {
+    route.traefik.as_ref().is_some_and(|traefik| traefik.is_strict)
+}
+
+fn keeps_redirect(route: &Route) -> bool {
+    route.filters.settings.https_redirect == HttpsRedirect::Always && !is_strict(route)
+}
+
+/// Whether the guards and redirects of `displaced` apply to the requests that `winner` takes from it.
+pub(super) fn keeps_guards(displaced: &Route, winner: &Route) -> bool {
+    // The paths of an Ingress have the same annotations, and the alternatives of a rule the same filters.
+    let is_ingress_path = displaced.rule.is_none() && displaced.traefik.is_some();
+    let has_same_guards = (is_ingress_path && displaced.source == winner.source)
+        || Arc::ptr_eq(&displaced.filters, &winner.filters);
+
+    !has_same_guards && !is_strict(displaced)
+}
+
+fn decode_unreserved(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut escaped_twice = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        let is_reserved = byte.is_some_and(|byte| RESERVED.contains(&byte));
+        escaped_twice.extend([if is_reserved { "%25" } else { "%" }, part]);
+    }
+
+    percent::decode(&escaped_twice)
+}
