@@ -12,6 +12,7 @@ pub(crate) mod checksum;
 pub mod cidr;
 pub mod clock;
 mod compat;
+pub(crate) mod confidential;
 pub(crate) mod connector;
 pub(crate) mod data_plane;
 pub(crate) mod delta;

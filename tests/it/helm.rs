@@ -134,6 +134,13 @@ async fn wait_for(master: &Master, name: &str, reason: &str) -> String {
     last["message"].as_str().unwrap().to_owned()
 }
 
+/// Returns what helm printed at the chart's last failure.
+async fn output(master: &Master, name: &str) -> String {
+    let secret = master.get(&format!("{CORE}/secrets/{name}.helm-output")).await.value;
+    let encoded = secret["data"]["output"].as_str().unwrap_or_default();
+    String::from_utf8(STANDARD.decode(encoded).unwrap()).unwrap()
+}
+
 async fn change(master: &Master, name: &str, spec: Value) {
     master.must("PATCH", &format!("{CHARTS}/{name}"), json!({"spec": spec})).await;
 }
@@ -178,7 +185,8 @@ async fn a_failed_upgrade_is_rolled_back_and_only_a_deletion_uninstalls() {
 
     change(&master, "app", json!({"set": {"text": "broken", "port": 99999}})).await;
     let message = wait_for(&master, "app", "RolledBack").await;
-    assert!(message.contains("revision 1") && message.contains("99999"), "{message}");
+    assert!(message.contains("revision 1") && !message.contains("99999"), "{message}");
+    assert!(output(&master, "app").await.contains("99999"));
     assert_eq!(installed_data(&master, "app").await["text"], "one,two");
     assert_eq!(uids_of_data(&master, "app").await, uids);
 
@@ -187,7 +195,7 @@ async fn a_failed_upgrade_is_rolled_back_and_only_a_deletion_uninstalls() {
         |line: &str| line.contains("fail") && line.contains("\"helm\"") && line.ends_with(" 1");
     assert!(metrics.lines().any(|line| line.contains("background_job") && is_failing(line)));
     let events = format!("{CORE}/events?fieldSelector=reason=RolledBack");
-    eventually("there is an event", async || master.get(&events).await.text.contains("99999"))
+    eventually("there is an event", async || master.get(&events).await.text.contains("[hidden]"))
         .await;
 
     change(&master, "app", json!({"set": null})).await;
@@ -228,20 +236,30 @@ async fn a_manifest_installs_from_a_repository_with_values_from_a_secret() {
     master.restart().await;
     master.wait_for_code(CHARTS, 200).await;
     let values = format!("{CORE}/secrets/values");
-    master.must("PATCH", &values, json!({"stringData": {"file": "refuse: hunter2"}})).await;
+    master.must("PATCH", &values, json!({"stringData": {"file": "password: *hunter2"}})).await;
     let message = wait_for(&master, "app", "HelmFailed").await;
     assert!(message.contains("[hidden]") && !message.contains("hunter2"), "{message}");
+    assert!(output(&master, "app").await.contains("unknown anchor 'hunter2'"));
+    assert!(!master.get(&format!("{CORE}/events")).await.text.contains("hunter2"));
 
     master.must("PATCH", &values, json!({"stringData": {"file": "text: changed"}})).await;
     wait_for_text(&master, "app", "changed").await;
     assert_eq!(wait_for(&master, "app", "Deployed").await, "revision 2 has chart app-1.0.0");
+    master.wait_for_code(&format!("{CORE}/secrets/app.helm-output"), 404).await;
 
     change(&master, "app", json!({"version": "2.0.0"})).await;
     wait_for(&master, "app", "Deployed").await;
     assert_eq!(installed_data(&master, "app").await["chart"], "2.0.0");
 
     change(&master, "app", json!({"authSecret": null})).await;
-    assert!(wait_for(&master, "app", "HelmFailed").await.contains("401"));
+    wait_for(&master, "app", "HelmFailed").await;
+    assert!(output(&master, "app").await.contains("401"));
+
+    create_secret(&master, "taken.helm-output", json!({"output": "mine"})).await;
+    let spec = json!({"chartContent": chart_content(), "values": {"refuse": "no"}});
+    master.must("POST", CHARTS, object("HelmChart", "taken", spec)).await;
+    assert!(wait_for(&master, "taken", "HelmFailed").await.contains("could not be saved"));
+    assert_eq!(output(&master, "taken").await, "mine");
 }
 
 #[tokio::test]
@@ -322,7 +340,8 @@ async fn a_chart_has_only_the_rights_of_its_author() {
     }
     let admin = json!({"spec": {"set": {"admin": "true"}}});
     assert_eq!(as_ann(&master, "PATCH", &path, admin).await, 200);
-    assert!(wait_for(&master, "own", "HelmFailed").await.contains(r#"User "ann" cannot"#));
+    wait_for(&master, "own", "HelmFailed").await;
+    assert!(output(&master, "own").await.contains(r#"User "ann" cannot"#));
 
     let secrets = json!([{"name": "private", "keys": ["file"]}]);
     for (name, mut spec, reason, text) in [
@@ -334,7 +353,8 @@ async fn a_chart_has_only_the_rights_of_its_author() {
             spec["chartContent"] = chart_content().into();
         }
         assert_eq!(as_ann(&master, "POST", CHARTS, object("HelmChart", name, spec)).await, 201);
-        assert!(wait_for(&master, name, reason).await.contains(text));
+        let message = wait_for(&master, name, reason).await;
+        assert!(message.contains(text) || output(&master, name).await.contains(text), "{message}");
     }
 
     // Nor can she borrow an administrator's rights, through a HelmChartConfig or their next change.

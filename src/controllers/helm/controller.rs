@@ -11,6 +11,7 @@ use super::access::Access;
 use super::error::{Error, Result};
 use super::inputs::{Inputs, spec_digest};
 use super::kinds::{HelmChart, HelmChartConfig};
+use super::output;
 use super::release::Release;
 use super::secret_watch::SecretWatch;
 use super::session::Context;
@@ -155,7 +156,7 @@ impl ChartController {
         attempt.status.set_deployed(revision.number, &message);
         attempt.save().await?;
         pass.event(chart, EventType::Normal, "Deployed", message);
-        Ok(())
+        Ok(output::discard(chart, pass).await?)
     }
 
     async fn sync_deleted(&self, chart: &HelmChart, pass: &Pass) -> Result<Action> {
@@ -215,9 +216,11 @@ impl ChartController {
 
         let Attempt { chart, pass, .. } = attempt;
         self.jobs.record(chart.namespace(), chart.name(), false);
-        pass.event(chart, EventType::Warning, error.reason(), error.to_string());
 
-        attempt.status.set_failed(error.reason(), &error.to_string());
+        let message = output::save(chart, &error, pass).await;
+        attempt.status.set_failed(error.reason(), &message);
+        pass.event(chart, EventType::Warning, error.reason(), message);
+
         let action = match gives_up {
             true => Action::Await,
             false => Action::After(attempt.status.schedule_retry(self.context.clock.now())),

@@ -1,10 +1,12 @@
-//! Why a chart could not be installed or uninstalled. The messages go to its status and events.
+//! Why a chart could not be installed or uninstalled. The messages go to its status and events, so none
+//! contains what helm has printed.
 
 use std::io;
 use std::time::Duration;
 
 use crate::object::Status;
 use crate::object::helm::{AUTHOR, CLAIM};
+use crate::stdx::confidential::Confidential;
 use crate::stdx::duration;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
@@ -46,9 +48,8 @@ pub(super) enum Error {
     Cancelled,
     #[error("the release was not found")]
     NoRelease,
-    /// What helm has printed.
-    #[error("{0}")]
-    Helm(String),
+    #[error("helm failed: [hidden]")]
+    Helm(Confidential),
     #[error("the release is {0}, and another helm may still be working on it")]
     Busy(String),
     #[error("rolled back to revision {revision}: {source}")]
@@ -88,6 +89,18 @@ impl Error {
             Self::RollbackFailed { .. } => "RollbackFailed",
             Self::InstallFailed(_) => "InstallFailed",
             _ => "HelmFailed",
+        }
+    }
+
+    /// What each failed helm command has printed, in the order in which they ran.
+    pub(super) fn outputs(&self) -> Vec<&Confidential> {
+        match self {
+            Self::Helm(output) => vec![output],
+            Self::RolledBack { source, .. } | Self::InstallFailed(source) => source.outputs(),
+            Self::RollbackFailed { source, rollback } => {
+                [source.outputs(), rollback.outputs()].concat()
+            }
+            _ => Vec::new(),
         }
     }
 

@@ -1,7 +1,5 @@
 //! Collects the values of a chart from the HelmChart, its HelmChartConfig and their Secrets.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
 use sha2::{Digest, Sha256};
 
@@ -11,7 +9,6 @@ use super::kinds::{HelmChart, HelmChartConfig, Settings, ValuesSecret};
 use crate::client::SharedClient;
 use crate::object::Value;
 use crate::object::helm::AUTHOR;
-use crate::object::schema::decode::small_yaml_document;
 use crate::reconcile::Object;
 use crate::stdx::ids::hex;
 
@@ -19,18 +16,10 @@ use crate::stdx::ids::hex;
 const VALUES_BYTES_MAX: usize = 8 << 20;
 const VALUES_FILES_MAX: usize = 64;
 
-/// Shorter values, such as "yes", would hide ordinary words of a message.
-const SECRET_BYTES_MIN: usize = 4;
-const SECRET_TOKENS_MAX: usize = 20_000;
-/// Each one is searched for in a message.
-const SECRETS_MAX: usize = 10_000;
-
 pub(super) struct Inputs {
     pub access: Access,
     /// The values files, of which later ones take precedence.
     pub values: Vec<Vec<u8>>,
-    /// The indexes of the files that come from Secrets.
-    secret_files: Vec<usize>,
     pub server_side: Option<String>,
     pub force_conflicts: bool,
     pub aborts_on_failure: bool,
@@ -46,7 +35,6 @@ impl Inputs {
         let mut inputs = Self {
             access: Access::of(chart, client)?,
             values: Vec::new(),
-            secret_files: Vec::new(),
             server_side: None,
             force_conflicts: false,
             aborts_on_failure: false,
@@ -69,28 +57,6 @@ impl Inputs {
     /// Changes whenever the release has to be upgraded.
     pub(super) fn digest(&self) -> String {
         hex(&self.hasher.clone().finalize())
-    }
-
-    /// The texts from Secrets that an error of helm may quote.
-    pub(super) fn secrets(&self) -> Vec<String> {
-        let mut secrets = Vec::new();
-
-        for &index in &self.secret_files {
-            if secrets.len() > SECRETS_MAX {
-                break;
-            }
-
-            let file = &self.values[index];
-            match small_yaml_document(file, SECRET_TOKENS_MAX) {
-                Ok(values) => collect_scalars(&values, &mut secrets),
-                Err(_) => {
-                    let text = String::from_utf8_lossy(file);
-                    let words = text.split(|it: char| it.is_whitespace() || "\"',".contains(it));
-                    add_texts(words, &mut secrets);
-                }
-            }
-        }
-        secrets
     }
 
     async fn add(&mut self, settings: &Settings) -> Result<()> {
@@ -123,7 +89,6 @@ impl Inputs {
                 Err(_) if reference.ignore_updates => continue,
                 content => content?,
             };
-            self.secret_files.push(self.values.len());
             self.add_file(content)?;
 
             if !reference.ignore_updates {
@@ -162,51 +127,6 @@ pub(super) fn secret_key<'a>(secret: &'a Secret, key: &str) -> Result<&'a [u8]> 
         Some(content) => Ok(&content.0),
         None => Err(Error::MissingKey { name: secret.name().to_owned(), key: key.to_owned() }),
     }
-}
-
-fn collect_scalars(value: &Value, into: &mut Vec<String>) {
-    match value {
-        Value::String(text) => add_texts(text.lines().chain([text.as_str()]), into),
-        Value::Number(number) => into.push(number.to_string()),
-        Value::Array(items) => items.iter().for_each(|item| collect_scalars(item, into)),
-        Value::Object(fields) => fields.values().for_each(|item| collect_scalars(item, into)),
-        Value::Null | Value::Bool(_) => {}
-    }
-}
-
-/// Stops one past [`SECRETS_MAX`], which tells [`redact`] that the list is incomplete.
-fn add_texts<'a>(texts: impl Iterator<Item = &'a str>, into: &mut Vec<String>) {
-    let room = (SECRETS_MAX + 1).saturating_sub(into.len());
-    into.extend(texts.filter(|text| text.len() >= SECRET_BYTES_MIN).take(room).map(str::to_owned));
-}
-
-/// Hides the secrets in a message, also as a rendered Secret would hold them.
-pub(super) fn redact(message: &str, secrets: &[String]) -> String {
-    if secrets.len() > SECRETS_MAX {
-        return "helm's error is not shown, because the Secrets have too many values to hide"
-            .to_owned();
-    }
-
-    let mut is_hidden = vec![false; message.len()];
-
-    let lengths = SECRET_BYTES_MIN..=message.len();
-    for secret in secrets.iter().filter(|secret| lengths.contains(&secret.len())) {
-        for form in [secret, &STANDARD.encode(secret)] {
-            for (start, _) in message.match_indices(form.as_str()) {
-                is_hidden[start..start + form.len()].fill(true);
-            }
-        }
-    }
-
-    let mut redacted = String::new();
-    for (index, character) in message.char_indices() {
-        if !is_hidden[index] {
-            redacted.push(character);
-        } else if index == 0 || !is_hidden[index - 1] {
-            redacted.push_str("[hidden]");
-        }
-    }
-    redacted
 }
 
 /// Converts an entry of `spec.set` to helm's argument, with k3s's rules for types and commas.

@@ -8,6 +8,7 @@
 //! | [`controller`] | decides when helm runs, and reports the outcome |
 //! | [`inputs`], [`source`] | collect the values, and check where the chart comes from |
 //! | [`release`] | upgrade, rollback, recovery and uninstall, as helm commands |
+//! | [`output`] | keeps helm's errors in a Secret |
 //! | [`session`], [`process`] | helm's credentials, files, environment and limits |
 //!
 //! What a new leader needs to go on is in the HelmChart's status and in helm's release history.
@@ -17,6 +18,7 @@ mod controller;
 mod error;
 mod inputs;
 mod kinds;
+mod output;
 pub(crate) mod preview;
 mod process;
 mod release;

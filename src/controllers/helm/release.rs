@@ -83,7 +83,6 @@ impl Release {
         if !["", "v3", "v4"].contains(&spec.helm_version.as_str()) {
             return Err(Error::Invalid("spec.helmVersion: only Helm 3 and 4 are supported"));
         }
-        self.session.hide(inputs.secrets());
         self.choose_apply_method(inputs).await?;
 
         let source = Source::of(spec)?;

@@ -21,7 +21,6 @@ use serde_json::json;
 use url::Url;
 
 use super::error::{Error, MEMORY_VARIABLE, Result};
-use super::inputs::redact;
 use super::process::{self, Limits, Output};
 use crate::client::SharedClient;
 use crate::controllers::Sign;
@@ -29,6 +28,7 @@ use crate::object::csr::SigningRequest;
 use crate::object::helm::Author;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::confidential::Confidential;
 use crate::stdx::ids;
 
 /// The user of the controller and of helm's certificate. It cannot itself create what a chart contains.
@@ -47,8 +47,7 @@ const COMMANDS_MAX: u32 = 10;
 const INHERITED_VARIABLES: [&str; 6] =
     ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 
-const REDACTED_CHARACTERS_MAX: usize = 8192;
-const MESSAGE_CHARACTERS_MAX: usize = 800;
+const ERROR_BYTES_MAX: usize = 16 * 1024;
 
 pub(crate) struct Context {
     /// A client of [`USER`].
@@ -68,7 +67,6 @@ pub(super) struct Session {
     home: PathBuf,
     variables: BTreeMap<&'static str, OsString>,
     files: Vec<Arc<File>>,
-    secrets: Vec<String>,
     limits: Limits,
 }
 
@@ -80,7 +78,6 @@ impl Session {
             home: std::path::absolute(context.data_dir.join(DIRECTORY).join(ids::uid()))?,
             variables: BTreeMap::new(),
             files: Vec::new(),
-            secrets: Vec::new(),
             limits: Limits { memory_bytes: memory_bytes()?, time },
         };
         DirBuilder::new().recursive(true).mode(0o700).create(session.working_directory())?;
@@ -117,11 +114,6 @@ impl Session {
         Ok(path)
     }
 
-    /// Keeps these texts out of errors.
-    pub(super) fn hide(&mut self, secrets: impl IntoIterator<Item = String>) {
-        self.secrets.extend(secrets);
-    }
-
     /// Runs helm, and returns what it prints.
     pub(super) async fn run(&self, arguments: &[String]) -> Result<String> {
         let output = self.output(arguments).await?;
@@ -131,12 +123,11 @@ impl Session {
 
         // Warnings come before the error.
         let text = output.stderr.trim();
-        let message = match text.split_once("Error: ") {
-            Some((_, "release: not found")) => return Err(Error::NoRelease),
-            Some((_, error)) => error.to_owned(),
-            None => format!("helm ended with {}. {text}", output.status),
-        };
-        Err(self.error(&message))
+        match text.split_once("Error: ") {
+            Some((_, "release: not found")) => Err(Error::NoRelease),
+            Some((_, error)) => Err(failure(error)),
+            None => Err(failure(&format!("helm ended with {}. {text}", output.status))),
+        }
     }
 
     /// Downloads the repository's index. helm prints the cause of a failure to standard output.
@@ -146,10 +137,10 @@ impl Session {
         match output.stdout.split_once("...Unable") {
             Some((_, rest)) => {
                 let cause = rest.split("Update Complete").next().unwrap_or(rest);
-                Err(self.error(&format!("unable{cause}")))
+                Err(failure(&format!("unable{cause}")))
             }
             None if output.status.success() => Ok(()),
-            None => Err(self.error(&output.stderr)),
+            None => Err(failure(&output.stderr)),
         }
     }
 
@@ -165,14 +156,10 @@ impl Session {
     fn working_directory(&self) -> PathBuf {
         self.home.join("empty")
     }
+}
 
-    fn error(&self, message: &str) -> Error {
-        let start: String = message.chars().take(REDACTED_CHARACTERS_MAX).collect();
-        let redacted = redact(&start, &self.secrets);
-
-        let line = redacted.split_whitespace().collect::<Vec<_>>().join(" ");
-        Error::Helm(line.chars().take(MESSAGE_CHARACTERS_MAX).collect())
-    }
+fn failure(output: &str) -> Error {
+    Error::Helm(Confidential::new(output, ERROR_BYTES_MAX))
 }
 
 impl Drop for Session {

@@ -163,7 +163,6 @@ fn add_registry_logins(secret: &Secret, session: &mut Session) -> Result<()> {
         if login.auth.is_empty() && !login.username.is_empty() {
             login.auth = STANDARD.encode(format!("{}:{}", login.username, login.password));
         }
-        session.hide([&login.auth, &login.password, &login.identitytoken].map(String::clone));
     }
 
     let path = session.add_file(&serde_json::to_vec(&logins)?)?;
@@ -198,7 +197,6 @@ async fn add_repository(
     }]});
     let path = session.add_file(&serde_json::to_vec(&repositories)?)?;
     session.set_variable("HELM_REPOSITORY_CONFIG", path);
-    session.hide([password, url.password().unwrap_or_default().to_owned()]);
 
     session.update_repository().await
 }

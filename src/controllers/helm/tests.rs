@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::error::Error;
-use super::inputs::{redact, set_argument};
+use super::inputs::set_argument;
 use super::kinds::ChartSpec;
 use super::process::{self, Limits};
 use super::session::find_program;
@@ -50,14 +50,6 @@ fn set_keeps_types_and_commas() {
     ] {
         assert_eq!(set_argument("a", &value.into()), expected);
     }
-}
-
-#[test]
-fn secrets_are_hidden_also_in_base64_and_where_they_overlap() {
-    let secrets = ["hunter2", "ter2-é", "is"].map(str::to_owned);
-
-    assert_eq!(redact("hunter2-é is aHVudGVyMg==", &secrets), "[hidden] is [hidden]");
-    assert!(redact("other", &vec![String::new(); 10_001]).contains("not shown"));
 }
 
 #[test]
