@@ -27,6 +27,7 @@ pub(crate) mod devices;
 pub mod engine;
 pub(crate) mod eviction;
 mod grpc;
+mod hook_output;
 mod host;
 mod huge_pages;
 pub mod images;

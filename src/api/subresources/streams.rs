@@ -28,11 +28,15 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = meta::name(&pod);
     let query = &request.query;
     let path = match subresource {
+        "log" if query.flag("hooks") => {
+            authorize_hook_output(call).await?;
+            format!("/hookOutput/{namespace}/{name}")
+        }
         "log" => {
             check_log_options(name, query)?;
             let container = resolve_container_name(&pod, query.get("container"))?;
             if meta::text(&pod, &["spec", "nodeName"]).is_empty() {
-                return Ok(body::reply(http::StatusCode::OK, "text/plain", ""));
+                return Ok(body::reply(http::StatusCode::NO_CONTENT, "text/plain", ""));
             }
             format!("/containerLogs/{namespace}/{name}/{container}?{}", kubelet_log_query(query))
         }
@@ -53,6 +57,16 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
     }
     forward_to_node(call, request, node, &path).await
+}
+
+/// A hook can print whatever its container can read, so its output is for those who could run it themselves.
+async fn authorize_hook_output(call: &Call) -> Result<()> {
+    let exec = Attributes {
+        verb: "create".to_owned(),
+        subresource: "exec".to_owned(),
+        ..call.attributes.clone()
+    };
+    authorize(&call.api, &exec).await
 }
 
 /// Authorizes and admits an exec, attach or port-forward.

@@ -105,6 +105,10 @@ pub(super) async fn route(
             let pod = find_pod(host, namespace, pod)?;
             streaming::port_forward(host, request, &pod, &query).instrument(span).await
         }
+        ["hookOutput", namespace, pod] => {
+            let pod = find_pod(host, namespace, pod)?;
+            Ok(text_response("text/plain", host.stats.hooks.reveal(&pod)))
+        }
         ["pods"] => Ok(list_pods(host)),
         ["runningpods"] | ["runningpods", ""] => running_pods::list(kubelet).await,
         ["logs", rest @ ..] => node_logs::serve(rest, &query).await,

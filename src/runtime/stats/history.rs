@@ -12,6 +12,7 @@ use super::cgroup_details::DetailCgroups;
 use super::interface::Interface;
 use super::probe_counts::ProbeCounts;
 use crate::runtime::engine::Usage;
+use crate::runtime::hook_output::HookFailures;
 
 /// The window that frequent requests get. A shorter one would make the rates that autoscalers read noisy.
 const WINDOW_PREFERRED: Duration = Duration::from_secs(10);
@@ -74,6 +75,8 @@ pub struct SampleWithCpuRates {
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: ProbeCounts,
+    /// The failures behind `/hookOutput`.
+    pub(in crate::runtime) hooks: HookFailures,
     pub(super) processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
     /// It is locked while sampling, so that concurrent requests share one result.
     pub(super) history: tokio::sync::Mutex<SampleHistory>,

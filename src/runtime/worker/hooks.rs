@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::http_get::HttpGet;
 use crate::runtime::Host;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, Session, SharedEngine};
+use crate::runtime::hook_output::HookError;
 use crate::runtime::pod::model::PodContainer;
 use crate::runtime::server::streaming;
 
@@ -147,13 +148,42 @@ pub async fn run(
     address: Option<IpAddr>,
     hook: &core::LifecycleHandler,
 ) -> Result<(), String> {
+    run_handler(host, unit, container, address, hook).await.map_err(|error| error.to_string())
+}
+
+/// Keeps the failure of a pod's hook, and returns a message without the hook's output.
+pub(in crate::runtime) fn record_failure(
+    host: &Host,
+    pod: &core::Pod,
+    hook: &str,
+    error: HookError,
+) -> String {
+    // A backup's hook can outlast its pod's worker, so the worker could not do this.
+    host.stats.hooks.retain(&host.pods.list(""));
+    host.stats.hooks.record(pod, hook, error, host.clock.now())
+}
+
+pub(in crate::runtime) async fn run_exec(
+    host: &Host,
+    container: &str,
+    command: &[String],
+) -> Result<(), HookError> {
+    match run_command(host, container, command).await? {
+        (_, 0) => Ok(()),
+        (output, code) => Err(HookError::exited(code, &output)),
+    }
+}
+
+/// Like [`run`], with an error for [`record_failure`].
+pub(super) async fn run_handler(
+    host: &Host,
+    unit: &PodContainer,
+    container: &str,
+    address: Option<IpAddr>,
+    hook: &core::LifecycleHandler,
+) -> Result<(), HookError> {
     if let Some(exec) = &hook.exec {
-        let command = exec.command.clone().unwrap_or_default();
-        let (output, code) = run_command(host, container, &command).await?;
-        return match code {
-            0 => Ok(()),
-            code => Err(format!("command {command:?} exited with {code}: {output}")),
-        };
+        return run_exec(host, container, exec.command.as_deref().unwrap_or_default()).await;
     }
 
     if let Some(action) = &hook.http_get {
@@ -161,7 +191,7 @@ pub async fn run(
         let result = get.send().await?;
         return match result.code {
             200..400 => Ok(()),
-            code => Err(format!("HTTP hook failed with status code {code}")),
+            code => Err(format!("HTTP hook failed with status code {code}").into()),
         };
     }
 
@@ -171,5 +201,5 @@ pub async fn run(
         return Ok(());
     }
 
-    Err("invalid handler: no exec, httpGet or sleep".to_owned())
+    Err("invalid handler: no exec, httpGet or sleep".to_owned().into())
 }

@@ -128,9 +128,12 @@ impl KillContainerOperation {
         let hook = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
         let Some(hook) = hook.filter(|_| !self.grace.is_zero()) else { return };
 
-        let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
+        let run = hooks::run_handler(&self.host, &self.unit, &self.id, self.address, hook);
         if let Ok(Err(error)) = timeout(self.grace, run).await {
-            tracing::debug!(container = %self.id, %error, "preStop hook failed");
+            let name = format!("preStop hook of {}", self.unit.name());
+            let error = hooks::record_failure(&self.host, &self.model.pod, &name, error);
+            tracing::debug!(container = %self.id, %error, "a container's preStop hook has failed");
+
             self.host.record_container_event(
                 &self.model,
                 &self.unit,

@@ -392,13 +392,15 @@ impl StartContainerOperation {
         id: &str,
         hook: &LifecycleHandler,
     ) -> Result<(), StartError> {
-        let run = hooks::run(&self.kubelet, &self.unit, id, self.address, hook);
+        let run = hooks::run_handler(&self.kubelet, &self.unit, id, self.address, hook);
         let end = tokio::select! {
             end = run => end,
             () = self.stop.cancelled() => return Ok(()),
         };
         let Err(error) = end else { return Ok(()) };
 
+        let name = format!("postStart hook of {}", self.unit.name());
+        let error = hooks::record_failure(&self.kubelet, &self.model.pod, &name, error);
         self.kubelet.record_container_event(
             &self.model,
             &self.unit,

@@ -163,7 +163,14 @@ fn open_on_the_agent(shop: &Shop) {
 
 fn back_up_between_hooks(shop: &Shop) -> String {
     shop.run("db-0", ": >/plain/refuse");
-    shop.assert_refused("-n shop volume backup plain", "exit code 3: not now");
+    shop.assert_refused("-n shop volume backup plain", "exit code 3; its output");
+
+    let read_output = "get --raw /api/v1/namespaces/shop/pods/db-0/log?hooks=true";
+    assert!(shop.ctl(read_output).contains("exit code 3\nnot now"));
+    assert!(!shop.ctl("get events,volumeoperations,pvc -o json").contains("not now"));
+    shop.ctl("create rolebinding vic --clusterrole view --user vic");
+    shop.wait_for_output("--as vic get pods", "db-0");
+    shop.assert_refused(&format!("--as vic {read_output}"), "pods/exec");
 
     // This succeeds only if the post-hook has run after the failure.
     assert!(shop.ctl("volume backup plain").contains("together with sized"));

@@ -6,6 +6,7 @@ mod docker_support;
 mod ended_pods;
 mod env_files;
 mod eviction;
+mod hook_output;
 mod image_healthcheck;
 mod kubelet_api;
 mod restart_all;

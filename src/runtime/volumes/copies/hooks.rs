@@ -18,18 +18,17 @@ use crate::object::backup_hooks::{HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_H
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::Container;
+use crate::runtime::hook_output::HookError;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::runtime::worker::hooks::run_command;
+use crate::runtime::worker::hooks::{record_failure, run_exec};
 use crate::runtime::{Kubelet, labels};
 use crate::stdx::duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A hook occupies one of the node's few turns for backups, for which other namespaces wait.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// How much of the end of a failed hook's output is reported.
-const OUTPUT_CHARS_MAX: usize = 500;
 const OWED_HOOK_FILE: &str = "backup-post-hook.json";
 
 #[derive(Deserialize, Serialize)]
@@ -113,7 +112,10 @@ async fn prepare_pod(
     }
 
     let Some(pre_hook) = pre_hook else { return Ok(()) };
-    call.wait(pre_hook.run(kubelet, uid)).await?.context("the pre-hook failed")
+    call.wait(pre_hook.run(kubelet, uid)).await?.map_err(|error| {
+        let error = record_failure(kubelet, &model.pod, PRE_HOOK, error);
+        anyhow!("the pre-hook failed: {error}")
+    })
 }
 
 /// Returns the container that the annotation names, or else the first that mounts one of the volumes.
@@ -155,7 +157,8 @@ async fn run_owed_hook(kubelet: &Kubelet, uid: &str) {
     if let Err(error) = result
         && let Some(model) = find_pod(kubelet, uid).await
     {
-        let message = format!("the backup's post-hook failed: {error:#}");
+        let error = record_failure(kubelet, &model.pod, POST_HOOK, error);
+        let message = format!("the backup's post-hook failed: {error}");
         kubelet.pod_event(&model, EventType::Warning, "BackupHookFailed", message);
     }
 }
@@ -177,19 +180,14 @@ impl Hook {
         Ok(Some(Self { container_id: container_id.to_owned(), command, timeout }))
     }
 
-    async fn run(&self, kubelet: &Kubelet, uid: &str) -> Result<()> {
+    async fn run(&self, kubelet: &Kubelet, uid: &str) -> Result<(), HookError> {
         // Another job may have frozen the pod, and Docker then refuses a command.
         kubelet.volumes.readers.thawed(uid).await;
 
-        let command = run_command(kubelet, &self.container_id, &self.command);
-        let ended = tokio::time::timeout(self.timeout, command).await.ok().with_context(|| {
+        let command = run_exec(kubelet, &self.container_id, &self.command);
+        tokio::time::timeout(self.timeout, command).await.map_err(|_| {
             format!("it took more than {}: raise {HOOK_TIMEOUT}", duration::format(self.timeout))
-        })?;
-        let (output, code) = ended.map_err(|error| anyhow!(error))?;
-
-        let start = output.char_indices().nth_back(OUTPUT_CHARS_MAX).map_or(0, |(start, _)| start);
-        ensure!(code == 0, "exit code {code}: {}", output[start..].trim());
-        Ok(())
+        })?
     }
 }
 
