@@ -47,6 +47,8 @@ fn plant_objects(dir: &Path) {
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app", "annotations": {"a": PLANTED}},
             "spec": {"containers": [container]}},
         event("probe", "Unhealthy", "Liveness probe failed: planted output"),
+        event("hook", "BackupHookFailed", "the backup's post-hook failed: exit code 1: planted"),
+        event("helm", "HelmFailed", "unknown anchor 'planted' referenced"),
         event("other", "Failed", "cannot connect to planted-variable"),
     ]});
     std::fs::write(dir.join("objects.json"), objects.to_string()).unwrap();

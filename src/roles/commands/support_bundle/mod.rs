@@ -3,6 +3,7 @@
 //! Each part is the output of a command with a time and a size limit, so a broken server or Docker daemon
 //! costs only its own parts. No Secret is requested and no file of the data directory is copied.
 
+mod messages;
 mod redact;
 
 use std::ffi::OsString;

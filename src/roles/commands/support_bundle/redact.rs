@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde_json::{Map, Value};
 
+use super::messages::{self, REDACTED};
 use crate::stdx::sort::StableSort;
 
-const REDACTED: &str = "REDACTED";
 /// Minimum length of a secret value to search for in logs. Shorter values, such as "true" and port
 /// numbers, would match unrelated text.
 const VALUE_LENGTH_MIN: usize = 8;
@@ -25,12 +25,6 @@ const FREE_TEXT_FIELDS: [&str; 5] =
     ["annotations", "args", "command", "options", "volumeAttributes"];
 /// Pod fields that are lists of name/value pairs, whose values may be secrets.
 const NAMED_VALUE_FIELDS: [&str; 2] = ["env", "httpHeaders"];
-/// The reasons of events and states whose messages end with the command or output of a container.
-const CONTAINER_OUTPUT_REASONS: [&str; 5] =
-    ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook", "PostStartHookError"];
-/// Prefixes of probe failure messages that come from the kubelet and not from container output.
-const NETWORK_PROBE_RESULTS: [&str; 3] =
-    ["Get \"", "dial tcp", "HTTP probe failed with statuscode"];
 
 /// Regular expressions that match credentials. The capture groups `keep` and `end` are not redacted. No
 /// match includes a quote, so JSON stays valid.
@@ -98,12 +92,8 @@ impl Redactor {
         visit_objects(objects, &mut |fields| redact_fields(fields, &mut self.pod_values));
 
         visit_objects(objects, &mut |fields| {
-            let reason = fields.get("reason").and_then(Value::as_str).unwrap_or_default();
-            let has_output = CONTAINER_OUTPUT_REASONS.contains(&reason);
+            messages::remove_output(fields);
             if let Some(Value::String(message)) = fields.get_mut("message") {
-                if has_output {
-                    *message = remove_container_output(message);
-                }
                 *message = remove_values(message, &self.pod_values);
             }
         });
@@ -111,6 +101,7 @@ impl Redactor {
 
     /// Redacts a log. Audit events are left out, because they may contain whole objects.
     pub(super) fn redact_log(&self, log: &str) -> String {
+        let log = messages::without_hook_records(log);
         let lines = log.split_inclusive('\n').filter(|line| !line.contains("\"audit.k8s.io/"));
         remove_values(&lines.collect::<String>(), &self.pod_values)
     }
@@ -185,19 +176,6 @@ fn redact_fields(fields: &mut Map<String, Value>, seen: &mut BTreeSet<String>) {
     }
 }
 
-/// Cuts a message such as "Readiness probe failed: OUTPUT" before the output or the command.
-fn remove_container_output(message: &str) -> String {
-    match message.split_once([':', '(']) {
-        Some((_, rest))
-            if NETWORK_PROBE_RESULTS.iter().any(|start| rest.trim_start().starts_with(start)) =>
-        {
-            message.lines().next().unwrap_or_default().to_owned()
-        }
-        Some((start, _)) => format!("{}: {REDACTED}", start.trim_end()),
-        None => message.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,19 +199,41 @@ mod tests {
     }
 
     #[test]
-    fn what_containers_print_is_removed_but_network_errors_stay() {
-        let refused = "Readiness probe failed: dial tcp 10.42.0.2:80: connection refused";
-        let mut objects = json!([
-            {"reason": "Unhealthy", "message": "Liveness probe failed: password is 1234"},
-            {"reason": "Unhealthy", "message": refused},
-            {"state": {"terminated": {"reason": "Error", "message": "1234"}}},
+    fn only_messages_that_quote_no_program_stay() {
+        for (reason, message, expected) in [
+            ("FailedScheduling", "0/1 nodes are available", "0/1 nodes are available"),
+            ("BackupHookFailed", "exit code 1: 1234", REDACTED),
+            ("BackupFailed", "the pre-hook failed: 1234", REDACTED),
+            ("HelmFailed", "unknown anchor '1234'", REDACTED),
+            ("RolledBack", "1234", REDACTED),
+            ("OfAnotherController", "1234", REDACTED),
+            ("Unhealthy", "Liveness probe failed: 1234", "Liveness probe failed: REDACTED"),
+            (
+                "Unhealthy",
+                "Startup probe failed: Get \"http://db/1234\": connection refused",
+                "Startup probe failed: connection refused: REDACTED",
+            ),
+        ] {
+            let mut event = json!({"involvedObject": {}, "reason": reason, "message": message});
+            Redactor::default().redact_objects(&mut event);
+            assert_eq!(event["message"], expected);
+        }
+
+        let mut states = json!([
+            {"terminated": {"reason": "Error", "message": "1234"}},
+            {"waiting": {"reason": "PostStartHookError", "message": "1234"}},
         ]);
-        Redactor::default().redact_objects(&mut objects);
-        assert_eq!(objects[0]["message"], "Liveness probe failed: REDACTED");
-        assert_eq!(objects[1]["message"], refused);
-        assert_eq!(
-            objects[2]["state"]["terminated"],
-            json!({"reason": "Error", "message": REDACTED})
+        Redactor::default().redact_objects(&mut states);
+        assert!(!states.to_string().contains("1234"), "{states}");
+    }
+
+    #[test]
+    fn hook_output_in_the_log_of_an_older_release_is_left_out() {
+        let next = "2026-01-01T00:00:01.000000Z  INFO clusterd::runtime: next\n";
+        let log = format!(
+            "2026-01-01T00:00:00.000000Z DEBUG clusterd::runtime: preStop hook failed error=1234\n\
+             2026-01-01T00:00:00.000000Z ERROR app: 1234\n{next}"
         );
+        assert_eq!(Redactor::default().redact_log(&log), next);
     }
 }
