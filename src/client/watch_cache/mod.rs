@@ -6,7 +6,7 @@
 //! a relist. Writes are never queued: they fail and the caller retries.
 //!
 //! Service account token responses are cached too, because a crashed container cannot be restarted
-//! without its token. Secrets are encrypted.
+//! without its token. Secrets and Traefik's Middlewares are encrypted.
 //!
 //! File names and contents are a stored format.
 
@@ -33,8 +33,8 @@ use super::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WatchEvent,
     WriteOptions,
 };
-use crate::object::Value;
 use crate::object::status::{Result, Status};
+use crate::object::{Gvr, Value};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::blocking::spawn_blocking;
@@ -193,6 +193,11 @@ impl CachingClient {
 const TOKEN_PREFIX: &str = "token-";
 const WATCH_PREFIX: &str = "watch-";
 const SECRET_PREFIX: &str = "secret-";
+
+/// Whether a resource is cached as Secrets are. A Middleware has the tokens that it sends in its spec.
+fn holds_credentials(gvr: &Gvr) -> bool {
+    matches!((&*gvr.group, &*gvr.resource), ("", "secrets") | ("traefik.io", "middlewares"))
+}
 
 impl CacheDir {
     /// Runs a file operation on a blocking thread. A failure is reported and gives `None`. A journal that
@@ -366,7 +371,7 @@ impl Client for CachingClient {
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
         let digest = names::watch_digest(target, options);
-        let is_secret = target.gvr.group.is_empty() && target.gvr.resource == "secrets";
+        let is_secret = holds_credentials(&target.gvr);
         let name = format!("{}{digest}", if is_secret { SECRET_PREFIX } else { WATCH_PREFIX });
         let lock = self.cache.try_lock(&name);
 

@@ -137,8 +137,12 @@ async fn only_cached_tokens_are_served_offline() {
 
 /// Returns the objects that a new watch of Secrets starts with, as text, and the watch.
 async fn watch_secrets(client: &dyn Client) -> Result<(String, Watch)> {
+    watch_as_text(client, &secrets_target()).await
+}
+
+async fn watch_as_text(client: &dyn Client, target: &Target) -> Result<(String, Watch)> {
     let options = ListOptions { send_initial_events: true, ..ListOptions::default() };
-    let mut watch = client.watch(&secrets_target(), &options).await?;
+    let mut watch = client.watch(target, &options).await?;
     let mut text = String::new();
     while let Some(Ok(WatchEvent::Added(object))) = watch.next().await {
         text.push_str(std::str::from_utf8(&object).unwrap());
@@ -182,16 +186,24 @@ async fn secrets_are_replayed_offline_but_not_stored_in_clear_text() {
 
 #[tokio::test]
 async fn clear_text_secrets_of_an_older_release_are_used_and_encrypted() {
+    let middlewares = Target::all(&Gvr::new("traefik.io", "v1alpha1", "middlewares"), "");
+
+    for target in [secrets_target(), middlewares] {
+        assert_old_file_is_used_and_encrypted(&target).await;
+    }
+}
+
+async fn assert_old_file_is_used_and_encrypted(target: &Target) {
     let dir = tempfile::tempdir().unwrap();
     let network = FlakyClient::new(FakeServer::new(SystemClock::shared()).client());
     network.set_offline(true);
     let secret = json!({"metadata": {"name": "a"}, "data": {"key": "b2xkIGtleQ=="}}).to_string();
-    let name = format!("watch-{}", names::watch_digest(&secrets_target(), &ListOptions::default()));
+    let name = format!("watch-{}", names::watch_digest(target, &ListOptions::default()));
     std::fs::write(dir.path().join(name), format!("+/a {secret}\n=7\n")).unwrap();
     let tasks = Tasks::new();
     for _ in 0..2 {
         let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
-        assert_eq!(watch_secrets(&client).await.unwrap().0, secret);
+        assert_eq!(watch_as_text(&client, target).await.unwrap().0, secret);
         assert!(!has_file_with(dir.path(), "b2xkIGtleQ=="));
     }
     tasks.shutdown().await;
