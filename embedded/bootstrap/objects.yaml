@@ -49,6 +49,26 @@ roleRef:
 subjects:
 - {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}
 ---
+# The leader narrows these two bindings to the nodes that serve the ingress, and a restart must not
+# widen them again. They begin with all nodes, because a leader of release 0.2.0 does not know them.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: "clusterd:ingress-routes"
+  annotations: {rbac.authorization.kubernetes.io/autoupdate: "false"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "clusterd:ingress-routes"}
+subjects:
+- {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: "clusterd:ingress-middlewares"
+  annotations: {rbac.authorization.kubernetes.io/autoupdate: "false"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "clusterd:ingress-middlewares"}
+subjects:
+- {apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}
+---
 # The service proxy and pod routes run inside the node process, so the node's user may read
 # what upstream's kube-proxy reads.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::reflector::{self, Scope, Sink};
 use super::{Informer, Object, custom_kind};
@@ -69,12 +70,27 @@ pub(crate) fn watch_objects(
 /// Returns a cache of a custom kind. While the kind is not defined, the cache is empty and synced, and
 /// costs one watch of the definition.
 pub(crate) fn watch_when_defined<T: Object>(client: SharedClient, tasks: &Tasks) -> Informer<T> {
+    watch_while_needed(watch::channel(true).1, client, tasks)
+}
+
+/// Like [`watch_when_defined`], but the cache is also empty while `is_needed` is false.
+pub(crate) fn watch_while_needed<T: Object>(
+    is_needed: watch::Receiver<bool>,
+    client: SharedClient,
+    tasks: &Tasks,
+) -> Informer<T> {
     let cache = Informer::<T>::detached();
-    follow_definition(T::gvr(), Arc::new(cache.clone()), client, tasks);
+    follow_definition(T::gvr(), Arc::new(cache.clone()), is_needed, client, tasks);
     cache
 }
 
-fn follow_definition(resource: Gvr, cache: Arc<dyn Sink>, client: SharedClient, tasks: &Tasks) {
+fn follow_definition(
+    resource: Gvr,
+    cache: Arc<dyn Sink>,
+    is_needed: watch::Receiver<bool>,
+    client: SharedClient,
+    tasks: &Tasks,
+) {
     let name = format!("{}.{}", resource.resource, resource.group);
     let definitions = Definition::watch(tasks, client.clone(), &name);
     let parent = tasks.clone();
@@ -85,6 +101,7 @@ fn follow_definition(resource: Gvr, cache: Arc<dyn Sink>, client: SharedClient, 
         let resource = resource.clone();
         let cache = cache.clone();
         let client = client.clone();
+        let mut is_needed = is_needed.clone();
 
         async move {
             let mut changes = definitions.changes();
@@ -92,16 +109,24 @@ fn follow_definition(resource: Gvr, cache: Arc<dyn Sink>, client: SharedClient, 
 
             loop {
                 let uid = served_uid(&definitions, &resource.version);
+                let was_needed = *is_needed.borrow();
                 let group = parent.child();
                 let _stop_on_drop = group.stop_token().drop_guard();
                 match uid {
-                    Some(_) => watch_objects(&group, client.clone(), &resource, cache.clone()),
-                    None => cache.replace(Vec::new(), 0),
+                    Some(_) if was_needed => {
+                        watch_objects(&group, client.clone(), &resource, cache.clone())
+                    }
+                    _ => cache.replace(Vec::new(), 0),
                 }
 
                 // A definition that is deleted and created again has another uid, and needs a new list.
-                while served_uid(&definitions, &resource.version) == uid {
-                    changes.changed().await?;
+                while served_uid(&definitions, &resource.version) == uid
+                    && *is_needed.borrow() == was_needed
+                {
+                    tokio::select! {
+                        changed = changes.changed() => changed?,
+                        Ok(()) = is_needed.changed() => {}
+                    }
                 }
                 group.shutdown().await;
             }

@@ -7,6 +7,8 @@
 //! default roles, and skips objects annotated with `autoupdate: "false"`.
 
 pub(crate) mod flow_control;
+#[cfg(test)]
+mod node_rights;
 mod table;
 
 use std::collections::HashMap;
@@ -15,7 +17,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 
 pub use self::table::{rbac_objects, rules_of_default};
-use crate::api::authz::rbac::rule::{missing, rules_of};
+use crate::api::authz::rbac::rule::{Rule, missing, rules_of};
 use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
 use crate::api::network_settings::SECONDARY_SERVICE_CIDR;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
@@ -418,12 +420,21 @@ fn reconcile_role(wanted: &Value, new: &mut Value) {
         return;
     }
 
-    let mut rules = rules_of(new);
+    let old_rules = rules_of(new);
+    let mut rules = old_rules.clone();
+    rules.retain(|rule| !is_withdrawn(meta::name(wanted), rule));
+
     let missing_rules = missing(&rules, &rules_of(wanted));
-    if !missing_rules.is_empty() {
-        rules.extend(missing_rules);
+    rules.extend(missing_rules);
+    if rules != old_rules {
         new["rules"] = json!(rules);
     }
+}
+
+/// Release 0.2.0 let all nodes read what only the serving nodes of the ingress need.
+fn is_withdrawn(role: &str, rule: &Rule) -> bool {
+    role == "clusterd:node-networking"
+        && (rule.api_groups == ["gateway.networking.k8s.io"] || rule.api_groups == ["traefik.io"])
 }
 
 /// Appends the items of `wanted` that are missing from the list at `path`.

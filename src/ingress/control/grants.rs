@@ -77,17 +77,17 @@ impl GrantController {
         let here = demand.config_maps.iter().filter(|it| &*it.namespace == namespace);
         here.map(|it| it.name.to_string()).collect()
     }
+}
 
-    fn serving_subjects(&self) -> Vec<Subject> {
-        let nodes = self.caches.nodes.list("");
-        if nodes.iter().all(|node| serving_label(node).is_none()) {
-            return vec![all_nodes_subject()];
-        }
-
-        let serving = ServingNodes::new(&nodes);
-        let nodes = nodes.iter().filter(|node| serving.contains(node));
-        nodes.map(|node| node_subject(node.name())).collect()
+pub(super) fn serving_subjects(caches: &Caches) -> Vec<Subject> {
+    let nodes = caches.nodes.list("");
+    if nodes.iter().all(|node| serving_label(node).is_none()) {
+        return vec![all_nodes_subject()];
     }
+
+    let serving = ServingNodes::new(&nodes);
+    let nodes = nodes.iter().filter(|node| serving.contains(node));
+    nodes.map(|node| node_subject(node.name())).collect()
 }
 
 #[async_trait]
@@ -168,7 +168,7 @@ impl Controller for GrantController {
         let secrets = self.needed_secrets(&key.namespace, role.as_deref());
         let config_maps = self.needed_config_maps(&key.namespace, role.as_deref());
         let is_unused = secrets.is_empty() && config_maps.is_empty();
-        let subjects = if is_unused { Vec::new() } else { self.serving_subjects() };
+        let subjects = if is_unused { Vec::new() } else { serving_subjects(&self.caches) };
 
         let changes = [
             plan_role(

@@ -3,7 +3,9 @@
 //! - [`class`] creates the IngressClass, and records the ports that load balancers must leave free.
 //! - [`status`] publishes the serving nodes' addresses in each Ingress, and its problems as events.
 //! - [`ingress_routes`] reports the missing Services and Secrets of Traefik's routes.
+//! - [`service`] maintains the Service through which pods reach the ingress.
 //! - [`grants`] lets the serving nodes read the Secrets that routes name.
+//! - [`readers`] keeps routes and Middlewares from the other nodes.
 //!
 //! These also run under `--disable ingress`: without the class they withdraw what they have written.
 
@@ -14,8 +16,10 @@ mod ingress_routes;
 mod nodes;
 mod port_conflicts;
 mod problems;
+mod readers;
 mod reports;
 mod secret_watch;
+mod service;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -69,9 +73,11 @@ pub(crate) fn start(context: &ControlContext, tasks: &Tasks) {
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         Executor::new(client.clone(), context.informers.clone(), recorder)
     };
-    let controllers: [Arc<dyn Controller>; 4] = [
+    let controllers: [Arc<dyn Controller>; 6] = [
         Arc::new(class::ClassController::new(&caches, demand.clone(), context.is_enabled)),
         Arc::new(grants::GrantController::new(&caches, &context.informers, demand)),
+        Arc::new(service::ServiceController::new(&caches, &context.informers, context.is_enabled)),
+        Arc::new(readers::ReaderController::new(&caches, &context.informers)),
         Arc::new(status::StatusController::new(&caches, context)),
         Arc::new(ingress_routes::IngressRouteController::new(&caches, &context.clock)),
     ];

@@ -4,6 +4,8 @@
 //! The Node authorizer sees only object names. This plug-in sees the object, so it can restrict node
 //! labels, mirror pods and service account tokens.
 
+mod instructions;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -75,6 +77,10 @@ impl NodeRestriction {
     }
 
     async fn check(&self, node: &str, request: &Request) -> Check {
+        if let Some(what) = instructions::forbidden_change(node, request) {
+            return reject(format!("node {node:?} is not allowed to modify {what}"));
+        }
+
         let Some(gvr) = &request.attributes.gvr else { return Ok(()) };
         let subresource = request.attributes.subresource.as_str();
         match (gvr.group.as_str(), gvr.resource.as_str()) {

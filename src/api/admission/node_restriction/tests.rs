@@ -199,3 +199,31 @@ async fn node_may_only_record_its_use_of_a_volume() {
         assert_eq!(rejection_message(request).await.is_none(), is_allowed, "{new}");
     }
 }
+
+#[tokio::test]
+async fn a_node_changes_neither_its_instructions_nor_the_events_of_others() {
+    let old =
+        json!({"metadata": {"name": "n1"}, "spec": {"nodeName": "n1", "unschedulable": true}});
+
+    for (resource, key, is_allowed) in [
+        ("nodes", "clusterd.io/floating-addresses", false),
+        ("nodes", "clusterd.io/floating-addresses-status", true),
+        ("pods", "clusterd.io/run-in-rehearsal", false),
+        ("pods", "k8s.v1.cni.cncf.io/network-status", true),
+    ] {
+        let mut new = old.clone();
+        meta::set(&mut new, &["metadata", "annotations", key], "x");
+        let mut change = update(resource, "", "", new, old.clone());
+        change.attributes.subresource = "status".to_owned();
+        assert_eq!(rejection_message(change).await.is_none(), is_allowed, "{key}");
+    }
+
+    let uncordon = update("nodes", "", "", json!({"metadata": {"name": "n1"}}), old);
+    assert_rejected(rejection_message(uncordon).await, "spec.unschedulable");
+
+    for (host, is_allowed) in [("n1", true), ("n2", false), ("", false)] {
+        let claimed = json!({"source": {"host": "n1"}});
+        let change = update("events", "", "ns", claimed, json!({"source": {"host": host}}));
+        assert_eq!(rejection_message(change).await.is_none(), is_allowed, "{host}");
+    }
+}
