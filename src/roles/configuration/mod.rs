@@ -3,6 +3,7 @@
 //! The flags are first collected as text, so that values from all three sources are normalized and checked
 //! in the same way. The result is then parsed into the commands' option types.
 
+mod switches;
 #[cfg(test)]
 mod tests;
 
@@ -96,9 +97,15 @@ pub(crate) fn load_for_install(role: &str, flags: &[OsString]) -> Result<Configu
         _ => return Err(config::Error::Value(format!("{role} is not a role")).into()),
     };
 
+    let root = Cli::command();
+    let mut given = merged.given_keys(&role_flags(&root, role));
+    for name in switches::Line::read(&root, &arguments).turned_off() {
+        given.insert(name, false.into());
+    }
+
     Ok(Configuration {
         role: options,
-        given: merged.given_keys(&role_flags(&Cli::command(), role)),
+        given,
         path: path.unwrap_or_else(|| config::FILE.into()),
         warnings: merged.warnings,
     })
@@ -137,13 +144,15 @@ pub(crate) fn load_saved(role: &str, saved: SavedSettings) -> Result<ParsedComma
 fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCommand, LoadError> {
     let name = arguments.get(1).and_then(|name| name.to_str()).unwrap_or_default();
     let root = Cli::command();
+    let line = switches::Line::read(&root, arguments);
+    let mut arguments = line.arguments();
+
     let Some(command) = root.find_subcommand(name).filter(|_| CONFIGURED_COMMANDS.contains(&name))
     else {
         let cli = Cli::from_arg_matches(&root.try_get_matches_from(arguments)?)?;
         return Ok(ParsedCommand { cli, merged: None });
     };
 
-    let mut arguments = arguments.to_vec();
     let k3s_flags = match name {
         "server" | "agent" => K3sFlags::take(&mut arguments, &flags_of_both_roles(&root, name))?,
         _ => K3sFlags::default(),
@@ -157,9 +166,19 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         }
     };
 
+    for name in line.turned_off() {
+        let values = vec![false.to_string()];
+        given.insert(name, Setting { values, origin: Origin::CommandLine });
+    }
+
     k3s_flags.add_to_given(&mut given);
     let mut merged = merge_files(&root, name, given, named_file_must_exist)?;
     k3s_flags.add_disabled(&mut merged.settings);
+
+    // A server that is already installed must keep starting in whatever environment it has.
+    if name == "agent" || !named_file_must_exist {
+        K3sFlags::check_join_variable(&merged.settings)?;
+    }
     parse_merged(root, name, merged)
 }
 
