@@ -1,13 +1,13 @@
 //! `clusterd ctl`: the built-in, kubectl-compatible command-line client.
 //!
 //! It lets a host manage its cluster without installing kubectl. It knows little about specific kinds:
-//! names come from discovery, columns from the server's Tables, and merging from server-side apply. Only
-//! commands that inspect an object (`describe`, `rollout`, `set`, `expose` …) know the fields of some
-//! kinds.
+//! names come from discovery, columns from the server's Tables, and merging from the schema. Only commands
+//! that inspect an object (`describe`, `rollout`, `set`, `expose` …) know the fields of some kinds.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `commands` | one module per subcommand |
+//! | `apply` | applying a manifest, on the server or with a three-way merge |
 //! | `compose` | loading Compose files |
 //! | `session` | global flags, kubeconfig, cached discovery, paginated requests |
 //! | `resource` | selecting, loading, watching and patching objects |
@@ -23,6 +23,7 @@
 //! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
 
+mod apply;
 mod clusters;
 mod commands;
 mod compose;
@@ -40,8 +41,11 @@ mod temp_dir;
 mod view;
 mod volumes;
 
+use std::time::Duration;
+
 use clap::Args;
 
+use crate::stdx::duration;
 use commands::{Command, dispatch};
 pub(crate) use errors::EXIT_FAILURE;
 use output::notice;
@@ -56,6 +60,9 @@ pub struct Ctl {
     /// Send the requests through this federation hub to one of its members
     #[arg(long, global = true, value_name = "NAME")]
     cluster: Option<String>,
+    /// Maximum time for each API response, and for `get --watch` [default: no limit]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_flag)]
+    request_timeout: Option<Duration>,
     #[command(subcommand)]
     command: Command,
 }
@@ -69,7 +76,9 @@ impl Ctl {
 
 /// Runs the subcommand, prints any error, and returns the exit code.
 pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
-    let Ctl { mut global, cluster, command } = options;
+    let Ctl { mut global, cluster, request_timeout, command } = options;
+    global.request_timeout = request_timeout.filter(|limit| !limit.is_zero());
+
     let running = async {
         // In `config set-context`, the flag names an entry of the kubeconfig.
         if let Some(name) = cluster

@@ -4,6 +4,7 @@
 //! consistent.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -46,11 +47,13 @@ pub struct GlobalFlags {
     #[arg(long, global = true, value_name = "GROUP", requires = "as_user")]
     pub as_group: Vec<String>,
     /// Log API requests
-    #[arg(long, short, global = true, action = clap::ArgAction::Count)]
+    #[arg(long, short, alias = "v", global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
     /// The member of the federation that sessions address through the hub.
     #[arg(skip)]
     member: Option<String>,
+    #[arg(skip)]
+    pub(super) request_timeout: Option<Duration>,
 }
 
 /// A client for one cluster, with the defaults of this invocation.
@@ -146,7 +149,9 @@ impl Session {
     /// Creates a session from the kubeconfig, without sending any request.
     pub fn open(global: &GlobalFlags) -> anyhow::Result<Self> {
         let (access, source) = global.resolve_context()?;
-        let session = Self::new(&access, source, global.namespace.as_deref())?;
+        let mut session = Self::new(&access, source, global.namespace.as_deref())?;
+        session.http.timeout = global.request_timeout;
+
         Ok(match &global.member {
             Some(name) => session.of_member(name),
             None => session,

@@ -6,7 +6,7 @@
 mod node;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes, BytesMut};
@@ -55,6 +55,8 @@ pub struct Http {
     feeds: Option<Replicas>,
     /// Precedes the path of every request.
     path_prefix: Option<Arc<str>>,
+    /// The limit for a whole response that is not a stream.
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl Http {
@@ -141,6 +143,7 @@ impl Http {
             refresher: None,
             feeds: None,
             path_prefix: None,
+            timeout: None,
         })
     }
 
@@ -204,6 +207,13 @@ impl Http {
 
     /// Sends a request and returns the response body. A non-2xx response becomes an error.
     pub async fn call(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
+        let Some(limit) = self.timeout else { return self.read_response(request).await };
+
+        let response = Box::pin(tokio::time::timeout(limit, self.read_response(request))).await;
+        response.map_err(|_| transport_error(format!("no response within {limit:?}")))?
+    }
+
+    async fn read_response(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
         let response = self.send(request).await?;
         let code = response.status();
 

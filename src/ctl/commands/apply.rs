@@ -1,53 +1,40 @@
-//! `ctl apply`: server-side apply.
+//! `ctl apply`: creates or updates objects from manifests.
 //!
-//! Client-side apply is not implemented, because it would duplicate the server's merging and conflict
-//! detection in a weaker form. The default field manager is kubectl's, so both tools can be used on the
-//! same objects.
-//!
-//! Plain `kubectl apply` overwrites what others have changed, so conflicts are errors only with
-//! `--server-side`.
+//! Scripts read the result line, so it is the same however an object was merged.
 
 use clap::Args;
 
-use crate::client::{Client, PatchKind, WriteOptions};
+use crate::client::WriteOptions;
+use crate::ctl::apply::{ApplyFlags, DEFAULT_MANAGER, is_field_conflict};
 use crate::ctl::errors;
 use crate::ctl::output::{self, OutputFormat, notice};
-use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{DryRun, MutationFlags};
-use crate::ctl::resource::{self, ObjectInfo};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags, ValidateFlag};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
-use crate::object::{Value, meta};
 
 /// Arguments of `ctl apply`.
 #[derive(Args, Clone, Debug)]
 pub struct Apply {
     #[command(flatten)]
-    files: Files,
-    /// Fail if another field manager, such as `set` or `scale`, has changed a field of the manifest
-    #[arg(long)]
-    server_side: bool,
-    /// With --server-side, take ownership of fields that conflict with other field managers
-    #[arg(long)]
-    force_conflicts: bool,
+    flags: ApplyFlags,
+    #[command(flatten)]
+    validate: ValidateFlag,
     #[command(flatten)]
     mutation: MutationFlags,
 }
 
 impl Apply {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        self.files.require()?;
         let options = WriteOptions {
-            force: self.force_conflicts || !self.server_side,
-            field_validation: "Strict".to_owned(),
-            ..self.mutation.options("kubectl")
+            field_validation: self.validate.parameter(),
+            ..self.mutation.options(DEFAULT_MANAGER)
         };
 
         let mut code = 0;
-        for info in resource::from_files(session, &self.files).await? {
+        for info in self.flags.manifests(session).await? {
             let applied = match self.mutation.dry_run {
                 DryRun::Client => Ok(info.object.clone()),
-                _ => apply(session, &info, &options).await,
+                _ => self.flags.apply(session, &info, &options).await,
             };
 
             match applied {
@@ -67,27 +54,8 @@ impl Apply {
     }
 }
 
-async fn apply(
-    session: &Session,
-    info: &ObjectInfo<'_>,
-    options: &WriteOptions,
-) -> Result<Value, Status> {
-    if info.name.is_empty() {
-        let text = "metadata.name is required; use `ctl create` for objects with generateName";
-        return Err(Status::bad_request(text));
-    }
-
-    let mut object = info.object.clone();
-    // Manifests saved with `get -o yaml` may contain managedFields, which apply rejects.
-    meta::remove(&mut object, &["metadata", "managedFields"]);
-
-    crate::ctl::resource::pending_crds::wait_until_served(session, info.kind).await;
-    let target = session.target(info.kind, &info.namespace, &info.name);
-    session.http.patch(&target, PatchKind::Apply, object, options).await
-}
-
 fn error_message(status: &Status) -> String {
-    if !status.is_conflict() {
+    if !is_field_conflict(status) {
         return errors::format_status(status, &status.message);
     }
     format!(

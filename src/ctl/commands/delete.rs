@@ -12,6 +12,7 @@ use crate::ctl::errors::{EXIT_FAILURE, ManifestError};
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
+use crate::ctl::resource::mutation::DryRun;
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
@@ -55,9 +56,10 @@ pub struct Delete {
     /// Shorthand for --grace-period=1
     #[arg(long, conflicts_with_all = ["force", "grace_period"])]
     now: bool,
-    /// Validate on the server without deleting anything
-    #[arg(long, value_name = "server", value_parser = ["server"])]
-    dry_run: Option<String>,
+    /// Show what would be deleted
+    #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
+    #[arg(num_args = 0..=1, default_missing_value = "client")]
+    dry_run: DryRun,
     /// Print only TYPE/NAME of each deleted object
     #[arg(long, short = 'o', value_name = "name", value_parser = ["name"])]
     output: Option<String>,
@@ -65,8 +67,10 @@ pub struct Delete {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum CascadeStrategy {
+    #[value(alias = "true")]
     Background,
     Foreground,
+    #[value(alias = "false")]
     Orphan,
 }
 
@@ -107,7 +111,7 @@ impl Delete {
         Ok(DeleteOptions {
             grace_period_seconds: grace,
             propagation: Some(self.cascade.into()),
-            dry_run: self.dry_run.is_some(),
+            dry_run: self.dry_run != DryRun::None,
             ..DeleteOptions::default()
         })
     }
@@ -123,7 +127,12 @@ impl Delete {
         all.sort_stable_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
         for info in all {
             let target = session.target(info.kind, &info.namespace, &info.name);
-            match session.http.delete(&target, &options).await {
+            let response = match self.dry_run {
+                DryRun::Client => Ok(Value::Null),
+                _ => session.http.delete(&target, &options).await,
+            };
+
+            match response {
                 Ok(response) => {
                     self.print_result(&info, options.grace_period_seconds == Some(0))?;
                     deleted.push((info, deleted_object_uid(&response)));
@@ -170,7 +179,7 @@ impl Delete {
                 self.selection.args.is_empty(),
                 "resource arguments cannot be combined with --filename"
             );
-            return resource::from_files(session, &self.files).await;
+            return self.selection.manifests(session, &self.files).await;
         }
         if !self.selection.has_names() {
             return self.selection.find(session, &self.files, self.all, self.all_namespaces).await;
@@ -208,7 +217,7 @@ impl Delete {
             true => format!(" from {} namespace", info.namespace),
             false => String::new(),
         };
-        let suffix = if self.dry_run.is_some() { " (server dry run)" } else { "" };
+        let suffix = self.dry_run.suffix();
         output::print(&format!(
             "{} {:?} {operation}{from}{suffix}\n",
             info.kind.qualified_name(),

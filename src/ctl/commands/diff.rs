@@ -5,10 +5,10 @@
 
 use clap::Args;
 
-use crate::client::{Client, PatchKind, WriteOptions};
+use crate::client::WriteOptions;
+use crate::ctl::apply::{ApplyFlags, DEFAULT_MANAGER, LAST_APPLIED};
 use crate::ctl::output::notice;
-use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::{self, ObjectInfo};
+use crate::ctl::resource::ObjectInfo;
 use crate::ctl::session::Session;
 use crate::ctl::temp_dir::TempDir;
 use crate::object::schema::encode;
@@ -21,15 +21,9 @@ const EXIT_ERROR: i32 = 2;
 #[derive(Args, Clone, Debug)]
 pub struct Diff {
     #[command(flatten)]
-    files: Files,
-    /// Fail if another field manager, such as `set` or `scale`, has changed a field of the manifest
-    #[arg(long)]
-    server_side: bool,
-    /// With --server-side, take ownership of fields that conflict with other field managers
-    #[arg(long)]
-    force_conflicts: bool,
+    flags: ApplyFlags,
     /// Name of the field manager for the dry-run apply
-    #[arg(long, value_name = "NAME", default_value = "kubectl")]
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_MANAGER)]
     field_manager: String,
 }
 
@@ -47,11 +41,10 @@ impl Diff {
     }
 
     async fn diff_against_live(&self, session: &Session) -> anyhow::Result<i32> {
-        self.files.require()?;
         let live = TempDir::new("LIVE")?;
         let merged = TempDir::new("MERGED")?;
 
-        for info in resource::from_files(session, &self.files).await? {
+        for info in self.flags.manifests(session).await? {
             let (old, new) = self.live_and_merged(session, &info).await?;
 
             let gvk = info.kind.gvk();
@@ -60,8 +53,8 @@ impl Diff {
             let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
             let name = parts.join(".");
 
-            let mut old = old.map(without_managed_fields);
-            let mut new = without_managed_fields(new);
+            let mut old = old.map(without_records);
+            let mut new = without_records(new);
             if info.kind.qualified_name() == "secret" {
                 mask_secret(old.as_mut(), &mut new);
             }
@@ -100,19 +93,23 @@ impl Diff {
 
         let options = WriteOptions {
             dry_run: true,
-            force: self.force_conflicts || !self.server_side,
             field_manager: self.field_manager.clone(),
             field_validation: "Strict".to_owned(),
+            ..WriteOptions::default()
         };
-        let mut object = info.object.clone();
-        meta::remove(&mut object, &["metadata", "managedFields"]);
-        let merged = session.http.patch(&target, PatchKind::Apply, object, &options).await?;
+        let merged = self.flags.apply(session, info, &options).await?;
         Ok((live, merged))
     }
 }
 
-fn without_managed_fields(mut object: Value) -> Value {
+/// Removes the records of what was applied. The annotation would show the values of a Secret.
+fn without_records(mut object: Value) -> Value {
     meta::remove(&mut object, &["metadata", "managedFields"]);
+    meta::remove(&mut object, &LAST_APPLIED);
+
+    if meta::annotations(&object).is_some_and(|rest| rest.is_empty()) {
+        meta::remove(&mut object, &["metadata", "annotations"]);
+    }
     object
 }
 

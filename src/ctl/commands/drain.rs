@@ -68,6 +68,7 @@ pub struct Drain {
     move_volumes: bool,
     /// Preview the drain without changing anything
     #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
+    #[arg(num_args = 0..=1, default_missing_value = "client")]
     dry_run: DryRun,
 }
 

@@ -5,7 +5,6 @@
 //! shown to the user before it is overwritten.
 
 use clap::Args;
-use serde_json::json;
 
 use crate::client::{Client, PatchKind};
 use crate::ctl::errors;
@@ -18,7 +17,7 @@ use crate::ctl::temp_dir::TempDir;
 use crate::object::patch::merge;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::encode;
-use crate::object::{Map, Value, meta};
+use crate::object::{Value, meta};
 
 const EDIT_HEADER: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,\n\
                      # and an empty file will abort the edit. If an error occurs while saving this \
@@ -109,7 +108,7 @@ impl Edit {
             "At least one of apiVersion, kind and name was changed"
         );
 
-        let Some(patch) = create_merge_patch(original, &edited) else {
+        let Some(patch) = merge::between(original, &edited) else {
             return self.mutation.print_result(info.kind, original, "skipped");
         };
         let object = match self.mutation.dry_run {
@@ -223,38 +222,19 @@ async fn open_editor(path: &std::path::Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Computes the JSON merge patch from `old` to `new`, or `None` if they are equal.
-fn create_merge_patch(old: &Value, new: &Value) -> Option<Value> {
-    let Some((before, after)) = old.as_object().zip(new.as_object()) else {
-        return (old != new).then(|| new.clone());
-    };
-
-    let mut patch = Map::new();
-    for (name, value) in after {
-        let change = match before.get(name) {
-            Some(old_value) => create_merge_patch(old_value, value),
-            None => Some(value.clone()),
-        };
-        patch.extend(change.map(|change| (name.clone(), change)));
-    }
-
-    let removed = before.keys().filter(|name| !after.contains_key(*name));
-    patch.extend(removed.map(|name| (name.clone(), Value::Null)));
-    (!patch.is_empty()).then(|| json!(patch))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn merge_patch_transforms_old_into_new() {
         let old = json!({"a": 1, "b": {"c": [1, 2], "d": "x"}, "e": 5});
         let new = json!({"a": 1, "b": {"c": [2], "d": "x"}, "f": {"g": 1}});
-        let patch = create_merge_patch(&old, &new).unwrap();
+        let patch = merge::between(&old, &new).unwrap();
         assert_eq!(patch, json!({"b": {"c": [2]}, "e": null, "f": {"g": 1}}));
         assert_eq!(merge::apply(&old, &patch), new);
-        assert_eq!(create_merge_patch(&old, &old), None);
+        assert_eq!(merge::between(&old, &old), None);
     }
 
     #[test]
@@ -267,7 +247,7 @@ mod tests {
         let mut edited = original.clone();
         edited["spec"]["containers"][0]["tty"] = json!(true);
         meta::remove(&mut edited, &["spec", "hosts"]);
-        let patch = create_merge_patch(&original, &edited).unwrap();
+        let patch = merge::between(&original, &edited).unwrap();
         let lists = replaced_list_paths(&original, &patch);
         assert_eq!(lists, [["spec", "containers"], ["spec", "hosts"]]);
 

@@ -15,8 +15,6 @@ use crate::ctl::session::Session;
 use crate::ctl::view::pod::Pod;
 use crate::stdx::duration;
 
-/// Maximum number of concurrent streams with `--follow`, as in kubectl.
-const STREAMS_MAX: usize = 5;
 /// Maximum size of an error response body.
 const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Default `--tail` when pods are selected by label, as in kubectl.
@@ -64,6 +62,12 @@ pub struct Logs {
     /// Maximum number of bytes to print per container
     #[arg(long, value_name = "BYTES")]
     limit_bytes: Option<u64>,
+    /// Print the logs of all pods of a workload, with --prefix
+    #[arg(long)]
+    all_pods: bool,
+    /// Maximum number of logs to follow at once
+    #[arg(long, value_name = "COUNT", default_value_t = 5)]
+    max_log_requests: usize,
 }
 
 /// The request path and line prefix of one container's log.
@@ -77,7 +81,7 @@ impl Logs {
         let pods = match (&self.pod, &self.selector) {
             (Some(reference), _) => {
                 let mut pods = pods::resolve_pod_reference(session, reference).await?;
-                if pods.len() > 1 {
+                if pods.len() > 1 && !self.all_pods {
                     let first = &pods[0].metadata.name;
                     notice!("Found {} pods, using pod/{first}", pods.len());
                     pods.truncate(1);
@@ -105,13 +109,17 @@ impl Logs {
         }
 
         anyhow::ensure!(
-            streams.len() <= STREAMS_MAX,
+            streams.len() <= self.max_log_requests,
             "you are attempting to follow {} log streams, but maximum allowed concurrency is \
-             {STREAMS_MAX}",
-            streams.len()
+             {}, use --max-log-requests to increase the limit",
+            streams.len(),
+            self.max_log_requests
         );
         let all = streams.iter().map(|stream| print_stream(session, stream));
-        futures::stream::iter(all).buffer_unordered(STREAMS_MAX).try_collect::<()>().await?;
+        futures::stream::iter(all)
+            .buffer_unordered(self.max_log_requests)
+            .try_collect::<()>()
+            .await?;
         Ok(0)
     }
 
@@ -151,7 +159,7 @@ impl Logs {
                 ("sinceTime", self.since_time.as_deref().unwrap_or("")),
                 ("limitBytes", &limit),
             ];
-            let prefix = match self.prefix {
+            let prefix = match self.prefix || self.all_pods {
                 true => format!("[pod/{}/{container}] ", pod.metadata.name),
                 false => String::new(),
             };

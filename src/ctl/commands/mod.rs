@@ -69,6 +69,8 @@ macro_rules! commands {
             Config(Box<config::Config>),
             /// Print the manifests of a kustomization (requires kustomize or kubectl)
             Kustomize(kustomize::Kustomize),
+            /// Print the versions of client and server
+            Version(version::Version),
         }
 
         pub(super) async fn dispatch(
@@ -79,6 +81,7 @@ macro_rules! commands {
                 $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
                 Command::Create(options) => options.run(global).await,
                 Command::Kustomize(options) => options.run().await,
+                Command::Version(options) => options.run(global).await,
                 Command::Stack(options) => options.run(global).await,
                 Command::Config(options) => options.run(global).await,
             }
@@ -91,7 +94,7 @@ commands! {
     Get(get::Get),
     /// Show the details and events of resources
     Describe(describe::Describe),
-    /// Create or update resources from manifests (server-side apply)
+    /// Create or update resources from manifests
     Apply(apply::Apply),
     /// Overwrite resources with manifests, or delete and recreate them
     Replace(replace::Replace),
@@ -175,6 +178,4 @@ commands! {
     ApiResources(api_resources::ApiResources),
     /// List the API versions that the server supports
     ApiVersions(api_versions::ApiVersions),
-    /// Print the versions of client and server
-    Version(version::Version),
 }

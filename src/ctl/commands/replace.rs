@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use http::{Request, header};
+use http_body_util::Full;
 
 use crate::client::{Client, DeleteOptions, WriteOptions};
 use crate::ctl::commands::delete::{CascadeStrategy, deleted_object_uid};
 use crate::ctl::commands::wait;
 use crate::ctl::errors::ManifestError;
 use crate::ctl::output::{self, OutputFormat};
-use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
+use crate::ctl::resource::manifests::{self, Files};
+use crate::ctl::resource::mutation::{DryRun, MutationFlags, ValidateFlag, report_error};
 use crate::ctl::resource::{self, ObjectInfo, pending_crds};
 use crate::ctl::session::Session;
 use crate::object::status::{self, Status};
@@ -37,6 +39,12 @@ pub struct Replace {
     /// Maximum time to wait for each deletion [default: no limit]
     #[arg(long, value_parser = duration::parse_flag, requires = "force")]
     timeout: Option<Duration>,
+    /// Send the manifest to this API path, such as /api/v1/namespaces/NAME/finalize
+    #[arg(long, value_name = "PATH")]
+    #[arg(conflicts_with_all = ["force", "dry_run", "output", "field_manager", "validate"])]
+    raw: Option<String>,
+    #[command(flatten)]
+    validate: ValidateFlag,
     #[command(flatten)]
     mutation: MutationFlags,
 }
@@ -44,6 +52,10 @@ pub struct Replace {
 impl Replace {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         self.files.require()?;
+        if let Some(path) = &self.raw {
+            return self.put_raw(session, path).await;
+        }
+
         anyhow::ensure!(
             !self.force || self.mutation.dry_run == DryRun::None,
             "--force cannot be combined with --dry-run"
@@ -66,9 +78,22 @@ impl Replace {
         Ok(code)
     }
 
+    async fn put_raw(&self, session: &Session, path: &str) -> anyhow::Result<i32> {
+        anyhow::ensure!(path.starts_with('/'), "--raw requires an absolute path");
+        let objects = manifests::read(&self.files).await?;
+        let [(_, object)] = objects.as_slice() else {
+            anyhow::bail!("--raw sends one object, but the manifests have {}", objects.len());
+        };
+
+        let request = Request::put(path).header(header::CONTENT_TYPE, "application/json");
+        let request = request.body(Full::from(object.to_string()))?;
+        output::bytes(&session.http.call(request).await?)?;
+        Ok(0)
+    }
+
     fn write_options(&self) -> WriteOptions {
         let options = self.mutation.options("kubectl-replace");
-        WriteOptions { field_validation: "Strict".to_owned(), ..options }
+        WriteOptions { field_validation: self.validate.parameter(), ..options }
     }
 
     async fn replace(&self, session: &Session, info: &ObjectInfo<'_>) -> anyhow::Result<()> {

@@ -55,6 +55,7 @@ enum RolloutSubcommand {
         #[arg(long, default_value = "0s", value_parser = duration::parse_flag)]
         timeout: Duration,
         /// Wait for the rollout to complete; with =false, print the current status and exit
+        #[arg(short = 'w')]
         #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1,
               default_missing_value = "true", require_equals = true)]
         watch: bool,

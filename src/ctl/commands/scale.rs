@@ -5,10 +5,10 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::client::{Client, PatchKind, WriteOptions};
-use crate::ctl::output;
+use crate::client::{Client, PatchKind};
 use crate::ctl::resource::ObjectSelectionArgs;
 use crate::ctl::resource::manifests::Files;
+use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::session::Session;
 use crate::ctl::view;
 use crate::ctl::view::workload::Workload;
@@ -30,6 +30,8 @@ pub struct Scale {
     /// Select all objects of the given type
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    mutation: MutationFlags,
 }
 
 impl Scale {
@@ -62,9 +64,17 @@ impl Scale {
                 );
             }
 
-            let options = WriteOptions { field_manager: "kubectl".into(), ..Default::default() };
-            session.http.patch(&target, PatchKind::Merge, patch, &options).await?;
-            output::print(&format!("{} scaled\n", info.display_name()))?;
+            if self.mutation.dry_run != DryRun::Client {
+                let options = self.mutation.options("kubectl");
+                session.http.patch(&target, PatchKind::Merge, patch, &options).await?;
+            }
+
+            // The response is only a Scale. A custom resource may keep its count elsewhere.
+            let mut object = info.object;
+            if let Some(replicas) = object.pointer_mut("/spec/replicas") {
+                *replicas = self.replicas.into();
+            }
+            self.mutation.print_result(info.kind, &object, "scaled")?;
         }
         Ok(0)
     }

@@ -1,17 +1,11 @@
 //! `ctl version`: prints the client and server versions.
 
 use clap::Args;
-use serde::Deserialize;
+use serde_json::json;
 
 use crate::ctl::output;
-use crate::ctl::session::Session;
-use crate::ctl::view;
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ServerVersion {
-    git_version: String,
-}
+use crate::ctl::session::{GlobalFlags, Session};
+use crate::object::{Value, meta};
 
 /// Arguments of `ctl version`.
 #[derive(Args, Clone, Debug)]
@@ -19,17 +13,33 @@ pub struct Version {
     /// Print only the client version, without contacting the server
     #[arg(long)]
     client: bool,
+    /// Output format
+    #[arg(long, short = 'o', value_name = "FORMAT", value_parser = ["json", "yaml"])]
+    output: Option<String>,
 }
 
 impl Version {
-    pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
+    pub async fn run(&self, global: &GlobalFlags) -> anyhow::Result<i32> {
         let client = crate::object::version::git_version();
+
+        if let Some(format) = &self.output {
+            let mut versions = json!({"clientVersion": {"gitVersion": client}});
+            if !self.client {
+                versions["serverVersion"] = server_version(global).await?;
+            }
+            output::print_data(&output::serialize(&versions, format.parse()?)?)?;
+            return Ok(0);
+        }
+
         output::print(&format!("Client Version: {client}\n"))?;
         if !self.client {
-            let server = session.json("/version", "application/json").await?;
-            let server: ServerVersion = view::read(&server);
-            output::print(&format!("Server Version: {}\n", server.git_version))?;
+            let server = server_version(global).await?;
+            output::print(&format!("Server Version: {}\n", meta::text(&server, &["gitVersion"])))?;
         }
         Ok(0)
     }
+}
+
+async fn server_version(global: &GlobalFlags) -> anyhow::Result<Value> {
+    Ok(Session::open(global)?.json("/version", "application/json").await?)
 }

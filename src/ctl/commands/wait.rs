@@ -221,7 +221,7 @@ impl Wait {
     ) -> anyhow::Result<Vec<(&'s Kind, String, String)>> {
         let to_key = |found: ObjectInfo<'s>| (found.kind, found.namespace, found.name);
         if self.files.is_given() {
-            let found = resource::from_files(session, &self.files).await?;
+            let found = self.selection.manifests(session, &self.files).await?;
             return Ok(found.into_iter().map(to_key).collect());
         }
 

@@ -74,6 +74,41 @@ impl FromStr for Output {
     }
 }
 
+/// The value of an `--output` flag that `--template` may complete.
+#[derive(Clone, Debug)]
+pub enum OutputFlag {
+    Complete(Output),
+    /// The name of a format without its template.
+    Format(String),
+}
+
+impl FromStr for OutputFlag {
+    type Err = OutputError;
+
+    fn from_str(text: &str) -> Result<Self, OutputError> {
+        match text.parse::<Output>() {
+            Err(OutputError::NoTemplate { format }) => Ok(Self::Format(format)),
+            parsed => parsed.map(Self::Complete),
+        }
+    }
+}
+
+impl OutputFlag {
+    pub fn complete(flag: Option<&Self>, template: Option<&str>) -> anyhow::Result<Output> {
+        Ok(match (flag, template) {
+            (None, None) => Output::default(),
+            (None, Some(template)) => Output::Go(GoTemplate::parse(template)?),
+            (Some(Self::Format(format)), _) => {
+                format!("{format}={}", template.unwrap_or_default()).parse()?
+            }
+            (Some(Self::Complete(output)), None) => output.clone(),
+            (Some(Self::Complete(_)), Some(_)) => {
+                anyhow::bail!("--template goes with -o go-template or -o jsonpath")
+            }
+        })
+    }
+}
+
 fn read_template(path: &str) -> Result<String, OutputError> {
     match crate::stdx::text::read(path) {
         Ok(text) => Ok(text.replace("\r\n", "\n")),

@@ -66,13 +66,13 @@ impl std::str::FromStr for OutputFormat {
     type Err = UnknownFormat;
 
     fn from_str(text: &str) -> Result<Self, UnknownFormat> {
-        match text {
+        match text.to_lowercase().as_str() {
             "" => Ok(Self::Table),
             "wide" => Ok(Self::Wide),
             "json" => Ok(Self::Json),
             "yaml" => Ok(Self::Yaml),
             "name" => Ok(Self::Name),
-            other => Err(UnknownFormat(other.to_owned())),
+            _ => Err(UnknownFormat(text.to_owned())),
         }
     }
 }
@@ -88,8 +88,13 @@ pub fn object(object: &Value, format: OutputFormat) -> anyhow::Result<String> {
         items.iter_mut().for_each(hide);
     }
 
+    serialize(&object, format)
+}
+
+/// Like [`object`], with all fields.
+pub fn serialize(object: &Value, format: OutputFormat) -> anyhow::Result<String> {
     if format == OutputFormat::Yaml {
-        return Ok(encode::yaml(&object));
+        return Ok(encode::yaml(object));
     }
 
     let mut bytes = Vec::new();

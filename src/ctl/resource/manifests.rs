@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use super::download::download;
 use super::kustomize;
 use crate::object::schema::decode;
 use crate::object::{Value, meta};
@@ -15,7 +16,7 @@ use crate::stdx::text;
 /// The `--filename`, `--recursive` and `--kustomize` flags.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Files {
-    /// Manifest file, directory, or - for standard input (repeatable)
+    /// Manifest file, directory, URL, or - for standard input (repeatable)
     #[arg(long, short = 'f', value_name = "FILE|DIR|-")]
     pub filename: Vec<String>,
     /// Read the directories given with -f recursively
@@ -49,11 +50,12 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
         append_parsed_objects(directory, &body, &mut objects)?;
     }
 
-    for name in &files.filename {
-        anyhow::ensure!(
-            !name.starts_with("http://") && !name.starts_with("https://"),
-            "{name}: URLs are not supported; fetch it and pass it with -f -"
-        );
+    for name in files.filename.iter().flat_map(|value| split_names(value)) {
+        if name.starts_with("http://") || name.starts_with("https://") {
+            let file = download(name).await?;
+            append_parsed_objects(&file.name, file.text.as_bytes(), &mut objects)?;
+            continue;
+        }
 
         if name == "-" {
             let body = spawn_blocking(|| text::read_utf8_or_utf16(std::io::stdin()));
@@ -72,6 +74,11 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
 
     anyhow::ensure!(!objects.is_empty(), "no objects passed");
     Ok(objects)
+}
+
+/// Splits `-f a.yaml,b.yaml`, unless a file has that name.
+fn split_names(value: &str) -> Vec<&str> {
+    if Path::new(value).exists() { vec![value] } else { value.split(',').collect() }
 }
 
 fn manifest_paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> {
@@ -113,10 +120,23 @@ fn append_parsed_objects(
 pub fn parse(body: &[u8]) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for mut document in parse_documents(body)? {
-        let is_list = meta::text(&document, &["kind"]).ends_with("List");
-        match document.get_mut("items") {
-            Some(Value::Array(items)) if is_list => objects.append(items),
-            _ => objects.push(document),
+        let item_kind = meta::text(&document, &["kind"]).strip_suffix("List").map(str::to_owned);
+        let items = match document.get_mut("items") {
+            Some(Value::Array(items)) if item_kind.is_some() => std::mem::take(items),
+            Some(Value::Null) if item_kind.is_some() => continue,
+            _ => {
+                objects.push(document);
+                continue;
+            }
+        };
+
+        for mut item in items {
+            // The API leaves the type out of the items of a list such as PodList.
+            if item.get("kind").is_none() && item.get("apiVersion").is_none() {
+                meta::set(&mut item, &["kind"], item_kind.clone());
+                meta::set(&mut item, &["apiVersion"], document["apiVersion"].clone());
+            }
+            objects.push(item);
         }
     }
     Ok(objects)

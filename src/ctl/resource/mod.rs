@@ -2,6 +2,7 @@
 //! files and selectors. The equivalent of kubectl's `resource.Builder`.
 
 pub(super) mod discovery;
+mod download;
 pub(super) mod key_values;
 pub(super) mod kustomize;
 pub(super) mod manifests;
@@ -15,6 +16,7 @@ use clap::Args;
 use crate::client::ListOptions;
 use crate::client::http::EMPTY_NAME_MESSAGE;
 use crate::ctl::session::Session;
+use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
 use discovery::Kind;
@@ -135,6 +137,19 @@ impl ObjectSelectionArgs {
         }
     }
 
+    /// Reads the manifests that match the label selector.
+    pub async fn manifests<'s>(
+        &self,
+        session: &'s Session,
+        files: &Files,
+    ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
+        anyhow::ensure!(
+            self.field_selector.is_empty(),
+            "--field-selector cannot be combined with -f or -k"
+        );
+        matching_manifests(session, files, &self.selector).await
+    }
+
     /// Fetches the selected objects. A resource type without object names requires a selector or `--all`.
     pub async fn find<'s>(
         &self,
@@ -148,7 +163,7 @@ impl ObjectSelectionArgs {
                 self.args.is_empty(),
                 "resource arguments cannot be combined with --filename"
             );
-            let mut found = from_files(session, files).await?;
+            let mut found = self.manifests(session, files).await?;
             for info in &mut found {
                 let target = session.target(info.kind, &info.namespace, &info.name);
                 info.object = session.get(&target).await?;
@@ -189,6 +204,19 @@ impl ObjectSelectionArgs {
         }
         Ok(found)
     }
+}
+
+/// Like [`from_files`], for the manifests whose own labels match `selector`.
+pub async fn matching_manifests<'s>(
+    session: &'s Session,
+    files: &Files,
+    selector: &str,
+) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
+    let selector = Selector::parse(selector).map_err(anyhow::Error::msg)?;
+
+    let mut found = from_files(session, files).await?;
+    found.retain(|info| selector.matches(meta::labels(&info.object)));
+    Ok(found)
 }
 
 /// Reads the objects in manifest files, and defaults their namespace.

@@ -19,8 +19,10 @@ use crate::object::{Value, meta, schema};
 pub enum DryRun {
     /// Persist the change
     #[default]
+    #[value(alias = "false")]
     None,
     /// Print the result without sending the change
+    #[value(alias = "true")]
     Client,
     /// Validate on the server without persisting the change
     Server,
@@ -37,11 +39,42 @@ impl DryRun {
     }
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Validation {
+    #[value(alias = "true")]
+    Strict,
+    Warn,
+    #[value(alias = "false")]
+    Ignore,
+}
+
+/// The `--validate` flag.
+#[derive(Args, Clone, Debug)]
+pub struct ValidateFlag {
+    /// How to treat unknown fields; true is strict, and false is ignore
+    #[arg(long, global = true, value_enum, value_name = "MODE", default_value = "strict")]
+    #[arg(num_args = 0..=1, default_missing_value = "strict", require_equals = true)]
+    validate: Validation,
+}
+
+impl ValidateFlag {
+    /// Returns the value of the `fieldValidation` parameter.
+    pub fn parameter(&self) -> String {
+        let name = match self.validate {
+            Validation::Strict => "Strict",
+            Validation::Warn => "Warn",
+            Validation::Ignore => "Ignore",
+        };
+        name.to_owned()
+    }
+}
+
 /// Flags of commands that modify objects.
 #[derive(Args, Clone, Debug, Default)]
 pub struct MutationFlags {
     /// Preview the change without persisting it
     #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
+    #[arg(num_args = 0..=1, default_missing_value = "client")]
     pub dry_run: DryRun,
     /// Print the resulting object in this format: json, yaml or name
     #[arg(long, short = 'o', value_name = "FORMAT", default_value = "", hide_default_value = true)]

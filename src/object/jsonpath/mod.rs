@@ -544,7 +544,14 @@ fn parse_bracket_selector(text: &str) -> Result<PathStep, ParseError> {
 
     let quoted = |quote| text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
     if let Some(name) = quoted('\'').or_else(|| quoted('"')) {
-        return Ok(PathStep::Field(name.replace('\\', "")));
+        let field = PathStep::Field(name.replace('\\', ""));
+        if !name.contains('.') || name.contains('\\') {
+            return Ok(field);
+        }
+
+        // kubectl reads `['metadata.name']` as a path, while standard JSONPath reads one key.
+        let path = name.split('.').map(|part| PathStep::Field(part.to_owned()));
+        return Ok(PathStep::Union(vec![vec![field], path.collect()]));
     }
 
     let invalid = || ParseError::InvalidIndex(text.to_owned());
@@ -553,7 +560,7 @@ fn parse_bracket_selector(text: &str) -> Result<PathStep, ParseError> {
         number => number.parse::<i64>().map(Some).map_err(|_| invalid()),
     });
     match numbers.collect::<Result<Vec<_>, _>>()?.as_slice() {
-        [Some(index)] => Ok(PathStep::Index(*index)),
+        [index] => Ok(PathStep::Index(index.unwrap_or(0))),
         [from, to] => Ok(PathStep::Slice(*from, *to, None)),
         [from, to, by] => Ok(PathStep::Slice(*from, *to, *by)),
         _ => Err(invalid()),

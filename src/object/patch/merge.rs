@@ -17,6 +17,26 @@ pub fn apply(current: &Value, patch: &Value) -> Value {
     }
 }
 
+/// Computes the JSON merge patch from `old` to `new`, or `None` if they are equal.
+pub(crate) fn between(old: &Value, new: &Value) -> Option<Value> {
+    let Some((before, after)) = old.as_object().zip(new.as_object()) else {
+        return (old != new).then(|| new.clone());
+    };
+
+    let mut patch = Map::new();
+    for (name, value) in after {
+        let change = match before.get(name) {
+            Some(old_value) => between(old_value, value),
+            None => Some(value.clone()),
+        };
+        patch.extend(change.map(|change| (name.clone(), change)));
+    }
+
+    let removed = before.keys().filter(|name| !after.contains_key(*name));
+    patch.extend(removed.map(|name| (name.clone(), Value::Null)));
+    (!patch.is_empty()).then_some(Value::Object(patch))
+}
+
 fn merge(map: &mut Map, changes: &Map) {
     for (name, change) in changes {
         match (map.get_mut(name), change) {

@@ -100,6 +100,12 @@ impl Entries {
 
     /// Quotes are part of a value, and a name alone takes its value from the environment.
     fn add_env_lines(&mut self, lines: &str) -> anyhow::Result<()> {
+        // In a file that has line feeds, a lone carriage return belongs to its value, as for kubectl.
+        let lines = match lines.trim_end().contains('\n') {
+            true => lines.to_owned(),
+            false => lines.replace('\r', "\n"),
+        };
+
         for (number, line) in (1..).zip(lines.lines().map(str::trim_start)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -201,6 +207,15 @@ mod tests {
         assert_eq!(entries.0.len(), 2);
         assert_eq!(entries.0["A"], b"\"b=c\" ");
         assert_eq!(entries.0["EMPTY"], b"");
+    }
+
+    #[test]
+    fn env_lines_may_end_with_a_carriage_return_alone() {
+        let mut entries = Entries::default();
+        entries.add_env_lines("# note\rA=1\rB=2\r").unwrap();
+
+        assert_eq!(entries.0["A"], b"1");
+        assert_eq!(entries.0["B"], b"2");
     }
 
     #[test]

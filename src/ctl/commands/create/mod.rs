@@ -19,7 +19,7 @@ use crate::client::{Client, WriteOptions};
 use crate::ctl::errors::ManifestError;
 use crate::ctl::output::{self, OutputFormat};
 use crate::ctl::resource::manifests::Files;
-use crate::ctl::resource::mutation::{DryRun, report_error};
+use crate::ctl::resource::mutation::{DryRun, ValidateFlag, report_error};
 use crate::ctl::resource::{self, pending_crds};
 use crate::ctl::session::{GlobalFlags, Session};
 use crate::object::well_known::annotation;
@@ -32,6 +32,7 @@ pub struct Create {
     files: Files,
     /// Preview the object without persisting it (use with -o)
     #[arg(long, global = true, value_enum, default_value = "none", hide_default_value = true)]
+    #[arg(num_args = 0..=1, default_missing_value = "client")]
     dry_run: DryRun,
     /// Output format: json, yaml or name
     #[arg(
@@ -49,6 +50,8 @@ pub struct Create {
     /// Name of the field manager recorded in managedFields
     #[arg(long, global = true, value_name = "NAME", default_value = "kubectl-create")]
     field_manager: String,
+    #[command(flatten)]
+    validate: ValidateFlag,
     #[command(subcommand)]
     subcommand: Option<CreateSubcommand>,
 }
@@ -139,6 +142,8 @@ impl Create {
 
         let mut code = 0;
         for mut info in resource::from_files(session, &self.files).await? {
+            // A manifest saved with `get -o yaml` has the version of the old object.
+            meta::remove(&mut info.object, &["metadata", "resourceVersion"]);
             self.record_configuration(&mut info.object);
             let created = match self.dry_run {
                 DryRun::Client => Ok(info.object),
@@ -188,7 +193,7 @@ impl Create {
         let options = WriteOptions {
             dry_run: self.dry_run == DryRun::Server,
             field_manager: self.field_manager.clone(),
-            field_validation: "Strict".to_owned(),
+            field_validation: self.validate.parameter(),
             ..WriteOptions::default()
         };
 

@@ -4,6 +4,8 @@
 
 mod all_clusters;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use clap::Args;
 use futures::StreamExt;
@@ -14,7 +16,7 @@ use serde::Deserialize;
 use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
 use crate::ctl::errors;
-use crate::ctl::output::custom::{self, Output};
+use crate::ctl::output::custom::{self, Output, OutputFlag};
 use crate::ctl::output::{
     self, ColumnWidths, OutputFormat, TableColumnDefinitions, TableOptions, notice,
 };
@@ -39,8 +41,24 @@ pub struct Get {
     #[command(flatten)]
     files: Files,
     /// Output format: wide, json, yaml, name, jsonpath=…, go-template=… or custom-columns=HEADER:PATH,…
-    #[arg(long, short = 'o', value_name = "FORMAT", default_value = "", hide_default_value = true)]
+    #[arg(long = "output", short = 'o', value_name = "FORMAT")]
+    format: Option<OutputFlag>,
+    /// Go template, or the template of -o jsonpath
+    #[arg(long, value_name = "TEMPLATE")]
+    template: Option<String>,
+    /// What `format` and `template` select together.
+    #[arg(skip)]
     output: Output,
+    /// Get this subresource of the named objects
+    #[arg(long, value_name = "NAME", value_parser = ["status", "scale", "resize"])]
+    #[arg(conflicts_with_all = ["watch", "watch_only", "raw"])]
+    subresource: Option<String>,
+    /// Keep managedFields in JSON and YAML
+    #[arg(long)]
+    show_managed_fields: bool,
+    /// Put the type before each name
+    #[arg(long)]
+    show_kind: bool,
     /// Sort by this JSONPath expression, such as .metadata.name
     #[arg(long, value_name = "PATH", value_parser = relaxed)]
     sort_by: Option<Template>,
@@ -109,10 +127,21 @@ impl Get {
     /// Returns the command that lists all objects of a type, with their labels.
     pub(super) fn with_labels(type_name: String, output: Output) -> Self {
         let selection = ObjectSelectionArgs { args: vec![type_name], ..Default::default() };
-        Self { selection, output, show_labels: true, ..Self::default() }
+        let format = Some(OutputFlag::Complete(output));
+        Self { selection, format, show_labels: true, ..Self::default() }
     }
 
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
+        anyhow::ensure!(
+            self.subresource.is_none() || self.selection.has_names() || self.files.is_given(),
+            "--subresource needs the name of an object"
+        );
+
+        let output = OutputFlag::complete(self.format.as_ref(), self.template.as_deref())?;
+        Self { output, ..self.clone() }.get(session).await
+    }
+
+    async fn get(&self, session: &Session) -> anyhow::Result<i32> {
         if let Some(path) = &self.raw {
             anyhow::ensure!(
                 path.starts_with('/'),
@@ -131,7 +160,8 @@ impl Get {
             let [only] = query.as_slice() else {
                 anyhow::bail!("you may only specify a single resource type with --watch");
             };
-            return self.watch(session, only).await;
+            let limit = session.http.timeout.unwrap_or(Duration::MAX);
+            return tokio::time::timeout(limit, self.watch(session, only)).await.unwrap_or(Ok(0));
         }
 
         match self.output {
@@ -147,7 +177,7 @@ impl Get {
         session: &'s Session,
     ) -> anyhow::Result<Vec<ResourceQuery<'s>>> {
         let parts: Vec<(String, ResourceRef)> = if self.files.is_given() {
-            let found = resource::from_files(session, &self.files).await?;
+            let found = self.selection.manifests(session, &self.files).await?;
             found.into_iter().map(|it| (it.namespace, ResourceRef::One(it.kind, it.name))).collect()
         } else {
             anyhow::ensure!(
@@ -216,7 +246,8 @@ impl Get {
         match &query.names {
             Some(names) => {
                 for (namespace, name) in names {
-                    let target = session.target(query.kind, namespace, name);
+                    let subresource = self.subresource.as_deref().unwrap_or_default();
+                    let target = session.target(query.kind, namespace, name).sub(subresource);
                     let include_object =
                         if self.sort_by.is_some() { "?includeObject=Object" } else { "" };
                     let response = match object_path(&target) {
@@ -251,7 +282,7 @@ impl Get {
             namespace: self.all_namespaces && kind.namespaced,
             label_columns: &self.label_columns,
             labels: self.show_labels,
-            kind: kinds > 1,
+            kind: kinds > 1 || self.show_kind,
         }
     }
 
@@ -351,6 +382,9 @@ impl Get {
 
         let print = |object: &Value| {
             output::print_data(&match format {
+                Output::Standard(format) if self.show_managed_fields => {
+                    output::serialize(object, *format)?
+                }
                 Output::Standard(format) => output::object(object, *format)?,
                 Output::Path(template) => template
                     .print(object)
@@ -385,30 +419,23 @@ impl Get {
         };
 
         anyhow::ensure!(self.sort_by.is_none(), "--sort-by cannot be used with --watch");
-        let format = match &self.output {
-            Output::Standard(format) => *format,
-            _ => anyhow::bail!("--watch supports only table, wide, json, yaml and name output"),
-        };
-        if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
+        if matches!(self.output, Output::Standard(OutputFormat::Table | OutputFormat::Wide)) {
             return self.watch_table(session, kind, &target, options).await;
         }
 
         let watcher = Watcher { session, kind, target, options };
         let mut listed = false;
+        let mut printer = self.clone();
         let print = |event: WatcherEvent| {
             match event {
                 WatcherEvent::InitDone => listed = true,
                 WatcherEvent::Applied(_) if !listed && self.watch_only => {}
-                WatcherEvent::Applied(object) | WatcherEvent::Deleted(object)
-                    if format == OutputFormat::Name =>
-                {
-                    output::print(&(kind.display_name(meta::name(&object)) + "\n"))?;
-                }
                 WatcherEvent::Applied(object) | WatcherEvent::Deleted(object) => {
-                    let separator = if format == OutputFormat::Yaml { "---\n" } else { "" };
-                    output::print_data(
-                        &(separator.to_owned() + &output::object(&object, format)?),
-                    )?;
+                    if matches!(self.output, Output::Standard(OutputFormat::Yaml)) {
+                        output::print("---\n")?;
+                    }
+                    printer.print_fetched_objects(vec![(kind, object)], true)?;
+                    printer.no_headers = true;
                 }
             }
             Ok(std::ops::ControlFlow::<i32>::Continue(()))

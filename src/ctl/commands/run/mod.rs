@@ -12,6 +12,7 @@ use crate::ctl::commands::expose;
 use crate::ctl::output::{self, OutputFormat};
 use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::session::Session;
+use crate::object::patch::merge;
 use crate::object::{Value, meta};
 use foreground::Foreground;
 
@@ -65,10 +66,13 @@ pub struct Run {
     /// Print only the container's output
     #[arg(long, short = 'q')]
     quiet: bool,
+    /// JSON merge patch for the generated pod
+    #[arg(long, value_name = "JSON", value_parser = str::parse::<Value>)]
+    overrides: Option<Value>,
     #[command(flatten)]
     mutation: MutationFlags,
-    /// Container arguments, given after --
-    #[arg(last = true, value_name = "ARG")]
+    /// Container arguments; put -- before them if one starts with a dash
+    #[arg(value_name = "ARG")]
     arguments: Vec<String>,
 }
 
@@ -90,7 +94,14 @@ impl Run {
              --stdin, or --tty)"
         );
 
-        self.create_pod(session, self.build_pod_manifest()?, attaches).await?;
+        let pod = self.build_pod_manifest()?;
+        // `--attach` and `--rm` find the pod by this name.
+        anyhow::ensure!(
+            meta::name(&pod) == self.name,
+            "--overrides must be a JSON object that keeps the pod's name"
+        );
+
+        self.create_pod(session, pod, attaches).await?;
         if self.expose
             && let Some(port) = self.port
         {
@@ -122,6 +133,10 @@ impl Run {
         quiet: bool,
     ) -> anyhow::Result<()> {
         let kind = session.kind_of(&object).await?;
+        if session.namespace_is_explicit {
+            meta::set(&mut object, &["metadata", "namespace"], session.namespace.as_str());
+        }
+
         if self.mutation.dry_run != DryRun::Client {
             let target = session.target(kind, &session.namespace, "");
             let options = self.mutation.options("kubectl-run");
@@ -179,6 +194,10 @@ impl Run {
             let (name, value) =
                 split.ok_or_else(|| anyhow::anyhow!("invalid annotations format: {pair}"))?;
             meta::set(&mut pod, &["metadata", "annotations", name], value);
+        }
+
+        if let Some(overrides) = &self.overrides {
+            pod = merge::apply(&pod, overrides);
         }
         Ok(pod)
     }

@@ -2,6 +2,9 @@
 //!
 //! Each tool has its own directory and its own namespace, so that both can use the same names.
 
+mod apply;
+mod tutorials;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -275,6 +278,8 @@ fn ctl_does_what_kubectl_does() {
     dry_runs(&tools.ctl);
     tokens(&tools);
     apply_after_other_changes(&tools);
+    apply::check(&tools);
+    tutorials::check(&tools);
     replace(&tools);
     kustomizations(&tools);
     debug_pods(&tools);
