@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::aggregation::{self, DiscoverySnapshot};
 use super::body::{self, Reply};
-use super::context::Incoming;
+use super::context::{Attributes, Incoming};
 use super::handlers::{self, Request, scale};
 use super::kind::Subresource;
 use super::state::{Api, Call, endpoint};
@@ -90,6 +90,15 @@ fn built_in_deprecation(gvr: &Gvr) -> Option<&'static str> {
     }
 }
 
+/// Whether the request may make the server compile a namespace's expressions.
+fn compiles_expressions(request: &Attributes) -> bool {
+    let resource = request.gvr.as_ref().map_or("", |gvr| gvr.resource.as_str());
+
+    matches!(resource, "resourceclaims" | "resourceclaimtemplates")
+        && matches!(request.verb.as_str(), "create" | "patch")
+        && request.subresource.is_empty()
+}
+
 async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
     let subresource = call.attributes.subresource.as_str();
     let supports_verb = |verbs: &[&str]| {
@@ -117,6 +126,8 @@ async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
         }
     }
 
-    offload::offload_if_compiling(&call.attributes).await;
+    if compiles_expressions(&call.attributes) {
+        offload::offload_compilation(&call.attributes.namespace).await;
+    }
     handlers::handle_verb(call, request).await
 }

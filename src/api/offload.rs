@@ -3,7 +3,7 @@
 //! Decoding, validating and merging a body of megabytes takes up to seconds. Once a handler has read
 //! such a body, the runtime's other tasks move to another thread each time the handler is polled.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::LazyLock;
@@ -12,8 +12,8 @@ use std::task::Poll;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-use crate::api::context::Attributes;
 use crate::api::pacer;
+use crate::stdx::budget::{Tenant, Turns};
 
 /// Request bodies up to this size are handled on the async worker threads.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
@@ -23,13 +23,22 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 static THREADS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(cores()));
 /// The part of [`THREADS`] that clients over their CPU budget may use. It leaves a core to the others.
 static HEAVY_THREADS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new((cores() - 1).max(1)));
+/// A namespace compiles on one thread at a time, so that its requests cannot fill the queue of [`THREADS`].
+static COMPILERS: LazyLock<Turns> = LazyLock::new(|| Turns::new(2));
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// What a handler has found out about its request.
+#[derive(Default)]
+struct Weight {
+    is_large: Cell<bool>,
+    compiles_for: RefCell<Option<Tenant>>,
+}
+
 tokio::task_local! {
-    static LARGE: Cell<bool>;
+    static WEIGHT: Weight;
 }
 
 /// Runs a request's handler to completion. After [`offload_if_large`] has flagged the request, the handler is
@@ -37,13 +46,8 @@ tokio::task_local! {
 pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>) -> T {
     let driver = async {
         loop {
-            let polled = if LARGE.with(Cell::get) {
-                let _permits = pacer::without_turns(pin!(async {
-                    let heavy =
-                        if pacer::is_heavy() { Some(HEAVY_THREADS.acquire().await) } else { None };
-                    (heavy, THREADS.acquire().await)
-                }))
-                .await;
+            let polled = if WEIGHT.with(|weight| weight.is_large.get()) {
+                let _permits = pacer::without_turns(pin!(wait_for_thread())).await;
                 poll_fn(|context| {
                     Poll::Ready(tokio::task::block_in_place(|| handler.as_mut().poll(context)))
                 })
@@ -59,7 +63,27 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
         }
     };
 
-    LARGE.scope(Cell::new(false), driver).await
+    WEIGHT.scope(Weight::default(), driver).await
+}
+
+/// Returns the permits for one poll of a large request.
+async fn wait_for_thread() -> impl Send {
+    let tenant = WEIGHT.with(|weight| weight.compiles_for.borrow().clone());
+    let turn = match &tenant {
+        Some(tenant) => Some(COMPILERS.acquire(tenant).await),
+        None => None,
+    };
+
+    let heavy = if pacer::is_heavy() { Some(HEAVY_THREADS.acquire().await) } else { None };
+    (turn, heavy, THREADS.acquire().await)
+}
+
+/// Treats the current request as large, because compiling can take long however small the body is.
+pub(super) async fn offload_compilation(namespace: &str) {
+    let tenant = Some(Tenant::namespace(namespace));
+    if WEIGHT.try_with(|weight| weight.compiles_for.replace(tenant)).is_ok() {
+        offload_if_large(usize::MAX).await;
+    }
 }
 
 /// Moves the rest of the current request off the async worker threads if `bytes` exceeds
@@ -67,21 +91,9 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
 pub(crate) async fn offload_if_large(bytes: usize) {
     if bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
-        && LARGE.try_with(|large| large.set(true)).is_ok()
+        && WEIGHT.try_with(|weight| weight.is_large.set(true)).is_ok()
     {
         tokio::task::yield_now().await;
-    }
-}
-
-/// Treats a request as large if it makes the server compile a namespace's expressions. Those take
-/// long however small the body is, so only a few may run at once.
-pub(super) async fn offload_if_compiling(request: &Attributes) {
-    let resource = request.gvr.as_ref().map_or("", |gvr| gvr.resource.as_str());
-    if matches!(resource, "resourceclaims" | "resourceclaimtemplates")
-        && matches!(request.verb.as_str(), "create" | "patch")
-        && request.subresource.is_empty()
-    {
-        offload_if_large(usize::MAX).await;
     }
 }
 
