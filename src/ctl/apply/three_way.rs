@@ -80,10 +80,9 @@ fn merge_fields(versions: &Versions, schema: Schema) -> Map {
             earlier: versions.earlier.iter().filter_map(|record| record.get(name)).collect(),
             wanted: &versions.wanted[name],
         };
-        let value = match versions.wanted.get(name) {
-            Some(Value::Null) => None,
-            Some(_) => Some(merge_value(&below, schema.field(name))),
-            None => schema.field(name).and_then(|field| entries_of_others(&below, field)),
+        let value = match below.wanted {
+            Value::Null => schema.field(name).and_then(|field| entries_of_others(&below, field)),
+            _ => Some(merge_value(&below, schema.field(name))),
         };
 
         match value {
@@ -128,7 +127,7 @@ fn is_replaced(versions: &Versions, field: &Field) -> bool {
     was_applied_whole || strategy.is_some_and(|strategy| strategy.replace)
 }
 
-/// Returns what stays of a field that the manifest has dropped.
+/// Returns what stays of a field that the manifest has dropped, or left empty.
 fn entries_of_others(versions: &Versions, field: &Field) -> Option<Value> {
     match &field.ty {
         _ if versions.live.is_null() || is_replaced(versions, field) => None,
@@ -159,7 +158,12 @@ fn merge_items(versions: &Versions, field: &Field) -> Vec<Value> {
     // The items of others stay behind their predecessors, because a variable can refer to those.
     let mut next = 0;
     for live in items(versions.live) {
-        let is_listed = |list: &Value| !with_key_of(live, key, list).is_empty();
+        // The merge key of a port is only its number.
+        let is_unique = with_key_of(live, key, versions.live).len() == 1;
+        let is_listed = |list: &Value| {
+            let mut candidates = with_key_of(live, key, list).into_iter();
+            candidates.any(|item| is_unique || protocol_of(item) == protocol_of(live))
+        };
 
         if is_listed(versions.wanted) {
             let position = merged.iter().position(|item| has_same_key(item, live, key));
@@ -170,6 +174,10 @@ fn merge_items(versions: &Versions, field: &Field) -> Vec<Value> {
         }
     }
     merged
+}
+
+fn protocol_of(item: &Value) -> &str {
+    item["protocol"].as_str().unwrap_or("TCP")
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -200,7 +208,17 @@ mod tests {
         let two = service(json!({"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}));
 
         assert_eq!(merge(&one, &[], &two), two);
-        assert_eq!(merge(&two, &[], &one), one);
+        assert_eq!(merge(&two, std::slice::from_ref(&two), &one), one);
+        assert_eq!(merge(&two, std::slice::from_ref(&one), &one), two, "another has added UDP");
+    }
+
+    #[test]
+    fn an_empty_map_keeps_the_entries_of_others() {
+        let map = |data: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data});
+        let live = map(json!({"own": "1", "other": "2"}));
+
+        let merged = merge(&live, &[map(json!({"own": "1"}))], &map(Value::Null));
+        assert_eq!(merged, map(json!({"other": "2"})));
     }
 
     #[test]
