@@ -9,10 +9,13 @@ from dataclasses import dataclass, field
 from urllib.parse import quote
 
 import exporter
-from harness.checks import CheckFailed, wait_until
+import kinds
+from definitions import BY_RESOURCE
+from harness.checks import CheckFailed, require, wait_until
 from harness.cluster import API_PORT
 from harness.web import Response
 from host import ADDRESS, QUERY_PATH, Host, visit
+from kinds import LARGE_REGEX, NAMESPACE
 from manifests import (
     IMAGE,
     Manifest,
@@ -24,9 +27,7 @@ from manifests import (
     service,
 )
 
-NAMESPACE = "tenant"
 USER = "pat"
-LARGE_REGEX = r"\pL{80}"
 REPLACE = f'label_replace(a, "a", "", "a", {json.dumps(LARGE_REGEX)})'
 
 
@@ -44,6 +45,10 @@ class Tenant:
     def create(self, *manifests: Manifest) -> None:
         for one in manifests:
             self.note(self.host.try_create(NAMESPACE, one, USER))
+
+    def create_at_once(self, inputs: list[list[Manifest]]) -> None:
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(lambda objects: self.create(*objects), inputs))
 
     def get_twice_at_once(self, path: str) -> None:
         with ThreadPoolExecutor() as threads:
@@ -191,14 +196,77 @@ def unfinished_requests(tenant: Tenant, count: int) -> None:
         tenant.open_connections.enter_context(connection).sendall(head.encode())
 
 
+def claims(tenant: Tenant, count: int, expression: str) -> None:
+    """Each claim has a pod, and an expression that no cache has seen."""
+    tenant.create_at_once([kinds.claim_in_use(name, [f"{expression} || '{name}' == ''"]) for name in kinds.names(count)])
+
+
+def selector_patterns(tenant: Tenant, count: int) -> None:
+    claims(tenant, 7, "||".join([r"device.driver.matches(r'\pL{999}')"] * count))
+
+
+def visit_route(tenant: Tenant, objects: list[Manifest], path: str = "/") -> None:
+    """Any status will do, because the route may be refused."""
+    tenant.create(*objects, ingress("marker", ["/"]))
+    wait_until("the tenant's routes are read", lambda: visit("marker.test").status == 503)
+
+    with ThreadPoolExecutor(8) as threads:
+        for response in threads.map(lambda _: visit("big.test", path), range(32)):
+            require(response.status != 0, f"the tenant's route did not answer: {response.text}")
+
+
+def chain(tenant: Tenant, routes: int, entries: int) -> None:
+    visit_route(tenant, kinds.middleware(routes, chain={"middlewares": [{"name": "big"}] * entries}))
+
+
+def middleware_headers(tenant: Tenant, count: int) -> None:
+    visit_route(tenant, kinds.middleware(1, headers={"customRequestHeaders": kinds.pairs(count)}))
+
+
+def query_matchers(tenant: Tenant, routes: int) -> None:
+    match = "&&".join(["Host(`big.test`)", *["!Query(`z`,`1`)"] * 900, "Method(`PUT`)"])
+    visit_route(tenant, kinds.traefik_routes(routes, match), "/?" + "a&" * 7000)
+
+
+def oversized_ingress(tenant: Tenant, paths: int) -> None:
+    one = ingress("big", kinds.names(paths, "/{}"), {"server-alias": ",".join(kinds.names(5 * paths))})
+    one["spec"]["tls"] = [{"hosts": ["neighbour.test"], "secretName": "tls"}]
+    visit_route(tenant, [one])
+
+
 @dataclass
 class Case:
     send: Callable[[Tenant, int], None]
     size: int
     growth_megabytes_max: int = 100
+    scales: tuple[float, ...] = (0.1, 1, 10)
 
+
+def case_of(generator: kinds.Generator) -> Case:
+    return Case(lambda tenant, size: tenant.create(*generator.make(size)), generator.size, scales=(10,))
+
+
+KINDS = {name: case_of(generator) for name, generator in BY_RESOURCE.items()}
+
+COMPILERS = {
+    "selector-patterns": Case(selector_patterns, 6),
+    # Each of these claims is within its budget.
+    "selector-claims": Case(lambda tenant, size: claims(tenant, size, r"device.driver.matches(r'\pL{120}')"), 7),
+    "selector-searches": Case(lambda tenant, size: claims(tenant, 7, f"'{'a' * size}'.matches('(?:a?){{999}}b')"), 900),
+    "chained-routes": Case(lambda tenant, size: chain(tenant, size, 20_000), 90),
+    "chain-entries": Case(lambda tenant, size: chain(tenant, 90, size), 20_000),
+    "middleware-headers": Case(middleware_headers, 26_000),
+    # The API refuses ten times the previous input, so this one reaches the ingress.
+    "stored-headers": Case(middleware_headers, 2600, scales=(10,)),
+    "query-matchers": Case(query_matchers, 2),
+    "oversized-ingress": Case(oversized_ingress, 100),
+}
+
+GROUPS = {"compilers": COMPILERS, "kinds": KINDS}
 
 CASES = {
+    **COMPILERS,
+    **KINDS,
     "labelled-rules": Case(lambda tenant, size: group_labels(tenant, size, 30_000), 4000),
     "rule-label-length": Case(lambda tenant, size: group_labels(tenant, 15_000, size), 300_000),
     "rule-regexes": Case(rule_regexes, 30),

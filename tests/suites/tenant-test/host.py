@@ -8,6 +8,7 @@ from urllib.parse import quote
 from harness.checks import CheckFailed, wait_until
 from harness.cluster import LINK, Cluster
 from harness.web import Response, Server
+from manifests import collection_path
 
 ADDRESS = f"{LINK}.1"
 QUERY_PATH = "/clusterd/v1/prometheus/api/v1/query"
@@ -32,13 +33,7 @@ class Host:
         return self.cluster.server().send(method, path, body, {"Impersonate-User": user} if user else {})
 
     def try_create(self, namespace: str, manifest: Any, user: str = "") -> Response:
-        version = manifest["apiVersion"]
-        prefix = "/api/v1" if version == "v1" else f"/apis/{version}"
-        plurals = {"Ingress": "ingresses", "NetworkPolicy": "networkpolicies"}
-        plural = plurals.get(manifest["kind"], manifest["kind"].lower() + "s")
-
-        scope = f"/namespaces/{namespace}" if namespace else ""
-        return self.request("POST", f"{prefix}{scope}/{plural}", manifest, user)
+        return self.request("POST", collection_path(namespace, manifest), manifest, user)
 
     def create(self, namespace: str, manifest: Any) -> None:
         response = self.try_create(namespace, manifest)

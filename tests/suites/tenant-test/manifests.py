@@ -12,6 +12,24 @@ def manifest(version: str, kind: str, name: str, metadata: Manifest | None = Non
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name, **(metadata or {})}, **fields}
 
 
+def plural(kind: str) -> str:
+    irregular = {"Endpoints": "endpoints", "Gateway": "gateways"}
+    ending = {"y": "ies", "s": "ses"}.get(kind[-1], kind[-1] + "s")
+    return irregular.get(kind, kind[:-1].lower() + ending)
+
+
+def resource_name(one: Manifest) -> str:
+    """Such as `pods` or `jobs.batch`."""
+    group = one["apiVersion"].rpartition("/")[0]
+    return f"{plural(one['kind'])}.{group}".rstrip(".")
+
+
+def collection_path(namespace: str, one: Manifest) -> str:
+    prefix = "/api/v1" if one["apiVersion"] == "v1" else f"/apis/{one['apiVersion']}"
+    scope = f"/namespaces/{namespace}" if namespace else ""
+    return f"{prefix}{scope}/{plural(one['kind'])}"
+
+
 def role_binding(user: str, role: str) -> Manifest:
     reference = {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role}
     subjects = [{"kind": "User", "name": user}]

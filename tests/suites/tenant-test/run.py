@@ -5,26 +5,23 @@ import contextlib
 import random
 import resource
 import shutil
+from functools import partial
 from pathlib import Path
 
+import definitions
 import exporter
 import neighbour
-from cases import CASES, NAMESPACE, USER, Tenant
+from cases import CASES, GROUPS, USER, Tenant
 from harness.checks import CheckFailed, run_main, wait_until
-from harness.cluster import Cluster
+from harness.cluster import EXECUTABLE, Cluster
 from host import Host
+from kinds import NAMESPACE
 from manifests import manifest, role_binding
 
-SCALES = [0.1, 1, 10]
+ANSWER_SECONDS_MAX = 1
+NEW_ROUTE_SECONDS_MAX = 2
 # The rounds of scrapes and rule evaluations for which an input stays before the memory is read.
 ROUNDS = 2
-
-
-def allow_monitors(host: Host) -> None:
-    """Adds PodMonitors to the role `edit`."""
-    labels = {"rbac.authorization.k8s.io/aggregate-to-edit": "true"}
-    rules = [{"apiGroups": ["monitoring.coreos.com"], "resources": ["podmonitors"], "verbs": ["*"]}]
-    host.create("", manifest("rbac.authorization.k8s.io/v1", "ClusterRole", "monitors", {"labels": labels}, rules=rules))
 
 
 def save_store(host: Host) -> None:
@@ -54,13 +51,14 @@ def reset(host: Host) -> None:
 
 
 def measure(host: Host, name: str, size: int) -> bool:
-    """Prints what an input adds to the peak memory, and returns whether that is within the limit."""
+    """Prints what an input adds to the peak memory, and the neighbour's waits. Returns whether all are in limits."""
     reset(host)
     at_rest = host.peak_megabytes()
 
-    with neighbour.requests_succeed(host), contextlib.ExitStack() as connections:
+    with neighbour.requests_succeed(host) as durations, contextlib.ExitStack() as connections:
         tenant = Tenant(host, connections)
         CASES[name].send(tenant, size)
+        new_route = neighbour.seconds_for_new_route(host)
         for _ in range(ROUNDS):
             neighbour.wait_for_service(host)
     growth = host.peak_megabytes() - at_rest
@@ -73,11 +71,16 @@ def measure(host: Host, name: str, size: int) -> bool:
     neighbour.wait_for_service(host)
     growth_at_start = host.peak_megabytes() - at_rest
 
-    is_within_limit = max(growth, growth_at_start) <= CASES[name].growth_megabytes_max
+    verdict = ""
+    if max(growth, growth_at_start) > CASES[name].growth_megabytes_max:
+        verdict += " TOO MUCH"
+    if max(durations) > ANSWER_SECONDS_MAX or new_route > NEW_ROUTE_SECONDS_MAX:
+        verdict += " TOO SLOW"
+
     statuses = ",".join(map(str, sorted(tenant.statuses)))
-    verdict = "" if is_within_limit else "TOO MUCH"
-    print(f"{name:20} {size:10} {statuses:>11} {at_rest:8} {growth:+6} {growth_at_start:+8} {verdict}")
-    return is_within_limit
+    memory = f"{at_rest:8} {growth:+6} {growth_at_start:+8}"
+    print(f"{name:24.24} {size:10} {statuses:>11} {memory} {max(durations):9.2f} {new_route:6.2f}{verdict}")
+    return not verdict
 
 
 def main() -> None:
@@ -85,9 +88,12 @@ def main() -> None:
     parser.add_argument("cluster")
     parser.add_argument("cgroup", type=Path)
     parser.add_argument("--seed", type=int)
+    parser.add_argument("--scale", type=float, action="append")
     parser.add_argument("cases", nargs="*")
     options = parser.parse_intermixed_args()
-    if unknown := set(options.cases) - CASES.keys():
+
+    names = [name for given in options.cases or CASES for name in GROUPS.get(given, [given])]
+    if unknown := set(names) - CASES.keys():
         raise CheckFailed(f"no case {min(unknown)}; there are: {' '.join(CASES)}")
 
     # One case keeps more connections open than the usual soft limit allows.
@@ -96,19 +102,22 @@ def main() -> None:
 
     host = Host(Cluster(options.cluster, hosts=1), options.cgroup)
     exporter.start()
-    allow_monitors(host)
+    definitions.install(partial(host.cluster.do, "exec", 1, EXECUTABLE, "ctl"))
     neighbour.create(host)
     save_store(host)
 
-    print(f"{'INPUT':20} {'SIZE':>10} {'STATUSES':>11} {'MB, REST':>8} {'ADDED':>6} {'RESTART':>8}")
+    print(f"{'INPUT':24} {'SIZE':>10} {'STATUSES':>11} MB, REST  ADDED  RESTART S, ANSWER  ROUTE")
     results = []
-    for name in options.cases or CASES:
-        scales = SCALES if options.seed is None else [10 ** random.Random(f"{options.seed} {name}").uniform(-1, 1)]
+    for name in names:
+        scales = options.scale or CASES[name].scales
+        if options.seed is not None:
+            scales = [10 ** random.Random(f"{options.seed} {name}").uniform(-1, 1)]
+
         for scale in scales:
             results.append(measure(host, name, max(1, round(CASES[name].size * scale))))
 
     if not all(results):
-        raise CheckFailed(f"{results.count(False)} inputs added too much memory")
+        raise CheckFailed(f"{results.count(False)} inputs added too much memory or delayed the neighbour")
 
 
 if __name__ == "__main__":
