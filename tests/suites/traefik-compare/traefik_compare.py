@@ -118,7 +118,7 @@ def deliberate_difference(request: Request, ours: Outcome) -> str | None:
     path = request.target.split("?")[0].upper()
     if ours.status == 400 and UNSAFE_DOT_SEGMENT.search(path):
         return "unsafe dot segment"
-    if ours.status in GUARDED and "%2F" in path:
+    if ours.status in GUARDED and re.search("%(25|2F|3B|3F)", path):
         return "guard of the decoded path"
     if request.host_name == ODD_HOST and ours.status in (500, 503):
         return "broken route"
