@@ -14,6 +14,7 @@ TIMEOUT_SECONDS = 120
 class Response:
     status: int
     text: str
+    warnings: str = ""
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class Server:
         try:
             connection.request(method, path, content, content_type | (headers or {}))
             response = connection.getresponse()
-            return Response(response.status, response.read().decode(errors="replace"))
+            return Response(response.status, response.read().decode(errors="replace"), response.getheader("Warning", ""))
         except (OSError, http.client.HTTPException) as error:
             return Response(0, str(error))
         finally:
