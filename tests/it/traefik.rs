@@ -50,6 +50,7 @@ fn the_objects_of_traefik_are_served_until_traefik_is_installed() {
         install_definition(&cluster, "IngressRoute", "ingressroutes");
 
         serves_a_certificate(&cluster);
+        refuses_a_trailing_dot_for_a_host_pattern(&cluster);
         checks_passwords(&cluster);
         asks_an_authentication_service(&cluster);
         applies_middlewares_to_an_ingress(&cluster);
@@ -94,6 +95,16 @@ fn reports_missing_objects(cluster: &Cluster) {
     cluster.wait_for_event("broken", "the Secret absent does not exist");
     cluster.wait_for_event("broken", "the Service typo does not exist");
     cluster.wait_for_event("broken", "the Service web has no port admin");
+}
+
+fn refuses_a_trailing_dot_for_a_host_pattern(cluster: &Cluster) {
+    let mut object = route("pattern", &[]);
+    object["spec"]["routes"][0]["match"] = json!("HostRegexp(`^pattern.test$`)");
+    cluster.apply(&[object]);
+
+    wait_for_backend("http://pattern.test/", "web");
+    assert_eq!(curl("http://pattern.test/", &["-H", "Host: pattern.test.:80"]).status, 404);
+    cluster.ctl("delete ingressroute pattern");
 }
 
 fn checks_passwords(cluster: &Cluster) {
@@ -203,7 +214,16 @@ fn keeps_a_displaced_guard(cluster: &Cluster) {
     let event = cluster.wait_for_event("wide", "guards and redirects of IngressRoute basic");
     assert_eq!(event["involvedObject"]["uid"], cluster.get("ingressroute wide")["metadata"]["uid"]);
     assert_eq!(curl(url, &[]).status, 401);
-    assert_eq!(curl(url, &["-u", "bob:a:b"]).status, 200);
+
+    let forged = curl(url, &["-u", "bob:a:b", "-H", "X-User: ann"]);
+    assert_eq!(forged.status, 200);
+    assert!(forged.json()["headers"]["x-user"].is_null());
+
+    let mut blocked = route("blocked", &[]);
+    blocked["spec"]["routes"][0]["match"] = json!("Host(`basic.test`) && Path(`/a/b`)");
+    blocked["spec"]["routes"][0]["services"][0]["name"] = json!("none");
+    cluster.apply(&[blocked]);
+    wait_for_status("http://basic.test/a%2Fb", &["-u", "bob:a:b"], 503);
 
     cluster.ctl("annotate ingressroute basic clusterd.io/strict-traefik=true");
     wait_for_backend(url, "web");

@@ -99,7 +99,7 @@ async fn endpoints_change_without_a_new_route() {
     let node = Fixture::start();
     node.put::<Ingress>("web", ingress("web", "/", "web"));
     wait_until(|| node.endpoints("web").is_some_and(|it| !it.service_exists)).await;
-    let route = node.find("web", "/").unwrap().0;
+
     let ports =
         json!([{"name": "dns", "port": 80, "protocol": "UDP"}, {"name": "http", "port": 80}]);
     node.put::<Service>("web", json!({"spec": {"clusterIP": "10.43.0.9", "ports": ports}}));
@@ -117,6 +117,12 @@ async fn endpoints_change_without_a_new_route() {
     };
     put_slice(true);
     node.wait_for_addresses("web", &["10.42.0.1:8080"]).await;
+
+    // A new Service has its routes translated again, and a later Ingress shows that this is done.
+    node.put::<Ingress>("younger", ingress("younger", "/", "web"));
+    wait_until(|| node.find("younger", "/").is_some()).await;
+    let route = node.find("web", "/").unwrap().0;
+
     put_slice(false);
     node.wait_for_addresses("web", &["10.42.0.2:8080"]).await;
     assert!(Arc::ptr_eq(&route, &node.find("web", "/").unwrap().0));

@@ -93,6 +93,12 @@ pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure
     Ok(if has_upper_case { host.to_ascii_lowercase().into() } else { host.into() })
 }
 
+/// Whether [`host_name`] drops a trailing dot.
+pub(super) fn has_trailing_dot(authority: &HeaderValue) -> bool {
+    let name = authority.as_bytes().split(|byte| *byte == b':').next();
+    name.is_some_and(|name| name.ends_with(b"."))
+}
+
 /// Whether an authority is a name in lower case without a port or trailing dot, as most are.
 fn is_normal_host_name(authority: &str) -> bool {
     let is_normal = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');

@@ -16,6 +16,7 @@ mod client_hello;
 mod client_stream;
 mod connection;
 mod counters;
+mod displaced;
 mod failure;
 mod forwarded;
 mod framing;

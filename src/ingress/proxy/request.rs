@@ -15,6 +15,7 @@ use http_body::Body;
 use super::backend::{self, BackendBody, BackendRequest, Destination};
 use super::client_body::ClientBody;
 use super::connection::Client;
+use super::displaced::Displaced;
 use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
@@ -69,33 +70,6 @@ struct Found {
     route: Arc<Route>,
     canary: Option<Arc<Route>>,
     displaced: Option<Box<Displaced>>,
-}
-
-/// A route that has lost a request to Traefik's order, and still refuses or redirects it as before.
-struct Displaced {
-    filters: Arc<Filters>,
-    redirects_to_https: bool,
-    /// A copy, so that neither route sees what the other changes.
-    request: Parts,
-}
-
-impl Displaced {
-    async fn check(
-        mut self: Box<Self>,
-        client: &Client,
-        info: &RequestInfo<'_>,
-        forwarded: &Forwarded<'_>,
-    ) -> Result<(), Response<Bytes>> {
-        if self.redirects_to_https {
-            let target = self.request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-            return Err(filters::redirect_to_https(target, info));
-        }
-
-        if self.filters.refuses_or_redirects() {
-            run_filters(client, &self.filters, &mut self.request, info, Some(forwarded)).await?;
-        }
-        Ok(())
-    }
 }
 
 pub(super) async fn handle(
@@ -194,10 +168,8 @@ async fn respond(
         let run = run_filters(client, &route.filters, request, &info, pending.take());
         record.route_exchange = Some(Box::pin(run).await?);
     }
-    if let Some(mut displaced) = displaced {
-        // A limit notes there that it has counted the request.
-        displaced.request.extensions = request.extensions.clone();
-        Box::pin(displaced.check(client, &info, &forwarded)).await?;
+    if let Some(displaced) = displaced {
+        Box::pin(displaced.check(&client.state.filters, request, &info, &forwarded)).await?;
     }
 
     let target = canary.as_ref().filter(|it| takes_canary(it, request, record)).unwrap_or(&route);
@@ -315,6 +287,13 @@ fn search(
     };
     record.route = Some(found.route.clone());
 
+    // Traefik's HostRegexp sees the dot, so there the request may reach another route, or none.
+    if found.route.has_host_pattern()
+        && request.headers.get(HOST).is_some_and(headers::has_trailing_dot)
+    {
+        return Ok(Err(Failure::NoRoute.into()));
+    }
+
     if !info.https && table.redirects_to_https(info.host, found.route) {
         let target = written.as_ref().map(|it| &it.parsed).or(request.uri.path_and_query());
         let target = target.map_or("/", PathAndQuery::as_str);
@@ -330,20 +309,8 @@ fn search(
         }
     }
 
-    if let Some(target) = written.as_ref()
-        && target.is_ambiguous_for_traefik(found.route, &table, &wanted, effort)?
-    {
-        return Ok(Err(Failure::BadRequest("the path has an ambiguous dot segment").into()));
-    }
-
     written.take_if(|written| !written.is_safe_for(found.route, &table, &wanted, effort));
-    let displaced = found.displaced.map(|route| {
-        Box::new(Displaced {
-            filters: route.filters.clone(),
-            redirects_to_https: !info.https && table.redirects_to_https(info.host, route),
-            request: request.clone(),
-        })
-    });
+    let displaced = Displaced::of(&found, &table, request, info);
     Ok(Ok(Found { route: found.route.clone(), canary: found.canary.cloned(), displaced }))
 }
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 
-use crate::ingress::table::{Effort, NeedsEffort, Route, RouteRequest, RouteTable};
+use crate::ingress::table::{Effort, Route, RouteRequest, RouteTable};
 
 /// A target that differs from its normalized form.
 pub(super) struct WrittenTarget {
@@ -17,26 +17,6 @@ pub(super) struct WrittenTarget {
 }
 
 impl WrittenTarget {
-    /// Whether Traefik would select another route than `route`, because it reads `/a/.` as `/a`, not `/a/`.
-    pub(super) fn is_ambiguous_for_traefik(
-        &self,
-        route: &Route,
-        table: &RouteTable,
-        request: &RouteRequest<'_>,
-        effort: Effort,
-    ) -> Result<bool, NeedsEffort> {
-        let path = request.path.trim_end_matches('/');
-        if path == request.path || path.is_empty() || self.parsed.path().ends_with('/') {
-            return Ok(false);
-        }
-
-        let found = table.search(&RouteRequest { path, ..*request }, effort)?;
-        Ok(match found.map(|found| &**found.route) {
-            Some(other) if std::ptr::eq(other, route) => false,
-            other => route.traefik.is_some() || other.is_some_and(|it| it.traefik.is_some()),
-        })
-    }
-
     pub(super) fn ends_in_dot_segment(&self) -> bool {
         let last = self.parsed.path().rsplit('/').next().unwrap_or_default();
         DotSegments::of(last) != DotSegments::None
@@ -79,7 +59,8 @@ impl WrittenTarget {
             }
             DotSegments::Plain => {
                 let decoded = table.search(&written, effort).ok().flatten();
-                let decoded = decoded.filter(|found| found.displaced.is_none());
+                let decoded =
+                    decoded.filter(|found| found.displaced.or(found.of_decoded_path).is_none());
                 let decoded = decoded.map(|found| &**found.route);
                 [literal, decoded]
                     .iter()

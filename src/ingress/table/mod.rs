@@ -95,6 +95,14 @@ pub(crate) struct RouteMatch<'a> {
     pub(crate) canary: Option<&'a Arc<Route>>,
     /// A route whose guards and redirects the request must pass too.
     pub(crate) displaced: Option<&'a Arc<Route>>,
+    /// The route that the request would have without its escapes. Its Service's guards apply as well.
+    pub(crate) of_decoded_path: Option<&'a Arc<Route>>,
+}
+
+impl<'a> RouteMatch<'a> {
+    fn of(route: &'a Arc<Route>) -> Self {
+        Self { route, canary: None, displaced: None, of_decoded_path: None }
+    }
 }
 
 impl RouteTable {

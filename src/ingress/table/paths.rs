@@ -197,7 +197,7 @@ impl HostRoutes {
         }
 
         let route = selected?;
-        Some(RouteMatch { route, canary: self.find_canary(route), displaced: None })
+        Some(RouteMatch { canary: self.find_canary(route), ..RouteMatch::of(route) })
     }
 
     fn accepts(&self, route: &Route, search: &Search<'_>, path: &str) -> bool {

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::backend::Backend;
 use super::matches::{Conditions, HostMatch, PathMatch};
 use super::names::{Listener, Source};
-use super::rule::{RuleMatch, TraefikMatch};
+use super::rule::{RuleMatch, RuleTest, TraefikMatch};
 use super::search_cost::Search;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
@@ -152,6 +152,11 @@ impl Route {
 
     pub(super) fn has_rule_conditions(&self) -> bool {
         self.rule.as_ref().is_some_and(|rule| !rule.conditions.is_empty())
+    }
+
+    pub(crate) fn has_host_pattern(&self) -> bool {
+        let mut conditions = self.rule.iter().flat_map(|rule| &rule.conditions);
+        conditions.any(|condition| matches!(condition.test, RuleTest::HostPattern(_)))
     }
 
     /// Chooses a backend at random, in proportion to the weights.

@@ -47,25 +47,30 @@ impl<'a, 's> TraefikSearch<'a, 's> {
 
         let first = self.on_closer_host(usual_route).or(usual_route)?;
         let best = self.best_in_namespace_of(first);
+
+        // A backend may decode what Traefik does not, so an escape leads around no guard.
+        let has_escapes = self.routing_path != self.decoded_path;
+        let decoding = Self { routing_path: self.decoded_path.into(), ..*self };
+        let decoded = has_escapes.then(|| decoding.best_in_namespace_of(first)).flatten();
         if self.search.is_exhausted(first) {
-            return Some(RouteMatch { route: &TOO_COSTLY, canary: None, displaced: None });
+            return Some(RouteMatch::of(&TOO_COSTLY));
         }
 
         let Some(route) = best else {
             return usual.filter(|found| self.only_redirects(found.route));
         };
-        if usual_route.is_some_and(|usual| Arc::ptr_eq(usual, route)) {
-            return usual;
+        let of_decoded_path = decoded.filter(|decoded| !Arc::ptr_eq(decoded, route));
+        if let Some(usual) = usual.filter(|usual| Arc::ptr_eq(usual.route, route)) {
+            return Some(RouteMatch { of_decoded_path, ..usual });
         }
 
-        // A backend may decode what Traefik does not, so an escape leads around no guard.
-        let has_escapes = self.routing_path != self.decoded_path;
         let displaced = usual_route.filter(|usual| {
             usual.source.namespace == route.source.namespace
                 && (has_escapes || keeps_guards(usual, route))
+                && of_decoded_path.is_none_or(|decoded| !Arc::ptr_eq(decoded, usual))
         });
         let canary = self.table.routes.get(&route.host).and_then(|it| it.find_canary(route));
-        Some(RouteMatch { route, canary, displaced })
+        Some(RouteMatch { route, canary, displaced, of_decoded_path })
     }
 
     /// Finds a route that matches only as Traefik reads it, on a more specific host than that of `usual`.

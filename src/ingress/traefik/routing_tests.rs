@@ -100,7 +100,11 @@ impl Site {
 
         let table = self.router.table();
         let found = table.find(&request).into_iter();
-        found.flat_map(|it| [it.route].into_iter().chain(it.displaced)).cloned().collect()
+        found
+            .flat_map(|it| [Some(it.route), it.displaced, it.of_decoded_path])
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     fn names(&self, url: &str) -> String {
@@ -161,6 +165,9 @@ fn a_displaced_guard_applies_and_is_named_until_its_object_is_strict() {
 fn an_escaped_slash_passes_the_guards_of_both_readings() {
     let site = Site::new(&[guarded("guard", "/"), ingress("open", "/public/")]);
     assert_eq!(site.names("/public%2Fa"), "guard + open");
+
+    let site = Site::new(&[guarded("guard", "/x/sec"), ingress("open", "/")]);
+    assert_eq!(site.names("/x%2Fsecret"), "open + guard");
 
     let strict = annotate(guarded("guard", "/admin/"), STRICT_TRAEFIK, "true");
     assert_eq!(Site::new(&[strict, ingress("open", "/")]).names("/admin%2Fa"), "open + guard");
