@@ -37,6 +37,7 @@ use crate::client::SharedClient;
 use crate::reconcile::Object;
 use crate::reconcile::informer::Informers;
 use crate::reconcile::recorder::Recorder;
+use crate::stdx::blocking::run_in_place;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::stdx::thread_safety::prove_send_and_sync;
@@ -74,7 +75,7 @@ pub(super) struct Scheduler {
     pub(super) context: Context,
     pub(super) profiles: Profiles,
     pub(super) extenders: Vec<Extender>,
-    pub(super) state: Mutex<ClusterAndQueue>,
+    pub(super) state: StateLock,
     pub(super) wake: Notify,
     /// Starts the informers of the device cache.
     pub(super) devices_needed: Notify,
@@ -84,6 +85,19 @@ pub(super) struct Scheduler {
 
 prove_send_and_sync! {
     Scheduler: context, profiles, extenders, state, wake, devices_needed, volumes, status_writes,
+}
+
+/// A search for devices holds this lock for long. Event handlers that waited for it on the async threads
+/// would stop the API meanwhile.
+pub(super) struct StateLock(Mutex<ClusterAndQueue>);
+
+impl StateLock {
+    /// Longer than an ordinary cycle, which is not worth a change of thread.
+    const INLINE_WAIT_MAX: Duration = Duration::from_millis(5);
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, ClusterAndQueue> {
+        self.0.try_lock_for(Self::INLINE_WAIT_MAX).unwrap_or_else(|| run_in_place(|| self.0.lock()))
+    }
 }
 
 /// The running scheduler, once its caches have synced. A restart replaces it.
@@ -186,7 +200,7 @@ impl Scheduler {
             context,
             profiles: Profiles(profiles),
             extenders: config.extenders.clone(),
-            state: Mutex::new(state),
+            state: StateLock(Mutex::new(state)),
             wake: Notify::new(),
             devices_needed: Notify::new(),
             volumes,
