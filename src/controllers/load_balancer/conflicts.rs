@@ -8,15 +8,32 @@ use serde_json::json;
 
 use crate::client::PatchKind;
 use crate::model::floating::Settings;
-use crate::model::ownership::holders::Holders;
-use crate::model::ownership::services::Frontends;
+use crate::model::ownership::holders::{Holders, addresses_of};
+use crate::model::ownership::services::{Frontends, node_ports, ports};
+use crate::model::predicates::host_ports;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::{Change, EventType, Object};
+use crate::reconcile::{CachedPod, Change, EventType, Object};
 
 /// The Services that [`is_exposed`] selects, all under "".
 pub(super) static EXPOSED: IndexBy<Service> =
     IndexBy(|service| Vec::from_iter(is_exposed(service).then(String::new)));
+
+/// The Services of type NodePort, all under "".
+pub(super) static NODE_PORT: IndexBy<Service> =
+    IndexBy(|service| Vec::from_iter(is_node_port(service).then(String::new)));
+
+/// The pods that hold a host port, all under "".
+pub(super) static HOST_PORT: IndexBy<CachedPod> =
+    IndexBy(|pod| Vec::from_iter(has_host_port(pod).then(String::new)));
+
+pub(super) fn is_node_port(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("NodePort"))
+}
+
+pub(super) fn has_host_port(pod: &CachedPod) -> bool {
+    !pod.node_name.is_empty() && !pod.is_terminal() && !host_ports(pod.shared()).is_empty()
+}
 
 /// Whether a Service has, or may get, an address outside the cluster.
 pub(super) fn is_exposed(service: &Service) -> bool {
@@ -25,7 +42,9 @@ pub(super) fn is_exposed(service: &Service) -> bool {
 }
 
 pub(super) struct Snapshot {
-    pub(super) exposed: Vec<Arc<Service>>,
+    /// The exposed Services, and those with node ports.
+    pub(super) services: Vec<Arc<Service>>,
+    pub(super) pods: Vec<Arc<CachedPod>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) settings: Settings,
     /// The ports that the ingress has in use.
@@ -33,8 +52,18 @@ pub(super) struct Snapshot {
 }
 
 pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> Vec<Change> {
-    let mut holders = Holders::new(own, &snapshot.nodes, &snapshot.settings, &snapshot.listeners);
-    snapshot.exposed.iter().for_each(|other| holders.add_service(other));
+    let mut holders =
+        Holders::new(own, own, &snapshot.nodes, &snapshot.settings, &snapshot.listeners);
+    snapshot.services.iter().for_each(|other| holders.add_service(other));
+    for pod in &snapshot.pods {
+        let mut held = host_ports(pod.shared()).into_iter();
+        if holders.needs_pods()
+            && held.any(|it| own.ports.contains(&(it.protocol, it.port)))
+            && let Some(pod) = pod.decode()
+        {
+            holders.add_pod(&pod);
+        }
+    }
 
     let conflicts = holders.conflicts().unwrap_or_default().into_values();
     let (served, withheld): (Vec<_>, Vec<_>) =
@@ -44,7 +73,7 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
     if let Some(conflict) = withheld.first() {
         messages.push(format!("Not served everywhere: {conflict}; use another address or port"));
     }
-    // An earlier release has accepted such a claim, or the other came later and is no Service.
+    // An earlier release has accepted such a claim, or the other came later and cannot be withheld.
     if let Some(conflict) = served.iter().find(|it| !own.published.contains(&it.address)) {
         messages.push(format!(
             "spec.externalIPs may take the traffic of another: {conflict} too; use another address \
@@ -52,12 +81,7 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
         ));
     }
 
-    let events = messages.into_iter().map(|message| Change::Event {
-        regarding: reference_to(service),
-        kind: EventType::Warning,
-        reason: "AddressConflict".to_owned(),
-        message,
-    });
+    let events = messages.into_iter().map(|message| warning(service, message));
 
     // Admission decides again at every write, and nothing is stored if it decides the same.
     let retry = own.record.withholds_any().then(|| Change::Patch {
@@ -66,4 +90,43 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
         body: json!({"metadata": {"uid": service.uid()}}),
     });
     events.chain(retry).collect()
+}
+
+/// Reports a node port that another namespace has at a node's address. The allocator does not know of those.
+pub(super) fn check_node_ports(
+    service: &Service,
+    exposed: &[Arc<Service>],
+    nodes: &[Arc<Node>],
+) -> Option<Change> {
+    let own = node_ports(service);
+    for other in exposed.iter().filter(|it| it.namespace() != service.namespace()) {
+        let claimed = ports(other);
+        if claimed.is_disjoint(&own) {
+            continue;
+        }
+
+        let other = Frontends::of(other);
+        for address in nodes.iter().flat_map(|node| addresses_of(node)) {
+            let taken = claimed.intersection(&own).find(|it| other.has(address, Some(*it)));
+            if let Some((protocol, number)) = taken {
+                let message = format!(
+                    "Not served everywhere: port {number}/{protocol} of {address} belongs to the \
+                     Service {}; use another nodePort",
+                    other.service
+                );
+                return Some(warning(service, message));
+            }
+        }
+    }
+
+    None
+}
+
+fn warning(service: &Service, message: String) -> Change {
+    Change::Event {
+        regarding: reference_to(service),
+        kind: EventType::Warning,
+        reason: "AddressConflict".to_owned(),
+        message,
+    }
 }

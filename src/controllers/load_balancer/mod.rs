@@ -20,12 +20,12 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
-use self::conflicts::{EXPOSED, is_exposed};
+use self::conflicts::{EXPOSED, HOST_PORT, NODE_PORT, has_host_port, is_exposed, is_node_port};
 use super::common::node_addresses;
 use super::common::service_pods::ip_families;
 use crate::client::PatchKind;
 use crate::model::floating::SettingsCache;
-use crate::model::ownership::services::{Frontends, Port, is_managed, ports};
+use crate::model::ownership::services::{Frontends, Port, is_managed, node_ports, ports};
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
 use crate::object::well_known::label;
@@ -34,7 +34,7 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
-use crate::reconcile::{Change, Encoded, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Encoded, Object, ObjectKey};
 use crate::stdx::ip::{DualStack, Family, HasFamily};
 use crate::stdx::limits::RESERVED_PORTS;
 
@@ -291,6 +291,7 @@ pub(super) fn current_ingress(service: &Service) -> Vec<String> {
 pub struct LoadBalancerController {
     services: Informer<Service>,
     nodes: Informer<Node>,
+    pods: Informer<CachedPod>,
     slices: Informer<Encoded<EndpointSlice>>,
     classes: Informer<IngressClass>,
     floating: SettingsCache,
@@ -305,10 +306,15 @@ impl LoadBalancerController {
         slices.add_index(&BY_SERVICE);
         let services = informers.of::<Service>();
         services.add_index(&EXPOSED);
+        services.add_index(&NODE_PORT);
+        let pods = informers.of::<CachedPod>();
+        pods.add_index(&HOST_PORT);
+
         let floating = SettingsCache::new(informers);
         Self {
             services,
             nodes: informers.of(),
+            pods,
             slices,
             classes: informers.of(),
             floating,
@@ -332,6 +338,7 @@ impl Controller for LoadBalancerController {
         vec![
             Arc::new(self.services.clone()),
             Arc::new(self.nodes.clone()),
+            Arc::new(self.pods.clone()),
             Arc::new(self.slices.clone()),
             Arc::new(self.classes.clone()),
             Arc::new(self.floating.informer.clone()),
@@ -341,7 +348,7 @@ impl Controller for LoadBalancerController {
     fn keys(&self) -> Vec<ObjectKey> {
         let services = self.services.list("").into_iter();
         services
-            .filter(|it| is_exposed(it) || !current_ingress(it).is_empty())
+            .filter(|it| is_exposed(it) || is_node_port(it) || !current_ingress(it).is_empty())
             .map(|it| it.key())
             .collect()
     }
@@ -362,12 +369,19 @@ impl Controller for LoadBalancerController {
         let enqueue_all_for_node = all.clone();
         let enqueue_all_for_class = all.clone();
         let enqueue_all_for_pool = all.clone();
+        let enqueue_all_for_pod = all.clone();
 
         vec![
             self.classes.subscribe(move |_| enqueue_all_for_class()),
             self.floating.informer.subscribe(move |_| enqueue_all_for_pool()),
+            self.pods.subscribe_to_changes(move |event| {
+                let holds = |pod: &Arc<CachedPod>| has_host_port(pod);
+                if event.old.is_some_and(holds) != event.new.is_some_and(holds) {
+                    enqueue_all_for_pod();
+                }
+            }),
             self.services.subscribe(move |event| {
-                if event.old_and_new().any(|service| is_exposed(service)) {
+                if event.old_and_new().any(|service| is_exposed(service) || is_node_port(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
                     // A port that one Service releases may unblock another.
                     let relevant_fields = |service: &Arc<Service>| {
@@ -377,6 +391,7 @@ impl Controller for LoadBalancerController {
                             frontends.published.is_empty(),
                             frontends.external,
                             frontends.ports,
+                            node_ports(service),
                         )
                     };
                     if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
@@ -406,6 +421,7 @@ impl Controller for LoadBalancerController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
         pass.apply_all(self.plan_conflicts(&service)).await?;
+        pass.apply_all(self.plan_node_port_conflicts(&service)).await?;
 
         let current = current_ingress(&service);
         let wants = is_managed(&service);
@@ -449,6 +465,15 @@ impl LoadBalancerController {
         self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class)).unwrap_or_default()
     }
 
+    fn plan_node_port_conflicts(&self, service: &Service) -> Vec<Change> {
+        if node_ports(service).is_empty() {
+            return Vec::new();
+        }
+
+        let exposed = self.services.by_index(&EXPOSED, "");
+        Vec::from_iter(conflicts::check_node_ports(service, &exposed, &self.nodes.list("")))
+    }
+
     fn plan_conflicts(&self, service: &Service) -> Vec<Change> {
         let own = is_exposed(service).then(|| Frontends::of(service));
         let Some(own) = own.filter(|it| !it.external.is_empty() || it.record.withholds_any())
@@ -456,8 +481,11 @@ impl LoadBalancerController {
             return Vec::new();
         };
 
+        let mut services = self.services.by_index(&EXPOSED, "");
+        services.extend(self.services.by_index(&NODE_PORT, ""));
         let snapshot = conflicts::Snapshot {
-            exposed: self.services.by_index(&EXPOSED, ""),
+            services,
+            pods: self.pods.by_index(&HOST_PORT, ""),
             nodes: self.nodes.list(""),
             settings: self.floating.current(),
             listeners: self.ingress_listeners(),

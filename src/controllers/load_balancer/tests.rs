@@ -1,6 +1,8 @@
 //! Tests of the addresses that a Service gets without a pool.
 
 use super::*;
+use crate::model::floating::Settings;
+use crate::model::ownership::ClaimKey;
 use crate::object::ingress::NODE_PORTS_ANNOTATION;
 
 fn service(name: &str, port: i32, more: Value) -> Arc<Service> {
@@ -128,4 +130,28 @@ fn a_port_stays_with_the_service_that_is_served_at_it() {
         service("c", 80, json!({"type": "ClusterIP", "externalIPs": ["192.168.0.1"]}));
     Arc::make_mut(&mut external).metadata.namespace = Some("other".to_owned());
     assert_eq!(planned_addresses(&older, &[external]).unwrap(), "192.168.0.2");
+}
+
+#[test]
+fn the_later_of_a_node_port_and_an_external_ip_is_reported() {
+    let more = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]});
+    let mut node_port = service("a", 80, more);
+    Arc::make_mut(&mut node_port).metadata.namespace = Some("other".to_owned());
+    let external = [service("b", 30080, json!({"externalIPs": ["192.168.0.1"]}))];
+    let nodes = vec![Arc::new(node("a", "192.168.0.1", "True", json!({})))];
+    assert!(is_node_port(&node_port));
+    assert!(conflicts::check_node_ports(&node_port, &external, &nodes).is_some());
+    assert!(conflicts::check_node_ports(&node_port, &external, &[]).is_none());
+
+    let mut own = Frontends::of(&external[0]);
+    own.record.withhold(ClaimKey::new(&["frontend", "192.168.0.1", "30080/TCP"]));
+    let snapshot = conflicts::Snapshot {
+        services: vec![node_port],
+        pods: Vec::new(),
+        nodes,
+        settings: Settings::default(),
+        listeners: BTreeSet::new(),
+    };
+    let changes = conflicts::plan(&external[0], &own, &snapshot);
+    assert!(matches!(changes.as_slice(), [Change::Event { .. }, Change::Patch { .. }]));
 }

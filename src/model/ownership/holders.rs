@@ -8,11 +8,12 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 
-use super::services::{Frontends, Port, frontend_key, port};
-use super::{ClaimKey, ENTRIES_MAX};
+use super::services::{Frontends, Port, frontend_key, is_managed, node_ports, port};
+use super::{ClaimKey, ENTRIES_MAX, Record};
 use crate::model::floating::Settings;
+use crate::model::predicates::{host_ports, is_terminal};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, NodePorts, ServingNodes};
 use crate::reconcile::Object;
 use crate::stdx::ip::{HasFamily, IpCidr};
@@ -45,7 +46,12 @@ pub(crate) struct TooManyConflicts;
 /// Collects the conflicts of one Service, as it is shown the rest of the cluster.
 pub(crate) struct Holders<'a> {
     wanted: &'a Frontends,
+    /// The stored version of the Service.
+    before: &'a Frontends,
+    has_pool: bool,
     node_addresses: BTreeSet<IpAddr>,
+    /// The addresses of each node at which the Service asks to be served, by the node's name.
+    wanted_nodes: BTreeMap<String, BTreeSet<IpAddr>>,
     conflicts: BTreeMap<ClaimKey, Conflict>,
 }
 
@@ -53,18 +59,28 @@ impl<'a> Holders<'a> {
     /// Starts with what the nodes, the pool and the ingress have. `listeners` are the ingress's ports in use.
     pub(crate) fn new(
         wanted: &'a Frontends,
+        before: &'a Frontends,
         nodes: &[Arc<Node>],
         settings: &Settings,
         listeners: &BTreeSet<u16>,
     ) -> Self {
-        let mut this = Self { wanted, node_addresses: BTreeSet::new(), conflicts: BTreeMap::new() };
+        let mut this = Self {
+            wanted,
+            before,
+            has_pool: settings.has_pool(),
+            wanted_nodes: BTreeMap::new(),
+            node_addresses: BTreeSet::new(),
+            conflicts: BTreeMap::new(),
+        };
 
         let serving = ServingNodes::new(nodes);
         let mut floating_ports = BTreeSet::from([tcp(HTTP_PORT), tcp(HTTPS_PORT)]);
         for node in nodes {
-            let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-            let addresses: BTreeSet<IpAddr> =
-                entries.filter_map(|entry| entry.address.parse().ok()).collect();
+            let addresses = addresses_of(node);
+            if !addresses.is_disjoint(&wanted.external) || !addresses.is_disjoint(&wanted.published)
+            {
+                this.wanted_nodes.insert(node.name().to_owned(), addresses.clone());
+            }
 
             if let Some(own) = NodePorts::from_node(node).filter(|_| serving.contains(node)) {
                 let bound = listeners.iter().map(|it| tcp(own.host_port(*it))).collect();
@@ -132,10 +148,64 @@ impl<'a> Holders<'a> {
             });
         }
 
-        let specs = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let node_ports = specs.filter_map(|it| Some(port(it.protocol.as_deref(), it.node_port?)));
-        self.add_ports(&nodes, &node_ports.collect(), &holder);
+        // One refused port costs a load balancer its addresses, but not its claims. They count against
+        // `externalIPs` here, and against other load balancers by their rank.
+        if is_managed(service) && other.published.is_empty() && !self.has_pool {
+            let wanted = self.wanted;
+            let before = self.before;
+            let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
+            self.add_ports_if(&nodes, &other.ports, &holder, &|at, it| {
+                families.is_none_or(|all| all.iter().any(|name| *name == at.family().name()))
+                    && !wanted.published.contains(&at)
+                    && !before.has(at, Some(it))
+            });
+        }
+
+        self.add_unrecorded(&nodes, &node_ports(service), &holder, other.record.created);
         self.node_addresses = nodes;
+    }
+
+    /// Whether any pod can have what the Service asks for.
+    pub(crate) fn needs_pods(&self) -> bool {
+        !self.wanted_nodes.is_empty()
+    }
+
+    /// A pod has its host ports from when it gets a node until it ends.
+    pub(crate) fn add_pod(&mut self, pod: &Pod) {
+        if is_terminal(pod) || pod.namespace() == self.wanted.service.namespace {
+            return;
+        }
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+        let Some(of_node) = node.and_then(|name| self.wanted_nodes.get(name)).cloned() else {
+            return;
+        };
+
+        let holder = format!("the Pod {}", pod.key());
+        let created = Record::of(&pod.metadata).created;
+        for held in host_ports(pod) {
+            let only = held.ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified());
+            let mut addresses = of_node.clone();
+            addresses.retain(|address| only.is_none_or(|only| only == *address));
+
+            let ports = BTreeSet::from([(held.protocol, held.port)]);
+            self.add_unrecorded(&addresses, &ports, &holder, created);
+        }
+    }
+
+    /// Adds node ports or host ports. Admission never withholds those, so their holder may have been
+    /// `created` after the claim of a load balancer that is now getting its addresses.
+    fn add_unrecorded(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        ports: &BTreeSet<Port>,
+        holder: &str,
+        created: i64,
+    ) {
+        let wanted = self.wanted;
+        let before = self.before;
+        self.add_ports_if(addresses, ports, holder, &|at, it| {
+            !(wanted.published.contains(&at) && before.has_waited_for(it, created))
+        });
     }
 
     fn add_ports_if(
@@ -176,6 +246,11 @@ impl<'a> Holders<'a> {
     pub(crate) fn conflicts(self) -> Result<BTreeMap<ClaimKey, Conflict>, TooManyConflicts> {
         if self.is_full() { Err(TooManyConflicts) } else { Ok(self.conflicts) }
     }
+}
+
+pub(crate) fn addresses_of(node: &Node) -> BTreeSet<IpAddr> {
+    let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    entries.filter_map(|entry| entry.address.parse().ok()).collect()
 }
 
 fn tcp(number: u16) -> Port {

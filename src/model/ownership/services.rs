@@ -30,6 +30,11 @@ pub(crate) fn ports(service: &Service) -> BTreeSet<Port> {
     ports.map(|it| port(it.protocol.as_deref(), it.port)).collect()
 }
 
+pub(crate) fn node_ports(service: &Service) -> BTreeSet<Port> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.filter_map(|it| Some(port(it.protocol.as_deref(), it.node_port?))).collect()
+}
+
 /// Returns what a Service asks of the built-in load balancer.
 pub(crate) fn claims(service: &Service) -> Claims {
     let mut claims = Claims::default();
@@ -121,6 +126,13 @@ impl Frontends {
         (self.external.contains(&address) || self.published.contains(&address))
             && port.is_none_or(|port| self.ports.contains(port))
             && !self.record.withholds_at(address, port)
+    }
+
+    /// Whether the Service has no load balancer's address, but has asked for a port since before `time`.
+    pub(super) fn has_waited_for(&self, port: &Port, time: i64) -> bool {
+        self.published.is_empty()
+            && self.ports.contains(port)
+            && self.record.since(&port_key(port)) < time
     }
 
     pub(crate) fn rank(&self, family: Family, port: &Port) -> Rank<'_> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde::Deserialize;
 
@@ -21,7 +21,8 @@ use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
-const NODES: Resource = Resource { name: "nodes", group: "" };
+pub(super) const PODS: Resource = Resource { name: "pods", group: "" };
+pub(super) const NODES: Resource = Resource { name: "nodes", group: "" };
 const SERVICE_RANGES: Resource = Resource { name: "servicecidrs", group: NETWORKING };
 const LOAD_BALANCER: &str = "LoadBalancer";
 const WARNINGS_MAX: usize = 5;
@@ -86,7 +87,7 @@ impl Write {
             return Ok(Decision { record: Some(record), withheld: Vec::new() });
         }
 
-        let conflicts = match find_holders(stored, &after).conflicts() {
+        let conflicts = match find_holders(stored, &after, &before).conflicts() {
             // Such a write may be the removal of a finalizer.
             Err(_) if has_same_claims && !asks_for_more => return Ok(Decision::default()),
             result => result?,
@@ -103,9 +104,9 @@ impl Write {
     }
 
     fn asks_for_more(&self, before: &Frontends, after: &Frontends) -> bool {
-        // The load balancer knows who has what, except for the UDP ports of Gateways.
-        let starts_udp = before.published.is_empty() && after.ports.iter().any(|it| it.0 == "UDP");
-        let is_checked = self.may_assign && !starts_udp && after.external.is_empty();
+        // The load balancer takes along the ports that were checked when it got its first address.
+        let is_checked =
+            self.may_assign && !before.published.is_empty() && after.external.is_empty();
 
         !after.ports.is_subset(&before.ports)
             || !after.external.is_subset(&before.external)
@@ -161,7 +162,7 @@ fn holding(service: &Service) -> Holding {
     Holding { claims: services::claims(service), record: Record::of(&service.metadata) }
 }
 
-fn find_holders<'a>(stored: &Stored, wanted: &'a Frontends) -> Holders<'a> {
+fn find_holders<'a>(stored: &Stored, wanted: &'a Frontends, before: &'a Frontends) -> Holders<'a> {
     let mut nodes = Vec::new();
     stored.scan(NODES, Scope::All, &mut |text| {
         if let Ok(mut node) = serde_json::from_str::<Node>(text) {
@@ -173,7 +174,7 @@ fn find_holders<'a>(stored: &Stored, wanted: &'a Frontends) -> Holders<'a> {
     });
     let class = stored.get::<IngressClass>(INGRESS_CLASSES, "", CLASS_NAME);
     let listeners = class.as_ref().map(ports_in_use).unwrap_or_default();
-    let mut holders = Holders::new(wanted, &nodes, &stored.floating_settings(), &listeners);
+    let mut holders = Holders::new(wanted, before, &nodes, &stored.floating_settings(), &listeners);
 
     stored.scan(SERVICE_RANGES, Scope::All, &mut |text| {
         for range in items(&decode(text)["spec"]["cidrs"]).filter_map(Value::as_str) {
@@ -190,6 +191,16 @@ fn find_holders<'a>(stored: &Stored, wanted: &'a Frontends) -> Holders<'a> {
             holders.add_service(&service);
         }
     });
+
+    if holders.needs_pods() {
+        stored.scan(PODS, others, &mut |text| {
+            if text.contains("\"hostPort\"")
+                && let Ok(pod) = serde_json::from_str::<Pod>(text)
+            {
+                holders.add_pod(&pod);
+            }
+        });
+    }
     holders
 }
 

@@ -11,6 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
+use super::services::{NODES, PODS};
 use super::stored::{INGRESS_CLASSES, INGRESSES, Resource, Scope};
 use super::*;
 use crate::api::admission::tests::request;
@@ -34,6 +35,7 @@ const SHOP: &str = "shop.test";
 const SHOP_ADDRESS: &str = "192.0.2.1";
 const INGRESS_ADDRESS: &str = "192.0.2.2";
 const POOL_ADDRESS: &str = "192.0.2.3";
+const NODE_ADDRESS: &str = "192.0.2.5";
 const FREE_ADDRESS: &str = "192.0.2.4";
 
 struct Cluster {
@@ -63,8 +65,32 @@ impl Cluster {
         cluster
     }
 
+    /// Returns a cluster with the node "n" and no pool.
+    async fn with_node() -> Self {
+        let cluster = Self::new().await;
+        let maps = Resource { name: "configmaps", group: "" };
+        cluster.write(maps, &format!("{NAMESPACE}/{CONFIG_MAP}"), json!({})).await;
+
+        let addresses = json!([{"type": "InternalIP", "address": NODE_ADDRESS}]);
+        cluster.write(NODES, "/n", json!({})).await;
+        cluster.write(NODES, "/n", json!({"status": {"addresses": addresses}})).await;
+        cluster
+    }
+
+    /// Writes a Service's status as the load balancer does.
+    async fn publish(&self, key: &str, addresses: &[&str]) {
+        let ingress: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+        let object = json!({"status": {"loadBalancer": {"ingress": ingress}}});
+        let user = "system:serviceaccount:kube-system:service-controller";
+        self.write_as(user, SERVICES, key, object).await;
+    }
+
+    async fn write(&self, resource: Resource, key: &str, object: Value) {
+        self.write_as("tenant", resource, key, object).await;
+    }
+
     /// Creates or replaces "NAMESPACE/NAME". An object with a status is sent to that subresource.
-    async fn write(&self, resource: Resource, key: &str, mut object: Value) {
+    async fn write_as(&self, user: &str, resource: Resource, key: &str, mut object: Value) {
         self.clock.advance(Duration::from_millis(400));
         let (namespace, name) = key.split_once('/').unwrap();
         let old: Option<Value> = self.plugin.reader.stored.get(resource, namespace, name);
@@ -82,6 +108,7 @@ impl Cluster {
         object["metadata"]["name"] = name.into();
 
         let mut request = request(resource.name, resource.group, namespace, object);
+        Arc::make_mut(&mut request.attributes.user).name = user.to_owned();
         request.old = old.map(Arc::new);
         request.attributes.subresource = if is_status { "status" } else { "" }.to_owned();
         self.plugin.admit(&mut request).await.unwrap();
@@ -255,4 +282,56 @@ async fn an_external_ip_is_shared_by_port_and_passes_on_when_it_is_free() {
     cluster.write(SERVICES, "b/s", service("ClusterIP", FREE_ADDRESS, 81)).await;
     cluster.write(SERVICES, "a/s", json!({"status": {}})).await;
     assert_eq!(cluster.served_at(FREE_ADDRESS), ["a"]);
+}
+
+fn load_balancer() -> Value {
+    json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}})
+}
+
+fn pod_with_host_port(node: &str) -> Value {
+    let ports = json!([{"containerPort": 8080, "hostPort": 80}]);
+    json!({"spec": {"nodeName": node, "containers": [{"name": "web", "ports": ports}]}})
+}
+
+#[tokio::test]
+async fn a_new_load_balancer_waits_for_a_node_port() {
+    let cluster = Cluster::with_node().await;
+    let node_port = json!({"spec": {"type": "NodePort", "ports": [{"port": 1, "nodePort": 80}]}});
+    cluster.write(SERVICES, "a/s", node_port).await;
+    cluster.write(SERVICES, "b/s", load_balancer()).await;
+    cluster.publish("b/s", &[NODE_ADDRESS]).await;
+    assert!(cluster.served_at(NODE_ADDRESS).is_empty());
+
+    cluster.write(SERVICES, "a/s", json!({"spec": {"type": "ClusterIP"}})).await;
+    cluster.publish("b/s", &[NODE_ADDRESS]).await;
+    assert_eq!(cluster.served_at(NODE_ADDRESS), ["b"]);
+}
+
+#[tokio::test]
+async fn a_pod_holds_a_host_port_on_its_node_until_it_ends() {
+    let cluster = Cluster::with_node().await;
+    cluster.write(PODS, "a/here", pod_with_host_port("n")).await;
+    cluster.write(PODS, "a/elsewhere", pod_with_host_port("other")).await;
+    cluster.write(SERVICES, "b/s", service("ClusterIP", NODE_ADDRESS, 80)).await;
+    assert!(cluster.served_at(NODE_ADDRESS).is_empty());
+
+    cluster.write(PODS, "a/here", json!({"status": {"phase": "Succeeded"}})).await;
+    cluster.publish("b/s", &[]).await;
+    assert_eq!(cluster.served_at(NODE_ADDRESS), ["b"]);
+}
+
+#[tokio::test]
+async fn a_load_balancer_keeps_its_port_while_it_has_no_address() {
+    let cluster = Cluster::with_node().await;
+    cluster.write(SERVICES, "a/s", load_balancer()).await;
+    cluster.publish("a/s", &[NODE_ADDRESS]).await;
+    cluster.write(SERVICES, "b/s", service("ClusterIP", NODE_ADDRESS, 80)).await;
+
+    cluster.publish("a/s", &[]).await;
+    cluster.publish("b/s", &[]).await;
+    cluster.write(PODS, "b/later", pod_with_host_port("n")).await;
+    assert!(cluster.served_at(NODE_ADDRESS).is_empty());
+
+    cluster.publish("a/s", &[NODE_ADDRESS]).await;
+    assert_eq!(cluster.served_at(NODE_ADDRESS), ["a"]);
 }
