@@ -22,7 +22,7 @@
 //! | L3 | [`api`] | the API server: filter chain, a handler per verb, a strategy per kind |
 //! | L3 | [`etcd`] | the optional etcd v3 API, on a separate keyspace |
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
-//! | L4 | `model` | domain types and rules that several components share |
+//! | L4 | `model` | domain types and rules that several components share, such as who owns a host or port |
 //! | L5 | [`controllers`] | the controller manager: one file or folder per controller |
 //! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
 //! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |

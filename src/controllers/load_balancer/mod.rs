@@ -383,6 +383,7 @@ impl Controller for LoadBalancerController {
             self.services.subscribe(move |event| {
                 if event.old_and_new().any(|service| is_exposed(service) || is_node_port(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
+
                     // A port that one Service releases may unblock another.
                     let relevant_fields = |service: &Arc<Service>| {
                         let Rival { frontends, families } = Rival::of(service);
@@ -394,6 +395,7 @@ impl Controller for LoadBalancerController {
                             node_ports(service),
                         )
                     };
+
                     if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                         all();
                     }

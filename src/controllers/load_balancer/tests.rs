@@ -81,7 +81,8 @@ fn ingress_has_ready_nodes_and_honors_the_local_policy() {
 
 #[test]
 fn a_port_has_one_owner() {
-    let (first, second) = (service("a", 80, json!({})), service("b", 80, json!({})));
+    let first = service("a", 80, json!({}));
+    let second = service("b", 80, json!({}));
     let all = [first.clone(), second.clone()];
     assert!(planned_addresses(&first, &all).is_ok());
     assert!(
