@@ -72,6 +72,13 @@ impl NetworkConfig {
         self.stacks.map(|stack| IpStack { dns: self.node_link_address(stack), ..stack })
     }
 
+    /// Returns the source of the host's connections to Services in a CNI network. Every plug-in lets pods
+    /// answer the node's address, but a host behind NAT does not have that address.
+    pub(super) fn cni_source(&self, stack: IpStack, is_local: &dyn Fn(IpAddr) -> bool) -> IpAddr {
+        let node_ip = self.node_ip(stack.family()).filter(|&ip| is_local(ip) && !ip.is_loopback());
+        node_ip.unwrap_or(self.node_link_address(stack))
+    }
+
     pub(super) fn node_ip(&self, family: Family) -> Option<IpAddr> {
         self.node_ips?.get(family)
     }

@@ -37,6 +37,10 @@
 //! to nftables in one transaction and to DNS as a new snapshot. Kernel state outlives the process: at
 //! startup it is read back and only the difference is applied.
 //!
+//! `upkeep` and [`peers`] restore the sysctls, links and routes that other programs change.
+//!
+//! `fitness` probes the pod network, and the proxy leaves out the endpoints that this node cannot reach.
+//!
 //! # Host resources
 //!
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
@@ -52,6 +56,7 @@ mod conntrack;
 pub mod dns;
 mod external_address;
 pub(crate) mod firewall;
+mod fitness;
 pub(crate) mod floating;
 mod host_files;
 pub(crate) mod modules;
@@ -60,6 +65,7 @@ pub mod netlink;
 pub mod nft;
 mod node_summary;
 pub mod options;
+mod packet_address;
 pub mod peers;
 pub mod podnet;
 pub(crate) mod policy;
@@ -67,6 +73,7 @@ pub mod proxy;
 mod rehearsal;
 mod service_cidrs;
 pub mod service_sync;
+mod upkeep;
 
 pub use crate::stdx::cidr;
 pub use compat::{Config, NodeSettings, preflight};
@@ -96,11 +103,12 @@ use nft::NFTABLES_GROUP;
 use options::PodNetworkBackend;
 use podnet::docker_user::ForwardRules;
 use podnet::links::Links;
+use podnet::repairs::Repairs;
 use podnet::{PodSubnets, docker_user, forwarding, host, ipv6};
 use proxy::health::HealthChecks;
 use proxy::status::ProxyStatus;
 use proxy::{Proxy, ipvs};
-use service_cidrs::RouteSource;
+use service_cidrs::{RouteSource, RoutedRanges};
 use service_sync::{DirtyServices, ServiceSync};
 
 /// A handle to this node's running network components.
@@ -132,6 +140,8 @@ impl Network {
         let KernelState { pods, proxy, route_sources } =
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
+        let repairs = Repairs::start(&config, tasks, clock.clone());
+        fitness::start(&config, &pods, repairs.clone(), subnet_tx.subscribe(), informers, tasks);
         rehearsal::start(&config, informers, tasks).await?;
 
         let families = config.stacks.families();
@@ -153,7 +163,6 @@ impl Network {
 
         let port = proxy.port()?;
         notifications.ignore_port(port);
-        let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let proxy = Arc::new(Mutex::new(proxy));
         let dns = config.has_dns.then(|| dns::start(&config, resolvers, informers, tasks, clock));
 
@@ -173,26 +182,9 @@ impl Network {
         let dirty = sync.dirty_services();
         let ready = sync.ready();
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
-        tasks.spawn("nftables monitor", RESTART, move |stop| {
-            let notifications = notifications.clone();
-            restore_rules_on_change(
-                notifications,
-                port,
-                families,
-                proxy.clone(),
-                dirty.clone(),
-                stop,
-            )
-        });
+        monitor_rules(notifications, port, families, proxy, dirty, tasks);
 
-        for (stack, source) in config.stacks.iter().zip(route_sources) {
-            service_cidrs::start(stack, source, informers, tasks);
-        }
-        if cni.is_none() {
-            let settings = peers::RouteSettings::of(&config);
-            peers::start_route_sync(settings, config.client, informers, subnet_tx, tasks)?;
-        }
-
+        start_routes(config, &pods, route_sources, subnet_tx, repairs, informers, tasks)?;
         Ok(Self { pods, cni, ready })
     }
 
@@ -217,6 +209,36 @@ impl Network {
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Starts the tasks that route added ServiceCIDRs and other nodes, and that repair the host.
+fn start_routes(
+    config: NetworkConfig,
+    pods: &podnet::Network,
+    sources: Vec<RouteSource>,
+    subnets: watch::Sender<Option<PodSubnets>>,
+    repairs: Repairs,
+    informers: &Informers,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
+    let added_ranges = RoutedRanges::default();
+    for (stack, source) in config.stacks.iter().zip(sources) {
+        service_cidrs::start(stack, source, added_ranges.clone(), informers, tasks);
+    }
+
+    let desired = upkeep::DesiredHost {
+        config: config.clone(),
+        subnets: subnets.subscribe(),
+        added_ranges,
+        pods: pods.attached.clone(),
+    };
+    upkeep::start(desired, repairs.clone(), tasks)?;
+    if config.uses_cni() {
+        return Ok(());
+    }
+
+    let settings = peers::RouteSettings::of(&config);
+    peers::start_route_sync(settings, config.client, informers, subnets, Some(repairs), tasks)
 }
 
 fn serve_proxy_status(
@@ -283,6 +305,21 @@ fn prepare_host(
         sources.push(RouteSource::Gateway(subnet_rx.clone()));
     }
     Ok(sources)
+}
+
+fn monitor_rules(
+    notifications: Notifications,
+    port: u32,
+    families: DualStack<Family>,
+    proxy: Arc<Mutex<Proxy>>,
+    dirty: Arc<DirtyServices>,
+    tasks: &Tasks,
+) {
+    let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
+    tasks.spawn("nftables monitor", RESTART, move |stop| {
+        let notifications = notifications.clone();
+        restore_rules_on_change(notifications, port, families, proxy.clone(), dirty.clone(), stop)
+    });
 }
 
 /// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated

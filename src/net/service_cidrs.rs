@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::config::IpStack;
@@ -20,6 +21,9 @@ use crate::reconcile::{Informer, Informers};
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{Family, HasFamily, IpCidr};
 use crate::stdx::tasks::{RESTART, Tasks};
+
+/// The added ranges of both families that have a route. It is locked while those routes change.
+pub(super) type RoutedRanges = Arc<Mutex<BTreeSet<IpCidr>>>;
 
 /// The source address of the host's connections to Services.
 #[derive(Clone)]
@@ -53,11 +57,18 @@ struct RangeSync {
     cidrs: Informer<ServiceCIDR>,
     nodes: Informer<Node>,
     source: RouteSource,
+    routed: RoutedRanges,
 }
 
 /// Starts the task that maintains the routes of one family.
-pub(super) fn start(ranges: IpStack, source: RouteSource, informers: &Informers, tasks: &Tasks) {
-    let sync = RangeSync { ranges, cidrs: informers.of(), nodes: informers.of(), source };
+pub(super) fn start(
+    ranges: IpStack,
+    source: RouteSource,
+    routed: RoutedRanges,
+    informers: &Informers,
+    tasks: &Tasks,
+) {
+    let sync = RangeSync { ranges, cidrs: informers.of(), nodes: informers.of(), source, routed };
     tasks.spawn_loop(format!("{} ServiceCIDR routes", ranges.family()), RESTART, move || {
         sync.clone().run()
     });
@@ -88,7 +99,9 @@ impl RangeSync {
                     nodes.iter().filter_map(|it| IpPeer::of(it, ranges.cluster).address);
                 let in_use = addresses.map(IpCidr::host).collect();
 
-                spawn_blocking(move || sync_routes(ranges, source, added, in_use)).await??;
+                let routed = self.routed.clone();
+                spawn_blocking(move || sync_routes(ranges, source, added, in_use, &routed))
+                    .await??;
                 applied = wanted;
             }
 
@@ -120,6 +133,7 @@ fn sync_routes(
     source: IpAddr,
     mut added: BTreeSet<IpCidr>,
     mut in_use: Vec<IpCidr>,
+    routed: &RoutedRanges,
 ) -> anyhow::Result<()> {
     let mut links = Links::open()?;
     let link = links.ensure_node_link()?;
@@ -145,8 +159,11 @@ fn sync_routes(
         conflict.is_none()
     });
 
+    let mut routed = routed.lock();
+    routed.retain(|range| range.family() != ranges.family());
     for range in &added {
         links.add_ip_route(*range, link, None, Some(source))?;
+        routed.insert(*range);
     }
 
     let is_stale = |route: &&IpRoute| {

@@ -56,10 +56,8 @@ fn prepare_family(
     }
     links.set_ip_addresses(node_link, family, &[config.node_link_address(stack)])?;
 
-    // Every plug-in lets pods answer the node's address. A host behind NAT does not have that address.
-    let mut assigned = links.ip_addresses(family)?.into_iter().map(|assigned| assigned.address);
-    let node_ip = assigned.find(|&it| config.node_ip(family) == Some(it) && !it.is_loopback());
-    let source = node_ip.unwrap_or(config.node_link_address(stack));
+    let assigned = links.ip_addresses(family)?;
+    let source = config.cni_source(stack, &|ip| assigned.iter().any(|it| it.address == ip));
 
     links.add_ip_route(stack.service, node_link, None, Some(source))?;
     Ok(source)
@@ -99,6 +97,7 @@ pub(crate) async fn detach_all(directory: &Path) -> anyhow::Result<()> {
         }
 
         let deleted = attachment.chain.delete(&attachment.call()).await;
+        attachment.unpin().await?;
         if deleted.is_ok() {
             attachment.remove_file(directory).await?;
         }

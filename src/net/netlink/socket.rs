@@ -277,27 +277,48 @@ impl Socket {
     }
 }
 
-/// An async subscription to one netfilter multicast group.
+/// An async subscription to multicast groups.
 pub struct Notifications {
     inner: TokioSocket,
     buffer: Vec<u8>,
 }
 
 impl Notifications {
-    /// Joins the multicast group. Must be called within a tokio runtime.
+    /// Joins a multicast group of netfilter. Must be called within a tokio runtime.
     pub fn listen(group: u32) -> Result<Self> {
-        let mut inner = TokioSocket::new(protocols::NETLINK_NETFILTER)?;
+        Self::join(protocols::NETLINK_NETFILTER, &[group])
+    }
+
+    /// Like [`Self::listen`], for groups of rtnetlink.
+    pub(crate) fn listen_to_routing(groups: &[u32]) -> Result<Self> {
+        Self::join(protocols::NETLINK_ROUTE, groups)
+    }
+
+    fn join(protocol: isize, groups: &[u32]) -> Result<Self> {
+        let mut inner = TokioSocket::new(protocol)?;
         inner.socket_mut().bind_auto()?;
         prepare(inner.socket_mut())?;
-        inner.socket_mut().add_membership(group)?;
+
+        for &group in groups {
+            inner.socket_mut().add_membership(group)?;
+        }
         Ok(Self { inner, buffer: Vec::with_capacity(RECEIVE_BYTES) })
     }
 
     /// Makes the kernel discard the notifications that the socket with this port ID causes. Those of a
     /// large transaction would overflow the queue, and the listener would have to read all rules again.
     pub(crate) fn ignore_port(&self, port: u32) {
-        let program = port_filter(port);
-        if let Err(error) = SockRef::from(self.inner.socket_ref()).attach_filter(&program) {
+        self.set_filter(&port_filter(port));
+    }
+
+    /// Makes the kernel discard the notifications of one type. Replaces any other filter.
+    pub(crate) fn ignore_kind(&self, kind: u16) {
+        const KIND_OFFSET: u32 = 4;
+        self.set_filter(&header_filter(libc::BPF_H, KIND_OFFSET, kind.to_be().into()));
+    }
+
+    fn set_filter(&self, program: &[SockFilter]) {
+        if let Err(error) = SockRef::from(self.inner.socket_ref()).attach_filter(program) {
             tracing::debug!(%error, "failed to filter netlink notifications");
         }
     }
@@ -324,15 +345,20 @@ impl Notifications {
 
 /// Returns a socket filter that drops the messages with this port ID.
 fn port_filter(port: u32) -> [SockFilter; 4] {
-    const LOAD_WORD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
-    const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
-    const KEEP_BYTES: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
     const PORT_OFFSET: u32 = 12;
 
-    // All messages of a datagram are from one transaction. BPF loads words as big-endian.
+    // All messages of a datagram are from one transaction.
+    header_filter(libc::BPF_W, PORT_OFFSET, port.to_be())
+}
+
+/// Returns a filter that drops the datagrams with `value` in a field, which BPF loads as big-endian.
+fn header_filter(width: u32, offset: u32, value: u32) -> [SockFilter; 4] {
+    const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+    const KEEP_BYTES: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+
     [
-        SockFilter::new(LOAD_WORD, 0, 0, PORT_OFFSET),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 1, port.to_be()),
+        SockFilter::new((libc::BPF_LD | width | libc::BPF_ABS) as u16, 0, 0, offset),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, value),
         SockFilter::new(KEEP_BYTES, 0, 0, 0),
         SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX),
     ]

@@ -73,7 +73,14 @@ pub fn start(
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let (sender, mut receiver) = watch::channel(None);
-    start_route_sync(settings.into_route_settings(), informers.client(), informers, sender, tasks)?;
+    start_route_sync(
+        settings.into_route_settings(),
+        informers.client(),
+        informers,
+        sender,
+        None,
+        tasks,
+    )?;
 
     let stop = tasks.stop_token();
     tasks.spawn_once("pod subnet", async move {

@@ -27,12 +27,20 @@ pub(super) struct Synced {
     pub(super) key: Option<PublicKey>,
     /// `None` if `routes` is an error.
     pub(super) programmed: Option<Programmed>,
+    /// Whether a link, address, route or neighbour had to be changed.
+    pub(super) has_written: bool,
 }
 
 impl Synced {
     fn new(host: &LocalHost, result: anyhow::Result<Programmed>, key: Option<PublicKey>) -> Self {
         let programmed = result.as_ref().ok().copied();
-        Self { subnets: host.subnets, routes: result.map(drop), key, programmed }
+        Self {
+            subnets: host.subnets,
+            routes: result.map(drop),
+            key,
+            programmed,
+            has_written: false,
+        }
     }
 }
 
@@ -44,6 +52,11 @@ pub(super) struct Programmed {
 }
 
 impl Programmed {
+    /// Returns the index of the tunnel, or 0.
+    pub(super) fn tunnel(&self) -> u32 {
+        self.router.tunnel
+    }
+
     /// Applies the changes of single nodes without reading the kernel's tables. Returns `None` if a full
     /// sync must follow.
     pub(super) fn update(
@@ -156,13 +169,14 @@ pub(super) fn sync_peers(
     let desired = Entries::of(backend, &host, others);
     desired.warn_about_unreachable();
 
-    if backend == PodNetworkBackend::Wireguard {
+    let synced = if backend == PodNetworkBackend::Wireguard {
         links.remove_link(TUNNEL_LINK)?;
-        return sync_wireguard(&mut links, &host, &desired);
-    }
-
-    links.remove_link(WIREGUARD_LINK)?;
-    Ok(Synced::new(&host, sync_unencrypted(&mut links, &host, &desired), None))
+        sync_wireguard(&mut links, &host, &desired)?
+    } else {
+        links.remove_link(WIREGUARD_LINK)?;
+        Synced::new(&host, sync_unencrypted(&mut links, &host, &desired), None)
+    };
+    Ok(Synced { has_written: links.has_written(), ..synced })
 }
 
 fn sync_wireguard(
@@ -263,7 +277,7 @@ impl Router {
     fn apply(&self, links: &mut Links, desired: &Routing) -> anyhow::Result<()> {
         let steps = plan::changes(&self.read_routing_state(links)?, desired);
         if !steps.is_empty() {
-            tracing::info!(
+            tracing::debug!(
                 routes = desired.routes.len(),
                 changes = steps.len(),
                 "updating node routes"

@@ -16,15 +16,15 @@ mod wireguard;
 
 pub use compat::{PodNetworkMode, Settings, start};
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
-use netlink_packet_core::NetlinkPayload;
 use parking_lot::Mutex;
-use rtnetlink::MulticastGroup;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -32,9 +32,9 @@ use tokio_util::sync::CancellationToken;
 use super::config::{IpStack, NetworkConfig};
 use super::options::PodNetworkBackend;
 use super::podnet::PodSubnets;
-use super::podnet::connection::{NotificationStream, listen};
-use super::podnet::links::concerns_peers;
-use super::podnet::routes::deleted_route;
+use super::podnet::changes::{self, HostChange};
+use super::podnet::links::{NODE_LINK, is_pod_link_name};
+use super::podnet::repairs::{REPAIR_PAUSE, Repairs, Restored};
 use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::reconcile::Object as _;
 use crate::reconcile::informer::{
@@ -42,7 +42,7 @@ use crate::reconcile::informer::{
 };
 use crate::stdx::backoff::Backoff;
 use crate::stdx::blocking::spawn_blocking;
-use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
+use crate::stdx::ip::{DualStack, HasFamily, IpCidr};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -84,6 +84,8 @@ impl RouteSettings {
 #[derive(Default)]
 struct Pending {
     others: Mutex<RemoteNodes>,
+    /// Whether a Node has changed since the last sync began.
+    has_node_changes: AtomicBool,
     wake: Notify,
 }
 
@@ -102,6 +104,7 @@ impl Pending {
                 (internal_ips(node), pod_cidrs(node, settings.clusters()), PublicKey::of(node))
             };
             if event.old.map(inputs) != event.new.map(inputs) {
+                self.has_node_changes.store(true, Ordering::Relaxed);
                 self.request_full_sync();
             }
             return;
@@ -109,6 +112,7 @@ impl Pending {
 
         let remote = event.new.and_then(|node| RemoteNode::of(node, settings.clusters()));
         if self.others.lock().set(name, remote) {
+            self.has_node_changes.store(true, Ordering::Relaxed);
             self.wake.notify_one();
         }
     }
@@ -123,6 +127,11 @@ struct RouteSync {
     /// `None` unless the last sync succeeded.
     programmed: Mutex<Option<Programmed>>,
     subnet: watch::Sender<Option<PodSubnets>>,
+    /// The index of the tunnel after the last successful full sync, or 0.
+    tunnel: AtomicU32,
+    /// The node IPs that notifications have shown on the host.
+    present_ips: Mutex<BTreeSet<IpAddr>>,
+    repairs: Option<Repairs>,
     _subscription: Subscription,
 }
 
@@ -134,6 +143,7 @@ pub(super) fn start_route_sync(
     client: SharedClient,
     informers: &Informers,
     subnet: watch::Sender<Option<PodSubnets>>,
+    repairs: Option<Repairs>,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
@@ -143,14 +153,6 @@ pub(super) fn start_route_sync(
     let own_settings = settings.clone();
     let subscription = nodes.subscribe(move |event| on_node.record(event, &own_settings));
 
-    let mut groups = vec![MulticastGroup::Link];
-    groups.extend(settings.stacks.iter().map(|stack| match stack.family() {
-        Family::V4 => MulticastGroup::Ipv4Route,
-        Family::V6 => MulticastGroup::Ipv6Route,
-    }));
-    let notifications = listen(&groups, tasks)?;
-    tasks.spawn_once("link monitor", watch_links(notifications, pending.clone()));
-
     let peers = Arc::new(RouteSync {
         settings,
         client,
@@ -158,33 +160,59 @@ pub(super) fn start_route_sync(
         pending,
         programmed: Mutex::default(),
         subnet,
+        tunnel: AtomicU32::new(0),
+        present_ips: Mutex::default(),
+        repairs,
         _subscription: subscription,
     });
+
+    let watcher = peers.clone();
+    let on_change = move |change: HostChange<'_>| {
+        if watcher.is_affected_by(change) {
+            watcher.pending.request_full_sync();
+        }
+    };
+    changes::watch("link monitor", tasks, Arc::new(on_change))?;
+
     tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())
 }
 
-/// Triggers a sync when a netlink notification may affect the routes to other nodes.
-async fn watch_links(mut notifications: NotificationStream, pending: Arc<Pending>) {
-    while let Some((message, _)) = notifications.next().await {
-        let relevant = match &message.payload {
-            NetlinkPayload::InnerMessage(message) => {
-                // Our own removal of a former node's route needs no repair.
-                concerns_peers(message)
-                    && deleted_route(message).is_none_or(|to| pending.others.lock().has_range(to))
-            }
-            // Notifications were lost, so anything may have changed.
-            NetlinkPayload::Overrun(_) => true,
-            _ => false,
-        };
+impl RouteSync {
+    /// Our own removal of a former node's entries does not count, nor does anything about pods.
+    fn is_affected_by(&self, change: HostChange<'_>) -> bool {
+        let tunnel = self.tunnel.load(Ordering::Relaxed);
+        let others = &self.pending.others;
 
-        if relevant {
-            pending.request_full_sync();
+        match change {
+            HostChange::Link { name, .. } => !is_pod_link_name(name),
+            HostChange::Address { link, label, address, is_present } => {
+                // IPv4 routes go without a notification when their source or their subnet does.
+                link == tunnel || label == NODE_LINK || self.changes_node_ip(address, is_present)
+            }
+            HostChange::RouteRemoved { to, .. } | HostChange::RouteReplaced { to } => {
+                others.lock().has_range(to)
+            }
+            HostChange::NeighbourRemoved { link, address } => {
+                link == tunnel && others.lock().has_hop(address)
+            }
+            HostChange::Settings { link } => link == tunnel,
+            HostChange::Unknown => true,
         }
     }
-}
 
-impl RouteSync {
+    /// Returns whether a node IP has come or gone. Routers may renew one every few seconds.
+    fn changes_node_ip(&self, address: IpAddr, is_present: bool) -> bool {
+        let node = self.nodes.get("", &self.settings.node_name);
+        let node_ip = node.and_then(|node| internal_ips(&node)?.get(address.family()));
+
+        let mut present = self.present_ips.lock();
+        if !is_present {
+            present.remove(&address);
+        }
+        node_ip == Some(address) && (!is_present || present.insert(address))
+    }
+
     /// Runs the route sync loop until it is cancelled. The first sync waits for the Node informer cache,
     /// so that it does not delete valid routes left by the previous process.
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
@@ -231,9 +259,12 @@ impl RouteSync {
     /// Syncs the host's routes once. The inner result is an error if some nodes are unreachable.
     async fn sync_once(&self) -> anyhow::Result<anyhow::Result<()>> {
         let programmed = self.programmed.lock().take();
+        let has_node_changes = self.pending.has_node_changes.swap(false, Ordering::Relaxed);
+        let was_in_sync = programmed.is_some() && !has_node_changes;
+
         let changes = self.pending.others.lock().take_changes();
         let Some((programmed, changes)) = programmed.zip(changes) else {
-            return self.sync_all().await;
+            return self.sync_all(was_in_sync).await;
         };
 
         let backend = self.settings.backend;
@@ -243,12 +274,13 @@ impl RouteSync {
                 Ok(Ok(()))
             }
             // The full sync reports the error if it persists.
-            Ok(None) | Err(_) => self.sync_all().await,
+            Ok(None) | Err(_) => self.sync_all(false).await,
         }
     }
 
-    /// Compares the kernel's entries with those of all nodes, and repairs them.
-    async fn sync_all(&self) -> anyhow::Result<anyhow::Result<()>> {
+    /// Compares the kernel's entries with those of all nodes, and repairs them. If the host `was_in_sync`,
+    /// a difference is the work of another program.
+    async fn sync_all(&self, was_in_sync: bool) -> anyhow::Result<anyhow::Result<()>> {
         // First, so that a later change of this node's own addresses requests another full sync.
         let others = self.pending.others.lock().start_full_sync();
 
@@ -270,14 +302,31 @@ impl RouteSync {
         let synced = spawn_blocking(move || kernel::sync_peers(&settings, own, &others)).await??;
 
         let subnet = synced.subnets;
-        let before = self.subnet.send_replace(Some(subnet));
-        if before != Some(subnet) {
+        let is_new = self.subnet.send_if_modified(|known| known.replace(subnet) != Some(subnet));
+        if is_new {
             tracing::info!(pods = %subnet.ranges, mtu = subnet.mtu, "pod CIDR configured");
+        }
+
+        if let Some(programmed) = &synced.programmed {
+            self.tunnel.store(programmed.tunnel(), Ordering::Relaxed);
+        }
+        if was_in_sync && synced.has_written && !is_new {
+            self.report_repair().await;
         }
 
         let published = self.publish_key(&node, synced.key).await;
         *self.programmed.lock() = synced.programmed.filter(|_| published.is_ok());
         Ok(synced.routes.and(published.context("failed to publish the node's WireGuard key")))
+    }
+
+    async fn report_repair(&self) {
+        // The sync may already have included a Node's change.
+        if let Some(repairs) = &self.repairs
+            && !self.pending.has_node_changes.load(Ordering::Relaxed)
+        {
+            repairs.report(&Restored::from(["the routes to other nodes"]));
+            tokio::time::sleep(REPAIR_PAUSE).await;
+        }
     }
 
     /// Sets or removes the public key in this node's Node object, unless it is already correct.

@@ -47,7 +47,7 @@ impl IpPeer {
 }
 
 /// Returns a Node's first InternalIP of each family.
-pub(super) fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
+pub(in crate::net) fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let internal = addresses.iter().filter(|entry| entry.type_ == "InternalIP");
     let parsed = internal.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
@@ -55,7 +55,10 @@ pub(super) fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
 }
 
 /// Returns a Node's pod CIDRs in the order of `clusters`.
-pub(super) fn pod_cidrs(node: &Node, clusters: DualStack<IpCidr>) -> Option<DualStack<IpCidr>> {
+pub(in crate::net) fn pod_cidrs(
+    node: &Node,
+    clusters: DualStack<IpCidr>,
+) -> Option<DualStack<IpCidr>> {
     DualStack::first_of_each(clusters.iter().filter_map(|cluster| IpPeer::of(node, cluster).range))
 }
 
@@ -168,7 +171,7 @@ pub(crate) fn desired_routing(local: &LocalStack, peers: &[IpPeer]) -> (Routing,
 }
 
 /// Returns the next hop for `range` in a tunnel. It only selects a neighbour entry, and is in no packet.
-fn tunnel_neighbour(node: IpAddr, range: IpCidr) -> IpAddr {
+pub(super) fn tunnel_neighbour(node: IpAddr, range: IpCidr) -> IpAddr {
     match range.family() {
         Family::V4 if node.is_ipv4() => node,
         Family::V4 => range.base(),

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::plan::{IpPeer, internal_ips, pod_cidrs};
+use super::plan::{IpPeer, internal_ips, pod_cidrs, tunnel_neighbour};
 use super::wireguard::PublicKey;
 use crate::net::multiset::Multiset;
 use crate::stdx::ip::{DualStack, Family, IpCidr};
@@ -38,6 +38,14 @@ impl RemoteNode {
     pub(super) fn peer(&self, pods: Family, underlay: Family) -> IpPeer {
         IpPeer { address: self.addresses.get(underlay), range: self.ranges.get(pods) }
     }
+
+    /// Returns the next hops that the node may have in a tunnel, apart from its own addresses.
+    fn derived_hops(self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().flat_map(move |address| {
+            let hops = self.ranges.iter().map(move |range| tunnel_neighbour(address, range));
+            hops.filter(move |hop| *hop != address)
+        })
+    }
 }
 
 /// A change of one node that affects no other.
@@ -51,6 +59,7 @@ pub(super) struct NodeChange {
 pub(super) struct RemoteNodes {
     by_name: BTreeMap<String, RemoteNode>,
     addresses: Multiset<IpAddr>,
+    derived_hops: Multiset<IpAddr>,
     ranges: Multiset<IpCidr>,
     keys: Multiset<PublicKey>,
     /// `None` if a full sync is due.
@@ -98,11 +107,19 @@ impl RemoteNodes {
         self.ranges.contains(range)
     }
 
+    /// Returns whether a node may have a neighbour or FDB entry with this address.
+    pub(super) fn has_hop(&self, address: IpAddr) -> bool {
+        self.addresses.contains(address) || self.derived_hops.contains(address)
+    }
+
     fn insert(&mut self, name: &str, node: RemoteNode) {
         self.by_name.insert(name.to_owned(), node);
 
         for address in node.addresses.iter() {
             self.addresses.insert(address);
+        }
+        for hop in node.derived_hops() {
+            self.derived_hops.insert(hop);
         }
         for range in node.ranges.iter() {
             self.ranges.insert(range);
@@ -117,6 +134,9 @@ impl RemoteNodes {
 
         for address in node.addresses.iter() {
             self.addresses.remove(address);
+        }
+        for hop in node.derived_hops() {
+            self.derived_hops.remove(hop);
         }
         for range in node.ranges.iter() {
             self.ranges.remove(range);

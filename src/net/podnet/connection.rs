@@ -7,7 +7,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -33,6 +33,7 @@ pub struct Connection {
     handle: Handle,
     /// Set when the task that drives the netlink socket has exited, after which requests get no response.
     ended: Arc<AtomicBool>,
+    changes: AtomicUsize,
     runtime: Runtime,
 }
 
@@ -48,12 +49,17 @@ impl Connection {
         let ended = spawn_driver(driver)?;
         drop(entered);
 
-        Ok(Self { handle, ended, runtime })
+        Ok(Self { handle, ended, changes: AtomicUsize::new(0), runtime })
     }
 
     /// Returns the `rtnetlink` handle for building requests.
     pub fn handle(&self) -> &Handle {
         &self.handle
+    }
+
+    /// Returns how many requests of [`Self::run`] the kernel has accepted.
+    pub(super) fn changes(&self) -> usize {
+        self.changes.load(Ordering::Relaxed)
     }
 
     /// Sends a request and waits for its acknowledgement.
@@ -65,7 +71,10 @@ impl Connection {
         match self.runtime.block_on(request) {
             // `rtnetlink` reports success if the connection closes before a response arrives.
             Ok(()) if self.ended.load(Ordering::Acquire) => Err(connection_closed_error(operation)),
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                self.changes.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }
             Err(rtnetlink::Error::NetlinkError(error)) => Err(kernel_error(operation, &error)),
             Err(other) => Err(io::Error::other(format!("{operation}: {other}")).into()),
         }

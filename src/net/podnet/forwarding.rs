@@ -32,26 +32,29 @@ const ALWAYS: &str = "2";
 const NETWORK_KINDS: [&str; 9] =
     ["bond", "dsa", "ipoib", "ipvlan", "macvlan", "ppp", "team", "vlan", "wwan"];
 
-/// Turns on forwarding. Idempotent.
-pub(super) fn enable(links: &mut Links, family: Family) -> anyhow::Result<()> {
+/// Turns on forwarding. Returns whether it was off.
+pub(in crate::net) fn enable(links: &mut Links, family: Family) -> anyhow::Result<bool> {
     match family {
         Family::V4 => Ok(enable_ipv4()?),
         Family::V6 => enable_ipv6(links),
     }
 }
 
-fn enable_ipv4() -> io::Result<()> {
-    if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
+fn enable_ipv4() -> io::Result<bool> {
+    let is_off = fs::read_to_string(IP_FORWARD)?.trim() == "0";
+    if is_off {
         fs::write(IP_FORWARD, "1")?;
-        tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
     }
-    Ok(())
+    Ok(is_off)
 }
 
-fn enable_ipv6(links: &mut Links) -> anyhow::Result<()> {
+fn enable_ipv6(links: &mut Links) -> anyhow::Result<bool> {
     ipv6::require_support()?;
     if !ipv6::has_setting("all", "forwarding", "0") {
-        return Ok(());
+        if ipv6::has_setting("all", ACCEPT_RA, ALWAYS) {
+            keep_accepting_advertisements(links)?;
+        }
+        return Ok(false);
     }
 
     // The kernel does not use this setting of `all`. It tells later processes who turned forwarding on.
@@ -59,8 +62,7 @@ fn enable_ipv6(links: &mut Links) -> anyhow::Result<()> {
     keep_accepting_advertisements(links)?;
 
     ipv6::set("all", "forwarding", "1")?;
-    tracing::info!("enabled IPv6 forwarding (net.ipv6.conf.all.forwarding)");
-    Ok(())
+    Ok(true)
 }
 
 /// Starts the task that lets new links accept advertisements, unless the host was a router already.

@@ -46,7 +46,14 @@ pub(in crate::net) fn prepare_stack(links: &mut Links, stack: IpStack) -> anyhow
 
 /// Enables forwarding, and makes `clusterd0` ready for addresses of `family`. Returns its index.
 pub(in crate::net) fn prepare_node_link(links: &mut Links, family: Family) -> anyhow::Result<u32> {
-    forwarding::enable(links, family)?;
+    if forwarding::enable(links, family)? {
+        tracing::info!("enabled {family} forwarding");
+    }
+    start_node_link(links, family)
+}
+
+/// Like [`prepare_node_link`], but leaves forwarding alone.
+pub(in crate::net) fn start_node_link(links: &mut Links, family: Family) -> anyhow::Result<u32> {
     let index = links.ensure_node_link()?;
 
     if family == Family::V6 {

@@ -57,6 +57,13 @@ pub(super) fn enable_without_autoconfiguration(link: &str) -> io::Result<()> {
     enable(link)
 }
 
+/// Returns whether the settings of [`enable_without_autoconfiguration`] hold. It leaves out `addr_gen_mode`,
+/// which the kernel changes on all links when a `stable_secret` is set.
+pub(in crate::net) fn is_without_autoconfiguration(link: &str) -> bool {
+    let settings = ["accept_ra", "accept_redirects", "disable_ipv6"];
+    settings.iter().all(|setting| has_setting(link, setting, "0"))
+}
+
 /// Turns IPv6 off, as on the host's end of an IPv4 pod's link. Otherwise that pod could reach the host at
 /// its link-local address, which no policy filters.
 pub(in crate::net) fn disable_ipv6(link: &str) {

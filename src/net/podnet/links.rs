@@ -18,6 +18,7 @@ use netlink_packet_route::link::{
 use netlink_packet_route::route::RouteAttribute;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, MulticastGroup};
 
+use crate::net::host_files::read_or_empty;
 use crate::net::netlink::Result;
 use crate::stdx::ip::{DualStack, Family, to_number};
 
@@ -41,25 +42,34 @@ pub const ROUTE_PROTOCOL: u8 = 201;
 /// The attribute that holds a link's IPv4 settings.
 const IFLA_INET_CONF: u16 = 1;
 
-/// Settings of a host-side link, by `IPV4_DEVCONF_` index. Redirects are off so that hairpin traffic
+/// A sysctl in `net.ipv4.conf.LINK`.
+struct Ipv4Setting {
+    name: &'static str,
+    /// Its `IPV4_DEVCONF_` number.
+    index: u16,
+    value: u32,
+}
+
+/// Settings of a host-side link. Redirects are off so that hairpin traffic
 /// through a Service does not trigger them. `route_localnet` makes node ports work on 127.0.0.1; an
 /// nftables rule drops packets from pods to loopback addresses.
-const POD_LINK_SETTINGS: [(u16, u32); 6] = [
-    (1, 1),  // forwarding
-    (4, 0),  // accept_redirects
-    (6, 0),  // send_redirects
-    (3, 0),  // proxy_arp: only answer ARP for the gateway address
-    (9, 0),  // accept_source_route
-    (26, 1), // route_localnet
+const POD_LINK_SETTINGS: [Ipv4Setting; 6] = [
+    Ipv4Setting { name: "forwarding", index: 1, value: 1 },
+    Ipv4Setting { name: "accept_redirects", index: 4, value: 0 },
+    Ipv4Setting { name: "send_redirects", index: 6, value: 0 },
+    // Only answer ARP for the gateway address.
+    Ipv4Setting { name: "proxy_arp", index: 3, value: 0 },
+    Ipv4Setting { name: "accept_source_route", index: 9, value: 0 },
+    Ipv4Setting { name: "route_localnet", index: 26, value: 1 },
 ];
 
 /// The IPv4 settings of a link that carries only IPv6, for which no rule filters IPv4. On a link without an
 /// address, `rp_filter` drops packets from every source.
-const IPV6_ONLY_LINK_SETTINGS: [(u16, u32); 4] = [
-    (1, 0),  // forwarding
-    (4, 0),  // accept_redirects
-    (8, 2),  // rp_filter
-    (26, 0), // route_localnet
+const IPV6_ONLY_LINK_SETTINGS: [Ipv4Setting; 4] = [
+    Ipv4Setting { name: "forwarding", index: 1, value: 0 },
+    Ipv4Setting { name: "accept_redirects", index: 4, value: 0 },
+    Ipv4Setting { name: "rp_filter", index: 8, value: 2 },
+    Ipv4Setting { name: "route_localnet", index: 26, value: 0 },
 ];
 
 /// A network interface.
@@ -91,6 +101,11 @@ impl Links {
     /// Opens a socket in this thread's network namespace.
     pub fn open() -> Result<Self> {
         Ok(Self { kernel: Connection::open()? })
+    }
+
+    /// Returns whether this client has changed anything.
+    pub(in crate::net) fn has_written(&self) -> bool {
+        self.kernel.changes() > 0
     }
 
     /// Lists all links.
@@ -191,6 +206,17 @@ impl Links {
         let request = self.kernel.handle().link().del_with_message(link).execute();
         let result = self.kernel.run(&format!("remove link {name}"), request);
         ignore_errno(result, &[libc::ENODEV])
+    }
+
+    /// Sets a link's MAC if it differs.
+    pub(super) fn set_mac(&mut self, link: &Link, mac: [u8; 6]) -> Result<()> {
+        if link.mac == mac {
+            return Ok(());
+        }
+
+        let change = LinkUnspec::new_with_index(link.index).address(mac.to_vec()).build();
+        let request = self.kernel.handle().link().change(change).execute();
+        self.kernel.run(&format!("set the MAC of {}", link.name), request)
     }
 
     /// Sets a link's MTU if it differs.
@@ -311,17 +337,28 @@ pub(super) fn host_end_mac(address: IpAddr) -> [u8; 6] {
     [0x0e, 0x58, a, b, c, d]
 }
 
+fn ipv4_settings(families: DualStack<Family>) -> &'static [Ipv4Setting] {
+    match families.get(Family::V4) {
+        Some(_) => &POD_LINK_SETTINGS,
+        None => &IPV6_ONLY_LINK_SETTINGS,
+    }
+}
+
+/// Returns whether each IPv4 setting of a link that carries `families` is on or off as it should be. Either
+/// mode of `rp_filter` will do, because udev gives each new link that of the distribution.
+pub(super) fn has_ipv4_settings(link: &str, families: DualStack<Family>) -> bool {
+    ipv4_settings(families).iter().all(|setting| {
+        let actual = read_or_empty(format!("/proc/sys/net/ipv4/conf/{link}/{}", setting.name));
+        (actual.trim() == "0") == (setting.value == 0)
+    })
+}
+
 /// Encodes the settings of a link that carries `families` as raw netlink attributes, because the netlink
 /// crate's typed attribute omits settings that are 0.
 pub(super) fn encode_ipv4_settings(families: DualStack<Family>) -> LinkAttribute {
-    let values = match families.get(Family::V4) {
-        Some(_) => POD_LINK_SETTINGS.as_slice(),
-        None => IPV6_ONLY_LINK_SETTINGS.as_slice(),
-    };
-
-    let settings: Vec<_> = values
+    let settings: Vec<_> = ipv4_settings(families)
         .iter()
-        .map(|(setting, value)| DefaultNla::new(*setting, value.to_ne_bytes().to_vec()))
+        .map(|setting| DefaultNla::new(setting.index, setting.value.to_ne_bytes().to_vec()))
         .collect();
     let mut bytes = vec![0; settings.as_slice().buffer_len()];
     settings.as_slice().emit(&mut bytes);

@@ -3,15 +3,20 @@
 //! Every step is idempotent. The kubelet calls `attach` again after a restart, and an interrupted attach
 //! is repaired by repeating it. All state is in the kernel and in the IPAM lease files.
 
+pub(super) mod attached;
+pub(crate) mod changes;
 mod compat;
 pub mod connection;
 pub mod docker_user;
 pub(super) mod forwarding;
+pub(super) mod hairpin;
 pub(super) mod hooks;
 pub mod host;
 pub mod ipam;
 pub(super) mod ipv6;
 pub mod links;
+pub(super) mod observed;
+pub(super) mod repairs;
 pub(super) mod routes;
 pub mod tunnel;
 mod veth;
@@ -38,6 +43,7 @@ use crate::client::node::{IpPortMapping, PodAddresses, PodNetwork, PodRef, PortM
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
+use attached::{AttachedPod, AttachedPods};
 use hooks::{PolicyHooks, ResolverHooks};
 use ipam::{Allocator, PodLease, recorded_addresses};
 use links::{Links, is_pod_link_name, naming_address, pod_link_name};
@@ -88,6 +94,7 @@ pub struct Network {
     subnet: Arc<dyn SubnetSource>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
+    pub(super) attached: Arc<AttachedPods>,
     pub(super) policies: Option<Arc<dyn PolicyHooks>>,
     pub(super) resolvers: Option<Arc<dyn ResolverHooks>>,
     pub(super) is_confined: bool,
@@ -124,6 +131,7 @@ impl Network {
             ipam,
             subnet,
             ports_changed: Arc::default(),
+            attached: Arc::default(),
             policies: None,
             resolvers: None,
             is_confined: false,
@@ -136,6 +144,7 @@ impl Network {
             ipam: Arc::new(Mutex::new(Allocator::external(BTreeMap::new()))),
             subnet: Arc::new(watch::channel(None::<PodSubnets>).1),
             ports_changed: Arc::default(),
+            attached: Arc::default(),
             policies: None,
             resolvers: None,
             is_confined: false,
@@ -208,18 +217,29 @@ impl Network {
             }
         }
 
+        self.attached.forget(&pod.uid);
         let lease = PodLease::new(pod, inode, ports);
         let addresses = self.reuse_or_allocate_addresses(&mut links, subnets.ranges, &lease)?;
         let pair = VethPair { addresses, subnets, netns: &netns };
         let result = self
             .ensure_pod_veth_pair(&mut links, pod, &pair)
             .and_then(|()| pair.configure(&mut links, &lease));
-        if let Err(error) = result {
-            // Remove the partly configured link, but keep the addresses for the pod's next attempt.
-            links.remove_link(&pair.name())?;
-            return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
-        }
+        let link = match result {
+            Ok(link) => link,
+            Err(error) => {
+                // Remove the partly configured link, but keep the addresses for the pod's next attempt.
+                links.remove_link(&pair.name())?;
+                return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
+            }
+        };
 
+        self.attached.insert(AttachedPod {
+            link,
+            lease,
+            netns: path.to_owned(),
+            addresses,
+            subnets,
+        });
         self.attach_resolver(pod, addresses, netns);
         if !ports.is_empty() {
             self.ports_changed.notify_one();
@@ -306,6 +326,7 @@ impl Network {
             self.ipam.lock().of(uid).map(|(addresses, lease)| (addresses, lease.ports.len()));
         let Some((addresses, ports)) = existing else { return Ok(()) };
 
+        self.attached.forget(uid);
         self.release(&mut Links::open()?, addresses)?;
 
         if let Some(policies) = &self.policies {

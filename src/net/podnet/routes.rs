@@ -166,7 +166,7 @@ impl Links {
     }
 
     /// Adds a low-priority `unreachable` route for `range`.
-    pub(super) fn make_unreachable(&mut self, range: IpCidr) -> Result<()> {
+    pub(in crate::net) fn make_unreachable(&mut self, range: IpCidr) -> Result<()> {
         let route = IpRoute {
             kind: RouteType::Unreachable,
             metric: UNREACHABLE_METRIC,
@@ -208,12 +208,6 @@ pub(super) fn address_family(family: Family) -> AddressFamily {
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,
     }
-}
-
-/// Returns the destination of the route whose deletion a notification reports.
-pub(in crate::net) fn deleted_route(message: &RouteNetlinkMessage) -> Option<IpCidr> {
-    let RouteNetlinkMessage::DelRoute(entry) = message else { return None };
-    destination(entry)
 }
 
 /// Returns `None` for a default route.

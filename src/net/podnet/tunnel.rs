@@ -18,7 +18,7 @@ use crate::stdx::ip::{DualStack, Family, HasFamily, from_octets};
 use crate::stdx::limits::TUNNEL_PORT;
 
 use super::ipv6;
-use super::links::{Link, Links, encode_ipv4_settings, ignore_errno};
+use super::links::{Link, Links, encode_ipv4_settings, has_ipv4_settings, ignore_errno};
 use super::routes::address_family;
 
 pub use super::compat::tunnel_mac;
@@ -34,6 +34,14 @@ pub const VXLAN_OVERHEAD_BYTES: u32 = 50;
 
 /// An Ethernet MAC address.
 pub type Mac = [u8; 6];
+
+/// A permanent neighbour or FDB entry.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Neighbour {
+    pub(super) link: u32,
+    pub(super) address: IpAddr,
+    pub(super) mac: Mac,
+}
 
 /// Returns the locally administered MAC of a node's VXLAN link, derived from the node IP. Its first byte
 /// tells the family.
@@ -74,12 +82,7 @@ impl Links {
             }
         };
 
-        if link.mac != mac {
-            let change = LinkUnspec::new_with_index(link.index).address(mac.to_vec()).build();
-            let request = self.kernel.handle().link().change(change).execute();
-            self.kernel.run(&format!("configure {TUNNEL_LINK}"), request)?;
-        }
-
+        self.set_mac(&link, mac)?;
         self.start_tunnel(&link, mtu, addresses)?;
         Ok(link.index)
     }
@@ -106,9 +109,7 @@ impl Links {
         }
 
         // A needless change would be notified, and so cause the next sync.
-        let gains_ipv4 = addresses.get(Family::V4).is_some()
-            && self.ip_addresses(Family::V4)?.iter().all(|assigned| assigned.link != link.index);
-        if !link.up || gains_ipv4 {
+        if !link.up || !has_ipv4_settings(&link.name, addresses.families()) {
             let settings = encode_ipv4_settings(addresses.families());
             let change = LinkUnspec::new_with_index(link.index).append_extra_attribute(settings);
             let request = self.kernel.handle().link().change(change.up().build()).execute();
@@ -127,7 +128,13 @@ impl Links {
         link: u32,
         family: Family,
     ) -> Result<Vec<(IpAddr, Mac)>> {
-        self.neighbour_entries(link, address_family(family))
+        let found = self.all_ip_neighbours(family)?.into_iter().filter(|entry| entry.link == link);
+        Ok(found.map(|entry| (entry.address, entry.mac)).collect())
+    }
+
+    /// Lists the permanent neighbour entries of all links.
+    pub(super) fn all_ip_neighbours(&mut self, family: Family) -> Result<Vec<Neighbour>> {
+        self.neighbour_entries(address_family(family))
     }
 
     /// Adds or replaces a permanent neighbour entry.
@@ -144,20 +151,17 @@ impl Links {
 
     /// Lists the permanent FDB entries of a link, as a map from MAC to remote node IP.
     pub(in crate::net) fn vxlan_remotes(&mut self, link: u32) -> Result<BTreeMap<Mac, IpAddr>> {
-        let found = self.neighbour_entries(link, AddressFamily::Bridge)?;
-        Ok(found.into_iter().map(|(address, mac)| (mac, address)).collect())
+        let all = self.neighbour_entries(AddressFamily::Bridge)?;
+        let found = all.into_iter().filter(|entry| entry.link == link);
+        Ok(found.map(|entry| (entry.mac, entry.address)).collect())
     }
 
-    fn neighbour_entries(
-        &mut self,
-        link: u32,
-        family: AddressFamily,
-    ) -> Result<Vec<(IpAddr, Mac)>> {
+    fn neighbour_entries(&mut self, family: AddressFamily) -> Result<Vec<Neighbour>> {
         let mut request = NeighbourMessage::default();
         request.header.family = family;
         let request = RouteNetlinkMessage::GetNeighbour(request);
         let found = self.kernel.dump("list neighbours", &request)?;
-        Ok(found.iter().filter_map(|entry| parse_permanent_entry(entry, link)).collect())
+        Ok(found.iter().filter_map(parse_permanent_entry).collect())
     }
 
     /// Deletes a neighbour entry. Succeeds if it does not exist.
@@ -197,10 +201,10 @@ impl Links {
     }
 }
 
-fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(IpAddr, Mac)> {
+fn parse_permanent_entry(entry: &RouteNetlinkMessage) -> Option<Neighbour> {
     let RouteNetlinkMessage::NewNeighbour(entry) = entry else { return None };
     let header = &entry.header;
-    if header.ifindex != link || header.state != NeighbourState::Permanent {
+    if header.state != NeighbourState::Permanent {
         return None;
     }
 
@@ -223,7 +227,7 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(IpAd
         }
     }
 
-    Some((address?, mac?))
+    Some(Neighbour { link: header.ifindex, address: address?, mac: mac? })
 }
 
 // Former names, kept for compatibility.

@@ -1,4 +1,4 @@
-//! Creates a pod's veth pair and configures both of its ends.
+//! Creates a pod's veth pair, configures both of its ends, and repairs it.
 
 use std::fs::File;
 use std::io;
@@ -11,8 +11,11 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::ipam::PodLease;
 use super::links::{
-    LinkMonitor, Links, POD_INTERFACE, host_end_mac, naming_address, pod_end_mac, pod_link_name,
+    Link, LinkMonitor, Links, POD_INTERFACE, has_ipv4_settings, host_end_mac, naming_address,
+    pod_end_mac, pod_link_name,
 };
+use super::observed::Observed;
+use super::repairs::Restored;
 use super::{PodSubnets, ipv6};
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
@@ -40,18 +43,38 @@ impl VethPair<'_> {
         )?)
     }
 
-    /// Configures both ends, and waits until they carry packets.
-    pub(super) fn configure(&self, links: &mut Links, lease: &PodLease) -> anyhow::Result<()> {
+    /// Configures both ends, and waits until they carry packets. Returns the index of the host's end.
+    pub(super) fn configure(&self, links: &mut Links, lease: &PodLease) -> anyhow::Result<u32> {
         let name = self.name();
         let link = links.link(&name)?.with_context(|| format!("link {name} disappeared"))?;
-        links.set_mtu(&link, self.subnets.mtu)?;
+        self.configure_host_end(links, &link, lease)?;
+
+        let mut monitor = LinkMonitor::open()?;
+        in_namespace(self.netns, || self.configure_pod_end())??;
+
+        // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
+        let running = links.link(&name)?.is_some_and(|link| link.running);
+        if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
+            tracing::warn!(link = %name, "timed out waiting for pod link to come up");
+        }
+        Ok(link.index)
+    }
+
+    fn configure_host_end(
+        &self,
+        links: &mut Links,
+        link: &Link,
+        lease: &PodLease,
+    ) -> anyhow::Result<()> {
+        links.set_mac(link, host_end_mac(naming_address(self.addresses)))?;
+        links.set_mtu(link, self.subnets.mtu)?;
 
         let ipv6_address = self.addresses.get(Family::V6);
         match ipv6_address {
-            Some(_) => ipv6::enable_without_autoconfiguration(&name)?,
-            None => ipv6::disable_ipv6(&name),
+            Some(_) => ipv6::enable_without_autoconfiguration(&link.name)?,
+            None => ipv6::disable_ipv6(&link.name),
         }
-        links.start_pod_link(&link, &lease.label(ipv6_address), self.addresses.families())?;
+        links.start_pod_link(link, &lease.label(ipv6_address), self.addresses.families())?;
 
         let pod_mac = pod_end_mac(naming_address(self.addresses));
         for address in self.addresses.iter() {
@@ -62,16 +85,77 @@ impl VethPair<'_> {
             links.add_ip_neighbour(link.index, address, pod_mac)?;
             links.add_ip_route(IpCidr::host(address), link.index, None, Some(gateway))?;
         }
-
-        let mut monitor = LinkMonitor::open()?;
-        in_namespace(self.netns, || self.configure_pod_end())??;
-
-        // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
-        let running = links.link(&name)?.is_some_and(|link| link.running);
-        if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
-            tracing::warn!(link = %name, "timed out waiting for pod link to come up");
-        }
         Ok(())
+    }
+
+    /// Restores what differs from the result of [`Self::configure`]. Returns the index of the host's end.
+    pub(super) fn repair(
+        &self,
+        links: &mut Links,
+        observed: &Observed,
+        lease: &PodLease,
+        restored: &mut Restored,
+    ) -> anyhow::Result<u32> {
+        let Some(link) = observed.link(&self.name()) else {
+            self.create(links)?;
+            let configured = self.configure(links, lease);
+            if configured.is_ok() {
+                restored.insert("the links of pods");
+            } else {
+                // The next attempt would not notice that the pod's end is incomplete.
+                links.remove_link(&self.name())?;
+            }
+            return configured;
+        };
+
+        let damaged = if link.mtu != self.subnets.mtu {
+            in_namespace(self.netns, || self.set_pod_mtu())??;
+            "the match between the MTU of pods and that of the node"
+        } else if !self.has_settings(link, lease) {
+            "the links of pods"
+        } else if !self.has_routes(observed, link.index) {
+            "the routes to local pods"
+        } else {
+            return Ok(link.index);
+        };
+
+        self.configure_host_end(links, link, lease)?;
+        restored.insert(damaged);
+        Ok(link.index)
+    }
+
+    fn has_settings(&self, link: &Link, lease: &PodLease) -> bool {
+        let ipv6_address = self.addresses.get(Family::V6);
+        let has_ipv6_settings = match ipv6_address {
+            Some(_) => ipv6::is_without_autoconfiguration(&link.name),
+            None => !ipv6::has_setting(&link.name, "disable_ipv6", "0"),
+        };
+
+        link.up
+            && link.mac == host_end_mac(naming_address(self.addresses))
+            && link.alias == lease.label(ipv6_address)
+            && has_ipv6_settings
+            && has_ipv4_settings(&link.name, self.addresses.families())
+    }
+
+    fn has_routes(&self, observed: &Observed, link: u32) -> bool {
+        let pod_mac = pod_end_mac(naming_address(self.addresses));
+
+        self.addresses.iter().all(|address| {
+            self.subnets.gateway(address.family()).is_none_or(|gateway| {
+                observed.has_address(link, gateway)
+                    && observed.has_neighbour(link, address, pod_mac)
+                    && observed.has_route(IpCidr::host(address), link, Some(gateway))
+            })
+        })
+    }
+
+    /// Must run in the pod's namespace.
+    fn set_pod_mtu(&self) -> anyhow::Result<()> {
+        let mut links = Links::open()?;
+        let link = links.link(POD_INTERFACE)?;
+        let link = link.with_context(|| format!("the pod has no {POD_INTERFACE}"))?;
+        Ok(links.set_mtu(&link, self.subnets.mtu)?)
     }
 
     /// Configures this thread's namespace: loopback, addresses, gateway neighbours and default routes.

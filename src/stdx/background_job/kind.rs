@@ -26,6 +26,7 @@ impl JobKind {
     pub(crate) const KEY_ROTATION: Self = Self::new("key-rotation", "KeyRotationFailed");
     pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
     pub(crate) const MANIFEST_URL: Self = Self::new("manifest-url", "ManifestDownloadFailed");
+    pub(crate) const HOST_NETWORK: Self = Self::new("host-network", "HostNetworkRepairFailed");
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
     pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
@@ -39,6 +40,10 @@ impl JobKind {
     pub(crate) const OFFLINE_CACHE: Self = Self::new("offline-cache", "OfflineCacheFailed");
     pub(crate) const FLOATING_ADDRESS: Self =
         Self::new("floating-address", "FloatingAddressFailed");
+    pub(crate) const FLOATING_ADDRESS_HOOK: Self =
+        Self::new("floating-address-hook", "FloatingAddressHookFailed");
+    pub(crate) const FLOATING_ADDRESS_UPKEEP: Self =
+        Self::new("floating-address-upkeep", "FloatingAddressRepaired");
     pub(crate) const VOLUME_REPOSITORY: Self =
         Self::new("volume-repository", "VolumeRepositoryFailed");
     pub(crate) const VOLUME_VERIFICATION: Self =

@@ -12,13 +12,13 @@ use super::namespace::Namespace;
 use super::podnet::{fetch, serve};
 
 /// A pod that answers on port 80.
-struct Pod {
+pub struct Pod {
     space: Namespace,
     ips: Vec<IpAddr>,
 }
 
 impl Pod {
-    fn start(host: &Host, uid: &str) -> Self {
+    pub fn start(host: &Host, uid: &str) -> Self {
         // As Docker leaves a sandbox.
         let space = Namespace::new().unwrap();
         space.set_sysctl("ipv6/conf/all/disable_ipv6", 1);
@@ -29,7 +29,7 @@ impl Pod {
     }
 
     /// Waits until `other` answers in each family that both have, and sees this pod's address.
-    fn reach(&self, other: &Self) {
+    pub fn reach(&self, other: &Self) {
         for (from, to) in self.ips.iter().zip(&other.ips) {
             let to = SocketAddr::new(*to, 80).to_string();
             until(Some(format!("pod to {from}")), || fetch(&self.space, &to).ok());
@@ -42,7 +42,7 @@ fn parse(addresses: &[&str]) -> Vec<IpAddr> {
 }
 
 /// Waits until a host has this many routes to other nodes.
-fn wait_for_routes(host: &Host, count: usize) {
+pub fn wait_for_routes(host: &Host, count: usize) {
     until(count, || host.space.command("ip route show table all proto 201").matches("via").count());
 }
 

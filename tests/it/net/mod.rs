@@ -14,6 +14,7 @@ pub mod namespace;
 pub mod podnet;
 pub mod proxy;
 pub mod proxy_ipv6;
+mod repairs;
 mod router_advertisements;
 mod ruleset;
 mod service_cidrs;

@@ -26,6 +26,7 @@ use super::flows::local_addresses;
 use super::layout::{SERVICE_MARK, Set};
 use super::merged::{Delta, Table};
 use super::planner::{Elements, Frontend, Protocol, frontend_key};
+use crate::net::host_files::read_or_empty;
 use crate::net::options::IpvsScheduler;
 use crate::net::{conntrack, netlink};
 use crate::stdx::ip::{Family, HasFamily};
@@ -44,6 +45,20 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// two stop UDP flows, reused source ports and session affinity from leading to removed endpoints.
 /// They also apply to IPv6.
 const SYSCTLS: [&str; 3] = ["conntrack", "expire_nodest_conn", "expire_quiescent_template"];
+
+/// Sets the [`SYSCTLS`]. Returns whether one of them had another value.
+pub(in crate::net) fn ensure_sysctls() -> anyhow::Result<bool> {
+    let mut has_changed = false;
+    for name in SYSCTLS {
+        let path = Path::new("/proc/sys/net/ipv4/vs").join(name);
+        if read_or_empty(&path).trim() != "1" {
+            std::fs::write(path, "1")
+                .with_context(|| format!("failed to set the sysctl net.ipv4.vs.{name} to 1"))?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
+}
 
 impl IpvsScheduler {
     /// Returns the kernel's name of the scheduler.
@@ -78,10 +93,7 @@ impl IpvsSync {
     /// Loads the kernel modules and sets the sysctls. Existing virtual services keep working.
     pub(crate) fn open(scheduler: IpvsScheduler, dns: IpAddr) -> anyhow::Result<Self> {
         let socket = open_with_scheduler(scheduler)?;
-        for name in SYSCTLS {
-            std::fs::write(Path::new("/proc/sys/net/ipv4/vs").join(name), "1")
-                .with_context(|| format!("failed to set the sysctl net.ipv4.vs.{name} to 1"))?;
-        }
+        ensure_sysctls()?;
 
         Ok(Self {
             socket,
