@@ -59,9 +59,9 @@ impl<'a> Forwarded<'a> {
 
         remove_where(headers, |name| {
             let name = name.as_str();
-            let is_replaced = [FOR, FORWARDED_HOST, PORT, PROTO, SCHEME, REAL_IP].contains(&name);
+            let replaced = [FOR, FORWARDED_HOST, PORT, PROTO, SCHEME, REAL_IP];
             is_forwarding_header(name)
-                && (is_replaced || !peer.is_trusted_proxy || name.contains('_'))
+                && (!peer.is_trusted_proxy || replaced.contains(&name) || name.contains('_'))
         });
         forwarded
     }

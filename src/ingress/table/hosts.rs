@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
+use foldhash::quality::RandomState;
+use imbl::shared_ptr::DefaultSharedPtr;
+
 use super::matches::HostMatch;
 
-type ByName<V> = imbl::HashMap<Arc<str>, Arc<V>>;
+/// Every request hashes its host once or twice. Each map has a random seed.
+type ByName<V> = imbl::GenericHashMap<Arc<str>, Arc<V>, RandomState, DefaultSharedPtr>;
 
 /// A value for each [`HostMatch`]. A clone shares all values, and a change copies only its own.
 #[derive(Clone, Default)]

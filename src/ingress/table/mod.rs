@@ -108,6 +108,11 @@ impl<'a> RouteMatch<'a> {
 impl RouteTable {
     /// Returns the listener of a connection that the socket for `bound` accepted at `local_ip`.
     pub(crate) fn listener(&self, local_ip: IpAddr, bound: Listener) -> Listener {
+        // Listeners with an address sort last, and most clusters have none.
+        if self.listeners.last_key_value().is_none_or(|(last, _)| last.address.is_none()) {
+            return bound;
+        }
+
         let specific = Listener { address: Some(local_ip.to_canonical()), ..bound };
         let has_own = self.has_listener(specific)
             || (bound.scheme == Scheme::Https && self.has_tls_routes(specific));

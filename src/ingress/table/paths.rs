@@ -243,7 +243,11 @@ impl HostRoutes {
             return self.select_between_namespaces(path, accepts);
         }
 
-        let literal = self.literals_before(path).find(|route| accepts(route));
+        let literal = match self.literals.as_slice() {
+            // Most hosts have one route, which needs no binary search.
+            [only] => (path.starts_with(only.path.as_str()) && accepts(only)).then_some(only),
+            _ => self.literals_before(path).find(|route| accepts(route)),
+        };
         let shortest = literal.map_or(0, |literal| path_bytes(literal).len());
 
         let mut regexes = self.regexes.iter().take_while(|it| path_bytes(it).len() >= shortest);
