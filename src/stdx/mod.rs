@@ -13,6 +13,7 @@ pub mod cidr;
 pub mod clock;
 mod compat;
 pub(crate) mod confidential;
+pub(crate) mod confined;
 pub(crate) mod connector;
 pub(crate) mod data_plane;
 pub(crate) mod delta;
@@ -37,6 +38,7 @@ pub(crate) mod progress;
 pub(crate) mod regex;
 pub(crate) mod relay;
 pub(crate) mod retry;
+pub(crate) mod selinux;
 #[cfg(test)]
 pub(crate) mod skip;
 pub(crate) mod sockets;

@@ -6,14 +6,14 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use futures::StreamExt;
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use tar::EntryType;
 use tokio_util::io::{StreamReader, SyncIoBridge};
@@ -27,6 +27,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, Kubelet};
+use crate::stdx::confined::{self, Links, Mounts};
 
 /// A directory that exists in the volume until the copy is complete, so that a broken copy is repeated.
 const INCOMPLETE: &str = ".clusterd-copy-incomplete";
@@ -180,8 +181,7 @@ fn below_top(path: &Path) -> io::Result<PathBuf> {
 
 fn open_parent(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
     let parent = Path::new(".").join(path.parent().unwrap_or(Path::new("")));
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-    Ok(rustix::fs::openat2(root, parent, DIRECTORY, Mode::empty(), resolve)?)
+    Ok(confined::open(root.as_fd(), &parent, DIRECTORY, Links::Refuse, Mounts::Enter)?)
 }
 
 fn create_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {

@@ -6,14 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{Mode, OFlags};
 
 use super::model::{PodContainer, PodModel};
 use crate::stdx::budget::MIB;
+use crate::stdx::confined::{self, Links, Mounts};
 
 /// The limit of all files that are read for one container.
 const BYTES_MAX: usize = MIB;
@@ -126,9 +127,9 @@ fn empty_dir<'a>(
 
 fn read_file(root: &Path, path: &str, bytes_left: &mut usize) -> Result<String, Cause> {
     // O_PATH finds the file without opening it: a FIFO would block, and a device would act on the host.
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let found = rustix::fs::openat2(File::open(root)?, path, flags, Mode::empty(), resolve);
+    let root = File::open(root)?;
+    let found = confined::open(root.as_fd(), Path::new(path), flags, Links::InRoot, Mounts::Refuse);
     let found = File::from(found.map_err(io::Error::from)?);
     if !found.metadata()?.is_file() {
         return Err(Cause::NotRegular);

@@ -1,6 +1,6 @@
 //! Serves `/logs/`: the files and directories below the host's `/var/log`.
 //!
-//! A pod that mounts `/var/log` can put links there, so the kernel is told to resolve no path that leaves it.
+//! A pod that mounts `/var/log` can put links there, so no path that leaves it is followed.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use futures::StreamExt;
 use http::{HeaderValue, Response, StatusCode, header};
-use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{Dir, FileType, OFlags};
 use rustix::io::Errno;
 use tokio_util::io::ReaderStream;
 
@@ -17,6 +17,7 @@ use super::{Query, logs, text_response};
 use crate::client::node::NodeBody;
 use crate::object::status::{Result, Status};
 use crate::stdx::blocking::spawn_blocking;
+use crate::stdx::confined::{self, Links, Mounts};
 use crate::stdx::percent;
 
 const ROOT: &str = "/var/log";
@@ -59,7 +60,7 @@ fn open(root: &Path, path: &str) -> io::Result<Content> {
     // Without NONBLOCK, opening a named pipe would wait for a writer.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let root = File::open(root)?;
-    let file = rustix::fs::openat2(&root, path, flags, Mode::empty(), ResolveFlags::BENEATH)?;
+    let file = confined::open(root.as_fd(), Path::new(path), flags, Links::Beneath, Mounts::Enter)?;
     let file = File::from(file);
 
     match file.metadata()?.file_type() {

@@ -4,15 +4,18 @@
 //! then used by descriptor. Symbolic links are not followed and other mounts are not entered.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat};
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::system::run_on_blocking_thread;
 use crate::runtime::pod::model::PodModel;
+use crate::stdx::confined::{self, Links, Mounts};
 
 /// Maximum directory depth; each level needs a file descriptor.
 const DEPTH_MAX: usize = 256;
@@ -40,8 +43,8 @@ pub(super) fn walk_post_order(
             continue;
         }
 
-        let resolve = ResolveFlags::NO_XDEV;
-        let file = match rustix::fs::openat2(dir.fd()?, name, flags, Mode::empty(), resolve) {
+        let name = Path::new(OsStr::from_bytes(name.to_bytes()));
+        let file = match confined::open(dir.fd()?, name, flags, Links::Refuse, Mounts::Refuse) {
             Err(Errno::NOENT | Errno::XDEV) => continue,
             file => file?,
         };

@@ -7,19 +7,18 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::error::At;
 use super::listing::is_plain_name;
 use super::metadata::{Metadata, descriptor_path};
+use crate::stdx::confined::{self, Links, Mounts};
 
 /// Refers to an inode without opening it, so that a FIFO cannot block and a device is not touched.
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-const CONFINED: ResolveFlags = ResolveFlags::NO_SYMLINKS.union(ResolveFlags::NO_XDEV);
 const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
-const PATH_BYTES_MAX: usize = 4095;
 
 /// An open directory. Paths are relative to it, may have any length, and must not contain `.` or `..`.
 #[derive(Debug)]
@@ -138,31 +137,19 @@ impl Root {
             return Err(Errno::INVAL);
         }
 
-        if (1..=PATH_BYTES_MAX).contains(&bytes.len()) {
-            match fs::openat2(&self.directory, path, HANDLE, Mode::empty(), CONFINED) {
-                // The call needs Linux 5.6, and older seccomp profiles refuse it.
-                Err(Errno::NOSYS | Errno::PERM) => {}
-                result => return result,
-            }
+        if (1..=confined::PATH_BYTES_MAX).contains(&bytes.len()) {
+            return open_handle(&self.directory, path);
         }
-
-        self.resolve_by_steps(path)
-    }
-
-    fn resolve_by_steps(&self, path: &Path) -> Result<OwnedFd, Errno> {
-        let mut handle = rustix::io::fcntl_dupfd_cloexec(&self.directory, 0)?;
-        let device = fs::fstat(&handle)?.st_dev;
 
         // The handle of a symbolic link is no directory, so the step after one fails.
-        for name in path {
-            handle = fs::openat(&handle, name, HANDLE, Mode::empty())?;
-            if fs::fstat(&handle)?.st_dev != device {
-                return Err(Errno::XDEV);
-            }
-        }
-
-        Ok(handle)
+        let top = rustix::io::fcntl_dupfd_cloexec(&self.directory, 0)?;
+        path.iter().try_fold(top, |directory, name| open_handle(&directory, Path::new(name)))
     }
+}
+
+/// Fails with `EXDEV` at a mount point.
+pub(super) fn open_handle(directory: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
+    confined::open(directory.as_fd(), path, HANDLE, Links::Refuse, Mounts::Refuse)
 }
 
 fn reopen(handle: &OwnedFd, access: OFlags) -> Result<File, Errno> {

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use super::error::At;
 use super::listing::{Entry, Listing, Stamp};
 use super::metadata::{Extras, Metadata};
-use super::root::{Root, unless_gone};
+use super::root::{Root, open_handle, unless_gone};
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// Ends the wait for the clock if someone sets it back.
@@ -198,8 +198,8 @@ impl<'a> Walker<'a> {
         let Some(status) = unless_gone(inspect(directory, name))? else { return Ok(false) };
         let is_directory = FileType::from_raw_mode(status.stx_mode.into()).is_dir();
 
-        // The attribute needs Linux 5.8. On overlayfs, only directories have the device of their mount.
-        let is_mount = status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+        // On overlayfs, only directories have the device of their mount.
+        let is_mount = is_mount_point(directory, name, &status);
         if is_mount || (is_directory && device(&status) != self.device) {
             return Ok(true);
         }
@@ -263,6 +263,14 @@ impl<'a> Walker<'a> {
 fn inspect(directory: &OwnedFd, name: &OsStr) -> Result<Statx, Errno> {
     const FLAGS: AtFlags = AtFlags::SYMLINK_NOFOLLOW.union(AtFlags::NO_AUTOMOUNT);
     fs::statx(directory, name, FLAGS, StatxFlags::BASIC_STATS)
+}
+
+fn is_mount_point(directory: &OwnedFd, name: &OsStr, status: &Statx) -> bool {
+    // The attribute needs Linux 5.8.
+    if status.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {
+        return status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+    }
+    matches!(open_handle(directory, Path::new(name)), Err(Errno::XDEV))
 }
 
 fn device(status: &Statx) -> u64 {
