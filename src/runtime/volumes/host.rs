@@ -1,25 +1,28 @@
 //! Host filesystem operations for volumes: hostPath, emptyDir (including tmpfs) and subPath.
 //!
-//! A subPath is resolved with `openat2` and `RESOLVE_BENEATH`, then mounted through its file descriptor.
+//! A subPath is resolved within its volume, then mounted through its file descriptor.
 //! A container that swaps a directory for a symlink therefore cannot reach host files.
 //!
 //! Directories are not removed with `remove_dir_all`, because user data may be mounted below them. Mounts
-//! are removed first, and `RESOLVE_NO_XDEV` prevents entering any that remain.
+//! are removed first, and any that remain are not entered.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
 use std::io::{Error, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::UnmountFlags;
 
+use super::memory::{self, Contents};
 use crate::object::quantity::Quantity;
 use crate::stdx::blocking::run_in_place;
+use crate::stdx::confined::{self, Links, Mounts};
 use crate::stdx::{ids, mounts};
 
 /// Maximum number of nested directories that are open at once during removal.
@@ -34,6 +37,8 @@ pub(in crate::runtime) enum HostError {
     UnknownMedium(String),
     #[error("subPath {0:?} must be a relative path without '..'")]
     InvalidSubPath(String),
+    #[error("failed to prepare subPath {0:?} : a symbolic link in it leads out of the volume")]
+    SubPathOutside(String),
     #[error("failed to prepare subPath {path:?} : {cause}")]
     OpenSubPath { path: String, cause: Errno },
     #[error(transparent)]
@@ -100,37 +105,46 @@ pub fn empty_dir(
     source: &core::EmptyDirVolumeSource,
     group: Option<i64>,
 ) -> Result<(), String> {
-    set_up_empty_dir(path, source, group).map_err(|error| error.to_string())
+    set_up_empty_dir(path, source, group, None).map_err(|error| error.to_string())
 }
 
+/// `pod_memory` is the most memory that the pod can use, in bytes.
 pub(super) fn set_up_empty_dir(
     path: &Path,
     source: &core::EmptyDirVolumeSource,
     group: Option<i64>,
+    pod_memory: Option<i64>,
 ) -> Result<(), HostError> {
-    // After a reboot or a failed mount, the directory exists without its tmpfs.
-    let in_memory = source.medium.as_deref() == Some("Memory");
-    if path.is_dir() && (!in_memory || is_mount_point(path)?) {
+    match source.medium.as_deref().unwrap_or("") {
+        "" if path.is_dir() => Ok(()),
+        "" => {
+            fs::create_dir_all(path)?;
+            set_access(path, 0o777, group)
+        }
+        "Memory" => {
+            let own = source.size_limit.as_ref().and_then(|text| Quantity::parse(&text.0).ok());
+            let limits = own.map(|limit| limit.units()).into_iter().chain(pod_memory);
+            let bytes_max = limits.filter(|bytes| *bytes > 0).min();
+            set_up_in_memory(path, Contents::Scratch { bytes_max }, group)
+        }
+        other => Err(HostError::UnknownMedium(other.to_owned())),
+    }
+}
+
+fn set_up_in_memory(path: &Path, contents: Contents, group: Option<i64>) -> Result<(), HostError> {
+    // After a reboot or a failed mount, the directory exists without its file system.
+    if is_mount_point(path)? {
         return Ok(());
     }
 
     fs::create_dir_all(path)?;
-    match source.medium.as_deref().unwrap_or("") {
-        "" => {}
-        "Memory" => {
-            let limit = source.size_limit.as_ref().and_then(|text| Quantity::parse(&text.0).ok());
-            let size = limit.map(|limit| limit.units()).filter(|size| *size > 0);
-            let options = size.map(|size| format!("size={size}")).unwrap_or_default();
-            let options = CString::new(options).map_err(Error::other)?;
-            let flags = MountFlags::empty();
-            rustix::mount::mount("tmpfs", path, "tmpfs", flags, Some(options.as_c_str()))
-                .map_err(Error::from)?;
-        }
-        other => return Err(HostError::UnknownMedium(other.to_owned())),
-    }
+    memory::mount(path, contents).map_err(Error::from)?;
 
     // As upstream, a tmpfs keeps the sticky bit that it is mounted with.
-    let mut mode = if in_memory { 0o1777 } else { 0o777 };
+    set_access(path, 0o1777, group)
+}
+
+fn set_access(path: &Path, mut mode: u32, group: Option<i64>) -> Result<(), HostError> {
     if let Some(group) = group.and_then(|group| u32::try_from(group).ok()) {
         chown(path, None, Some(group))?;
         mode |= 0o2000;
@@ -138,8 +152,8 @@ pub(super) fn set_up_empty_dir(
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(mode))?)
 }
 
-/// Mounts a tmpfs for secret data on an empty directory. A non-empty directory is left alone: either it
-/// is already a tmpfs, or an earlier release wrote the files to disk and running containers would not see
+/// Mounts memory for secret data on an empty directory. A non-empty directory is left alone: either it
+/// is already mounted, or an earlier release wrote the files to disk and running containers would not see
 /// a new mount.
 pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), HostError> {
     let has_files = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
@@ -148,8 +162,7 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Host
         return Ok(());
     }
 
-    let source = core::EmptyDirVolumeSource { medium: Some("Memory".to_owned()), size_limit: None };
-    set_up_empty_dir(path, &source, group)
+    set_up_in_memory(path, Contents::Secrets, group)
 }
 
 /// Bind-mounts a volume's subPath on `target`. As upstream, missing directories are created.
@@ -174,8 +187,10 @@ fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), HostErro
         return Err(HostError::InvalidSubPath(sub.to_owned()));
     }
 
-    let found = open_beneath(volume, relative)
-        .map_err(|cause| HostError::OpenSubPath { path: sub.to_owned(), cause })?;
+    let found = open_beneath(volume, relative).map_err(|cause| match cause {
+        Errno::XDEV => HostError::SubPathOutside(sub.to_owned()),
+        _ => HostError::OpenSubPath { path: sub.to_owned(), cause },
+    })?;
     let metadata = rustix::fs::fstat(found.as_fd()).map_err(Error::from)?;
     let is_dir = metadata.st_mode & 0o170_000 == 0o040_000;
 
@@ -193,27 +208,40 @@ fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), HostErro
     Ok(rustix::mount::mount_bind(source, target).map_err(Error::from)?)
 }
 
-/// Opens a path that must resolve within `root`. Missing directories are created with `root`'s mode.
-fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
+/// Opens a path that must resolve within `volume`. Missing directories get the volume's mode.
+fn open_beneath(volume: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     // Pods share the files of an image volume, so nothing is created in it.
-    let may_create = !root.parent().is_some_and(|parent| parent.ends_with(super::IMAGE_VOLUMES));
+    let may_create = !volume.parent().is_some_and(|parent| parent.ends_with(super::IMAGE_VOLUMES));
 
-    let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let root = rustix::fs::open(volume, flags | OFlags::DIRECTORY, Mode::empty())?;
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&root)?.st_mode & 0o7777);
+    let open =
+        |path: &Path| confined::open(root.as_fd(), path, flags, Links::Beneath, Mounts::Enter);
 
-    let mut done = PathBuf::new();
-    let mut at = rustix::fs::openat2(&root, ".", flags, Mode::empty(), resolve)?;
+    let mut done = PathBuf::from(".");
+    let mut at = open(&done)?;
     for part in relative.components() {
         let Component::Normal(name) = part else { continue };
         done.push(name);
-        at = match rustix::fs::openat2(&root, &done, flags, Mode::empty(), resolve) {
+        at = match open(&done) {
             Err(Errno::NOENT) if may_create => create_dir_at(&at, name, mode)?,
+            Err(Errno::XDEV) => {
+                done = without_links(volume, &done).ok_or(Errno::XDEV)?;
+                open(&done)?
+            }
             other => other?,
         };
     }
     Ok(at)
+}
+
+/// Follows links as the host does, and returns where in the volume they end. As upstream, that allows an
+/// absolute link such as `/var/run` in a hostPath of `/`. The links may change, so the result is untrusted.
+fn without_links(volume: &Path, relative: &Path) -> Option<PathBuf> {
+    let volume = volume.canonicalize().ok()?;
+    let target = volume.join(relative).canonicalize().ok()?;
+    Some(Path::new(".").join(target.strip_prefix(volume).ok()?))
 }
 
 /// Creates a directory with exactly this mode, regardless of the umask.
@@ -227,7 +255,7 @@ fn create_dir_at(at: &OwnedFd, name: &OsStr, mode: Mode) -> rustix::io::Result<O
     // Set the mode through a file descriptor: with a path, a container could swap the directory for a
     // symlink and have the mode of a host file changed.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let created = rustix::fs::openat2(at, name, flags, Mode::empty(), ResolveFlags::BENEATH)?;
+    let created = rustix::fs::openat(at, name, flags, Mode::empty())?;
     rustix::fs::fchmod(&created, mode)?;
     Ok(created)
 }
@@ -310,7 +338,6 @@ fn remove_contents(dir: OwnedFd) -> rustix::io::Result<()> {
 /// top directory for another pass.
 fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
     let mut ancestors = Vec::<(Dir, CString)>::new();
     let mut at = Dir::read_from(top)?;
     let mut moved = false;
@@ -337,7 +364,8 @@ fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
                 moved = true;
             }
             Err(Errno::ISDIR) => {
-                let inner = rustix::fs::openat2(at.fd()?, &name, flags, Mode::empty(), resolve)?;
+                let path = Path::new(OsStr::from_bytes(name.to_bytes()));
+                let inner = confined::open(at.fd()?, path, flags, Links::Refuse, Mounts::Refuse)?;
                 ancestors.push((std::mem::replace(&mut at, Dir::new(inner)?), name));
             }
             Err(error) => return Err(error),
@@ -365,6 +393,43 @@ mod tests {
         let target = dir.path().join("t");
         assert!(sub_path(&volume, "../x", &target).is_err());
         assert!(sub_path(&volume, "/etc", &target).is_err());
+    }
+
+    #[test]
+    fn a_subpath_follows_an_absolute_link_only_within_its_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volume");
+        for (link, target) in [("in", "volume/run"), ("top", "volume"), ("out", "volume-2")] {
+            fs::create_dir_all(dir.path().join(target)).unwrap();
+            std::os::unix::fs::symlink(dir.path().join(target), volume.join(link)).unwrap();
+        }
+
+        open_beneath(&volume, Path::new("top/in/made")).unwrap();
+        assert!(volume.join("run/made").is_dir());
+
+        let error = sub_path(&volume, "out/made", &dir.path().join("target")).unwrap_err();
+        assert!(error.ends_with("leads out of the volume"), "{error}");
+        assert!(!dir.path().join("volume-2/made").exists());
+    }
+
+    #[test]
+    fn a_memory_empty_dir_has_the_lower_of_its_own_limit_and_the_pods() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        if skip::require("mounts", rustix::mount::mount_bind(path, path)).is_none() {
+            return;
+        }
+        unmount(path).unwrap();
+
+        for (own, mebibytes) in [(None, 2), (Some("0"), 2), (Some("1Mi"), 1), (Some("3Mi"), 2)] {
+            let source = serde_json::json!({"medium": "Memory", "sizeLimit": own});
+            let source = serde_json::from_value(source).unwrap();
+            set_up_empty_dir(path, &source, None, Some(2 << 20)).unwrap();
+
+            let found = rustix::fs::statvfs(path).unwrap();
+            unmount(path).unwrap();
+            assert_eq!(found.f_blocks * found.f_frsize, mebibytes << 20, "{own:?}");
+        }
     }
 
     #[test]

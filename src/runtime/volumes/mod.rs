@@ -23,8 +23,10 @@ mod huge_pages;
 mod lineage_guard;
 mod local_path;
 pub(crate) mod manager;
+mod memory;
 mod mounter;
 mod plain;
+mod pod_view;
 mod presence;
 pub(crate) mod record;
 pub(crate) mod resolve;
@@ -41,6 +43,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use self::content::ContentError;
 use self::host::HostError;
+use super::cgroups::CgroupLimits;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
 use crate::object::csi_migration::Plugin;
@@ -154,7 +157,7 @@ fn prepare_volume(
     if let Some(source) = &volume.empty_dir {
         match source.medium.as_deref().filter(|medium| medium.starts_with(huge_pages::MEDIUM)) {
             Some(medium) => huge_pages::set_up(&path, model, medium, group)?,
-            None => host::set_up_empty_dir(&path, source, group)?,
+            None => host::set_up_empty_dir(&path, source, group, pod_memory(model, snapshot))?,
         }
         return Ok(path);
     }
@@ -179,6 +182,12 @@ fn prepare_volume(
     let owner = atomic::Owner { user: content::token_user(model), group };
     atomic::write(&path, &files, &owner)?;
     Ok(path)
+}
+
+/// Returns the most memory that the pod can use: its own limit, or that of all pods on the node.
+fn pod_memory(model: &PodModel, snapshot: &Snapshot) -> Option<i64> {
+    let allocatable = snapshot.node.allocatable.get("memory").map(|memory| memory.units());
+    CgroupLimits::for_pod(model, None).memory.into_iter().chain(allocatable).min()
 }
 
 /// Unmounts everything below a pod's directory, then removes the directory.

@@ -1,27 +1,25 @@
 //! Labels a pod's files on a host with SELinux, where containers may open only files of one type.
 //!
-//! Docker relabels only the mounts of its older `Binds` syntax, which cannot express every path. The label is
-//! the one of its `z` option, without categories, because Docker picks those anew for each container.
+//! Docker relabels only the mounts of its older `Binds` syntax, which cannot express every path.
 
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1 as core;
 use rustix::fs::XattrFlags;
+use rustix::io::Errno;
 
+use super::record::{MountRecord, VolumeBackend};
 use super::system::run_on_blocking_thread;
 use super::{Volumes, tree};
 use crate::reconcile::Object;
 use crate::runtime::Kubelet;
 use crate::runtime::engine::Mount;
 use crate::runtime::pod::model::PodModel;
+use crate::stdx::selinux;
 
 const ATTRIBUTE: &str = "security.selinux";
-const SHARED_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0\0";
-
-static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| Path::new("/sys/fs/selinux/enforce").exists());
 
 /// Labels the volumes and files that a container is about to get. A failure is only logged, because the
 /// engine may not confine its containers.
@@ -31,7 +29,7 @@ pub(in crate::runtime) async fn relabel(
     volumes: &Volumes,
     mounts: &[Mount],
 ) {
-    if !*IS_ENABLED {
+    if !selinux::is_enabled() {
         return;
     }
 
@@ -43,22 +41,33 @@ pub(in crate::runtime) async fn relabel(
 
     for path in paths {
         let root = path.clone();
+        let label = format!("{}\0", selinux::SHARED_LABEL);
         let labelled =
-            run_on_blocking_thread(move || set_on_tree(&root, ATTRIBUTE, SHARED_LABEL)).await;
-        if let Err(error) = labelled {
+            run_on_blocking_thread(move || set_on_tree(&root, ATTRIBUTE, label.as_bytes())).await;
+
+        // Some file systems, such as NFS, have one label for all files, and refuse the first change.
+        if let Err(error) = labelled
+            && error.downcast_ref::<Errno>() != Some(&Errno::NOTSUP)
+        {
             tracing::warn!(path = %path.display(), "failed to set the SELinux label: {error:#}");
         }
     }
 }
 
-/// As upstream, the host's own files keep their labels. So do volumes of other systems.
+/// As upstream, the host's own files keep their labels.
 fn is_relabelled(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> bool {
     match kubelet.volumes.records.get(model.pod.uid(), &volume.name) {
-        Some(record) => match &record.state.flex {
-            Some(flex) => flex.is_relabelled && !record.read_only,
-            None => record.source.has_managed_files() && !record.block,
-        },
+        Some(record) => is_mount_relabelled(&record),
         None => volume.host_path.is_none(),
+    }
+}
+
+fn is_mount_relabelled(record: &MountRecord) -> bool {
+    match (&record.source, &record.state.flex) {
+        _ if record.block => false,
+        (_, Some(flex)) => flex.is_relabelled && !record.read_only,
+        (VolumeBackend::Csi(_), _) => !record.read_only,
+        (source, _) => source.has_managed_files(),
     }
 }
 
@@ -119,6 +128,20 @@ mod tests {
         assert!(!has_label(&late));
         set_on_tree(&late, LABEL, b"a").unwrap();
         assert!(has_label(&late));
+    }
+
+    #[test]
+    fn a_csi_volume_is_relabelled_if_it_is_a_writable_file_system() {
+        let record = serde_json::json!({
+            "pod": "p", "volume": "v", "name": "n", "block": false, "read_only": false,
+            "source": {"csi": {"driver": "d", "volumeHandle": "h"}},
+            "options": [], "access_modes": [], "capacity": 0, "state": {},
+        });
+        let record: MountRecord = serde_json::from_value(record).unwrap();
+
+        assert!(is_mount_relabelled(&record));
+        assert!(!is_mount_relabelled(&MountRecord { read_only: true, ..record.clone() }));
+        assert!(!is_mount_relabelled(&MountRecord { block: true, ..record }));
     }
 
     #[test]

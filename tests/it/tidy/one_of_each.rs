@@ -21,6 +21,8 @@ const MECHANISMS: &[Mechanism] = &[
     Mechanism { sign: "load_native_certs", owners: &["stdx/tls/"] },
     // No profile would check it.
     Mechanism { sign: " debug_assert", owners: &["stdx/build_info.rs"] },
+    // Kernels before 5.6 lack the call.
+    Mechanism { sign: "openat2", owners: &["stdx/confined/"] },
     Mechanism { sign: ">>= 7", owners: &["stdx/varint.rs"] },
     Mechanism { sign: "\"application/grpc\"", owners: &["runtime/grpc", "ingress/", "etcd/"] },
 ];
@@ -53,7 +55,8 @@ fn second_implementations(sources: &[Source]) -> Vec<String> {
 #[test]
 fn each_mechanism_has_one_implementation() {
     let sample = Sample::of("use stdx/connector.rs").file("a.rs", "TcpStream::connect(a)");
-    enforce(second_implementations, [sample]);
+    let recent_call = Sample::of("use stdx/confined/").file("a.rs", "fs::openat2(a)");
+    enforce(second_implementations, [sample, recent_call]);
 }
 
 /// Whether a string is a name such as `kubernetes.io/hostname`, and not an API version or a path.
