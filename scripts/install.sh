@@ -24,6 +24,8 @@ Verifies a release, installs it, installs Docker and restic if they are missing,
   --public-key KEY       the minisign key that signed them (or set CLUSTERD_PUBLIC_KEY)
   --unsigned             check only the checksums, as for a release that you built yourself
   --format deb|rpm|tar   default: that of this host's package manager, or else tar
+
+sudo drops variables unless you name them: sudo --preserve-env=HTTPS_PROXY,NO_PROXY sh install.sh ...
 TEXT
 }
 
@@ -39,6 +41,9 @@ check_host() {
     aarch64 | arm64) CPU=aarch64 ARCHITECTURE=arm64 ;;
     *) refuse "there are releases for amd64 and arm64, but this host is $(uname -m)" ;;
   esac
+  # The 32-bit Raspberry Pi OS boots a 64-bit kernel on recent boards.
+  [ "$(getconf LONG_BIT 2>/dev/null)" != 32 ] ||
+    refuse "this is a 32-bit system on a 64-bit kernel: install the system's 64-bit edition"
 
   [ "$(id -u)" = 0 ] || refuse "this needs root: run it with sudo"
   systemctl show-environment >/dev/null 2>&1 ||
@@ -135,7 +140,8 @@ install_package() {
 
   case $FORMAT in
     deb) apt_get -o APT::Sandbox::User=root install --reinstall --no-install-recommends "$PACKAGE" ;;
-    rpm) rpm --upgrade --replacepkgs --replacefiles "$PACKAGE" ;;
+    # The signature is on SHA256SUMS. RPM 6 would demand another in the package.
+    rpm) rpm --upgrade --nosignature --replacepkgs --replacefiles "$PACKAGE" ;;
     tar)
       EXECUTABLE=$WORK/unpacked/clusterd
       mkdir "$WORK/unpacked"
@@ -143,16 +149,18 @@ install_package() {
       "$EXECUTABLE" --version >/dev/null ||
         refuse "the executable does not run here: it needs glibc, and a TMPDIR that is not mounted noexec"
       ;;
-  esac || fail "the package manager refused ${PACKAGE##*/}; to go back to an older release, use it directly"
+  esac || fail "the package manager refused ${PACKAGE##*/} for the reason above; to go back to an older release, use it directly"
 }
 
 # needs_docker ROLE FLAG...
 needs_docker() {
   for flag in "$@"; do
     case $flag in
-      --disable-agent | --docker-host | --docker-host=*) return 1 ;;
+      --disable-agent | --disable-agent=true | --docker-host | --docker-host=*) return 1 ;;
     esac
   done
+  # An upgrade has no flags.
+  ! grep -Eqs '^(disable-agent: *.?true|docker-host:)' /etc/clusterd/config.yaml || return 1
   [ -z "${DOCKER_HOST:-}" ] && ! has dockerd && ! docker version >/dev/null 2>&1
 }
 
@@ -166,6 +174,18 @@ set_environment() {
   # Some packages start their service. One may also have no such unit.
   systemctl daemon-reload
   systemctl try-restart "$1" || true
+}
+
+# Docker pulls the images, and inherits nothing from this shell. A proxy's address may include a password, and
+# every user can read a unit's Environment, so the variables get a private file.
+pass_proxy_to_docker() {
+  variables=$(env | grep -Ei '^(https?|no)_proxy=.') || return 0
+  drop_ins=/etc/systemd/system/docker.service.d
+  mkdir -p "$drop_ins"
+
+  (umask 077 && printf '%s\n' "$variables" | sed 's/[\\"]/\\&/g; s/=/="/; s/$/"/' >"$drop_ins/proxy.env")
+  printf '# From the installer of clusterd.\n[Service]\nEnvironmentFile=-%s\n' "$drop_ins/proxy.env" \
+    >"$drop_ins/10-clusterd-proxy.conf"
 }
 
 # Only from the distribution's own repositories.
@@ -187,6 +207,7 @@ install_docker() {
   # Each shim forces a garbage collection every 30 seconds, and spins while a background thread sweeps.
   # Shims inherit this setting, which has them sweep at once. An earlier containerd is not ours to change.
   "$had_containerd" || set_environment containerd GODEBUG=gcstoptheworld=2
+  pass_proxy_to_docker
   set_environment docker GOGC=50
   systemctl enable --now docker
 }

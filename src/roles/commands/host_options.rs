@@ -99,6 +99,9 @@ pub struct CheckOptions {
     /// Check the prerequisites of an agent, which needs no listening ports
     #[arg(long)]
     pub agent: bool,
+    /// Check the prerequisites of a master that runs no pods, which needs no Docker
+    #[arg(long)]
+    pub disable_agent: bool,
 }
 
 /// The flags of `clusterd uninstall`.

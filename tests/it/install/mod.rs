@@ -115,6 +115,20 @@ fn an_agent_is_installed_and_installing_again_keeps_its_configuration() {
 }
 
 #[test]
+fn a_master_without_a_node_needs_no_docker_and_keeps_the_keys_for_volume_backups() {
+    let Some(host) = Host::new() else { return };
+    let output = host.run(
+        0,
+        "AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=key $CLUSTERD install server --disable-agent \
+         --data-dir data --volume-backup-repository 's3://bucket/a?endpoint=http://127.0.0.1:1'",
+    );
+    assert!(output.contains("The server is ready"), "{output}");
+    assert!(host.read("etc/clusterd/clusterd.env").contains("\nAWS_ACCESS_KEY_ID=\"id\"\n"));
+
+    host.run(0, "$CLUSTERD check");
+}
+
+#[test]
 fn a_refused_installation_writes_nothing() {
     let Some(host) = Host::new() else { return };
     let refused = |code: i32, line: &str, reason: &str| {

@@ -15,7 +15,7 @@ stand_in() {
 make_host() {
   local program
   rm -rf host units && mkdir host
-  for program in base64 cat cp grep gzip mkdir mktemp rm sed sha256sum tail tar wc "$@"; do
+  for program in base64 cat cp env grep gzip mkdir mktemp rm sed sha256sum tail tar wc "$@"; do
     ln -s "$(command -v "$program")" host/
   done
 
@@ -28,7 +28,7 @@ make_host() {
   : >calls
 
   # The installer adds the system's sbin directories, which have this machine's dockerd.
-  sed "s|:/usr/sbin:/sbin||; s|/etc/systemd/system|$PWD/units|" "$INSTALL" >installer
+  sed "s|:/usr/sbin:/sbin||; s|/etc/systemd/system|$PWD/units|; s|/etc/clusterd|$PWD|" "$INSTALL" >installer
 }
 
 make_release() {
@@ -43,7 +43,7 @@ make_release() {
   KEY=$(tail -1 key.pub)
 }
 
-run_installer() { env -i PATH="$PWD/host" TMPDIR="$PWD" /bin/sh installer --format tar "$@"; }
+run_installer() { env -i PATH="$PWD/host" TMPDIR="$PWD" https_proxy="${PROXY:-}" /bin/sh installer --format tar "$@"; }
 
 # refused MESSAGE ARGUMENT...: the installer fails with that message, calls nothing and leaves no file.
 refused() {
@@ -83,6 +83,33 @@ installs_docker_only_where_it_is_needed() {
   stand_in host/containerd
   run_installer --from release --unsigned server
   [ "$(ls units)" = docker.service.d ]
+  [ "$(ls units/docker.service.d)" = 10-clusterd.conf ]
+
+  make_host
+  echo 'disable-agent: true' >config.yaml
+  run_installer --from release --unsigned server
+  [ "$(cat calls)" = '<install><server>' ]
+}
+
+gives_its_docker_the_proxy() {
+  local file=$PWD/units/docker.service.d/proxy.env
+  make_release
+  make_host
+  PROXY='http://me:a%40="b@127.0.0.1:1' run_installer --from release --unsigned server
+
+  [ "$(cat "$file")" = 'https_proxy="http://me:a%40=\"b@127.0.0.1:1"' ]
+  [ "$(stat -c %a "$file")" = 600 ]
+  grep -qxF "EnvironmentFile=-$file" units/docker.service.d/10-clusterd-proxy.conf
+}
+
+asks_rpm_for_no_second_signature() {
+  make_host
+  mkdir release
+  (cd release && : >clusterd-9.0.0-1.x86_64.rpm && sha256sum -- *.rpm >SHA256SUMS)
+
+  # It fails, so that the installer does not go on to this machine's /usr/bin/clusterd.
+  stand_in host/rpm 'echo "rpm $*" >&2; exit 1'
+  refused 'rpm --upgrade --nosignature' --from release --unsigned --format rpm server
 }
 
 installs_restic_if_it_can() {
@@ -128,6 +155,9 @@ refuses_forged_and_damaged_releases() {
   refused 'or pass --unsigned' --from release server
   refused 'say where the release is' --unsigned server
   refused 'lists no deb file for amd64' --from release --unsigned --format deb server
+
+  stand_in host/getconf 'echo 32'
+  refused '64-bit edition' --from release --unsigned server
 }
 
 # Serves the release, and under /cut/ closes the connection halfway through the tarball.

@@ -179,6 +179,16 @@ fn the_installer_installs_docker_only_where_it_is_needed() {
 }
 
 #[test]
+fn the_installer_gives_its_docker_the_proxy() {
+    case_succeeds("install.sh", "gives_its_docker_the_proxy", &["minisign"]);
+}
+
+#[test]
+fn the_installer_asks_rpm_for_no_second_signature() {
+    case_succeeds("install.sh", "asks_rpm_for_no_second_signature", &[]);
+}
+
+#[test]
 fn the_installer_installs_restic_if_it_can() {
     case_succeeds("install.sh", "installs_restic_if_it_can", &["minisign"]);
 }

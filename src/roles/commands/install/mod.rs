@@ -74,7 +74,7 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     let update = ConfigUpdate::prepare(role.subcommand(), &installation.config, &settings)?;
 
     if !skip_checks {
-        let report = check::check_prerequisites(&checks).await?;
+        let report = check::check_prerequisites(&checks, check::Purpose::Installation).await?;
         println!("{}", report.text);
         anyhow::ensure!(
             !report.has_failed,
@@ -125,6 +125,7 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             host.proxy_mode = server.proxy_mode;
             host.network = server.network.clone();
             host.node_ip = server.node_ip;
+            checks.disable_agent = server.disable_agent;
         }
         RoleOptions::Agent(agent) => {
             host.data_dir.clone_from(&agent.data_dir);
@@ -209,7 +210,10 @@ fn join_token(configuration: &Configuration, data_dir: &Path) -> anyhow::Result<
 
 fn uses_s3(role: &RoleOptions) -> bool {
     let RoleOptions::Server(server) = role else { return false };
+    let repository = server.volume_backups.volume_backup_repository.as_ref();
+
     server.snapshot_dir.as_ref().is_some_and(|place| place.starts_with("s3://"))
+        || repository.is_some_and(|place| place.starts_with("s3://"))
 }
 
 fn next_steps(role: RoleOptions, checks: &CheckOptions) -> String {

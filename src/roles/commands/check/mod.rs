@@ -1,12 +1,18 @@
 //! `clusterd check`: verifies the host's prerequisites and lists what clusterd has created on it.
 
+mod docker;
+mod kernel;
+mod report;
+
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-use self::Outcome::{Met, Unmet};
+use self::kernel::Kernel;
+use self::report::Outcome::{self, Met, Unmet};
+use self::report::{CheckResult, Report, format_results, recommendation, requirement};
 use super::host::{Role, running_role};
 use super::host_options::{CheckOptions, HostOptions};
 use super::inventory::HostInventory;
@@ -15,9 +21,6 @@ use crate::net::options::PodNetworkBackend;
 use crate::net::{self, firewall};
 use crate::roles::exit_code::EXIT_FAILURE;
 use crate::roles::settings::ClusterSettings;
-use crate::runtime::engine::docker::DockerEngine;
-use crate::runtime::engine::{Engine, EngineFeatures, Limitation};
-use crate::stdx::ip::Family;
 use crate::stdx::sockets;
 use crate::store::encryption_of;
 
@@ -27,76 +30,16 @@ const DISK_FREE_BYTES_MIN: u64 = 1024 * 1024 * 1024;
 /// The earliest plausible system time, 2026-01-01. An earlier clock was never set, and would produce
 /// invalid certificates.
 const CLOCK_MIN_SECONDS: i64 = 1_767_225_600;
-/// The cgroup controllers that container limits need.
-const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// The hard limit of open files below which `check` warns. DNS alone may use over 1,000.
 const OPEN_FILES_MIN: u64 = 16_384;
-/// The free share of Docker's disk, in percent, below which `check` warns: twice the default eviction
-/// threshold.
-const IMAGE_DISK_FREE_PERCENT_MIN: u64 = 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Severity {
-    Ok,
-    /// The check found a problem that does not prevent clusterd from running.
-    Warning,
-    Failure,
-}
-
-/// Whether the host meets a condition, with a sentence for the report. An unmet one says how to fix it.
-#[derive(Debug)]
-enum Outcome {
-    Met(String),
-    Unmet(String),
-}
-
-/// The name and result of one check.
-#[derive(Debug)]
-struct CheckResult {
-    what: &'static str,
-    severity: Severity,
-    message: String,
-}
-
-impl CheckResult {
-    fn new(what: &'static str, outcome: Outcome, if_unmet: Severity) -> Self {
-        match outcome {
-            Met(message) => Self { what, severity: Severity::Ok, message },
-            Unmet(message) => Self { what, severity: if_unmet, message },
-        }
-    }
-}
-
-/// The printed form of several checks.
-pub(super) struct Report {
-    /// One line per check.
-    pub text: String,
-    pub has_failed: bool,
-}
-
-/// Returns the result of a check that clusterd cannot run without.
-fn requirement(what: &'static str, outcome: Outcome) -> CheckResult {
-    CheckResult::new(what, outcome, Severity::Failure)
-}
-
-/// Returns the result of a check whose failure is only a warning.
-fn recommendation(what: &'static str, outcome: Outcome) -> CheckResult {
-    CheckResult::new(what, outcome, Severity::Warning)
-}
-
-fn format_results(results: &[CheckResult]) -> Report {
-    let lines = results.iter().map(|CheckResult { what, severity, message }| {
-        let mark = match severity {
-            Severity::Ok => "ok  ",
-            Severity::Warning => "warn",
-            Severity::Failure => "FAIL",
-        };
-        format!("{mark}  {what:<10}  {message}\n")
-    });
-
-    let has_failed = results.iter().any(|result| result.severity == Severity::Failure);
-    Report { text: lines.collect(), has_failed }
+/// Why the host is checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Inspection,
+    /// The node is about to start, or to start again with other settings.
+    Installation,
 }
 
 /// Runs `clusterd check` and returns the exit code.
@@ -104,7 +47,7 @@ pub async fn check(mut check: CheckOptions) -> anyhow::Result<i32> {
     apply_cached_cluster_settings(&mut check.host);
     let options = &check.host;
 
-    let prerequisites = check_prerequisites(&check).await?;
+    let prerequisites = check_prerequisites(&check, Purpose::Inspection).await?;
     let firewall = format_results(&check_firewall(&check));
     let mut text = prerequisites.text + &firewall.text;
 
@@ -125,29 +68,28 @@ pub async fn check(mut check: CheckOptions) -> anyhow::Result<i32> {
 }
 
 /// Runs all checks except the firewall's.
-pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<Report> {
+pub(super) async fn check_prerequisites(
+    check: &CheckOptions,
+    purpose: Purpose,
+) -> anyhow::Result<Report> {
     let options = &check.host;
     let running = running_role(&options.data_dir)?.is_some();
-    let (docker, docker_advice) = check_docker(&options.docker_host).await;
 
-    let mut results = vec![
-        requirement("root", check_running_as_root()),
-        requirement("network", check_network(options)),
-        requirement("docker", docker),
-        requirement("cgroups", check_cgroups(Path::new("/sys/fs/cgroup"))),
-        requirement("overlay", check_overlayfs()),
-    ];
-    let families = options.cluster_cidr.families();
-    results.extend(families.iter().map(|it| requirement("forwarding", check_ip_forwarding(it))));
+    let mut results = vec![requirement("root", check_running_as_root())];
+    if !check.disable_agent {
+        results.extend(check_node(options, running && purpose == Purpose::Inspection).await);
+    }
 
     // Only masters need listening ports.
     if !is_agent(check) {
-        for (what, port, flag) in [
-            ("API port", options.https_port, "--https-port"),
-            ("node port", options.kubelet_port, "--kubelet-port"),
-        ] {
-            let address = SocketAddr::new(sockets::any_address(families), port);
-            results.push(requirement(what, check_port_available(address, running, flag)));
+        let any_address = sockets::any_address(options.cluster_cidr.families());
+        let api = SocketAddr::new(any_address, options.https_port);
+        results.push(requirement("API port", check_port_available(api, running, "--https-port")));
+
+        if !check.disable_agent {
+            let kubelet = SocketAddr::new(any_address, options.kubelet_port);
+            let outcome = check_port_available(kubelet, running, "--kubelet-port");
+            results.push(requirement("node port", outcome));
         }
     }
 
@@ -156,6 +98,29 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
     let encryption = check_store_encryption(&options.data_dir);
     results.extend(encryption.map(|outcome| requirement("encryption", outcome)));
 
+    results.push(recommendation("route", check_default_route(options.node_ip.is_some())));
+    results
+        .push(recommendation("open files", check_open_files(getrlimit(Resource::Nofile).maximum)));
+
+    Ok(format_results(&results))
+}
+
+/// Checks what only a host with pods needs.
+async fn check_node(options: &HostOptions, is_running: bool) -> Vec<CheckResult> {
+    let kernel = Kernel { root: Path::new("/") };
+    let mut results = vec![
+        kernel.check_version(),
+        requirement("cgroups", kernel.check_cgroups()),
+        requirement("overlay", check_overlayfs()),
+    ];
+    results.extend(kernel.check_page_size().map(|it| recommendation("page size", it)));
+    results.extend(kernel.check_swap().map(|it| recommendation("swap", it)));
+    results.extend(docker::check(&options.docker_host, &kernel).await);
+
+    results.push(requirement("network", check_network(options)));
+    for family in options.cluster_cidr.families().iter() {
+        results.push(requirement("forwarding", kernel.check_forwarding(family, is_running)));
+    }
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
     results.extend(check_kernel_modules(options));
     results.extend(options.ipvs_scheduler().map(|it| requirement("IPVS", check_ipvs(it))));
@@ -163,12 +128,7 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
     if options.pod_network == PodNetworkBackend::Cni {
         results.push(recommendation("CNI", check_cni(options)));
     }
-    results.push(recommendation("route", check_default_route(options.node_ip.is_some())));
     results
-        .push(recommendation("open files", check_open_files(getrlimit(Resource::Nofile).maximum)));
-    results.extend(docker_advice);
-
-    Ok(format_results(&results))
 }
 
 fn is_agent(check: &CheckOptions) -> bool {
@@ -209,7 +169,7 @@ pub(super) fn firewall_requirements(check: &CheckOptions) -> firewall::Requireme
 
 fn check_firewall(check: &CheckOptions) -> Vec<CheckResult> {
     let findings = firewall::inspect(&firewall_requirements(check));
-    let report = |finding: &firewall::Finding| match finding.blocks_pods {
+    let report = |finding: &firewall::Finding| match finding.blocks_pods && !check.disable_agent {
         true => requirement("firewall", Unmet(finding.to_string())),
         false => recommendation("firewall", Unmet(finding.to_string())),
     };
@@ -243,89 +203,6 @@ fn check_cni(options: &HostOptions) -> Outcome {
     match net::cni::describe_configuration(&options.network.cni) {
         Ok(description) => Met(description),
         Err(error) => Unmet(format!("{error:#}; until then the node is NotReady")),
-    }
-}
-
-/// Returns whether Docker is usable, and the recommendations for its configuration.
-async fn check_docker(host: &str) -> (Outcome, Vec<CheckResult>) {
-    let hint = "install Docker Engine and start it, or set --docker-host";
-    let query = async {
-        let engine = DockerEngine::new(host)?;
-        crate::runtime::engine::Result::Ok((engine.info().await?, engine.features().await?))
-    };
-    let (info, features) = match query.await {
-        Ok(found) => found,
-        Err(error) => {
-            return (Unmet(format!("cannot reach Docker at {host} ({error}): {hint}")), Vec::new());
-        }
-    };
-
-    let version = &info.version;
-    let cgroup_version = &info.cgroup_version;
-    let outcome = match info.memory_limits {
-        true => Met(format!("Docker {version} is running at {host}, cgroup v{cgroup_version}")),
-        false => Unmet("Docker cannot limit memory: boot with cgroup_enable=memory".to_owned()),
-    };
-
-    let systemd_owns_cgroups = cgroup_version == "2" && Path::new("/run/systemd/system").exists();
-    let root = Path::new(&info.root);
-    let images = features.image_directory.as_deref();
-    let mut advice = vec![
-        recommendation("driver", check_cgroup_driver(&features, systemd_owns_cgroups)),
-        recommendation("restarts", check_live_restore(&features)),
-        recommendation("image disk", check_image_disk(images.unwrap_or(root))),
-    ];
-    advice.extend(features.limitations.iter().copied().map(report_limitation));
-    (outcome, advice)
-}
-
-fn report_limitation(limitation: Limitation) -> CheckResult {
-    let outcome = Unmet(limitation.to_string());
-    match limitation {
-        Limitation::Snap => requirement("snap", outcome),
-        Limitation::RemappedUsers => recommendation("userns", outcome),
-        Limitation::IgnoresFileCapabilities => recommendation("file caps", outcome),
-    }
-}
-
-fn check_cgroup_driver(features: &EngineFeatures, systemd: bool) -> Outcome {
-    match features.cgroup_driver.as_str() {
-        "" => Unmet("Docker uses no cgroups, so resource limits are not enforced".to_owned()),
-        "cgroupfs" if systemd => Unmet(
-            "Docker's cgroup driver is cgroupfs, but systemd manages this \
-            host's cgroups: remove native.cgroupdriver from Docker's options"
-                .to_owned(),
-        ),
-        driver => Met(format!("Docker's cgroup driver is {driver}")),
-    }
-}
-
-fn check_live_restore(features: &EngineFeatures) -> Outcome {
-    match features.live_restore {
-        true => Met("pods keep running while Docker restarts (live-restore)".to_owned()),
-        false => Unmet(
-            "a restart or upgrade of Docker restarts all pods: set \"live-restore\": true \
-            in /etc/docker/daemon.json, then run systemctl reload docker"
-                .to_owned(),
-        ),
-    }
-}
-
-fn check_image_disk(root: &Path) -> Outcome {
-    let stat = match rustix::fs::statvfs(root) {
-        Ok(stat) => stat,
-        Err(error) => return Unmet(format!("cannot inspect {}: {error}", root.display())),
-    };
-
-    let percent = (stat.f_bavail * 100).checked_div(stat.f_blocks).unwrap_or(100);
-    let mebibytes = stat.f_bavail * stat.f_frsize / (1024 * 1024);
-    let text = format!("{mebibytes} MiB ({percent}%) free for {}", root.display());
-    match percent >= IMAGE_DISK_FREE_PERCENT_MIN {
-        true => Met(text),
-        false => Unmet(format!(
-            "{text}: the node evicts pods when this disk is nearly full; free up space (docker \
-             system df) or change --eviction-hard"
-        )),
     }
 }
 
@@ -392,28 +269,6 @@ fn check_dns_port(port: u16) -> Outcome {
     }
 }
 
-fn check_cgroups(root: &Path) -> Outcome {
-    let Ok(available) = std::fs::read_to_string(root.join("cgroup.controllers")) else {
-        let missing: Vec<&str> =
-            CONTROLLERS.into_iter().filter(|one| !root.join(one).is_dir()).collect();
-        return match missing.is_empty() {
-            true => Met("version 1".to_owned()),
-            false => Unmet(format!("{} not mounted: mount cgroup2", missing.join(", "))),
-        };
-    };
-
-    let available: Vec<&str> = available.split_whitespace().collect();
-    let missing: Vec<&str> =
-        CONTROLLERS.into_iter().filter(|one| !available.contains(one)).collect();
-    match missing.is_empty() {
-        true => Met("version 2".to_owned()),
-        false => Unmet(format!(
-            "controllers missing: {}; enable them in the parent's cgroup.subtree_control",
-            missing.join(", ")
-        )),
-    }
-}
-
 fn check_overlayfs() -> Outcome {
     let known = match std::fs::read_to_string("/proc/filesystems") {
         Ok(known) => known,
@@ -423,26 +278,6 @@ fn check_overlayfs() -> Outcome {
     match known.split_whitespace().any(|word| word == "overlay") {
         true => Met("the kernel has overlayfs".to_owned()),
         false => Unmet("the kernel has no overlayfs: modprobe overlay".to_owned()),
-    }
-}
-
-fn check_ip_forwarding(family: Family) -> Outcome {
-    let setting = match family {
-        Family::V4 => "net.ipv4.ip_forward",
-        Family::V6 => "net.ipv6.conf.all.forwarding",
-    };
-    let path = format!("/proc/sys/{}", setting.replace('.', "/"));
-
-    match std::fs::read_to_string(&path) {
-        Ok(text) if text.trim() == "1" => Met(format!("{family} forwarding is enabled")),
-        Ok(_) if rustix::fs::access(&path, rustix::fs::Access::WRITE_OK).is_ok() => {
-            Met(format!("{family} forwarding is disabled; the node enables it at startup"))
-        }
-        Ok(_) => Unmet(format!("{path} is 0 and read-only: sysctl {setting}=1")),
-        Err(error) if family == Family::V6 && error.kind() == std::io::ErrorKind::NotFound => {
-            Unmet("the kernel has no IPv6: boot it without ipv6.disable=1".to_owned())
-        }
-        Err(error) => Unmet(format!("cannot read {path}: {error}")),
     }
 }
 
@@ -509,25 +344,8 @@ fn check_store_encryption(data: &Path) -> Option<Outcome> {
 mod tests {
     use super::*;
 
-    impl Outcome {
-        fn is_met(&self) -> bool {
-            matches!(self, Met(_))
-        }
-
-        fn unwrap_unmet(self) -> String {
-            match self {
-                Unmet(message) => message,
-                Met(message) => panic!("the condition is met: {message}"),
-            }
-        }
-    }
-
     #[test]
     fn failed_checks_include_a_fix() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("cgroup.controllers"), "cpu pids\n").unwrap();
-        let message = check_cgroups(dir.path()).unwrap_unmet();
-        assert!(message.contains("memory") && message.contains("subtree_control"), "{message}");
         assert!(!check_clock(0).is_met() && check_clock(CLOCK_MIN_SECONDS).is_met());
         let taken = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let address = taken.local_addr().unwrap();
@@ -542,17 +360,12 @@ mod tests {
 
     #[test]
     fn a_warning_does_not_fail_the_check() {
-        let mut features = EngineFeatures::default();
-        let mut results = vec![recommendation("restarts", check_live_restore(&features))];
+        let mut results = vec![recommendation("open files", check_open_files(Some(4096)))];
         let Report { text, has_failed } = format_results(&results);
-        assert!(
-            text.starts_with("warn  restarts    ") && text.contains("live-restore") && !has_failed
-        );
+        assert!(text.starts_with("warn  open files  ") && text.contains("ulimit") && !has_failed);
+
         results.push(requirement("clock", check_clock(0)));
         assert!(format_results(&results).has_failed);
         assert!(!check_open_files(Some(4096)).is_met() && check_open_files(Some(524_288)).is_met());
-        features.cgroup_driver = "cgroupfs".to_owned();
-        assert!(check_cgroup_driver(&features, false).is_met());
-        assert!(!check_cgroup_driver(&features, true).is_met());
     }
 }
