@@ -7,6 +7,7 @@
 pub mod docker;
 pub mod fake;
 mod fake_network;
+mod limitation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -19,6 +20,8 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 use tokio::io::AsyncWrite;
+
+pub(crate) use limitation::Limitation;
 
 /// An error from the container engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -236,33 +239,16 @@ pub struct EngineFeatures {
     pub(crate) image_directory: Option<PathBuf>,
     /// The properties of this installation that keep some pods from working.
     pub(crate) limitations: Vec<Limitation>,
+    /// Whether the engine pulls images through an HTTP proxy.
+    pub(crate) has_proxy: bool,
+    /// Whether the engine confines its containers with SELinux.
+    pub(crate) uses_selinux: bool,
     /// Where the engine looks for CDI specs; empty if it does not support CDI.
     pub(crate) cdi_directories: Vec<PathBuf>,
     /// Whether containers can share a shim.
     pub(crate) has_shim_groups: bool,
     /// Identifies the build of containerd, and so that of new shims.
     pub(crate) containerd_revision: String,
-}
-
-/// A property of a Docker installation that the node cannot make up for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Limitation {
-    #[error(
-        "Docker is installed as a snap, which cannot mount the node's directories into containers: \
-         remove the snap, and install Docker Engine from a distribution's or Docker's package"
-    )]
-    Snap,
-    #[error(
-        "Docker's userns-remap is not supported: pods run in the host's user namespace, where their \
-         images' files have the remapped owners, so setuid programs and writes by other users than \
-         root fail; remove \"userns-remap\" from /etc/docker/daemon.json"
-    )]
-    RemappedUsers,
-    #[error(
-        "this Docker release ignores file capabilities in containers that run as a user other than \
-         root with allowPrivilegeEscalation: false; they work from Docker 23.0.7 and 24.0.6"
-    )]
-    IgnoresFileCapabilities,
 }
 
 /// A container's lifecycle state.
@@ -563,6 +549,11 @@ pub(crate) trait EngineFiles: Sync {
     /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine
     /// may create for that, and never starts.
     async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>>;
+
+    /// Whether the engine has all that it needs to save an image, which is more than it needs to run it.
+    async fn is_image_complete(&self, _id: &str) -> Result<bool> {
+        Ok(true)
+    }
 
     /// Streams an image in the format of `docker save`.
     async fn save_image(&self, _id: &str) -> Result<ArchiveStream> {

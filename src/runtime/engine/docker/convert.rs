@@ -67,10 +67,16 @@ pub(super) fn url_safe_auth<B>(mut request: http::Request<B>) -> http::Request<B
 
 /// Prefixes the request's path with an API version such as "/v1.41". bollard sends none, and Docker then
 /// answers in its newest version, whose responses may differ.
-pub(super) fn with_api_version<B>(mut request: http::Request<B>, prefix: &str) -> http::Request<B> {
+pub(super) fn with_api_version<B>(request: http::Request<B>, prefix: &str) -> http::Request<B> {
+    let path = request.uri().path_and_query().map_or("", |path| path.as_str());
+    let versioned = format!("{prefix}{path}");
+    with_path(request, &versioned)
+}
+
+/// Replaces the request's path and query.
+pub(super) fn with_path<B>(mut request: http::Request<B>, path: &str) -> http::Request<B> {
     let mut parts = request.uri().clone().into_parts();
-    let versioned = parts.path_and_query.map(|path| format!("{prefix}{path}"));
-    parts.path_and_query = versioned.and_then(|path| path.parse().ok());
+    parts.path_and_query = path.parse().ok();
     if let Ok(uri) = http::Uri::from_parts(parts) {
         *request.uri_mut() = uri;
     }

@@ -30,6 +30,8 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         recursive_read_only_runtimes: recursive_read_only_runtimes(&info),
         image_directory: image_directory(&info).await,
         limitations: limitations(&info),
+        has_proxy: info.https_proxy.iter().chain(&info.http_proxy).any(|url| !url.is_empty()),
+        uses_selinux: info.security_options.iter().flatten().any(|it| it == "name=selinux"),
         cdi_directories: info.cdi_spec_dirs.iter().flatten().map(PathBuf::from).collect(),
         has_shim_groups: version_numbers(info.server_version.as_deref()) >= [24, 0, 0],
         containerd_revision: info.containerd_commit.and_then(|it| it.id).unwrap_or_default(),
@@ -57,7 +59,15 @@ fn limitations(info: &SystemInfo) -> Vec<Limitation> {
     if matches!(version, [20, 10, 14..=u32::MAX] | [23, 0, 0..=6] | [24, 0, 0..=5]) {
         found.push(Limitation::IgnoresFileCapabilities);
     }
+
+    if has_containerd_store(info) && version < [29, 1, 2] {
+        found.push(Limitation::OmitsImageConfiguration);
+    }
     found
+}
+
+fn has_containerd_store(info: &SystemInfo) -> bool {
+    info.driver_status.iter().flatten().any(|pair| *pair == ["driver-type", SNAPSHOTTER])
 }
 
 #[derive(Deserialize)]
@@ -88,8 +98,7 @@ fn has_rro_option(runtime: &Runtime) -> bool {
 
 /// Returns where containerd keeps the layers, if Docker uses the containerd image store.
 async fn image_directory(info: &SystemInfo) -> Option<PathBuf> {
-    let mut status = info.driver_status.iter().flatten();
-    if !status.any(|pair| *pair == ["driver-type", SNAPSHOTTER]) {
+    if !has_containerd_store(info) {
         return None;
     }
 
@@ -155,7 +164,12 @@ mod tests {
     #[tokio::test]
     async fn limitations_follow_the_release_and_the_settings() {
         let capabilities = Some(Limitation::IgnoresFileCapabilities);
+        let configuration = Some(Limitation::OmitsImageConfiguration);
+        let containerd = [["driver-type", SNAPSHOTTER]];
+
         for (info, expected) in [
+            (json!({"ServerVersion": "29.1.1", "DriverStatus": containerd}), configuration),
+            (json!({"ServerVersion": "29.1.2", "DriverStatus": containerd}), None),
             (json!({"ServerVersion": "20.10.24+dfsg1"}), capabilities),
             (json!({"ServerVersion": "24.0.5"}), capabilities),
             (json!({"ServerVersion": "23.0.7"}), None),

@@ -8,6 +8,7 @@ mod convert;
 mod features;
 mod hijack;
 mod image_files;
+mod image_inspection;
 mod logs;
 mod pull_progress;
 mod survivors;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use bollard::query_parameters as query;
-use bollard::{API_DEFAULT_VERSION, Docker};
+use bollard::{ClientVersion, Docker};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -35,7 +36,10 @@ use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
 use crate::stdx::thread_safety::prove_send_and_sync;
 use activation::SocketActivation;
+use pull_progress::Pulls;
 
+/// From 1.53, inspecting a signed image verifies its signature, which can wait for the internet.
+const API_VERSION_MAX: ClientVersion = ClientVersion { major_version: 1, minor_version: 52 };
 /// Timeout of ordinary requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the response headers of an image pull or load.
@@ -55,9 +59,10 @@ pub struct DockerEngine {
     path: String,
     client: Mutex<Option<Docker>>,
     activation: SocketActivation,
+    pulls: Pulls,
 }
 
-prove_send_and_sync!(DockerEngine: path, client, activation);
+prove_send_and_sync!(DockerEngine: path, client, activation, pulls);
 
 impl DockerEngine {
     /// Creates a client for `host`, such as `unix:///var/run/docker.sock`. It connects on first use.
@@ -70,6 +75,7 @@ impl DockerEngine {
             path: path.to_owned(),
             client: Mutex::default(),
             activation: SocketActivation::default(),
+            pulls: Pulls::default(),
         })
     }
 
@@ -81,7 +87,7 @@ impl DockerEngine {
         }
 
         let seconds = REQUEST_TIMEOUT.as_secs();
-        let client = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
+        let client = Docker::connect_with_unix(&self.path, seconds, &API_VERSION_MAX)
             .map_err(convert::to_engine_error)?;
         let client = client.negotiate_version().await.map_err(convert::to_engine_error)?;
         self.activation.detect(&self.path).await;
@@ -162,6 +168,10 @@ impl EngineFiles for DockerEngine {
         let files = image_files::read_all(&client, &id, paths).await;
         self.remove(&id).await?;
         files
+    }
+
+    async fn is_image_complete(&self, id: &str) -> Result<bool> {
+        image_inspection::is_complete(self.client().await?, id).await
     }
 
     async fn save_image(&self, id: &str) -> Result<ArchiveStream> {
@@ -434,7 +444,7 @@ impl Engine for DockerEngine {
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        match self.client().await?.inspect_image(name).await.map_err(convert::to_engine_error) {
+        match image_inspection::inspect(&self.client().await?, name).await {
             Ok(image) => Ok(Some(convert::image_from_inspect(image))),
             Err(EngineError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
@@ -442,8 +452,8 @@ impl Engine for DockerEngine {
     }
 
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
-        let image = self.client().await?.inspect_image(image).await;
-        Ok(convert::healthcheck_command(image.map_err(convert::to_engine_error)?))
+        let image = image_inspection::inspect(&self.client().await?, image).await?;
+        Ok(convert::healthcheck_command(image))
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
@@ -459,7 +469,7 @@ impl Engine for DockerEngine {
         let credentials = credentials.map(convert::to_docker_credentials);
         let request = EngineRequest::start("pull_image");
         let progress = client.create_image(Some(options), None, credentials).boxed();
-        request.finish(pull_progress::wait_for_pull(progress).await)
+        request.finish(self.pulls.wait_for(progress).await)
     }
 
     async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {
