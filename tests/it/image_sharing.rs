@@ -111,9 +111,29 @@ impl SharingHosts {
         self.path("app").display().to_string()
     }
 
-    /// Builds an image on the master, and returns its ID.
+    /// Builds an image on the master, and returns the digest of its configuration.
     fn build(&self, name: &str, seed: u64) -> String {
-        self.must(&format!("exec host1 docker build -q -t {name} {}", self.write_context(seed)))
+        self.must(&format!("exec host1 docker build -q -t {name} {}", self.write_context(seed)));
+        self.config_digest("host1", name)
+    }
+
+    /// Unlike an ID of the containerd image store, this digest is the same on all hosts.
+    fn config_digest(&self, host: &str, image: &str) -> String {
+        let script = self.write("manifest.sh", "docker save $1 | tar -xO manifest.json");
+        let manifest = self.must(&format!("exec {host} sh {script} {image}"));
+        let manifest: Value = serde_json::from_str(&manifest).unwrap();
+
+        let file = manifest[0]["Config"].as_str().unwrap();
+        format!("sha256:{}", file.trim_start_matches("blobs/sha256/").trim_end_matches(".json"))
+    }
+
+    fn id_in_docker(&self, host: &str, image: &str) -> String {
+        self.must(&format!("exec {host} docker image inspect --format={{{{.Id}}}} {image}"))
+    }
+
+    /// Runs a pod of the pushed image `app`, and returns the digest of its configuration.
+    fn run_app(&self, namespace: &str, host: &str, policy: &str) -> String {
+        self.config_digest(host, &self.run_pod(namespace, host, "app", policy))
     }
 
     /// Runs a pod, and returns the ID of its image or the reason why it gets none.
@@ -182,14 +202,14 @@ fn a_pushed_image_runs_on_every_host(cluster: &SharingHosts) -> String {
     damaged.set_len(1_000_000).unwrap();
 
     for host in HOSTS {
-        assert_contains(&cluster.run_pod("default", host, "app", "Always"), &id);
+        assert_eq!(cluster.run_app("default", host, "Always"), id);
     }
     id
 }
 
 fn a_name_belongs_to_its_namespace(cluster: &SharingHosts, id: &str) {
     let in_docker = format!("clusterd.invalid/pushed:{}", id.trim_start_matches("sha256:"));
-    for name in ["app", id, &in_docker] {
+    for name in ["app", &cluster.id_in_docker("host2", &in_docker), &in_docker] {
         assert_contains(&cluster.run_pod("tenant", "host2", name, "Never"), "is not present");
     }
 
@@ -208,8 +228,8 @@ fn a_name_belongs_to_its_namespace(cluster: &SharingHosts, id: &str) {
     cluster.assert_refused(&download, "only nodes");
     cluster.ctl("--as dev -n tenant image push app");
 
-    assert_contains(&cluster.run_pod("tenant", "host2", "app", "Never"), &other);
-    assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), id);
+    assert_eq!(cluster.run_app("tenant", "host2", "Never"), other);
+    assert_eq!(cluster.run_app("default", "host2", "Never"), id);
 
     cluster.ctl("image rm app");
     assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), "is not present");
@@ -321,7 +341,9 @@ fn a_pulled_image_comes_from_another_node(cluster: &SharingHosts) {
     assert_eq!(found, image.by_digest);
     assert_eq!(cluster.layer_requests("host3", &image), 0);
     assert!(!cluster.must("exec host3 docker images").contains("staged"));
-    assert_contains(&cluster.run_pod("tenant", "host3", &image.id, "Never"), "is not present");
+
+    let id = cluster.id_in_docker("host3", &image.by_digest);
+    assert_contains(&cluster.run_pod("tenant", "host3", &id, "Never"), "is not present");
 
     // On host2 the tag is stale now.
     let moved = cluster.publish(&name, 5);

@@ -15,6 +15,9 @@ use super::{CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, append_file
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
+const MISSING_LAYER: &str = "Docker's containerd image store cannot export a layer that it first \
+    got from a differently compressed image (push from another machine)";
+
 /// A place in the output of `docker save`.
 #[derive(Clone, Copy)]
 struct Extent {
@@ -45,8 +48,8 @@ impl SavedImage {
         let mut config = Vec::new();
         read(&file, extent)?.read_to_end(&mut config)?;
 
-        let layers =
-            manifest.layers.iter().map(|name| find(&files, name)).collect::<Result<_>>()?;
+        let layers = manifest.layers.iter().map(|name| find(&files, name).context(MISSING_LAYER));
+        let layers = layers.collect::<Result<_>>()?;
         Ok(Self { file, config, layers })
     }
 

@@ -15,7 +15,7 @@ use super::registry_tls::Links;
 use super::shared::pulled::fetch;
 use crate::model::shared_images::{ImageId, PulledImage};
 use crate::runtime::Host;
-use crate::runtime::engine::{Credentials, EngineError, Image};
+use crate::runtime::engine::{Credentials, EngineError, Image, Limitation};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 
 /// The time for one registry to name a digest. The pull that follows is more patient.
@@ -111,10 +111,8 @@ async fn stage_from_other_node(
         return Ok(None);
     }
 
-    // The containerd store would skip the download too, but then finds the image incomplete, because it
-    // lacks the registry's compressed layers.
-    let has_containerd_store = host.engine.features().await?.image_directory.is_some();
-    if has_containerd_store {
+    // A staged copy would make the pulled image unusable there.
+    if host.engine.features().await?.limitations.contains(&Limitation::OmitsImageConfiguration) {
         return Ok(None);
     }
 

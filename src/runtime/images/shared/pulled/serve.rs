@@ -52,7 +52,11 @@ impl PulledImages {
         }
 
         let image = self.host.engine.image(&wanted.reference()).await?;
-        Ok(image.filter(|image| ids.contains(&image.id)))
+        let Some(image) = image.filter(|image| ids.contains(&image.id)) else { return Ok(None) };
+
+        // The master must choose another node if the layers came to a containerd store as a staged copy.
+        let is_complete = self.host.engine.files().is_image_complete(&image.id).await?;
+        Ok(is_complete.then_some(image))
     }
 
     async fn read(&self, image: &Image) -> Result<NodeBody> {

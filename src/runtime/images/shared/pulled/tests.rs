@@ -17,7 +17,7 @@ use crate::client::service::stream_body;
 use crate::model::shared_images::{ImageId, PulledImage};
 use crate::object::status::{Result, Status};
 use crate::runtime::SharedKubelet;
-use crate::runtime::engine::Engine;
+use crate::runtime::engine::{Engine, EngineFeatures, Limitation};
 use crate::runtime::images::options::ImageOptions;
 use crate::runtime::images::shared::archive::tests::{config_with_layer, pack};
 use crate::runtime::images::shared::scratch::Scratch;
@@ -106,6 +106,22 @@ async fn no_node_is_asked_without_access_or_without_the_flag() {
     assert_refused(&node(&fixture, &master, true), PRIVATE).await;
     request(&node(&fixture, &master, false), PRIVATE, "Always", SECRET).await.unwrap();
     assert!(!master.was_asked());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_containerd_store_takes_a_copy_unless_that_would_spoil_the_image() {
+    for limitations in [vec![], vec![Limitation::OmitsImageConfiguration]] {
+        let fixture = Fixture::new();
+        let master = Master::new(Ok(archive("files")));
+        fixture.engine.set_features(EngineFeatures {
+            image_directory: Some(fixture.dir.path().to_owned()),
+            limitations: limitations.clone(),
+            ..EngineFeatures::default()
+        });
+
+        request(&node(&fixture, &master, true), PRIVATE, "Always", SECRET).await.unwrap();
+        assert_eq!(master.was_asked(), limitations.is_empty());
+    }
 }
 
 #[tokio::test(start_paused = true)]
