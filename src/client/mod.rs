@@ -7,6 +7,7 @@
 mod compat;
 mod connections;
 pub(crate) mod credentials;
+pub(crate) mod detour;
 pub(crate) mod error;
 pub mod fake;
 pub(crate) mod fan_out;

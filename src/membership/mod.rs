@@ -9,6 +9,7 @@
 //! | [`addresses`], [`peers`] | the masters' addresses, and the Raft transport between them |
 //! | [`lifecycle`], [`leader`] | promotion to voter, leadership transfer, leader-only components |
 //! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
+//! | [`node_name`], [`clones`] | the name in a data directory, and refusing a copy of that directory |
 //! | [`outage`] | log levels for reconnect loops |
 //! | [`restart_safety`], [`self_reload`] | when a master may restart, and how a component reloads its host |
 //! | [`ca_rotation`] | replacing the CAs and the service account key of a running cluster |
@@ -25,6 +26,7 @@ pub mod admin_kubeconfig;
 pub mod agent;
 pub mod alarms;
 pub(crate) mod ca_rotation;
+pub(crate) mod clones;
 pub mod control_plane_label;
 pub mod discovery;
 pub mod encryption;
@@ -34,10 +36,12 @@ pub mod join;
 pub mod leader;
 pub mod lifecycle;
 pub mod member_state;
+pub(crate) mod node_name;
 pub mod outage;
 pub mod peers;
 pub(crate) mod restart_safety;
 pub(crate) mod self_reload;
+pub(crate) mod store_fitness;
 pub mod token;
 pub mod tunnel;
 pub(crate) mod upgrade;

@@ -26,7 +26,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::handshake::ClusterMismatch;
-use crate::api::masters::records::MemberRecord;
+use crate::api::masters::records::{MemberRecord, MemberRecords};
 use crate::api::pki::Pki;
 use crate::api::pki::member::id_text;
 use crate::membership::addresses::{self, AddressBook};
@@ -41,6 +41,8 @@ use crate::store::{Store, Transport};
 pub const ALPN: &[u8] = b"clusterd-peer/1";
 /// Reconnect backoff. It is short because the quorum may depend on this connection.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// How often a master without a leader tries the API's floating address.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of queued messages per peer; more are dropped.
 const QUEUE_MESSAGES_MAX: usize = 4096;
 /// Maximum queued bytes per peer. A single larger message is still accepted.
@@ -62,6 +64,8 @@ struct PeerConnection {
     queue: mpsc::Sender<Vec<u8>>,
     queued: AtomicUsize,
     up: AtomicBool,
+    /// The URL in the peer's latest answer to a handshake.
+    announced_url: RwLock<String>,
     /// Notified when the peer connects to this master, which must then connect back to send responses.
     inbound_connected: Notify,
     stop: CancellationToken,
@@ -127,6 +131,17 @@ impl Peers {
     /// Returns this master's name and address.
     pub fn record(&self) -> &MemberRecord {
         &self.own.record
+    }
+
+    /// Returns the last known URLs of all masters, including this one.
+    pub(crate) fn known_urls(&self) -> Vec<String> {
+        let records = self.book.watch().borrow().clone();
+        records.into_values().filter(|record| !record.removed).map(|record| record.url).collect()
+    }
+
+    /// Follows the masters' names and addresses, which are known without the store.
+    pub(crate) fn watch_records(&self) -> watch::Receiver<MemberRecords> {
+        self.book.watch()
     }
 
     /// Starts maintaining a connection to each member as the membership changes.
@@ -197,6 +212,7 @@ impl Peers {
             queue,
             queued: AtomicUsize::new(0),
             up: AtomicBool::new(false),
+            announced_url: RwLock::default(),
             inbound_connected: Notify::new(),
             stop: self.tasks.stop_token().child_token(),
         });
@@ -242,7 +258,8 @@ impl Peers {
             };
 
             match connected {
-                Ok((stream, _)) => {
+                Ok((stream, announced)) => {
+                    *link.announced_url.write() = announced.url;
                     retry.reset();
                     outage = MasterOutageTracker::default();
                     // Discard stale messages from the previous connection.
@@ -347,6 +364,32 @@ impl Peers {
             }
         });
         Ok(())
+    }
+
+    /// Greets the owner of the API's floating address whenever there is no leader. If all masters have
+    /// new addresses, that one gets to know them all, and can be elected.
+    pub(crate) fn search_at(self: &Arc<Self>, url: String, store: &Store) {
+        let this = self.clone();
+        let store = store.clone();
+        self.tasks.spawn_loop("search for the masters", RESTART, move || {
+            let this = this.clone();
+            let target = MemberRecord { url: url.clone(), ..MemberRecord::default() };
+            let store = store.clone();
+            async move {
+                let mut leadership = store.leadership();
+                let mut retry = Retry::every(SEARCH_INTERVAL);
+                loop {
+                    retry.sleep().await;
+                    leadership.wait_for(|now| now.leader_id.is_none()).await?;
+
+                    if store.members().voters.len() > 1
+                        && let Err(error) = this.connect(&target, None).await
+                    {
+                        tracing::debug!("found no master at --api-vip: {error:#}");
+                    }
+                }
+            }
+        });
     }
 
     /// Publishes the IP addresses of this master and of the voters that it is connected to.

@@ -20,6 +20,7 @@ use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
 use crate::backup::identity::{self, Lookout};
 use crate::client::SharedClient;
+use crate::client::detour::Detour;
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{
     self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests, volume_data,
@@ -27,6 +28,7 @@ use crate::controllers::{
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
+use crate::membership::store_fitness::endpoints::serving_masters;
 use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, hosts, token, tunnel, upgrade};
@@ -66,6 +68,8 @@ pub struct Dependencies {
     pub objects: SharedObjects,
 
     pub store: Store,
+    /// Leads the local node's requests to other masters while the store does not answer.
+    pub node_detour: Detour,
     pub pki: Arc<Pki>,
     pub clock: SharedClock,
 
@@ -263,7 +267,12 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         root_ca: deps.defaults.ca_pem.clone(),
         servers: controllers::ApiServers {
             service_ip: deps.options.service_ip(),
-            addresses: deps.masters.clone(),
+            addresses: serving_masters(
+                deps.masters.clone(),
+                deps.store.clone(),
+                deps.informers.of(),
+                tasks,
+            ),
             port: deps.options.https_port,
         },
         pod_cidrs: deps.options.pod_cidr_pools(),
@@ -455,7 +464,7 @@ async fn start_telemetry(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let store = &deps.store;
     let name = deps.options.node_name()?;
-    let client = deps.client(&bootstrap::apiserver_user().name);
+    let client = deps.informers.client();
     let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", &name);
     job_events::spawn(Registry::of_process(), &name, recorder.clone(), tasks);
 
@@ -515,7 +524,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
     let base = TrafficOptions::of_master(
         options,
         &deps.settings,
-        |user| deps.client(user),
+        |user| deps.node_detour.around(deps.client(user)),
         deps.informers.clone(),
         deps.clock.clone(),
     )?;

@@ -9,6 +9,7 @@ mod ca_rotation;
 pub(super) mod components;
 mod etcd;
 mod families;
+mod identity;
 mod listeners;
 mod open;
 mod ownership;
@@ -34,16 +35,21 @@ use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
+use crate::config::address::Choice;
 use crate::config::{self, ServerOptions};
 use crate::controllers::token_secrets::SignToken;
 use crate::membership::member_state::MemberState;
 use crate::membership::peers::Peers;
+use crate::membership::store_fitness::{Monitor, OtherMasters, StoreFitness};
+use crate::membership::tunnel::claims::ClaimAcceptor;
+use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::master::TunnelAcceptor;
 use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::object::Status;
-use crate::reconcile::Informer;
+use crate::reconcile::{Informer, Informers, Recorder};
+use crate::roles::node_address::NodeAddresses;
 use crate::roles::reload::{self, Launch, Role, Service};
 use crate::roles::settings;
 use crate::roles::traffic::Traffic;
@@ -115,6 +121,7 @@ impl Role for Server {
 
     async fn start(&self) -> anyhow::Result<()> {
         let running = start(self.options.clone(), &self.groups).await?;
+        running.addresses.clone().follow(self.data_dir(), &self.groups.components);
         self.running.get_or_init(|| running);
         Ok(())
     }
@@ -131,6 +138,11 @@ impl Role for Server {
         // After a failed reload, the store is closed and there is nothing left to lose.
         let is_open = !self.groups.storage.stop_token().is_cancelled();
         let Some(running) = self.running.get().filter(|_| is_open) else { return Ok(()) };
+
+        // The other masters answer at the old address, so only a new process can get the quorum back.
+        if running.addresses.have_changed().await {
+            return Ok(());
+        }
 
         let read = running.store.linearizable_view(Keyspace::Internal);
         anyhow::ensure!(
@@ -173,6 +185,7 @@ struct Master {
     settings: settings::ClusterSettings,
     clock: SharedClock,
     store: Store,
+    fitness: StoreFitness,
     objects: SharedObjects,
     pki: Arc<pki::Pki>,
     nodes: Arc<NodeRegistry>,
@@ -183,6 +196,7 @@ struct Master {
 struct RunningServer {
     api: Arc<Api>,
     store: Store,
+    addresses: NodeAddresses,
 }
 
 /// The parts that are prepared early in the start, and that components take over.
@@ -208,6 +222,10 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let Ports { api: socket, kubelet } = ports.with_all_families(options)?;
     reload::record_process(&options.data_dir);
 
+    let addresses = NodeAddresses::new(options.node_ips(), Choice::of_server(options)).await;
+    let claimant = identity::check(&master, &state, tasks).await?;
+    peers.start(store, pki);
+
     let (api, access) = build_api(&master, login, tasks)?;
     let telemetry = Telemetry::start(&master, &api, access, tasks)?;
     if let Some(mut config) = audit {
@@ -221,16 +239,15 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
 
     // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
-    let tunnels = Arc::new(TunnelAcceptor::new(master.nodes.clone(), tasks.clone()));
-    let sessions = Arc::new(TunnelAcceptor::with_sessions(master.nodes.clone(), tasks.clone()));
-    let protocols: Vec<Arc<dyn Protocol>> = vec![sessions, tunnels, peers.clone()];
+    let protocols = protocols(&master, tasks);
     server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
-    crate::roles::floating::start_api(options, &state.cluster, &api, store, tasks);
+    start_api_address(&master, &state.cluster, &api, tasks);
 
-    if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
-        peers.rediscover(url).await?;
-    }
-    let traffic = quorum::wait_while_serving(&master, &state, &api, tasks).await?;
+    search_for_masters(&master, &state).await?;
+    let traffic = tokio::select! {
+        traffic = quorum::wait_while_serving(&master, &state, &api, tasks) => traffic?,
+        error = identity::until_moved(addresses.clone()) => return Err(error),
+    };
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     check_current_settings(&master, &state)?;
     if store.members().voters.len() == 1 {
@@ -244,12 +261,8 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let parts = PreparedParts { kubelet, telemetry, traffic };
     let deps = component_dependencies(&master, &api, parts, &slice, tasks)?;
 
-    let leader_deps = deps.clone();
-    let start_leader: leader::Start = Arc::new(move |term, group| {
-        let deps = leader_deps.in_term(term);
-        Box::pin(async move { components::start(Placement::Leader, &deps, &group).await })
-    });
-    leader::spawn(store.leadership(), tasks, start_leader);
+    identity::defend(&claimant, &peers.record().name, &deps, tasks);
+    leader::spawn(master.fitness.leadership(store, tasks), tasks, leader_starter(deps.clone()));
 
     if let Some(socket) = etcd {
         etcd::start(options, store, pki, &master.clock, socket, tasks).await?;
@@ -257,6 +270,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
 
     wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
+    start_store_check(&master, &deps.informers, tasks);
 
     let for_clients = options_for_clients(&master);
     keep_kubeconfig(&for_clients, pki, slice, tasks)?;
@@ -264,7 +278,67 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     components::start(Placement::ControlPlane, &deps, tasks).await?;
     components::start(Placement::Node, &deps, tasks).await?;
     announce_ready(&for_clients, started_at);
-    Ok(RunningServer { api, store: store.clone() })
+    Ok(RunningServer { api, store: store.clone(), addresses })
+}
+
+/// Returns what the API port serves besides HTTP.
+fn protocols(master: &Master, tasks: &Tasks) -> Vec<Arc<dyn Protocol>> {
+    let Master { store, nodes, peers, .. } = master;
+    let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
+    vec![
+        Arc::new(TunnelAcceptor::with_sessions(nodes.clone(), tasks.clone())),
+        Arc::new(TunnelAcceptor::new(nodes.clone(), tasks.clone())),
+        Arc::new(ClaimAcceptor(directory)),
+        peers.clone(),
+    ]
+}
+
+/// Tries `--api-vip` and `--join`, in case the other masters have new addresses.
+async fn search_for_masters(master: &Master, state: &MemberState) -> anyhow::Result<()> {
+    if let Some(url) = options_for_clients(master).floating_url() {
+        master.peers.search_at(url, &master.store);
+    }
+    if let Some(url) = master.options.join.as_ref().filter(|_| !state.joining) {
+        master.peers.rediscover(url).await?;
+    }
+    Ok(())
+}
+
+fn leader_starter(deps: components::Dependencies) -> leader::Start {
+    Arc::new(move |term, group| {
+        let deps = deps.in_term(term);
+        Box::pin(async move { components::start(Placement::Leader, &deps, &group).await })
+    })
+}
+
+fn other_masters(master: &Master) -> OtherMasters {
+    OtherMasters {
+        own_name: master.peers.record().name.clone(),
+        records: master.peers.watch_records(),
+        pki: master.pki.clone(),
+    }
+}
+
+fn start_api_address(master: &Master, cluster: &str, api: &Arc<Api>, tasks: &Tasks) {
+    let Master { options, store, fitness, .. } = master;
+    let others = other_masters(master);
+    crate::roles::floating::start_api(options, cluster, api, store, fitness.clone(), others, tasks);
+}
+
+fn start_store_check(master: &Master, informers: &Informers, tasks: &Tasks) {
+    let Master { options, store, fitness, clock, .. } = master;
+    let others = other_masters(master);
+    others.clone().report_stuck_reload(clock.clone(), tasks);
+
+    let client = informers.client();
+    let monitor = Monitor {
+        store: store.clone(),
+        fitness: fitness.clone(),
+        recorder: Recorder::new(client, clock.clone(), tasks, "clusterd", &others.own_name),
+        has_node: !options.disable_agent,
+        others,
+    };
+    monitor.start(tasks);
 }
 
 /// Until a restored cluster has taken over, the API's floating address may lead to its original.
@@ -347,6 +421,7 @@ fn component_dependencies(
         telemetry,
         objects: master.objects.clone(),
         store: master.store.clone(),
+        node_detour: master.fitness.node_detour.clone(),
         pki: pki.clone(),
         clock: clock.clone(),
         nodes: master.nodes.clone(),

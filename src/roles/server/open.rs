@@ -17,6 +17,7 @@ use crate::membership::addresses::AddressBook;
 use crate::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
 use crate::membership::member_state::{self, MemberState};
 use crate::membership::peers::{LocalMember, Peers};
+use crate::membership::store_fitness::StoreFitness;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::upgrade::endpoint::UpgradeEndpoint;
 use crate::membership::upgrade::remote::Hosts;
@@ -37,6 +38,8 @@ pub(super) async fn open_data_dir(
     crate::stdx::format::check_format_version(&options.data_dir.join(STORE))?;
 
     backup::finish_pending_restore(&options.data_dir)?;
+    // All components get one name, whatever happens to the host name from now on.
+    options.node_name = Some(options.node_name()?);
     add_certificate_names(&mut options)?;
 
     let is_new = !has_store(&options.data_dir)?;
@@ -85,7 +88,8 @@ pub(super) async fn open_data_dir(
     // certificates of a running one.
     let pki = Arc::new(open_pki(&options, state.member, &clock)?);
     let nodes = Arc::new(NodeRegistry::with_startup_grace());
-    let master = Master { options, settings, clock, store, objects, pki, nodes, peers };
+    let fitness = StoreFitness::default();
+    let master = Master { options, settings, clock, store, fitness, objects, pki, nodes, peers };
 
     if is_new {
         upgrade::record_executable(&master.options.data_dir)?;
@@ -95,7 +99,6 @@ pub(super) async fn open_data_dir(
         upgrade::report_failure(&error, &groups.components);
     }
 
-    master.peers.start(&master.store, &master.pki);
     Ok((master, state))
 }
 
