@@ -147,6 +147,15 @@ groups:
     annotations:
       summary: A host answers no packets.
       description: No master reaches the host of node {{ $labels.node }}. Check its power and its network.
+  - alert: NodeCheckFailing
+    expr: max by (node, check) (clusterd_node_check_failing{namespace=""}) == 1
+    for: 30s
+    labels: {severity: critical}
+    annotations:
+      summary: A host cannot do one of its jobs.
+      description: >-
+        The {{ $labels.check }} check fails on node {{ $labels.node }}.
+        See why with: clusterd ctl describe node {{ $labels.node }}
   - alert: KubeNodeNotReady
     expr: max by (node) (kube_node_status_condition{namespace="", condition="Ready", status="true"}) == 0
     for: 5m
@@ -282,11 +291,19 @@ groups:
       description: >-
         An ACME order in the namespace {{ $labels.namespace }} fails.
         See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: FloatingAddressHookFailing
+    expr: max by (node, target) (clusterd_background_job_failing{name="floating-address-hook"}) == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: A host cannot get a floating address routed to it.
+      description: >-
+        The hook for {{ $labels.target }} fails on node {{ $labels.node }}. See why with: clusterd ctl get events -n default
   # Every job that has no alert of its own.
   - alert: BackgroundJobFailing
     expr: >-
       max by (node, name) (clusterd_background_job_failing{namespace="",
-      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*"}) == 1
+      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook"}) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

@@ -14,8 +14,17 @@ pub(crate) struct NetworkOptions {
     /// How --proxy-mode ipvs selects the endpoint of a new connection [default: rr]
     #[arg(long, value_name = "NAME", value_enum)]
     pub(crate) ipvs_scheduler: Option<IpvsScheduler>,
+    /// Program that asks a provider to route a floating address to this host. It gets the address
+    /// and the node's name as arguments. Set it on every host
+    #[arg(long, value_name = "PROGRAM", value_parser = parse_program)]
+    pub(crate) floating_address_hook: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) cni: CniOptions,
+}
+
+fn parse_program(text: &str) -> Result<PathBuf, &'static str> {
+    let path = PathBuf::from(text);
+    if path.is_absolute() { Ok(path) } else { Err("give the program's absolute path") }
 }
 
 /// The flags of `--pod-network cni`.

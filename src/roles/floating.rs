@@ -1,5 +1,7 @@
 //! Starts the elections of floating addresses, and tells them how well this host serves.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -8,10 +10,12 @@ use crate::api::server::Api;
 use crate::backup::identity;
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
+use crate::membership::store_fitness::{Health, OtherMasters, StoreFitness};
+use crate::model::fitness::HostFitness;
 use crate::model::floating::Purpose;
 use crate::net::Network;
-use crate::net::floating::{self, Fitness, FitnessCheck};
-use crate::stdx::tasks::Tasks;
+use crate::net::floating::{self, Candidate, Fitness, FitnessCheck, Hook};
+use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::Store;
 
 /// Makes a master with `--api-vip` a candidate for that address. It needs no quorum.
@@ -20,6 +24,8 @@ pub(super) fn start_api(
     cluster_id: &str,
     api: &Arc<Api>,
     store: &Store,
+    store_fitness: StoreFitness,
+    others: OtherMasters,
     tasks: &Tasks,
 ) {
     let Some(address) = options.floating.api_vip else { return };
@@ -28,14 +34,36 @@ pub(super) fn start_api(
     let leadership = store.leadership();
     let fitness = Arc::new(move |_| {
         if api.upgrade().is_none_or(|api| api.is_holding_requests()) {
-            Fitness::Idle
-        } else if leadership.borrow().leader_id.is_none() {
-            Fitness::CutOff
-        } else {
-            Fitness::Serving
+            return Fitness::Idle;
+        }
+
+        match store_fitness.health() {
+            _ if leadership.borrow().leader_id.is_none() => Fitness::CutOff,
+            Health::Answers => Fitness::Serving,
+            Health::DiskFull => Fitness::CutOff,
+            Health::Silent => Fitness::Idle,
         }
     });
-    floating::start_api(address, cluster_id, identity::follow(store, tasks), fitness, tasks);
+    let program = options.network.floating_address_hook.clone();
+    let hook = program.map(|program| Hook { program, node_name: others.own_name.clone() });
+
+    let (sender, masters) = watch::channel(others.addresses());
+    tasks.spawn_loop("API address candidates", RESTART, move || {
+        follow_masters(others.clone(), sender.clone())
+    });
+
+    let records = identity::follow(store, tasks);
+    floating::start_api(address, cluster_id, records, masters, Candidate { fitness, hook }, tasks);
+}
+
+async fn follow_masters(
+    mut others: OtherMasters,
+    addresses: watch::Sender<BTreeSet<IpAddr>>,
+) -> anyhow::Result<()> {
+    loop {
+        others.records.changed().await?;
+        addresses.send_replace(others.addresses());
+    }
 }
 
 /// Returns the fitness of a node for the addresses of the ingress and of Services.
@@ -46,7 +74,11 @@ pub(super) fn node_fitness(network: &Network, ingress: &Proxy) -> FitnessCheck {
     Arc::new(move |purpose| {
         let is_serving =
             *has_rules.borrow() && (purpose == Purpose::Service || is_listening(&bindings));
-        if is_serving { Fitness::Serving } else { Fitness::Idle }
+        match is_serving {
+            true if HostFitness::of_process().carries_traffic() => Fitness::Serving,
+            true => Fitness::CutOff,
+            false => Fitness::Idle,
+        }
     })
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::api::objects::SharedObjects;
 use crate::config::{ServerOptions, disable};
+use crate::model::floating::{API_ELECTION_PORT, NODE_ELECTION_PORT};
 use crate::net::DNS_SERVER_PORT;
 use crate::net::proxy::status::{HEALTH_PORT, METRICS_PORT};
 use crate::object::node_ports::{CONFIG_MAP, NodePortSettings, PortRange};
@@ -24,6 +25,9 @@ pub(super) fn settings(options: &ServerOptions, shared: Option<PortRange>) -> No
     reserved.extend(options.etcd_listen.map(|etcd| etcd.address.port()));
     if !options.disable.contains(disable::INGRESS) {
         reserved.extend([options.ingress.ingress_http_port, options.ingress.ingress_https_port]);
+    }
+    if options.network.floating_address_hook.is_some() {
+        reserved.extend([API_ELECTION_PORT, NODE_ELECTION_PORT]);
     }
 
     let range = options.service_node_port_range.or(shared).unwrap_or_default();

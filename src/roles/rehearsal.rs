@@ -11,6 +11,7 @@ use crate::monitoring::options::MonitoringOptions;
 pub(super) fn hold_back_master(options: &mut ServerOptions) -> anyhow::Result<()> {
     let defaults = ServerOptions::defaults()?;
     options.floating = defaults.floating;
+    options.network.floating_address_hook = None;
     options.acme = defaults.acme;
     // Any directory may be a shared mount.
     options.snapshot_dir = None;

@@ -10,6 +10,7 @@ use super::settings::ClusterSettings;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::ingress::options::IngressOptions;
+use crate::net::floating::{Candidate, Hook};
 use crate::net::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
@@ -35,6 +36,7 @@ pub(super) struct TrafficOptions {
     /// The scheduler, if the Service proxy uses IPVS.
     pub ipvs: Option<IpvsScheduler>,
     pub cni: CniOptions,
+    pub floating_hook: Option<PathBuf>,
     /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
     pub ingress: IngressOptions,
@@ -66,6 +68,7 @@ impl TrafficOptions {
             resolv_conf: options.kubelet.resolv_conf.clone(),
             ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
             cni: options.network.cni.clone(),
+            floating_hook: options.network.floating_address_hook.clone(),
             disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
             ingress: options.ingress.clone(),
             cluster: cluster.clone(),
@@ -89,9 +92,13 @@ impl Traffic {
             delay_takeover_until_listening(ingress.clone(), tasks);
         }
 
-        let fitness = super::floating::node_fitness(&network, &ingress);
+        let program = options.floating_hook.clone().filter(|_| !options.cluster.is_rehearsal);
+        let candidate = Candidate {
+            fitness: super::floating::node_fitness(&network, &ingress),
+            hook: program.map(|program| Hook { program, node_name: options.name.clone() }),
+        };
         let client = options.client.clone();
-        net::floating::start_node(&options.name, client, &options.informers, fitness, tasks);
+        net::floating::start_node(&options.name, client, &options.informers, candidate, tasks);
         Ok(Self { network, ingress })
     }
 }

@@ -32,7 +32,7 @@ use super::load_balancer::{BY_SERVICE, MANAGED, managed_services, nodes_with_end
 use crate::client::SharedClient;
 use crate::model::cluster_identity::Record;
 use crate::model::floating::{
-    GATEWAY_ANNOTATION, GatewayGrant, RESERVED_ANNOTATION, SettingsCache, stable_hash,
+    GATEWAY_ANNOTATION, GatewayGrant, RESERVED_ANNOTATION, SettingsCache,
 };
 use crate::model::ownership;
 use crate::model::ownership::services::{is_managed, pool_key};
@@ -160,7 +160,7 @@ impl FloatingController {
         plan::plan(&Snapshot {
             allowed: addresses,
             settings: self.settings.current(),
-            cluster: stable_hash(elections),
+            realm: elections,
             now: u32::try_from(self.context.clock.now().as_second()).unwrap_or(0),
             nodes: self.nodes.list(""),
             services: ranked(managed_services(&self.services), service_rank),

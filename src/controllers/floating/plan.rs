@@ -14,8 +14,8 @@ use crate::client::PatchKind;
 use crate::controllers::load_balancer::current_ingress;
 use crate::model::cluster_identity::Addresses;
 use crate::model::floating::{
-    ASSIGNMENTS_ANNOTATION, Assignment, Assignments, GATEWAY_ANNOTATION, GatewayGrant, Purpose,
-    REPORT_ANNOTATION, Settings, encode,
+    ASSIGNMENTS_ANNOTATION, Assignment, Assignments, Contacts, GATEWAY_ANNOTATION, GatewayGrant,
+    Purpose, REPORT_ANNOTATION, Settings, encode, stable_hash,
 };
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Change, EventType, Object};
@@ -23,7 +23,8 @@ use crate::stdx::ip::DualStack;
 
 pub(super) struct Snapshot<'a> {
     pub(super) settings: Settings,
-    pub(super) cluster: u32,
+    /// Tells this cluster's elections from those of any other.
+    pub(super) realm: &'a str,
     pub(super) allowed: Addresses,
     /// The Unix time.
     pub(super) now: u32,
@@ -93,9 +94,25 @@ pub(super) fn plan(snapshot: &Snapshot<'_>) -> Plan {
     planner.warn_nodes(&hosts);
     planner.hold_back();
     let assignments = assign(&planner.needs, &hosts, snapshot.now);
-    planner.plan_nodes(&hosts, &assignments);
-    planner.plan_notices(&hosts, &assignments);
+    let candidates = candidates_by_address(&hosts, &assignments);
+    planner.plan_nodes(&hosts, &assignments, &candidates);
+    planner.plan_notices(&hosts, candidates);
     planner.plan
+}
+
+type Candidates<'a> = BTreeMap<IpAddr, Vec<&'a Host>>;
+
+fn candidates_by_address<'a>(
+    hosts: &'a [Host],
+    assignments: &BTreeMap<String, Vec<Assignment>>,
+) -> Candidates<'a> {
+    let mut candidates = Candidates::new();
+    for host in hosts {
+        for assignment in assignments.get(&host.name).into_iter().flatten() {
+            candidates.entry(assignment.address).or_default().push(host);
+        }
+    }
+    candidates
 }
 
 impl Planner<'_> {
@@ -251,11 +268,28 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_nodes(&mut self, hosts: &[Host], assignments: &BTreeMap<String, Vec<Assignment>>) {
+    fn annotation(&self, host: &Host, own: &[Assignment], candidates: &Candidates<'_>) -> String {
+        let realm = self.snapshot.realm;
+        let mut contacts = Contacts { realm: realm.to_owned(), others: BTreeMap::new() };
+        for Assignment { address, .. } in own {
+            let others = candidates[address].iter().filter(|other| other.name != host.name);
+            let reached_at = others.filter_map(|other| other.addresses.first().copied());
+            contacts.others.insert(*address, reached_at.collect());
+        }
+
+        let cluster = stable_hash(realm);
+        encode(&Assignments { cluster, addresses: own.to_vec(), contacts: Some(contacts) })
+    }
+
+    fn plan_nodes(
+        &mut self,
+        hosts: &[Host],
+        assignments: &BTreeMap<String, Vec<Assignment>>,
+        candidates: &Candidates<'_>,
+    ) {
         for (node, host) in self.snapshot.nodes.iter().zip(hosts) {
-            let addresses = assignments.get(&host.name).cloned();
-            let cluster = self.snapshot.cluster;
-            let text = addresses.map(|addresses| encode(&Assignments { cluster, addresses }));
+            let own = assignments.get(&host.name);
+            let text = own.map(|own| self.annotation(host, own, candidates));
             if node.annotation(ASSIGNMENTS_ANNOTATION) == text.as_deref() {
                 continue;
             }
@@ -270,14 +304,7 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_notices(&mut self, hosts: &[Host], assignments: &BTreeMap<String, Vec<Assignment>>) {
-        let mut candidates: BTreeMap<IpAddr, Vec<&Host>> = BTreeMap::new();
-        for host in hosts {
-            for assignment in assignments.get(&host.name).into_iter().flatten() {
-                candidates.entry(assignment.address).or_default().push(host);
-            }
-        }
-
+    fn plan_notices(&mut self, hosts: &[Host], mut candidates: Candidates<'_>) {
         for &address in self.needs.keys() {
             let candidates = candidates.remove(&address).unwrap_or_default();
             let fault = fault(address, &candidates);

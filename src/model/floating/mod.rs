@@ -47,6 +47,11 @@ pub(crate) const CLASS_POOL_ANNOTATION: &str = "clusterd.io/address-pool";
 /// The number of addresses that can be allocated from the pool. Each causes broadcasts on the network.
 pub(crate) const POOL_ADDRESSES_MAX: usize = 256;
 
+/// The UDP port on which masters with a hook elect the owner of the API's address.
+pub(crate) const API_ELECTION_PORT: u16 = 8473;
+/// The same for nodes, and all other addresses.
+pub(crate) const NODE_ELECTION_PORT: u16 = 8474;
+
 /// The version of the JSON documents. A document of another version is ignored.
 const VERSION: u32 = 1;
 
@@ -98,6 +103,18 @@ pub(crate) struct Assignments {
     /// Tells this cluster from another on the same network.
     pub(crate) cluster: u32,
     pub(crate) addresses: Vec<Assignment>,
+    /// Release 0.2.0 neither writes nor reads this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) contacts: Option<Contacts>,
+}
+
+/// How a candidate reaches the others without a broadcast.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Contacts {
+    /// A random ID that is known only inside the cluster. The hellos are signed with it.
+    pub(crate) realm: String,
+    /// For each floating address, the other candidates' own addresses.
+    pub(crate) others: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
 }
 
 impl Assignments {
@@ -116,7 +133,7 @@ impl Assignments {
 pub(crate) enum Problem {
     #[error(
         "it is outside every Ethernet network of the host (see `ip address`): choose an unused \
-         address in the hosts' subnet"
+         address in the hosts' subnet, or set --floating-address-hook if a provider routes it"
     )]
     NoNetwork,
     #[error("it is the network or broadcast address of {network}: choose another address")]

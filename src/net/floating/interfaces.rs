@@ -30,6 +30,7 @@ const LABEL_BYTES_MAX: usize = 15;
 /// Marks a floating IPv6 address. These are the letters `cld`.
 const FLOATING_METRIC: u32 = 0x0063_6c64;
 const IPV6_SUBNET_LENGTH: u8 = 64;
+const LOOPBACK_INDEX: u32 = 1;
 
 /// An address of this host.
 #[derive(Clone, Debug)]
@@ -79,6 +80,17 @@ impl Interface {
     fn of(link: &Link, ipv6_source: Ipv6Addr) -> Option<Self> {
         let mac = Mac::try_from(&link.mac[..]).ok().filter(|mac| *mac != Mac::default())?;
         link.up.then(|| Self { index: link.index, name: link.name.clone(), mac, ipv6_source })
+    }
+
+    /// The place of an address that is in no network of the host. There it is accepted from every
+    /// link, and never becomes the source in place of an uplink's own /32.
+    pub(super) fn loopback(mac: Mac) -> Self {
+        let ipv6_source = Ipv6Addr::UNSPECIFIED;
+        Self { index: LOOPBACK_INDEX, name: "lo".to_owned(), mac, ipv6_source }
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        self.index == LOOPBACK_INDEX
     }
 
     /// Returns the address as it is, or would be, on this interface.
@@ -206,9 +218,15 @@ impl Kernel {
         self.0.run("add the address", self.request(address, lifetime).execute())
     }
 
-    /// Restarts the lifetime. It also restores an address that another program has removed.
-    pub(super) fn renew(&self, address: &HostAddress, lifetime: Duration) -> Result<()> {
-        self.0.run("renew the address", self.request(address, lifetime).replace().execute())
+    /// Restarts the lifetime. Returns true if the address was missing and has been added again.
+    pub(super) fn renew(&self, address: &HostAddress, lifetime: Duration) -> Result<bool> {
+        match self.add(address, lifetime) {
+            Err(error) if error.errno() == Some(libc::EEXIST) => {}
+            added => return added.map(|()| true),
+        }
+
+        self.0.run("renew the address", self.request(address, lifetime).replace().execute())?;
+        Ok(false)
     }
 
     fn request(&self, address: &HostAddress, lifetime: Duration) -> rtnetlink::AddressAddRequest {

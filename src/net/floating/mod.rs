@@ -1,4 +1,4 @@
-//! Floating addresses: addresses that move between the hosts of one Ethernet network.
+//! Floating addresses: addresses that move between hosts.
 //!
 //! The candidates for an address elect its owner on that network (`election`, over `arp` or `ndp`), so a
 //! move needs neither a leader nor a quorum. The owner has the address on its interface with a short lifetime
@@ -6,9 +6,13 @@
 //!
 //! The candidates for the API's address are the masters that have the flag. Those for the other addresses
 //! are chosen by the leader (`node`, `model::floating`).
+//!
+//! Where a provider routes the addresses, the same election runs over `unicast`, and the owner
+//! tells the provider through `hook`.
 
 mod arp;
 mod election;
+mod hook;
 mod interfaces;
 mod message;
 pub(crate) mod metrics;
@@ -16,18 +20,23 @@ mod ndp;
 mod node;
 mod socket;
 mod speaker;
+mod unicast;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tokio::sync::watch;
 
 pub(crate) use self::election::Fitness;
+pub(crate) use self::hook::Hook;
 use self::interfaces::{HostAddress, Kernel};
 pub(crate) use self::node::start_node;
-pub(crate) use self::speaker::FitnessCheck;
+pub(crate) use self::speaker::{Candidate, FitnessCheck};
 use super::netlink::Result;
 use crate::model::cluster_identity::Record;
-use crate::model::floating::{Assignment, Assignments, Purpose, Report, stable_hash};
+use crate::model::floating::{
+    API_ELECTION_PORT, Assignment, Assignments, Contacts, Purpose, Report, stable_hash,
+};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -38,15 +47,16 @@ pub(crate) fn start_api(
     api: DualStack<IpAddr>,
     cluster_id: &str,
     records: watch::Receiver<Record>,
-    fitness: FitnessCheck,
+    other_masters: watch::Receiver<BTreeSet<IpAddr>>,
+    candidate: Candidate,
     tasks: &Tasks,
 ) {
-    let (sender, assignments) =
-        watch::channel(Assignments { cluster: stable_hash(cluster_id), addresses: Vec::new() });
+    let (sender, assignments) = watch::channel(Assignments::default());
+    let cluster_id = cluster_id.to_owned();
     tasks.spawn_loop("API address assignments", RESTART, move || {
-        assign_api(api, records.clone(), sender.clone())
+        assign_api(api, cluster_id.clone(), records.clone(), other_masters.clone(), sender.clone())
     });
-    let reports = speaker::start(assignments, fitness, tasks);
+    let reports = speaker::start(assignments, candidate, API_ELECTION_PORT, tasks);
 
     for address in api.iter() {
         let reports = reports.clone();
@@ -59,19 +69,30 @@ pub(crate) fn start_api(
 
 async fn assign_api(
     api: DualStack<IpAddr>,
+    cluster_id: String,
     mut records: watch::Receiver<Record>,
+    mut other_masters: watch::Receiver<BTreeSet<IpAddr>>,
     sender: watch::Sender<Assignments>,
 ) -> anyhow::Result<()> {
     loop {
         let allowed = records.borrow_and_update().addresses.clone();
-        sender.send_modify(|assignments| {
-            assignments.addresses = api
+        let masters = other_masters.borrow_and_update().clone();
+        let others = api.iter().map(|address| (address, masters.clone())).collect();
+
+        sender.send_replace(Assignments {
+            cluster: stable_hash(&cluster_id),
+            addresses: api
                 .iter()
                 .filter(|address| allowed.allows(*address))
                 .map(|address| Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 })
-                .collect();
+                .collect(),
+            contacts: Some(Contacts { realm: cluster_id.clone(), others }),
         });
-        records.changed().await?;
+
+        tokio::select! {
+            changed = records.changed() => changed?,
+            changed = other_masters.changed() => changed?,
+        }
     }
 }
 

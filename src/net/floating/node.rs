@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::speaker::{self, FitnessCheck};
+use super::speaker::{self, Candidate};
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
-use crate::model::floating::{Assignments, REPORT_ANNOTATION, Report, encode};
+use crate::model::floating::{Assignments, NODE_ELECTION_PORT, REPORT_ANNOTATION, Report, encode};
 use crate::reconcile::{Informer, Informers, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
@@ -37,7 +37,7 @@ pub(crate) fn start_node(
     name: &str,
     client: SharedClient,
     informers: &Informers,
-    fitness: FitnessCheck,
+    candidate: Candidate,
     tasks: &Tasks,
 ) {
     // The kubelet has the same informer.
@@ -50,7 +50,7 @@ pub(crate) fn start_node(
         follow_assignments(followed.clone(), sender.clone())
     });
 
-    let reports = speaker::start(assignments, fitness, tasks);
+    let reports = speaker::start(assignments, candidate, NODE_ELECTION_PORT, tasks);
     tasks.spawn_loop("floating address reports", RESTART, move || {
         write_reports(node.clone(), client.clone(), reports.clone())
     });

@@ -3,12 +3,13 @@
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 
-use socket2::{Domain, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
+use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 
 use super::election::Hello;
 use super::interfaces::Interface;
 use super::message::Heard;
 use super::{arp, ndp};
+use crate::net::packet_address::packet_address;
 use crate::stdx::ip::{Family, to_number};
 
 /// Longer frames are cut off.
@@ -57,22 +58,12 @@ pub(super) struct Scope {
     pub(super) family: Family,
 }
 
-#[allow(unsafe_code)]
 fn link_address(scope: Scope) -> SockAddr {
     let protocol = match scope.family {
         Family::V4 => libc::ETH_P_ARP,
         Family::V6 => libc::ETH_P_IPV6,
     };
-    let mut storage = SockAddrStorage::zeroed();
-
-    // SAFETY: `sockaddr_ll` is a socket address type, and all zeros are a valid value of it.
-    let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
-    address.sll_family = libc::AF_PACKET as u16;
-    address.sll_protocol = (protocol as u16).to_be();
-    address.sll_ifindex = scope.link.cast_signed();
-
-    // SAFETY: the storage holds an address of this family and length.
-    unsafe { SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as libc::socklen_t) }
+    packet_address(scope.link, protocol as u16)
 }
 
 /// A non-blocking packet socket on one link. Firewalls for IP do not affect it.

@@ -14,12 +14,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::election::{AddressChange, Election, FAST_STEP, Fitness, STEP, Standing};
+use super::hook::{Hook, Route};
 use super::interfaces::{HostNetworks, Interface, Kernel};
 use super::message::{Content, Heard};
 use super::metrics;
 use super::socket::{NeighbourSocket, Scope};
+use super::unicast::UnicastSocket;
 use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report};
 use crate::net::netlink::Result;
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::data_plane::DataPlane;
 use crate::stdx::ip::HasFamily;
@@ -30,9 +33,18 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The same while an address has no usable interface.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const FRAMES_PER_STEP_MAX: usize = 4096;
+/// How long the API may be away in a reload before its address should move.
+const RELOAD_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Tells how well this host could serve an address now. It must not block.
 pub(crate) type FitnessCheck = Arc<dyn Fn(Purpose) -> Fitness + Send + Sync>;
+
+/// What this host brings to its elections.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub(crate) fitness: FitnessCheck,
+    pub(crate) hook: Option<Hook>,
+}
 
 /// Returns how long an address outlives the process. That is enough for a restart.
 fn lifetime(purpose: Purpose) -> Duration {
@@ -46,7 +58,10 @@ fn lifetime(purpose: Purpose) -> Duration {
 #[derive(Clone)]
 struct Channels {
     assignments: watch::Receiver<Assignments>,
-    fitness: FitnessCheck,
+    candidate: Candidate,
+    /// The UDP port, which is opened only with a hook.
+    port: u16,
+    tasks: Tasks,
     /// Cancelled when the components that `fitness` asks have stopped, as they do for a reload.
     components_stopped: CancellationToken,
     report: Arc<watch::Sender<Option<Report>>>,
@@ -58,14 +73,21 @@ struct Channels {
 /// stay for their lifetime, so that the next process can adopt them.
 pub(super) fn start(
     assignments: watch::Receiver<Assignments>,
-    fitness: FitnessCheck,
+    candidate: Candidate,
+    port: u16,
     tasks: &Tasks,
 ) -> watch::Receiver<Option<Report>> {
     let (report, reports) = watch::channel(None);
-    let components_stopped = tasks.stop_token();
-    let channels = Channels { assignments, fitness, components_stopped, report: Arc::new(report) };
-
     let data_plane = tasks.data_plane();
+    let channels = Channels {
+        assignments,
+        candidate,
+        port,
+        tasks: data_plane.tasks.clone(),
+        components_stopped: tasks.stop_token(),
+        report: Arc::new(report),
+    };
+
     data_plane.tasks.clone().spawn("floating addresses", RESTART, move |stop| {
         speak_while_serving(channels.clone(), data_plane.clone(), stop)
     });
@@ -125,6 +147,9 @@ struct Candidacy {
     fitness: Fitness,
     interface: Interface,
     election: Election,
+    /// Set if the host has a hook.
+    route: Option<Route>,
+    upkeep: BackgroundJob,
 }
 
 struct Speaker {
@@ -135,6 +160,8 @@ struct Speaker {
     networks: HostNetworks,
     next_scan: Duration,
     sockets: BTreeMap<Scope, NeighbourSocket>,
+    unicast: Option<UnicastSocket>,
+    components_stopped_at: Option<Duration>,
     candidacies: BTreeMap<IpAddr, Candidacy>,
     /// The assigned addresses that have no candidacy.
     problems: BTreeMap<IpAddr, Problem>,
@@ -150,6 +177,8 @@ impl Speaker {
             networks: HostNetworks::default(),
             next_scan: Duration::ZERO,
             sockets: BTreeMap::new(),
+            unicast: None,
+            components_stopped_at: None,
             candidacies: BTreeMap::new(),
             problems: BTreeMap::new(),
         })
@@ -193,10 +222,16 @@ impl Speaker {
         self.problems.clear();
         self.candidacies.values_mut().for_each(|candidacy| candidacy.is_assigned = false);
         for assignment in &assignments.addresses {
-            if let Err(problem) = self.assign(*assignment, assignments.cluster) {
+            if let Err(problem) = self.assign(*assignment, &assignments) {
                 self.withdraw(assignment.address);
                 self.problems.insert(assignment.address, problem);
             }
+        }
+
+        if let Some(unicast) = &mut self.unicast
+            && let Some(contacts) = &assignments.contacts
+        {
+            unicast.update(contacts);
         }
 
         self.assignments = assignments;
@@ -205,32 +240,80 @@ impl Speaker {
         self.update_sockets()
     }
 
-    fn assign(&mut self, assignment: Assignment, cluster: u32) -> std::result::Result<(), Problem> {
-        let address = assignment.address;
-        let interface = self.networks.interface_for(address)?;
+    /// Finds the interface for an address, and opens the sockets for its election.
+    fn attach(
+        &mut self,
+        address: IpAddr,
+        all: &Assignments,
+    ) -> std::result::Result<Interface, Problem> {
+        let found = self.networks.interface_for(address);
+
+        if let Some(hook) = &self.channels.candidate.hook {
+            if self.unicast.is_none() {
+                self.unicast = Some(open_unicast(self.channels.port, all)?);
+            }
+            if found == Err(Problem::NoNetwork) {
+                return Ok(Interface::loopback(hook.host_id()));
+            }
+        }
+
+        let interface = found?;
         let scope = Scope { link: interface.index, family: address.family() };
         if let Entry::Vacant(entry) = self.sockets.entry(scope) {
             entry.insert(NeighbourSocket::open(scope).map_err(|error| Problem::Failed {
                 message: format!("failed to open a packet socket on {}: {error}", interface.name),
             })?);
         }
+        Ok(interface)
+    }
 
-        let lifetime = lifetime(assignment.purpose);
-        let old = self.candidacies.remove(&address);
-        let fitness = old.as_ref().map_or(Fitness::Idle, |old| old.fitness);
-        let election = match old {
-            Some(old) if old.interface == interface => old.election.with_lifetime(lifetime),
-            // What is left on another interface expires.
-            _ if self.networks.has_floating(&interface, address) => {
-                Election::adopt(interface.mac, lifetime, self.started_at.elapsed())
+    fn assign(
+        &mut self,
+        assignment: Assignment,
+        all: &Assignments,
+    ) -> std::result::Result<(), Problem> {
+        let address = assignment.address;
+        let interface = self.attach(address, all)?;
+        let cluster = all.cluster;
+
+        let candidacy = match self.candidacies.remove(&address) {
+            Some(old) if old.interface == interface => {
+                let election = old.election.with_lifetime(lifetime(assignment.purpose));
+                Candidacy { assignment, cluster, is_assigned: true, election, ..old }
             }
-            _ => Election::new(interface.mac, lifetime),
+            // What is left on another interface expires.
+            _ => self.new_candidacy(assignment, cluster, interface),
         };
-
-        let candidacy =
-            Candidacy { assignment, cluster, is_assigned: true, fitness, interface, election };
         self.candidacies.insert(address, candidacy);
         Ok(())
+    }
+
+    fn new_candidacy(
+        &self,
+        assignment: Assignment,
+        cluster: u32,
+        interface: Interface,
+    ) -> Candidacy {
+        let address = assignment.address;
+        let lifetime = lifetime(assignment.purpose);
+        let hook = self.channels.candidate.hook.as_ref();
+
+        let is_adopted = self.networks.has_floating(&interface, address);
+        let election = match is_adopted {
+            true => Election::adopt(interface.mac, lifetime, self.started_at.elapsed()),
+            false => Election::new(interface.mac, lifetime),
+        };
+
+        Candidacy {
+            assignment,
+            cluster,
+            is_assigned: true,
+            fitness: Fitness::Idle,
+            interface,
+            election: if hook.is_some() { election.routed() } else { election },
+            route: hook.map(|hook| Route::start(hook, address, is_adopted, &self.channels.tasks)),
+            upkeep: BackgroundJob::with_target(JobKind::FLOATING_ADDRESS_UPKEEP, address),
+        }
     }
 
     /// Ends a candidacy at once.
@@ -257,19 +340,30 @@ impl Speaker {
     }
 
     fn receive(&mut self, now: Duration) -> Result<()> {
+        let mut all = Vec::new();
         for socket in self.sockets.values() {
-            for heard in socket.receive(FRAMES_PER_STEP_MAX)? {
-                if let Some(candidacy) = self.candidacies.get_mut(&heard.address)
-                    && !self.networks.has_mac(heard.sender)
-                {
-                    candidacy.hear(now, &heard);
-                }
+            all.extend(socket.receive(FRAMES_PER_STEP_MAX)?);
+        }
+        if let Some(unicast) = &mut self.unicast {
+            all.extend(unicast.receive(now, FRAMES_PER_STEP_MAX));
+        }
+
+        for heard in all {
+            if let Some(candidacy) = self.candidacies.get_mut(&heard.address)
+                && heard.sender != candidacy.interface.mac
+                && !self.networks.has_mac(heard.sender)
+            {
+                candidacy.hear(now, &heard);
             }
         }
         Ok(())
     }
 
     fn step(&mut self, now: Duration) {
+        if self.channels.components_stopped.is_cancelled() {
+            self.components_stopped_at.get_or_insert(now);
+        }
+
         let mut failures = Vec::new();
         let mut link_problems = BTreeMap::new();
 
@@ -281,14 +375,17 @@ impl Speaker {
                 continue;
             }
 
-            if !candidacy.is_assigned {
-                candidacy.fitness = Fitness::Leaving;
-            } else if !self.channels.components_stopped.is_cancelled() {
-                candidacy.fitness = (self.channels.fitness)(candidacy.assignment.purpose);
-            }
+            let purpose = candidacy.assignment.purpose;
+            candidacy.fitness = match self.components_stopped_at {
+                _ if !candidacy.is_assigned => Fitness::Leaving,
+                None => (self.channels.candidate.fitness)(purpose),
+                // Sites are served throughout a reload, but the API's clients wait.
+                Some(at) if purpose == Purpose::Api && now >= at + RELOAD_PATIENCE => Fitness::Idle,
+                Some(_) => candidacy.fitness,
+            };
 
-            let socket = &self.sockets[&candidacy.scope()];
-            if let Err(error) = candidacy.step(now, &self.kernel, socket) {
+            let socket = self.sockets.get(&candidacy.scope());
+            if let Err(error) = candidacy.step(now, &self.kernel, socket, self.unicast.as_ref()) {
                 failures.push((*address, Problem::Failed { message: error.to_string() }));
             }
         }
@@ -324,6 +421,16 @@ impl Speaker {
     }
 }
 
+fn open_unicast(port: u16, all: &Assignments) -> std::result::Result<UnicastSocket, Problem> {
+    let contacts = all.contacts.as_ref().ok_or_else(|| Problem::Failed {
+        message: "the leader is too old for --floating-address-hook: upgrade the masters".into(),
+    })?;
+
+    UnicastSocket::open(port, contacts).map_err(|error| Problem::Failed {
+        message: format!("failed to open {port}/udp for --floating-address-hook: {error}"),
+    })
+}
+
 /// An unplugged host must have no address. It would win every election, and when it returned, its kernel
 /// would draw clients away from the real owner.
 fn link_problem(kernel: &Kernel, interface: &Interface) -> Option<Problem> {
@@ -342,6 +449,8 @@ impl Candidacy {
 
     fn hear(&mut self, now: Duration, heard: &Heard) {
         match heard.content {
+            // A provider's network may answer for every address, wherever it routes it.
+            Content::InUse if self.route.is_some() => {}
             Content::InUse => self.election.hear_holder(now, heard.sender),
             Content::Hello { cluster, hello } if cluster == self.cluster => {
                 self.election.hear_peer(now, heard.sender, hello);
@@ -351,30 +460,77 @@ impl Candidacy {
         }
     }
 
-    fn step(&mut self, now: Duration, kernel: &Kernel, socket: &NeighbourSocket) -> Result<()> {
-        let Assignment { address, purpose, rank, epoch } = self.assignment;
-        let actions = self.election.step(now, Standing { fitness: self.fitness, rank, epoch });
+    fn step(
+        &mut self,
+        now: Duration,
+        kernel: &Kernel,
+        socket: Option<&NeighbourSocket>,
+        unicast: Option<&UnicastSocket>,
+    ) -> Result<()> {
+        let Assignment { address, rank, epoch, .. } = self.assignment;
+        let fitness = match self.route.as_ref().is_some_and(Route::is_unobtainable) {
+            true => self.fitness.min(Fitness::Idle),
+            false => self.fitness,
+        };
+        let actions = self.election.step(now, Standing { fitness, rank, epoch });
 
+        if let Some(change) = actions.change {
+            self.change_address(change, kernel)?;
+        }
+        if let Some(route) = &self.route {
+            route.set_owner(self.election.is_owner());
+            if actions.reclaim {
+                route.doubt();
+            }
+        }
+        if let Some(socket) = socket.filter(|_| actions.announce) {
+            socket.announce(&self.interface, address)?;
+        }
+
+        let Some(hello) = actions.hello else { return Ok(()) };
+        if let Some(socket) = socket {
+            socket.send_hello(&self.interface, address, self.cluster, &hello)?;
+        }
+        if let Some(unicast) = unicast {
+            unicast.send_hello(self.interface.mac, address, self.cluster, &hello);
+        }
+        Ok(())
+    }
+
+    fn change_address(&self, change: AddressChange, kernel: &Kernel) -> Result<()> {
+        let Assignment { address, purpose, .. } = self.assignment;
         let interface = self.interface.name.as_str();
         let floating = self.interface.floating(address);
-        match actions.change {
-            Some(AddressChange::Add) => {
+        // A provider delivers here until the next owner's hook is done, so the address is left to
+        // expire. On a link, it would answer ARP meanwhile.
+        let lingers = self.interface.is_loopback();
+
+        match change {
+            AddressChange::Add => {
+                if lingers {
+                    kernel.remove(&floating)?;
+                }
                 kernel.add(&floating, lifetime(purpose))?;
                 tracing::info!(%address, interface, "took a floating address");
             }
-            Some(AddressChange::Renew) => kernel.renew(&floating, lifetime(purpose))?,
-            Some(AddressChange::Remove) => {
-                kernel.remove(&floating)?;
+            AddressChange::Renew => {
+                if kernel.renew(&floating, lifetime(purpose))? {
+                    tracing::warn!(%address, interface, "restored a floating address");
+                    self.upkeep.failed(format_args!(
+                        "the address was removed from {interface}, and has been added again: make \
+                         the host's network manager leave it alone"
+                    ));
+                } else {
+                    self.upkeep.clear_failure();
+                }
+            }
+            AddressChange::Remove => {
+                if !lingers {
+                    kernel.remove(&floating)?;
+                }
+                self.upkeep.clear_failure();
                 tracing::info!(%address, interface, "released a floating address");
             }
-            None => {}
-        }
-
-        if actions.announce {
-            socket.announce(&self.interface, address)?;
-        }
-        if let Some(hello) = actions.hello {
-            socket.send_hello(&self.interface, address, self.cluster, &hello)?;
         }
         Ok(())
     }

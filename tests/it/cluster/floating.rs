@@ -12,7 +12,7 @@ use crate::net::namespace::{command, has_ipv6};
 use crate::support::cluster::DevCluster;
 use crate::support::lan::{Lan, Master};
 use crate::support::process::{output, test_command};
-use crate::support::wait::eventually;
+use crate::support::wait::{eventually, text};
 
 const API_ADDRESS: &str = "10.96.8.100";
 const API_IPV6_ADDRESS: &str = "fd00:96::100";
@@ -83,7 +83,18 @@ fn the_api_address_waits_for_a_foreign_owner_and_leaves_a_failed_master() {
     // A master without a quorum gives way, although it still answers ARP.
     let deaf = api_owner(&lan, &[0, 1, 2]);
     lan.masters[deaf].drop_incoming();
-    assert_ne!(api_owner(&lan, &[0, 1, 2]), deaf);
+    let owner = api_owner(&lan, &[0, 1, 2]);
+    assert_ne!(owner, deaf);
+
+    // Once it gets answers to its own requests, it reports its store through the others.
+    lan.masters[deaf].space.command("nft insert rule inet chaos hear tcp sport 6443 accept");
+    wait_for_event(&lan.masters[owner], "StoreUnavailable");
+}
+
+fn wait_for_event(master: &Master, reason: &str) {
+    eventually(&format!("there is the event {reason}"), || {
+        text(&master.run("ctl get events")).contains(reason).then_some(())
+    });
 }
 
 #[test]
@@ -107,6 +118,10 @@ fn an_unplugged_master_gives_up_the_address_until_it_has_a_carrier() {
 
     lan.set_carrier(master, true);
     api_owner(&lan, &[0]);
+
+    master.space.command(&format!("ip address del {API_ADDRESS}/32 dev cable"));
+    wait_for_event(master, "FloatingAddressRepaired");
+    assert!(has_api_address(master));
 }
 
 fn has_ipv6_api_address(master: &Master) -> bool {

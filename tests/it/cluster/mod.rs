@@ -7,6 +7,7 @@
 mod ca_rotation;
 mod failover;
 mod floating;
+mod floating_hook;
 mod outages;
 mod upgrades;
 mod volume_copies;

@@ -27,6 +27,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a sign of the owner, a standby probes at every fast step.
 const SILENCE: Duration = Duration::from_millis(700);
 const UNANSWERED_PROBES: u32 = 5;
+/// The same for an address that a provider routes. No kernel answers for an owner that is slow or
+/// restarts, and a move costs seconds.
+const UNANSWERED_PROBES_IF_ROUTED: u32 = 20;
 /// How long a hello or an answer counts.
 const RECENT: Duration = Duration::from_millis(1600);
 const ALONE_AFTER: Duration = Duration::from_millis(2500);
@@ -106,6 +109,8 @@ pub(super) struct Actions {
     /// Whether to send gratuitous ARP or an unsolicited advertisement.
     pub(super) announce: bool,
     pub(super) hello: Option<Hello>,
+    /// Whether another host may have claimed the address that this one keeps.
+    pub(super) reclaim: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -152,6 +157,7 @@ pub(super) struct Election {
     mac: Mac,
     /// How long the kernel keeps the address without a renewal.
     lifetime: Duration,
+    probes_needed: u32,
     role: Role,
     fitness: Fitness,
     less_fit_since: Option<Duration>,
@@ -173,6 +179,7 @@ impl Election {
         Self {
             mac,
             lifetime,
+            probes_needed: UNANSWERED_PROBES,
             role: Role::Standby(Standby::default()),
             fitness: Fitness::Idle,
             less_fit_since: None,
@@ -193,6 +200,10 @@ impl Election {
 
     pub(super) fn with_lifetime(self, lifetime: Duration) -> Self {
         Self { lifetime, ..self }
+    }
+
+    pub(super) fn routed(self) -> Self {
+        Self { probes_needed: UNANSWERED_PROBES_IF_ROUTED, ..self }
     }
 
     pub(super) fn is_owner(&self) -> bool {
@@ -238,6 +249,7 @@ impl Election {
     }
 
     pub(super) fn step(&mut self, now: Duration, standing: Standing) -> Actions {
+        let peers_before = self.peers.len();
         self.peers.retain(|_, peer| now < peer.heard_at + ALONE_AFTER);
         self.holder = self.holder.filter(|holder| now < holder.seen_at + RECENT);
         self.update_fitness(now, standing);
@@ -247,6 +259,9 @@ impl Election {
             Role::Standby(standby) => self.step_as_standby(now, standby, &own),
             Role::Owner(owner) => self.step_as_owner(now, owner, &own),
         };
+
+        // A peer that has lost contact is about to take the address for itself.
+        actions.reclaim |= self.peers.len() < peers_before && !self.peers.is_empty();
 
         let is_news = matches!(actions.change, Some(AddressChange::Add | AddressChange::Remove));
         if is_news || is_due(self.hello_at, self.hello_interval(now), now) {
@@ -326,7 +341,7 @@ impl Election {
 
     fn step_as_standby(&mut self, now: Duration, mut standby: Standby, own: &Hello) -> Actions {
         let is_silent = self.holder.is_none_or(|holder| now >= holder.seen_at + SILENCE);
-        let is_free = is_silent && standby.unanswered_probes >= UNANSWERED_PROBES;
+        let is_free = is_silent && standby.unanswered_probes >= self.probes_needed;
         standby.unanswered_probes = match is_silent {
             true => standby.unanswered_probes.saturating_add(1),
             false => 0,
@@ -352,7 +367,7 @@ impl Election {
             announcements_left: ANNOUNCEMENTS - 1,
             ..Owner::default()
         });
-        Actions { change: Some(AddressChange::Add), announce: true, hello: None }
+        Actions { change: Some(AddressChange::Add), announce: true, ..Actions::default() }
     }
 
     fn step_as_owner(&mut self, now: Duration, mut owner: Owner, own: &Hello) -> Actions {
@@ -376,12 +391,13 @@ impl Election {
         let has_new_peer = self.new_peer_at.is_some_and(|at| now < at + RECENT);
         let is_contested = self.holder.is_some() || has_new_peer;
         let has_contest_ended = owner.is_contested && !is_contested;
-        if rival.is_some() || has_contest_ended || self.has_peer_given_way(now, own) {
+        let reclaim = has_contest_ended || self.has_peer_given_way(now, own);
+        if rival.is_some() || reclaim {
             owner.announcements_left = ANNOUNCEMENTS;
         }
         owner.is_contested = is_contested;
 
-        let mut actions = Actions::default();
+        let mut actions = Actions { reclaim, ..Actions::default() };
         if owner.announcements_left > 0 || now >= owner.announced_at + ANNOUNCEMENT_INTERVAL {
             owner.announcements_left = owner.announcements_left.saturating_sub(1);
             owner.announced_at = now;

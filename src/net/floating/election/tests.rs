@@ -35,6 +35,8 @@ struct Link {
     hosts: Vec<Host>,
     /// The host in the client's ARP cache.
     announced: Option<usize>,
+    /// Set if a provider routes the address: the last host that ran its hook, from any side.
+    routed_to: Option<usize>,
     has_foreign_holder: bool,
     loss_percent: u64,
     random: u64,
@@ -66,6 +68,7 @@ impl Link {
             now: Duration::ZERO,
             hosts: (0..3).map(host).collect(),
             announced: None,
+            routed_to: None,
             has_foreign_holder: false,
             loss_percent: 0,
             random: seed,
@@ -111,12 +114,17 @@ impl Link {
         for packet in host.inbox.drain(..) {
             match packet {
                 Packet::Hello(mac, hello) => election.hear_peer(now, mac, hello),
+                Packet::Holder(_) if self.routed_to.is_some() => {}
                 Packet::Holder(mac) => election.hear_holder(now, mac),
             }
         }
         let actions = election.step(now, host.standing);
         host.next_step = now + jitter + if election.is_settled() { STEP } else { FAST_STEP };
 
+        let runs_hook = actions.reclaim || actions.change == Some(AddressChange::Add);
+        if runs_hook && election.is_owner() {
+            self.routed_to = self.routed_to.and(Some(index));
+        }
         if let Some(change) = actions.change {
             host.expires_at = (change != AddressChange::Remove).then_some(now + LIFETIME);
             self.additions += u32::from(change == AddressChange::Add);
@@ -359,6 +367,28 @@ fn an_address_in_use_is_reported_and_taken_only_when_free() {
     link.has_foreign_holder = true;
     link.run_checking(10.0, |link| link.holders() == [owner]);
     assert_eq!(link.foreign_holder(owner), Some(FOREIGN));
+}
+
+#[test]
+fn after_any_splits_the_last_hook_has_run_on_the_owner() {
+    for_seeds(|link, owner| {
+        link.routed_to = Some(owner);
+        for host in &mut link.hosts {
+            host.election = host.election.take().map(Election::routed);
+        }
+
+        for _ in 0..10 {
+            for index in 0..link.hosts.len() {
+                link.hosts[index].side = link.below(3);
+            }
+            let tenths = link.below(100);
+            link.run(tenths as f64 / 10.0);
+
+            link.hosts.iter_mut().for_each(|host| host.side = 0);
+            link.run(8.0);
+            assert_eq!(link.holders(), Vec::from_iter(link.routed_to));
+        }
+    });
 }
 
 #[test]
