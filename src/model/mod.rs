@@ -5,6 +5,7 @@ pub(crate) mod attachment;
 pub(crate) mod cluster_identity;
 pub(crate) mod container_logs;
 pub(crate) mod device_claims;
+pub(crate) mod fitness;
 pub(crate) mod floating;
 pub(crate) mod grants;
 pub(crate) mod host_reachability;

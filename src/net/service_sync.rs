@@ -27,6 +27,7 @@ use super::podnet;
 use super::proxy::health::HealthChecks;
 use super::proxy::planner::{Reservation, ServiceState};
 use super::proxy::{Proxy, Resolvers, metrics};
+use crate::model::fitness::{HostFitness, UnreachablePods};
 use crate::model::service_budget;
 use crate::object::well_known::label;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
@@ -143,6 +144,10 @@ pub struct ServiceSync {
     /// The topology zone that was last passed to the proxy.
     node_zone: Mutex<Option<String>>,
     translation: Mutex<Option<AddressTranslation>>,
+    /// The pods that the proxy avoids.
+    unreachable: Mutex<UnreachablePods>,
+    /// The Services that have no other pods.
+    missed_services: Mutex<BTreeSet<ObjectKey>>,
     ready: watch::Sender<bool>,
     _subscriptions: [Subscription; 3],
 }
@@ -187,6 +192,8 @@ impl ServiceSync {
             health,
             node_zone: Mutex::default(),
             translation: Mutex::default(),
+            unreachable: Mutex::default(),
+            missed_services: Mutex::default(),
             ready: watch::channel(false).0,
             _subscriptions: subscriptions,
         }
@@ -214,6 +221,7 @@ impl ServiceSync {
 
         self.dirty.are_nodes_synced.store(false, Ordering::SeqCst);
         self.dirty.nodes.lock().repeat_reservations();
+        let mut findings = HostFitness::of_process().subscribe();
         loop {
             let started = Instant::now();
             let trigger_times = metrics::take_trigger_times();
@@ -226,6 +234,7 @@ impl ServiceSync {
                 () = sleep_until(next_sync) => {}
                 () = self.dirty.wake.notified() => {}
                 () = self.pods.host_ports_changed() => {}
+                _ = findings.changed() => {}
                 () = stop.cancelled() => return Ok(()),
             }
         }
@@ -239,13 +248,17 @@ impl ServiceSync {
         let reservations = self.update_reserved_ports(&mut keys);
         let node_zone = self.update_node_zone(&mut keys);
         self.update_address_translation(&mut keys);
-        let changed: Vec<_> =
+        self.update_unreachable_pods(&mut keys);
+        let mut changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
 
         if let Some(dns) = &self.dns {
             dns.update(&changed, &self.domain);
         }
+
+        // After DNS, because the members of a headless Service must go on finding each other.
+        self.avoid_unreachable_pods(&mut changed);
         let changed = if self.proxies_services { changed } else { Vec::new() };
         for (key, state) in &changed {
             self.health.set(key, state.as_ref());
@@ -311,6 +324,31 @@ impl ServiceSync {
             *known = current;
             keys.extend(self.services.keys());
         }
+    }
+
+    /// Adds all Services to the current sync if other pods are unreachable than before.
+    fn update_unreachable_pods(&self, keys: &mut BTreeSet<ObjectKey>) {
+        let current = HostFitness::of_process().reach().unreachable;
+
+        let mut known = self.unreachable.lock();
+        if *known != current {
+            *known = current;
+            keys.extend(self.services.keys());
+        }
+    }
+
+    fn avoid_unreachable_pods(&self, changed: &mut [(ObjectKey, Option<ServiceState>)]) {
+        let unreachable = self.unreachable.lock();
+        let mut missed = self.missed_services.lock();
+
+        for (key, state) in changed {
+            if state.as_mut().is_none_or(|state| unreachable.remove_from(&mut state.slices)) {
+                missed.remove(&*key);
+            } else {
+                missed.insert(key.clone());
+            }
+        }
+        HostFitness::of_process().set_misses_a_service(!missed.is_empty());
     }
 
     /// Returns the DNS failover addresses (pod gateways) of this node and of some other ready nodes.

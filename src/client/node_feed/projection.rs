@@ -2,6 +2,9 @@
 //!
 //! An agent's shared informers of these kinds have no other fields. Code on a node that needs another one
 //! must add it here and change [`super::VERSION`]. The kubelet watches its own Node separately, in full.
+//!
+//! [`SUSPECTS_ANNOTATION`] and [`FORWARDING_CONDITION`] need no version, because they exist only during a
+//! fault. A node that then changes to an older master finds a wrong checksum, and lists again.
 
 use crate::object::ingress::SERVING_LABEL;
 use crate::object::well_known::label;
@@ -9,6 +12,11 @@ use crate::object::{Gvr, Value, meta};
 
 /// The annotation in which a node publishes its WireGuard key.
 pub(crate) const WIREGUARD_KEY_ANNOTATION: &str = "clusterd.io/wireguard-public-key";
+/// The annotation in which a node lists the nodes that its pod network does not reach.
+pub(crate) const SUSPECTS_ANNOTATION: &str = "clusterd.io/unreachable-nodes";
+/// The condition of a node that forwards no packets. It counts only with the heartbeat of Ready, because a
+/// rollback leaves it behind.
+pub(crate) const FORWARDING_CONDITION: &str = "ForwardingUnavailable";
 /// Stands for the revision, so that versions that differ only in dropped fields are equal. Labels,
 /// annotations and selectors cannot contain it, because their values are strings.
 const REVISION_PLACEHOLDER: &str = r#""resourceVersion":0"#;
@@ -65,12 +73,18 @@ fn keep(object: &mut Value, path: &[&str], fields: &[&str]) {
 fn project_node(node: &mut Value) {
     keep(node, &["metadata"], &["name", "labels", "annotations"]);
     keep(node, &["metadata", "labels"], &[label::ZONE, SERVING_LABEL]);
-    keep(node, &["metadata", "annotations"], &[WIREGUARD_KEY_ANNOTATION]);
+    keep(node, &["metadata", "annotations"], &[WIREGUARD_KEY_ANNOTATION, SUSPECTS_ANNOTATION]);
     keep(node, &["spec"], &["podCIDR", "podCIDRs", "unschedulable"]);
     keep(node, &["status"], &["addresses", "conditions", "daemonEndpoints"]);
 
     if let Some(Value::Array(conditions)) = existing(node, &["status", "conditions"]) {
-        conditions.retain(|condition| condition["type"] == "Ready");
+        let ready = conditions.iter().find(|condition| condition["type"] == "Ready");
+        let heartbeat = ready.map(|ready| ready["lastHeartbeatTime"].clone()).unwrap_or_default();
+        conditions.retain(|it| {
+            it["type"] == "Ready"
+                || (it["type"] == FORWARDING_CONDITION && it["lastHeartbeatTime"] == heartbeat)
+        });
+
         for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
             condition.retain(|field, _| matches!(field.as_str(), "type" | "status"));
         }
@@ -103,7 +117,7 @@ mod tests {
         let expected = json!({"apiVersion": "v1", "kind": "Node",
             "metadata": {"name": "n", "resourceVersion": "7",
                 "labels": {label::ZONE: "a", SERVING_LABEL: "true"},
-                "annotations": {WIREGUARD_KEY_ANNOTATION: "key"}},
+                "annotations": {WIREGUARD_KEY_ANNOTATION: "key", SUSPECTS_ANNOTATION: "m"}},
             "spec": {"podCIDR": "10.42.0.0/24", "unschedulable": true},
             "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},

@@ -17,6 +17,7 @@ use super::slices::{serving_endpoints, usable_addresses};
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
+use crate::model::fitness::HostFitness;
 use crate::model::network_policy::MANAGED_BY_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::informer::{IndexBy, Subscription};
@@ -60,6 +61,9 @@ pub(super) fn start(
     let lookup = move |service: &ObjectName, port: &ServicePort| lookup.endpoints(service, port);
     router.references().set_endpoint_lookup(Box::new(lookup));
 
+    let for_reach = router.clone();
+    tasks.spawn_loop("ingress reach", RESTART, move || follow_reach(for_reach.clone()));
+
     let for_guard = resolver.clone();
     let subscriptions = resolver.subscribe(router);
     let router = router.clone();
@@ -69,6 +73,19 @@ pub(super) fn start(
     });
 
     Box::new(move |address| for_guard.endpoints_behind(address))
+}
+
+/// Updates all backends whenever this host's checks have a new result.
+async fn follow_reach(router: Arc<Router>) -> anyhow::Result<()> {
+    let mut findings = HostFitness::of_process().subscribe();
+    loop {
+        let mut services: Vec<ObjectName> =
+            router.references().backends().iter().map(|it| it.service.clone()).collect();
+        services.dedup();
+        services.iter().for_each(|service| router.references().update_endpoints(service));
+
+        findings.changed().await?;
+    }
 }
 
 struct EndpointResolver {
@@ -114,7 +131,9 @@ impl EndpointResolver {
         }
         let Some(port) = find_port(spec, port) else { return Endpoints::default() };
 
-        let slices = self.slices_of(name);
+        let mut slices = self.slices_of(name);
+        HostFitness::of_process().reach().unreachable.remove_from(&mut slices);
+
         Endpoints {
             service_exists: true,
             addresses: usable_addresses(

@@ -1,0 +1,197 @@
+//! What a host has found out by trying each of its jobs.
+//!
+//! The checks report here, and traffic reads the results in the same process, so it needs no quorum. The
+//! kubelet copies them to the Node. Those that a rollback leaves there keep no traffic from a pod.
+
+mod unreachable_pods;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use k8s_openapi::api::core::v1::Node;
+use tokio::sync::watch;
+
+pub(crate) use self::unreachable_pods::UnreachablePods;
+use crate::client::node_feed::projection::FORWARDING_CONDITION;
+use crate::stdx::metrics::ScrapeTimeFamily;
+
+/// The reason of a false Ready condition while Docker is down, and containers may still run.
+pub(crate) const RUNTIME_DOWN: &str = "ContainerRuntimeDown";
+/// Replaces [`RUNTIME_DOWN`] once all containers are known to have ended.
+pub(crate) const CONTAINERS_ENDED: &str = "ContainersEnded";
+/// The reason of an address fault that the node cannot get out of, and that makes it not ready.
+pub(crate) const FIXED_ADDRESS_GONE: &str = "FixedAddressGone";
+
+static PROCESS: LazyLock<HostFitness> = LazyLock::new(HostFitness::default);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Check {
+    Store,
+    Docker,
+    Forwarding,
+    PodNetwork,
+    Address,
+}
+
+impl Check {
+    pub(crate) const ALL: &[Self] =
+        &[Self::Store, Self::Docker, Self::Forwarding, Self::PodNetwork, Self::Address];
+
+    /// The type of the condition that a Node has while the check fails.
+    pub(crate) fn condition(self) -> &'static str {
+        match self {
+            Self::Store => "StoreUnavailable",
+            Self::Docker => "DockerUnavailable",
+            Self::Forwarding => FORWARDING_CONDITION,
+            Self::PodNetwork => "PodNetworkUnavailable",
+            Self::Address => "NodeAddressGone",
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Docker => "docker",
+            Self::Forwarding => "forwarding",
+            Self::PodNetwork => "pod-network",
+            Self::Address => "address",
+        }
+    }
+}
+
+/// Why a check fails. Each change is an API write, so the message must not count or time anything.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Fault {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+/// Whether a host is the one that is cut off from the pod network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    #[default]
+    Connected,
+    /// It does not reach the only other live node, so the fault may be on either side.
+    FromOnlyPeer,
+    FromAll,
+}
+
+/// How far the pod network reaches from this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reach {
+    pub(crate) isolation: Isolation,
+    pub(crate) unreachable: UnreachablePods,
+    /// The nodes that all others should probe too.
+    pub(crate) suspects: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    pub(crate) faults: BTreeMap<Check, Fault>,
+    pub(crate) reach: Reach,
+    /// Whether a Service has ready endpoints, and this host reaches none of them.
+    misses_a_service: bool,
+}
+
+/// The latest results of a host's checks. A clone shares them.
+#[derive(Clone, Default)]
+pub(crate) struct HostFitness(watch::Sender<Findings>);
+
+impl HostFitness {
+    pub(crate) fn of_process() -> &'static Self {
+        &PROCESS
+    }
+
+    pub(crate) fn report(&self, check: Check, fault: Option<Fault>) {
+        if self.fault(check) == fault {
+            return;
+        }
+
+        match &fault {
+            Some(fault) => tracing::warn!(check = check.name(), "{}", fault.message),
+            None => tracing::info!(check = check.name(), "the check passes again"),
+        }
+        self.0.send_modify(|findings| {
+            findings.faults.remove(&check);
+            findings.faults.extend(fault.map(|fault| (check, fault)));
+        });
+    }
+
+    pub(crate) fn set_reach(&self, reach: Reach) {
+        self.0.send_if_modified(|it| std::mem::replace(&mut it.reach, reach) != it.reach);
+    }
+
+    pub(crate) fn set_misses_a_service(&self, misses: bool) {
+        self.0.send_if_modified(|it| std::mem::replace(&mut it.misses_a_service, misses) != misses);
+    }
+
+    pub(crate) fn fault(&self, check: Check) -> Option<Fault> {
+        self.0.borrow().faults.get(&check).cloned()
+    }
+
+    pub(crate) fn reach(&self) -> Reach {
+        self.0.borrow().reach.clone()
+    }
+
+    /// Whether this host can pass clients on to the pods of Services. It may be false on all hosts.
+    pub(crate) fn carries_traffic(&self) -> bool {
+        let findings = self.0.borrow();
+        let reaches_pods = match findings.reach.isolation {
+            Isolation::Connected => true,
+            Isolation::FromOnlyPeer => !findings.misses_a_service,
+            Isolation::FromAll => false,
+        };
+        reaches_pods && !findings.faults.contains_key(&Check::Forwarding)
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Findings> {
+        self.0.subscribe()
+    }
+}
+
+/// Appends a series for each check of this process.
+pub(crate) fn write_metrics(out: &mut String) {
+    let mut family =
+        ScrapeTimeFamily::new("clusterd_node_check_failing", "1 while a check of this host fails.");
+    for &check in Check::ALL {
+        let is_failing = PROCESS.fault(check).is_some();
+        family.add_sample(&[("check", check.name())], f64::from(is_failing));
+    }
+    family.write(out);
+}
+
+/// Returns the reason that a node gives for not being ready. Every release rewrites it, so it does not
+/// outlast a rollback.
+pub(crate) fn not_ready_reason(node: &Node) -> Option<&str> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|it| it.type_ == "Ready" && it.status == "False")?.reason.as_deref()
+}
+
+/// Whether a node reaches the masters, but is no longer at the address to which other nodes send.
+pub(crate) fn has_lost_address(node: &Node) -> bool {
+    not_ready_reason(node) == Some(FIXED_ADDRESS_GONE)
+}
+
+/// Whether a node is not ready because of Docker. It still serves traffic and has its volumes mounted.
+pub(crate) fn lacks_only_docker(node: &Node) -> bool {
+    matches!(not_ready_reason(node), Some(RUNTIME_DOWN | CONTAINERS_ENDED))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_two_separated_hosts_the_one_with_the_pods_carries_traffic() {
+        let fitness = HostFitness::default();
+        for check in [Check::Store, Check::Docker] {
+            fitness.report(check, Some(Fault { reason: "Down", message: String::new() }));
+        }
+
+        fitness.set_reach(Reach { isolation: Isolation::FromOnlyPeer, ..Reach::default() });
+        assert!(fitness.carries_traffic());
+
+        fitness.set_misses_a_service(true);
+        assert!(!fitness.carries_traffic());
+    }
+}

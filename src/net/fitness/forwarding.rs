@@ -1,0 +1,83 @@
+//! Checks that this host forwards the packets of its pods. One pod is enough while its probes return. After
+//! a loss, others are tried, so that a pod with a broken link cannot make its host unfit.
+
+use std::sync::Arc;
+
+use rand::seq::SliceRandom as _;
+
+use crate::model::fitness::Fault;
+use crate::net::podnet::attached::AttachedPods;
+use crate::net::podnet::hairpin::Hairpin;
+use crate::stdx::blocking::spawn_blocking;
+
+const PODS_MAX: usize = 4;
+const LOSSES_FOR_FAULT: u32 = 4;
+/// How many rounds pass between two searches for a suitable pod, if the last one has found none.
+const ROUNDS_BETWEEN_SEARCHES: u32 = 30;
+
+#[derive(Default)]
+pub(super) struct ForwardingCheck {
+    /// Each has sent a probe in the last round.
+    hairpins: Vec<Hairpin>,
+    /// A firewall that has never passed a probe may pass real traffic nevertheless.
+    has_worked: bool,
+    losses: u32,
+    rounds_until_search: u32,
+}
+
+impl ForwardingCheck {
+    /// Reads the probes of the last round, and sends the next.
+    pub(super) async fn run_round(&mut self, pods: &Arc<AttachedPods>) -> anyhow::Result<()> {
+        let mut unused = std::mem::take(&mut self.hairpins);
+        let working = unused.iter().position(Hairpin::has_returned);
+
+        self.has_worked |= working.is_some();
+        let is_lost = self.has_worked && working.is_none() && !unused.is_empty();
+        self.losses = if is_lost { self.losses.saturating_add(1) } else { 0 };
+        self.rounds_until_search = match working.is_some() || is_lost {
+            true => 0,
+            false => self.rounds_until_search.saturating_sub(1),
+        };
+
+        if let Some(index) = working
+            && pods.has_link(unused[index].link)
+            && unused[index].send().is_ok()
+        {
+            self.hairpins.push(unused.swap_remove(index));
+        }
+        if !unused.is_empty() {
+            spawn_blocking(move || drop(unused)).await?;
+        }
+
+        if self.hairpins.is_empty() && self.rounds_until_search == 0 && !pods.list().is_empty() {
+            let pods = pods.clone();
+            self.hairpins = spawn_blocking(move || probe_some(&pods)).await?;
+            self.rounds_until_search = ROUNDS_BETWEEN_SEARCHES;
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_in_doubt(&self) -> bool {
+        (1..LOSSES_FOR_FAULT).contains(&self.losses)
+    }
+
+    pub(super) fn fault(&self) -> Option<Fault> {
+        let message = "this host no longer forwards the packets of its pods: run `clusterd check` \
+                       on it to find the firewall rule that drops them";
+        let fault = || Fault { reason: "PacketsNotForwarded", message: message.to_owned() };
+        (self.losses >= LOSSES_FOR_FAULT).then(fault)
+    }
+}
+
+/// Blocks.
+fn probe_some(pods: &AttachedPods) -> Vec<Hairpin> {
+    let mut all = pods.list();
+    all.shuffle(&mut rand::rng());
+
+    let opened = all.iter().take(PODS_MAX).filter_map(|pod| {
+        Hairpin::open(pod)
+            .inspect_err(|error| tracing::debug!(%error, "cannot send probes from a pod"))
+            .ok()?
+    });
+    opened.filter(|hairpin| hairpin.send().is_ok()).collect()
+}
