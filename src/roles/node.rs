@@ -143,12 +143,14 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
 
     node.enable_graceful_shutdown();
+    node.show_host_fitness();
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());
     node.add_metrics(move |out| logs.write_metrics(out));
     // A master has these series on its API port.
     if base.api_port.is_none() {
         node.add_metrics(background_job::write_metrics);
+        node.add_metrics(crate::model::fitness::write_metrics);
         node.add_metrics(crate::net::floating::metrics::write);
     }
 

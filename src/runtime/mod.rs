@@ -25,6 +25,7 @@ mod config;
 pub(crate) mod csi;
 pub(crate) mod devices;
 pub mod engine;
+mod engine_outage;
 pub(crate) mod eviction;
 mod grpc;
 mod hook_output;

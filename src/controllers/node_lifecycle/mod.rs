@@ -25,7 +25,7 @@ use serde_json::json;
 use super::common::failover::Failover;
 use super::common::pods;
 use crate::client::PatchKind;
-use crate::model::host_reachability;
+use crate::model::{fitness, host_reachability};
 use crate::object::status::Result;
 use crate::object::time;
 use crate::object::well_known::taint::{NOT_READY, UNREACHABLE};
@@ -110,11 +110,14 @@ fn has_eviction_taint(node: &Node) -> bool {
     ours.any(|taint| taint.effect == EFFECT)
 }
 
-/// The `NoExecute` taint key that a node's Ready condition calls for: `Some(None)` if the node is ready,
+/// The `NoExecute` taint key that a node's Ready condition calls for: `Some(None)` if its pods may stay,
 /// and `None` if it has no Ready condition.
 fn required_taint(node: &Node) -> Option<Option<&'static str>> {
     match find_node_condition(node, "Ready")?.status.as_str() {
         "True" => Some(None),
+        // Under live-restore, the pods go on serving without Docker.
+        "False" if fitness::not_ready_reason(node) == Some(fitness::RUNTIME_DOWN) => Some(None),
+        "False" if fitness::has_lost_address(node) => Some(None),
         "False" => Some(Some(NOT_READY)),
         _ => Some(Some(UNREACHABLE)),
     }

@@ -119,3 +119,14 @@ fn an_unreachable_host_is_unresponsive_early_only_with_a_failover_delay() {
     assert!(fixture.plan_at(&nodes, 34).unresponsive.is_empty());
     assert_eq!(fixture.plan_at(&nodes, 35).unresponsive, ["dead"]);
 }
+
+#[test]
+fn a_stopped_docker_evicts_only_once_all_containers_have_ended() {
+    for (reason, taint) in
+        [(fitness::RUNTIME_DOWN, None), (fitness::CONTAINERS_ENDED, Some(NOT_READY))]
+    {
+        let ready = json!({"type": "Ready", "status": "False", "reason": reason});
+        let node = serde_json::from_value(json!({"status": {"conditions": [ready]}})).unwrap();
+        assert_eq!(required_taint(&node), Some(taint));
+    }
+}

@@ -19,6 +19,7 @@ use super::{
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::node_name;
 use crate::model::attachment::VolumeId;
+use crate::model::fitness::lacks_only_docker;
 use crate::object::well_known::taint;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
@@ -245,7 +246,8 @@ fn plan_detach(
         let now = state.clock.monotonic();
         let since = *state.unneeded_since.lock().entry(attachment.uid().to_owned()).or_insert(now);
         let mut conditions = node.status.iter().flat_map(|it| it.conditions.iter().flatten());
-        if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+        let is_ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True");
+        if is_ready || lacks_only_docker(&node) {
             return;
         }
 

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::{mpsc, watch};
 
 use crate::model::container_logs::ContainerLogs;
-use crate::runtime::engine::{Container, EngineEvent};
+use crate::runtime::engine::{Container, EngineEvent, EventKind};
 use crate::runtime::images::embedded;
 use crate::runtime::node::log_links::{self, LogLinks};
 use crate::runtime::{SharedKubelet, labels};
@@ -63,6 +63,7 @@ impl EngineWatcher {
     /// Forwards engine events and periodic relists until the connection fails.
     pub(super) async fn run(&self) -> anyhow::Result<()> {
         self.follow_engine().await.inspect_err(|error| {
+            self.kubelet.engine_in_doubt.notify_one();
             let _ = self.health.send_replace(Err(format!("container runtime is down: {error:#}")));
         })
     }
@@ -98,6 +99,11 @@ impl EngineWatcher {
     }
 
     async fn forward(&self, update: EngineUpdate) -> anyhow::Result<()> {
+        // A Docker that is stopping takes no requests, but still reports the containers that it ends.
+        if matches!(&update, EngineUpdate::Event(event) if event.kind == EventKind::Died) {
+            self.kubelet.engine_in_doubt.notify_one();
+        }
+
         // Publish first, because the update can lead to a container's removal.
         let update = self.publish_log_files(update).await?;
         Ok(self.updates.send(update).await?)

@@ -3,6 +3,7 @@
 //! `state` has what the tasks share. `engine_watch` feeds `sync_loop`, which runs one worker per pod and
 //! has `orphans` clean up after deleted pods.
 
+mod engine_check;
 mod engine_watch;
 pub(super) mod families;
 mod orphans;
@@ -38,11 +39,12 @@ use crate::client::SharedClient;
 use crate::client::fan_out::StreamingNodeService;
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::model::container_logs::ContainerLogs;
+use crate::model::fitness::HostFitness;
 use crate::reconcile::{Informer, Informers, Recorder};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ip::DualStack;
-use crate::stdx::tasks::{Policy, Tasks};
+use crate::stdx::tasks::{Policy, RESTART, Tasks};
 
 #[cfg(test)]
 pub(super) use engine_watch::RELIST_INTERVAL;
@@ -212,6 +214,11 @@ impl Node {
         super::shutdown::start(&self.kubelet);
     }
 
+    /// Shows the checks of the whole process on the Node, and not only the kubelet's own.
+    pub(crate) fn show_host_fitness(&self) {
+        self.kubelet.fitness.get_or_init(|| HostFitness::of_process().clone());
+    }
+
     /// Enables static pods.
     pub(crate) fn with_static_pods(self, source: ManifestSource) -> Self {
         Self { manifests: Some(source), ..self }
@@ -236,6 +243,12 @@ impl Node {
         kubelet.tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
             let watcher = watcher.clone();
             async move { watcher.run().await }
+        });
+
+        let checked = kubelet.clone();
+        let watcher_health = health.clone();
+        kubelet.tasks.spawn_loop("engine check", RESTART, move || {
+            engine_check::run(checked.clone(), watcher_health.clone())
         });
 
         super::devices::start(&kubelet);

@@ -1,6 +1,6 @@
 //! The state that all tasks of one kubelet share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use super::families::IpFamilies;
 use crate::model::container_logs::ContainerLogs;
+use crate::model::fitness::HostFitness;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{EventType, Informer};
 use crate::runtime::cgroups::CgroupManager;
@@ -92,11 +93,16 @@ pub(in crate::runtime) struct Kubelet {
     pub cluster_nodes: Informer<core::Node>,
     /// The engine's configuration, read when the kubelet last connected to it.
     pub engine_features: Mutex<EngineFeatures>,
+    /// Notified on any sign that the engine may be stopping.
+    pub engine_in_doubt: Notify,
+    /// The ids of the containers that have ended while the engine did not answer.
+    pub ended_containers: Mutex<BTreeSet<String>>,
     pub node_shim: NodeShim,
     pub ephemeral_usage: Arc<EphemeralUsageCache>,
     /// Each appends the metrics of another component of the node to `/metrics`.
     pub other_metrics: Mutex<Vec<JobMetrics>>,
     cri_logs: OnceLock<CriLogs>,
+    pub(super) fitness: OnceLock<HostFitness>,
     node_status_changed: Arc<Notify>,
 }
 
@@ -131,10 +137,13 @@ impl Kubelet {
             workers: managers.workers,
             cluster_nodes,
             engine_features: Mutex::default(),
+            engine_in_doubt: Notify::new(),
+            ended_containers: Mutex::default(),
             node_shim: NodeShim::default(),
             ephemeral_usage: managers.ephemeral_usage,
             other_metrics: Mutex::default(),
             cri_logs: OnceLock::new(),
+            fitness: OnceLock::new(),
             node_status_changed: managers.node_status_changed,
         }
     }
@@ -165,8 +174,8 @@ impl Kubelet {
         let known = std::mem::replace(&mut *self.engine_features.lock(), features).limitations;
 
         for limitation in found.into_iter().filter(|limitation| !known.contains(limitation)) {
-            // Few containers are affected by this one, so they get the event instead.
-            if limitation != Limitation::IgnoresFileCapabilities {
+            // Few containers are affected by the others, so they get the event instead.
+            if matches!(limitation, Limitation::Snap | Limitation::RemappedUsers) {
                 tracing::warn!("{limitation}");
                 let message = limitation.to_string();
                 self.record_node_event(EventType::Warning, "UnsupportedDocker", &message);
@@ -190,6 +199,11 @@ impl Kubelet {
     /// Returns `None` if the node does not publish its containers' logs.
     pub fn cri_logs(&self) -> Option<&CriLogs> {
         self.cri_logs.get()
+    }
+
+    /// Returns the results of the checks that the Node shows.
+    pub fn fitness(&self) -> &HostFitness {
+        self.fitness.get_or_init(HostFitness::default)
     }
 
     /// Triggers a node status update without waiting for the next heartbeat.

@@ -62,8 +62,9 @@ pub(super) fn node_conditions(
     kubelet: &Kubelet,
     node: &Value,
     health: &Result<(), String>,
+    not_ready_reason: &str,
+    now: Timestamp,
 ) -> Vec<Value> {
-    let now = kubelet.clock.now();
     let known = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
 
     let mut conditions = Vec::new();
@@ -80,7 +81,7 @@ pub(super) fn node_conditions(
             ("False", "KubeletNotReady", "node is shutting down")
         }
         Ok(()) => ("True", "KubeletReady", "kubelet is posting ready status"),
-        Err(error) => ("False", "KubeletNotReady", error.as_str()),
+        Err(error) => ("False", not_ready_reason, error.as_str()),
     };
     conditions.push(build_node_condition(known, "Ready", value, reason, message, now));
     conditions

@@ -5,6 +5,7 @@
 
 pub(super) mod addresses;
 pub(super) mod cached;
+mod checks;
 pub mod cleanup;
 mod comeback;
 mod conditions;
@@ -247,10 +248,12 @@ impl StatusUpdater {
 
         let mut written = None::<Duration>;
         let mut is_cached = false;
+        let mut findings = self.kubelet.fitness().subscribe();
         loop {
             let status = self.build_node_status(&node).await;
             let now = self.kubelet.clock.monotonic();
-            let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
+            let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL)
+                || checks::have_suspects_changed(&self.kubelet, &node);
             if is_due || status_changed(node.get("status").unwrap_or(&Value::Null), &status) {
                 // The cache may be stale, so it only decides that there is nothing to write.
                 if std::mem::take(&mut is_cached) {
@@ -264,6 +267,7 @@ impl StatusUpdater {
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
+                _ = findings.changed() => {}
                 () = self.kubelet.network.readiness_changed() => {}
                 () = self.kubelet.node_status_update_requested() => {}
             }
@@ -349,13 +353,18 @@ impl StatusUpdater {
         let target = Target::object(&nodes_gvr(), "", &self.kubelet.config.name).sub("status");
         let mut body = json!({"status": status});
         self.kubelet.options.external.complete_patch(node, &mut body);
+        checks::add_suspects(&self.kubelet, node, &mut body);
 
         let client = &self.kubelet.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
 
+        checks::record_events(&self.kubelet, node, &written);
         for reason in changes {
             let message = format!("Node {} status is now: {reason}", self.kubelet.config.name);
             self.kubelet.record_node_event(EventType::Normal, reason, &message);
+        }
+        if let Some(message) = addresses::describe_move(node, &written) {
+            self.kubelet.record_node_event(EventType::Warning, "NodeAddressChanged", &message);
         }
         Ok(written)
     }
@@ -364,7 +373,13 @@ impl StatusUpdater {
         let kubelet = &self.kubelet;
         let (capacity, allocatable) = status_lists(kubelet);
         let network = kubelet.network.not_ready_reason().map_or(Ok(()), Err);
-        let health = self.health.borrow().clone().and(network);
+        let address = addresses::readiness(kubelet.fitness());
+        let health = address.and(self.health.borrow().clone()).and(network);
+        let reason = checks::not_ready_reason(kubelet, self.health.borrow().is_ok());
+        let now = kubelet.clock.now();
+        let mut conditions = checks::conditions(kubelet, node, now);
+        conditions.extend(conditions::node_conditions(kubelet, node, &health, reason, now));
+
         let addresses =
             kubelet.options.external.status_list(kubelet.families.node_ips, &kubelet.config.name);
         let mut status = json!({
@@ -375,7 +390,7 @@ impl StatusUpdater {
             "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet.config.port}},
             "features": {"supplementalGroupsPolicy": true},
             "nodeInfo": node_info(kubelet),
-            "conditions": conditions::node_conditions(kubelet, node, &health),
+            "conditions": conditions,
         });
 
         let extended_resources = extended_resources_patch(node, &status["capacity"]);
@@ -387,7 +402,14 @@ impl StatusUpdater {
         if !features.runtimes.is_empty() {
             status["runtimeHandlers"] = runtime_handler_list(features);
         }
-        if let Some(images) = self.images.get(kubelet).await {
+
+        // A Docker that hangs must not hold up the condition which says so.
+        let images = tokio::select! {
+            biased;
+            () = checks::docker_fails(kubelet) => None,
+            images = self.images.get(kubelet) => images,
+        };
+        if let Some(images) = images {
             status["images"] = images;
         }
         status

@@ -13,7 +13,7 @@ use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
 use crate::runtime::volumes::copies::readers::Readers;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Host, SharedHost, engine_outage};
 use crate::stdx::ip::join_host_port;
 
 pub use super::probe_types::{Outcome, ProbeKind, ProbeTarget};
@@ -270,7 +270,16 @@ async fn exec_probe(
 
 async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Duration) -> Outcome {
     let run = hooks::run_command(host, id, command);
-    match tokio::time::timeout(timeout, run).await {
+    let result = tokio::time::timeout(timeout, run).await;
+
+    // A Docker that hangs says nothing about the container.
+    if result.is_err()
+        && let Err(error) = engine_outage::ask(host.engine.as_ref()).await
+    {
+        return Outcome::Error(error.to_string());
+    }
+
+    match result {
         Err(_) => Outcome::Failure(format!(
             "command timed out: {:?} timed out after {}s",
             command.join(" "),

@@ -10,7 +10,7 @@ use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops, plan};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{CacheEntry, Object};
-use crate::runtime::devices;
+use crate::runtime::{devices, engine_outage};
 
 fn pods_gvr() -> Gvr {
     Gvr::new("", "v1", "pods")
@@ -98,7 +98,9 @@ impl Worker {
         }
 
         let old = self.model.pod.status.clone().unwrap_or_default();
-        let new = self.current_status();
+        let mut new = self.current_status();
+        engine_outage::mark_ended(&mut new, &old, &self.kubelet.ended_containers.lock(), now);
+
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
 

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::plan::{Health, Round, attempt_of, is_pod_completed, newest};
 use crate::runtime::engine::{Container, State};
+use crate::runtime::engine_outage::was_running;
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::pod::user;
@@ -230,7 +231,7 @@ fn missing_container_status(
     }
 
     status.state = Some(waits);
-    if before.running.is_some() {
+    if was_running(&before) {
         let message = "The container could not be located when the pod was deleted.  The container \
                        used to be Running";
         let lost = core::ContainerStateTerminated {
