@@ -57,6 +57,12 @@ pub(crate) trait PodView: Send + Sync {
 
     /// Like [`Self::is_open_to_pods`], for a UDP datagram.
     fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool;
+
+    /// Whether this host sends packets from the address.
+    fn is_of_host(&self, address: IpAddr) -> bool;
+
+    /// Returns the first address of the pods' range, if possible in the family of `other`.
+    fn first_pod_address(&self, other: IpAddr) -> IpAddr;
 }
 
 /// The direction of a connection, as seen from the pod that a policy selects.

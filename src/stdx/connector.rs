@@ -5,7 +5,7 @@
 
 use std::ffi::c_int;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
@@ -21,7 +21,11 @@ use url::{Host, Url};
 /// The hop limit with which the ingress connects to a route's own pods. A mark does not leave its host, and
 /// this does. No sender behind a router can imitate it, because it is the maximum (RFC 5082).
 pub(crate) const UNMARKED_HOP_LIMIT: u8 = u8::MAX;
-const MARKED_HOP_LIMIT: u8 = 64;
+/// The hop limit of the ingress's other connections. Systems start with 64, 128 or 255, so no ordinary
+/// client's packet arrives with a little less than this.
+pub(crate) const MARKED_HOP_LIMIT: u8 = 160;
+/// So many routers may be between two nodes.
+const HOPS_MAX: u32 = 31;
 
 /// Connects to the first of a host's addresses that answers.
 pub(crate) async fn dial(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
@@ -40,6 +44,19 @@ pub(crate) fn mark_socket(socket: &Socket, to: SocketAddr, mark: Option<u32>) ->
         SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into()),
         SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into()),
     }
+}
+
+/// Whether an accepted connection has the hop limit of a marked one. Any sender can imitate that.
+pub(crate) fn has_marked_hop_limit(accepted: &TcpStream, peer: IpAddr) -> io::Result<bool> {
+    // TCP has no use for these options, and Linux keeps the hop limit of the handshake in them.
+    let socket = SockRef::from(accepted);
+    let remaining = match peer.to_canonical() {
+        IpAddr::V4(_) => socket.multicast_ttl_v4()?,
+        IpAddr::V6(_) => socket.multicast_hops_v6()?,
+    };
+
+    let hops = u32::from(MARKED_HOP_LIMIT).checked_sub(remaining);
+    Ok(hops.is_some_and(|hops| hops <= HOPS_MAX))
 }
 
 /// Like [`dial`], with [`mark_socket`].

@@ -22,6 +22,8 @@ mod trial;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Node;
+
 pub(crate) use self::classes::{Classes, class_name, is_ours};
 pub(crate) use self::translate::{Translation, service_backends, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
@@ -29,9 +31,10 @@ use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};
 use super::table::Router;
 use crate::model::network_policy::PodView;
+use crate::model::ownership::holders::addresses_of;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
-use crate::stdx::ip::{DualStack, Family};
+use crate::stdx::ip::{DualStack, Family, IpCidr};
 use crate::stdx::sockets;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -58,6 +61,14 @@ impl NodeContext {
     }
 }
 
+/// A node also has the first host address of its pod CIDRs, from which it connects through the tunnel.
+fn has_address(node: &Node, address: IpAddr) -> bool {
+    let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let mut gateways = ranges.filter_map(|range| range.parse::<IpCidr>().ok()?.nth(1));
+
+    gateways.any(|gateway| gateway == address) || addresses_of(node).contains(&address)
+}
+
 /// Starts the node's ingress. It binds no port until there is a route.
 pub(crate) fn start(
     context: NodeContext,
@@ -72,7 +83,10 @@ pub(crate) fn start(
     controller::start(&router, &context, tasks);
     route_events::start(&router, &context, tasks);
 
-    let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints)));
+    let nodes = context.informers.of::<Node>();
+    let is_of_node =
+        move |address: IpAddr| nodes.list("").iter().any(|it| has_address(it, address));
+    let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints, Box::new(is_of_node))));
     let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, guard, tasks);
 
     let reporter = proxy.clone();

@@ -16,6 +16,7 @@ use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -175,16 +176,7 @@ async fn open(
     socket.set_nodelay(true)?;
     let local = socket.local_addr()?;
     let local_ip = local.ip().to_canonical();
-
-    let mut address = peer.to_canonical();
-    let mut port = local.port();
-    if is_in_ranges(&state.options.ingress_proxy_protocol_from, address)
-        && let ProxyHeader::Forwarded { source, destination_port } =
-            proxy_protocol::read_header(&mut socket).await?
-    {
-        address = source.to_canonical();
-        port = destination_port;
-    }
+    let peer = identify(&state, &mut socket, peer.to_canonical(), local.port()).await?;
 
     if listener.scheme == Scheme::Tcp {
         let table = state.router.table();
@@ -220,7 +212,7 @@ async fn open(
     let client = Client {
         listener,
         local_ip,
-        peer: Peer::new(address, port, &state.options.ingress_trusted_proxies),
+        peer,
         waiting_requests: AtomicUsize::new(0),
         has_ambiguous_length: AtomicBool::new(false),
         has_been_sent_to: AtomicBool::new(false),
@@ -229,6 +221,31 @@ async fn open(
         state,
     };
     Ok(Opened::Http { client: Arc::new(client), transport, is_http2 })
+}
+
+/// Finds out for whom `sender` has connected to `port`.
+async fn identify(
+    state: &ProxyState,
+    socket: &mut TcpStream,
+    sender: IpAddr,
+    port: u16,
+) -> io::Result<Peer> {
+    let address = match &state.guard {
+        Some(guard) => guard.client_address(socket, sender)?,
+        None => sender,
+    };
+
+    // A tenant's connection gets no trust that either its node or a pod lacks.
+    let is_among = |ranges: &[IpNet]| is_in_ranges(ranges, sender) && is_in_ranges(ranges, address);
+    let proxies = &state.options.ingress_trusted_proxies;
+    if is_among(&state.options.ingress_proxy_protocol_from)
+        && let ProxyHeader::Forwarded { source, destination_port } =
+            proxy_protocol::read_header(socket).await?
+    {
+        return Ok(Peer::new(source.to_canonical(), destination_port, proxies));
+    }
+
+    Ok(Peer { is_trusted_proxy: is_among(proxies), ..Peer::new(address, port, proxies) })
 }
 
 /// Returns the route of a TLS connection that is not for HTTPS. It consumes none of the client's bytes, and

@@ -82,6 +82,7 @@ struct ProxyState {
     filters: FilterState,
     tls: tls::ServerConfigs,
     pool: Arc<backend::Pool>,
+    guard: Option<Arc<AddressGuard>>,
     metrics: Metrics,
     access_log: Option<Arc<AccessLog>>,
     connections: listeners::ConnectionLimit,
@@ -120,7 +121,8 @@ impl Proxy {
             router,
             filters: FilterState::new(cluster_domain, guard.clone()),
             tls: tls::ServerConfigs::default(),
-            pool: backend::Pool::new(guard),
+            pool: backend::Pool::new(guard.clone()),
+            guard,
             metrics: Metrics::default(),
             access_log: options
                 .ingress_access_log

@@ -72,6 +72,14 @@ impl PodView for FirewallView {
     fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool {
         self.is_open(address, UDP)
     }
+
+    fn is_of_host(&self, address: IpAddr) -> bool {
+        is_routed_to_self((address, 0).into())
+    }
+
+    fn first_pod_address(&self, other: IpAddr) -> IpAddr {
+        self.cluster_cidr.get(other.family()).unwrap_or(self.cluster_cidr.primary()).base()
+    }
 }
 
 impl FirewallView {

@@ -2,13 +2,17 @@
 //!
 //! The proxy connects from the node's own network, which its pods' policies and its firewall trust. Such a
 //! connection gets a mark, which makes the kernel apply the policies, and the firewall is consulted first.
+//! If it leads back into the ingress of any node, it counts there as a pod's. Its hop limit tells so, which
+//! unlike a header also covers TCP routes and TLS passthrough, and which no filter can change.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::ingress::addresses::is_node_local;
@@ -16,6 +20,7 @@ use crate::ingress::proxy::failure::Failure;
 use crate::model::network_policy::{PodView, TENANT_MARK};
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Tenant, Turns};
+use crate::stdx::connector::has_marked_hop_limit;
 
 /// How long the firewall's verdict on an address is used for new connections.
 const VERDICT_TTL: Duration = Duration::from_secs(2);
@@ -23,10 +28,13 @@ const VERDICTS_MAX: usize = 4096;
 
 /// Returns the endpoints behind the address of a Service, and none for another address.
 pub(crate) type ServiceEndpoints = Box<dyn Fn(SocketAddr) -> Vec<SocketAddr> + Send + Sync>;
+/// Returns whether a node of the cluster has an address.
+type IsOfNode = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 pub(crate) struct AddressGuard {
     pods: Arc<dyn PodView>,
     service_endpoints: ServiceEndpoints,
+    is_of_node: IsOfNode,
     verdicts: Mutex<HashMap<Probe, Verdict>>,
     /// For the blocking thread that evaluates the firewall.
     turns: Turns,
@@ -53,8 +61,31 @@ struct Verdict {
 }
 
 impl AddressGuard {
-    pub(crate) fn new(pods: Arc<dyn PodView>, service_endpoints: ServiceEndpoints) -> Self {
-        Self { pods, service_endpoints, verdicts: Mutex::default(), turns: Turns::new(1) }
+    pub(crate) fn new(
+        pods: Arc<dyn PodView>,
+        service_endpoints: ServiceEndpoints,
+        is_of_node: IsOfNode,
+    ) -> Self {
+        Self {
+            pods,
+            service_endpoints,
+            is_of_node,
+            verdicts: Mutex::default(),
+            turns: Turns::new(1),
+        }
+    }
+
+    /// Returns the address under which a client counts. A node that connects for a tenant is a pod.
+    pub(in crate::ingress::proxy) fn client_address(
+        &self,
+        accepted: &TcpStream,
+        peer: IpAddr,
+    ) -> io::Result<IpAddr> {
+        // The hop limit alone would let anybody pass for a pod.
+        let is_for_tenant = has_marked_hop_limit(accepted, peer)?
+            && (self.pods.is_of_host(peer) || (self.is_of_node)(peer));
+
+        Ok(if is_for_tenant { self.pods.first_pod_address(peer) } else { peer })
     }
 
     /// Checks an address that `namespace` has chosen. Returns the mark that the connection needs.
@@ -117,8 +148,6 @@ impl AddressGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use super::*;
 
     /// Has one pod, of the namespace `a`, and closes the TCP port 22 and the UDP port 80.
@@ -136,6 +165,14 @@ mod tests {
         fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool {
             address.port() != 80
         }
+
+        fn is_of_host(&self, _: IpAddr) -> bool {
+            false
+        }
+
+        fn first_pod_address(&self, other: IpAddr) -> IpAddr {
+            other
+        }
     }
 
     #[tokio::test]
@@ -145,7 +182,8 @@ mod tests {
             "[fd00:43::9]:80" => vec!["[64:ff9b::10.42.0.2]:80".parse().unwrap()],
             _ => Vec::new(),
         };
-        let guard = Arc::new(AddressGuard::new(Arc::new(Host), Box::new(behind)));
+        let guard =
+            Arc::new(AddressGuard::new(Arc::new(Host), Box::new(behind), Box::new(|_| false)));
 
         for (namespace, address, expected) in [
             ("a", "10.42.0.2:80", Ok(None)),

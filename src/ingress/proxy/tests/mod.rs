@@ -4,6 +4,7 @@ mod endpoints;
 mod http1;
 mod http2;
 mod listeners;
+mod reentry;
 mod silence;
 mod streams;
 mod targets;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Proxy;
+use super::{AddressGuard, Proxy};
 use crate::ingress::filters::{Filters, RouteSettings};
 use crate::ingress::options::IngressOptions;
 use crate::ingress::table::{
@@ -61,6 +62,15 @@ impl Fixture {
     }
 
     fn with(servers: &[&Server], options: IngressOptions, settings: RouteSettings) -> Self {
+        Self::guarded(servers, options, settings, None)
+    }
+
+    fn guarded(
+        servers: &[&Server],
+        options: IngressOptions,
+        settings: RouteSettings,
+        guard: Option<Arc<AddressGuard>>,
+    ) -> Self {
         let (router, tasks) = (Arc::new(Router::default()), Tasks::new());
         let service = ObjectName::new("shop", "web");
         let backend = router.references().backend(service, ServicePort::Number(80));
@@ -72,7 +82,7 @@ impl Fixture {
         route.filters = Arc::new(Filters::new(settings, Vec::new()));
         let routes = RouteSet { listeners, routes: vec![Arc::new(route)], ..RouteSet::default() };
         router.update(vec![(Self::source(), Some(routes))]);
-        let proxy = Proxy::start(router.clone(), options, "cluster.local", None, &tasks);
+        let proxy = Proxy::start(router.clone(), options, "cluster.local", guard, &tasks);
         let fixture = Self { proxy, router, backend, tasks };
         fixture.set_endpoints(servers.iter().map(|server| server.address).collect());
         fixture
