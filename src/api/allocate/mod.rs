@@ -10,6 +10,7 @@
 //! The pod CIDRs of Nodes are reserved in the same way ([`pod_ranges`]).
 
 mod addresses;
+mod claimed_ports;
 mod families;
 pub mod pod_ranges;
 mod ports;

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 
 use super::spec::{Port, ServiceSpec};
-use super::{OwningService, PORTS_PREFIX, create_key, delete_key};
+use super::{OwningService, PORTS_PREFIX, claimed_ports, create_key, delete_key};
 use crate::api::storage::{self, Companion, Lookup};
 use crate::object::node_ports::{CONFIG_MAP, NodePortSettings, PortRange};
 use crate::object::status::{FieldError, Result};
@@ -35,6 +35,11 @@ enum ReserveError {
     Reserved,
     #[error("provided port is already allocated")]
     Taken,
+    #[error(
+        "provided port is already allocated: a Service of another namespace has it at a node's \
+         address, as a load balancer or through externalIPs"
+    )]
+    Claimed,
     #[error("range is full")]
     Full,
 }
@@ -42,7 +47,10 @@ enum ReserveError {
 /// Tracks the node ports that one write allocates.
 struct PortAllocator<'a> {
     view: &'a dyn Lookup,
+    namespace: &'a str,
     settings: NodePortSettings,
+    /// What other namespaces have without an allocation. Only a write that needs a port reads it.
+    claimed: Option<BTreeSet<i64>>,
     /// The ports that automatic assignment has not tried. One write passes over the range at most once.
     candidates: Box<dyn Iterator<Item = i64>>,
     held: BTreeSet<i64>,
@@ -67,6 +75,11 @@ impl PortAllocator<'_> {
         }
         if !self.is_free(port) {
             return Err(ReserveError::Taken);
+        }
+
+        let read = || claimed_ports::of_others(self.view, self.namespace, self.settings.range);
+        if self.claimed.get_or_insert_with(read).contains(&port) {
+            return Err(ReserveError::Claimed);
         }
 
         self.taken.insert(port);
@@ -101,6 +114,8 @@ pub(super) fn allocate(
         if new.uses_node_ports() { read_settings(view) } else { NodePortSettings::default() };
     let mut allocator = PortAllocator {
         view,
+        namespace: &owner.namespace,
+        claimed: None,
         candidates: Box::new(settings.range.assignment_order()),
         settings,
         held: held.iter().copied().collect(),

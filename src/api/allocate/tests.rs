@@ -460,3 +460,38 @@ fn a_client_that_omits_cluster_ips_can_change_the_type_to_external_name() {
     assert_eq!(cluster.update(&old, spec).unwrap()["spec"], json!({"type": "ExternalName"}));
     assert_eq!(cluster.allocated_ip_count(), 0);
 }
+
+#[test]
+fn a_port_that_another_namespace_has_on_a_node_is_not_allocated() {
+    const NODE: &str = "192.0.2.1";
+    const ELSEWHERE: &str = "192.0.2.2";
+    let external = |ip: &str| json!({"spec": {"externalIPs": [ip]}});
+    let balancer = |ingress: Value| json!({"spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": {"ingress": ingress}}});
+
+    for (namespace, mut holder, is_free) in [
+        ("other", external(NODE), false),
+        ("other", balancer(json!([{"ip": NODE}])), false),
+        ("other", balancer(json!([])), false),
+        ("other", balancer(json!([{"ip": ELSEWHERE}])), true),
+        ("other", external(ELSEWHERE), true),
+        ("other", json!({}), true),
+        ("ns", external(NODE), true),
+    ] {
+        holder["spec"]["ports"] = json!([{"port": 23}]);
+        let node = json!({"status": {"addresses": [{"address": NODE}]}});
+        let mut data = json!({});
+        NodePortSettings { range: "22-23".parse().unwrap(), reserved: [22].into() }
+            .add_to(&mut data);
+
+        for requested in [0, 23] {
+            let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
+            cluster.put(storage::key("nodes", "", "", "n"), &node);
+            cluster.put(storage::key("services", "", namespace, "holder"), &holder);
+            let key = storage::key("configmaps", "", "kube-system", CONFIG_MAP);
+            cluster.put(key, &json!({"data": data}));
+
+            let spec = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": requested}]});
+            assert_eq!(cluster.create("web", spec).is_ok(), is_free, "{holder}");
+        }
+    }
+}

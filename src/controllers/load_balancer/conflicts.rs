@@ -92,7 +92,7 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
     events.chain(retry).collect()
 }
 
-/// Reports a node port that another namespace has at a node's address. The allocator does not know of those.
+/// Reports a node port that another namespace has at a node's address. Simultaneous writes can cause that.
 pub(super) fn check_node_ports(
     service: &Service,
     exposed: &[Arc<Service>],
