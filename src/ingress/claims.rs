@@ -41,6 +41,23 @@ fn expression_key(route: &Route) -> Option<ClaimKey> {
     Some(key_on_host(route, "prefix", route.expression_start()?))
 }
 
+/// The key of the requests that an Ingress's path matches only as Traefik reads it.
+fn traefik_key(route: &Route) -> Option<ClaimKey> {
+    let traefik = route.traefik.as_ref().filter(|_| route.rule.is_none())?;
+    let start = traefik.claimed_start();
+
+    let (kind, text) = match (&route.path, &traefik.path) {
+        (PathMatch::Regex(_), _) => return None,
+        // Such an expression could otherwise be edited to match the whole host.
+        (_, PathMatch::Regex(_)) if start.len() <= 1 => ("expression", traefik.path.as_str()),
+        (_, PathMatch::Regex(_)) => ("expression start", start),
+        (PathMatch::Prefix(_), _) if !start.ends_with('/') => ("characters", start),
+        _ => return None,
+    };
+
+    (!text.is_empty()).then(|| ClaimKey::new(&[kind, &route.host.to_string(), text]))
+}
+
 fn key_on_host(route: &Route, kind: &str, path: &str) -> ClaimKey {
     ClaimKey::new(&[kind, &route.host.to_string(), path.trim_end_matches('/')])
 }
@@ -79,6 +96,9 @@ pub(crate) fn of_routes(set: &RouteSet) -> Claims {
         }
         if let Some(key) = expression_key(route) {
             claims.add(key);
+        }
+        if let Some(key) = traefik_key(route).filter(|_| !route.filters.is_canary()) {
+            claims.add_dated(key);
         }
     }
 
@@ -121,6 +141,12 @@ pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
         if route.claim.path_since < Claim::LAST {
             let of_expression = expression_key(route).map_or(0, |key| record.since(&key));
             route.claim.path_since = record.since(&path_key(route)).max(of_expression);
+        }
+
+        if let Some(key) = traefik_key(route)
+            && let Some(traefik) = &mut route.traefik
+        {
+            traefik.claimed_at = record.listed(&key);
         }
     }
 }

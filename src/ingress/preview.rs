@@ -239,12 +239,8 @@ impl<'a> Preview<'a> {
         let user = ObjectName::new(&id.namespace, &id.name);
         let references = References::default();
         let name = format!("{}-{}@kubernetescrd", id.namespace, id.name);
-        let chain = self.lookups.middlewares.for_annotation(
-            &name,
-            &user,
-            &references,
-            &mut object_charge(),
-        );
+        let chain =
+            self.lookups.chain_for_annotation(&name, &user, &references, &mut object_charge());
 
         let warnings = chain.map_or_else(|error| vec![error.to_string()], |chain| chain.warnings);
         warnings.into_iter().map(|warning| NeedsStep.because(warning, CHANGE_ROUTE)).collect()

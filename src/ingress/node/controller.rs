@@ -41,18 +41,30 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 struct PendingChanges {
     sources: Mutex<BTreeSet<Source>>,
     has_changed_middlewares: AtomicBool,
-    /// The names of the Services whose settings for Traefik may have changed, by namespace.
-    services: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    /// The Services whose settings for Traefik may have changed.
+    services: Mutex<ServiceNames>,
     ingress_changed: Notify,
     classes_or_nodes_changed: Notify,
 }
 
-impl PendingChanges {
-    fn add_service(&self, service: &Service) {
-        let mut services = self.services.lock();
-        services.entry(service.namespace().into()).or_default().insert(service.name().into());
+/// The names of Services, by namespace.
+#[derive(Default)]
+struct ServiceNames(BTreeMap<String, BTreeSet<String>>);
+
+impl ServiceNames {
+    fn add(&mut self, service: &Service) {
+        self.0.entry(service.namespace().into()).or_default().insert(service.name().into());
     }
 
+    fn has_error_service(&self, traefik: &traefik::Caches) -> bool {
+        !self.0.is_empty()
+            && traefik.error_services().iter().any(|service| {
+                self.0.get(&*service.namespace).is_some_and(|names| names.contains(&*service.name))
+            })
+    }
+}
+
+impl PendingChanges {
     fn mark(&self, sources: impl IntoIterator<Item = Source>) {
         self.sources.lock().extend(sources);
         self.ingress_changed.notify_one();
@@ -244,7 +256,7 @@ impl Controller {
             self.services.subscribe(move |event| {
                 let versions = event.old.zip(event.new);
                 if !versions.is_some_and(|(old, new)| traefik::has_same_settings(old, new)) {
-                    event.newest().into_iter().for_each(|service| on_service.add_service(service));
+                    event.newest().into_iter().for_each(|it| on_service.services.lock().add(it));
                     on_service.ingress_changed.notify_one();
                 }
             }),
@@ -275,11 +287,9 @@ impl Controller {
     }
 
     /// Returns the objects that name a changed Service.
-    fn take_service_users(&self, traefik: &traefik::Caches) -> Vec<Source> {
-        let changed = std::mem::take(&mut *self.pending.services.lock());
-
+    fn service_users(&self, changed: ServiceNames, traefik: &traefik::Caches) -> Vec<Source> {
         let mut users = Vec::new();
-        for (namespace, names) in changed {
+        for (namespace, names) in changed.0 {
             let mut ingresses = self.ingresses.list(&namespace);
             ingresses.retain(|it| service_backends(it).any(|it| names.contains(&it.name)));
             users.extend(ingresses.iter().map(|it| source_of(INGRESS_KIND, &it.key())));
@@ -298,15 +308,18 @@ impl Controller {
         backlog: &mut Backlog,
     ) -> anyhow::Result<()> {
         let mut sources = std::mem::take(&mut *self.pending.sources.lock());
-        if self.pending.has_changed_middlewares.swap(false, Ordering::Relaxed) {
+        let mut services = std::mem::take(&mut *self.pending.services.lock());
+        if self.pending.has_changed_middlewares.swap(false, Ordering::Relaxed)
+            || services.has_error_service(&served.traefik)
+        {
             sources.extend(self.middleware_users(&served.traefik));
             for service in self.services.list("") {
                 if traefik_annotations(service.metadata.annotations.as_ref()).next().is_some() {
-                    self.pending.add_service(&service);
+                    services.add(&service);
                 }
             }
         }
-        sources.extend(self.take_service_users(&served.traefik));
+        sources.extend(self.service_users(services, &served.traefik));
 
         if backlog.is_empty() {
             let retries = self.router.ledger().worth_retrying();

@@ -67,7 +67,7 @@ pub(crate) fn translate_with_middlewares(
     let mut middleware_warnings = Vec::new();
     if let Some(names) = middleware_names(ingress.metadata.annotations.as_ref()) {
         let user = ObjectName::new(ingress.namespace(), ingress.name());
-        let mut chain = lookups.middlewares.for_annotation(names, &user, references, charge)?;
+        let mut chain = lookups.chain_for_annotation(names, &user, references, charge)?;
         middleware_warnings = std::mem::take(&mut chain.warnings);
         annotations.set_middlewares(chain);
     }

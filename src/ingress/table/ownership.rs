@@ -136,6 +136,19 @@ fn gives_way(route: &Route, other: &Route, path: &str) -> bool {
     repeats(route, other)
 }
 
+/// Whether an Ingress that matches `path` only as Traefik reads it keeps the request from `other`. As with
+/// any path, another namespace needs an earlier claim or a longer path.
+pub(super) fn keeps_as_traefik(route: &Route, other: &Route, path: &str) -> bool {
+    let Some(traefik) = &route.traefik else { return false };
+    let (since, ..) = seniority(other);
+
+    traefik.claimed_at.is_some_and(|time| Since::new(time, 0) < since)
+        && route.source.namespace != other.source.namespace
+        && route.host == other.host
+        && path.starts_with(traefik.claimed_start())
+        && trimmed_stem(other).len() <= traefik.claimed_start().len()
+}
+
 /// Chooses between the routes that match a request, which are in order of precedence.
 pub(super) fn choose<'a>(candidates: &[&'a Arc<Route>], path: &str) -> Option<&'a Arc<Route>> {
     let mut namespaces = BTreeSet::new();

@@ -4,7 +4,7 @@ use http::header::HOST;
 use http::{HeaderName, Method};
 use ipnet::IpNet;
 
-use super::matches::{HostMatch, PathMatch, ValueMatch};
+use super::matches::{HostMatch, PathMatch, ValueMatch, literal_start};
 use super::names::Listener;
 use super::ownership::CHALLENGE_PATH;
 use super::route::Route;
@@ -87,6 +87,16 @@ pub(crate) struct TraefikMatch {
     pub(crate) entry_points: EntryPoints,
     /// Whether the route keeps no guard or redirect on the requests that Traefik does not give it.
     pub(crate) is_strict: bool,
+    /// Since when an Ingress has claimed the requests that only this `path` matches, if that is recorded.
+    pub(crate) claimed_at: Option<i64>,
+}
+
+impl TraefikMatch {
+    /// Returns the text with which the paths start that `claimed_at` is about.
+    pub(crate) fn claimed_start(&self) -> &str {
+        let text = self.path.as_str();
+        if self.path.regex().is_some() { literal_start(text) } else { text }
+    }
 }
 
 /// The entry points of k3s on which Traefik would serve a route. By default there are none.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::RouteTable;
 use super::matches::{HostMatch, PathMatch, literal_start};
 use super::names::{Listener, Source};
-use super::ownership::seniority;
+use super::ownership::{keeps_as_traefik, seniority};
 use super::paths::{HostRoutes, compare_as_traefik, compare_precedence, is_exact};
 use super::route::Route;
 use super::rule::{RuleTest, priority};
@@ -195,6 +195,7 @@ fn is_contested(winner: &Route, usual: &Route, listener: Listener, path: &str) -
     matches_in_traefik(winner, listener, path)
         && matches_usually(usual, listener, path)
         && (!matches_in_traefik(usual, listener, path) || compare_as_traefik(winner, usual).is_lt())
+        && !keeps_as_traefik(winner, usual, path)
         && (!matches_usually(winner, listener, path) || precedes_usually(usual, winner))
 }
 

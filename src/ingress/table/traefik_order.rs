@@ -1,6 +1,7 @@
 //! Gives a request to the route that Traefik would choose, within the namespace that has its host and path.
 //!
 //! The usual search comes first, and selects the namespace, so no priority takes anything from another one.
+//! Only a recorded claim does, for the paths that an Ingress matches as a `PathRegexp` or by characters.
 //! Between that namespace's routes, the greatest priority wins, whatever their hosts. If this displaces a
 //! route with a guard or a redirect, the request must pass those too: release 0.2.0 had only the usual
 //! search, and an upgrade must open nothing.
@@ -10,10 +11,10 @@ use std::sync::Arc;
 
 use super::matches::HostMatch;
 use super::names::Listener;
-use super::ownership::{CHALLENGE_PATH, seniority};
+use super::ownership::{CHALLENGE_PATH, keeps_as_traefik, seniority};
 use super::paths::compare_as_traefik;
 use super::route::Route;
-use super::search_cost::{Search, TOO_COSTLY};
+use super::search_cost::{COMPARISON_COST, Search, TOO_COSTLY};
 use super::{RouteMatch, RouteTable};
 use crate::ingress::filters::HttpsRedirect;
 use crate::stdx::percent;
@@ -21,6 +22,8 @@ use crate::stdx::percent;
 /// The characters whose escapes Traefik does not decode for routing. It also keeps those of brackets, but
 /// our normalization has escaped the ones that a client sent as they are.
 const RESERVED: &[u8] = b":/?#@!$&'()*+,;=%";
+/// The cost of finding the literal start of a path, for each of its bytes.
+const START_COST: usize = 1024;
 
 /// One request, with both readings of its path.
 pub(super) struct TraefikSearch<'a, 's> {
@@ -46,6 +49,7 @@ impl<'a, 's> TraefikSearch<'a, 's> {
         }
 
         let first = self.on_closer_host(usual_route).or(usual_route)?;
+        let first = self.claimed_before(first).unwrap_or(first);
         let best = self.best_in_namespace_of(first);
 
         // A backend may decode what Traefik does not, so an escape leads around no guard.
@@ -84,9 +88,27 @@ impl<'a, 's> TraefikSearch<'a, 's> {
         self.table.routes.find_map(self.search.request.host, |routes| {
             let all = routes.for_traefik.iter();
             let closer = all.take_while(|route| usual.is_none_or(|it| route.host < it.host));
-            let matching = closer.filter(|route| self.accepts(route));
+            let matching = closer.filter(|route| {
+                usual.is_none_or(|it| may_take_from(route, it)) && self.accepts(route)
+            });
             matching.min_by(|a, b| seniority(a).cmp(&seniority(b)))
         })
+    }
+
+    /// Finds the Ingress of another namespace that had the request before `found` came to their host.
+    fn claimed_before(&self, found: &Route) -> Option<&'a Arc<Route>> {
+        let routes = self.table.routes.get(&found.host).filter(|routes| routes.is_shared())?;
+        if self.decoded_path.starts_with(CHALLENGE_PATH) {
+            return None;
+        }
+
+        let owners = routes.for_traefik.iter().filter(|route| {
+            claimed_at(route).is_some()
+                && self.search.pay(route, COMPARISON_COST + START_COST * route.path.as_str().len())
+                && keeps_as_traefik(route, found, self.decoded_path)
+                && self.accepts(route)
+        });
+        owners.min_by_key(|route| claimed_at(route))
     }
 
     fn best_in_namespace_of(&self, first: &'a Arc<Route>) -> Option<&'a Arc<Route>> {
@@ -129,6 +151,17 @@ impl<'a, 's> TraefikSearch<'a, 's> {
 
 fn better<'a>(a: Option<&'a Arc<Route>>, b: Option<&'a Arc<Route>>) -> Option<&'a Arc<Route>> {
     a.into_iter().chain(b).min_by(|a, b| compare_as_traefik(a, b))
+}
+
+fn claimed_at(route: &Route) -> Option<i64> {
+    route.traefik.as_ref()?.claimed_at
+}
+
+/// An Ingress that release 0.2.0 has written takes no more from another namespace than it did there.
+fn may_take_from(route: &Route, usual: &Route) -> bool {
+    route.source.namespace == usual.source.namespace
+        || route.rule.is_some()
+        || claimed_at(route).is_some()
 }
 
 fn is_strict(route: &Route) -> bool {

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use super::Middlewares;
 use super::resources::{IngressRoute, Middleware};
 use crate::client::SharedClient;
+use crate::ingress::table::ObjectName;
 use crate::reconcile::definitions::{watch_when_defined, watch_while_needed};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
@@ -48,6 +49,11 @@ impl Caches {
 
     pub(crate) fn has_routes(&self) -> bool {
         self.routes.list("").iter().any(|route| route.has_our_class())
+    }
+
+    /// Lists the Services that Middlewares name for error pages.
+    pub(crate) fn error_services(&self) -> Vec<ObjectName> {
+        self.middlewares.list("").iter().filter_map(|it| it.error_service()).collect()
     }
 
     /// Lists the Secrets that the objects of a namespace name, or those of all for "".

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{self as core, Service};
+
 use super::resources::{Middleware, MiddlewareRef};
 use crate::ingress::filters::{Chain, MiddlewareError, MiddlewareUse, STRICT_TRAEFIK};
 use crate::ingress::table::budget::ENTRY_BYTES;
@@ -20,10 +22,19 @@ const PROVIDER_SUFFIX: &str = "@kubernetescrd";
 const MIDDLEWARES_MAX: usize = 32;
 /// No name of a Middleware is longer, with its namespace and provider.
 const NAME_BYTES_MAX: usize = 340;
+/// The charge for each annotation and port of a Service that is looked through.
+pub(super) const SKIPPED_ENTRY_BYTES: usize = 8;
 
 /// The Middlewares of the cluster. By default there are none.
 #[derive(Clone, Default)]
 pub(crate) struct Middlewares(Option<Informer<Middleware>>);
+
+/// The other objects that a translation reads. By default there are none, as while Traefik is installed.
+#[derive(Clone, Default)]
+pub(crate) struct Lookups {
+    pub(crate) middlewares: Middlewares,
+    pub(crate) services: Option<Informer<Service>>,
+}
 
 #[derive(Debug, thiserror::Error)]
 enum Problem {
@@ -41,17 +52,27 @@ enum Problem {
     MalformedChain,
     #[error("may hold credentials, and its annotation {SHARED_WITH} does not list this namespace")]
     NotShared,
+    #[error("must name an existing Service and port for its error pages")]
+    NoErrorService,
     #[error("cannot be applied: {0}")]
     Invalid(#[from] MiddlewareError),
 }
 
-impl Middlewares {
-    pub(crate) fn new(informer: Informer<Middleware>) -> Self {
-        Self(Some(informer))
+pub(super) fn ports_of(service: &Service) -> &[core::ServicePort] {
+    service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default()
+}
+
+impl Lookups {
+    pub(super) fn service(&self, name: &ObjectName) -> Option<Arc<Service>> {
+        self.services.as_ref()?.get(&name.namespace, &name.name)
+    }
+
+    pub(super) fn lacks(&self, service: &ObjectName) -> bool {
+        self.services.is_some() && self.service(service).is_none()
     }
 
     /// Returns the filters for the annotation `router.middlewares` of an Ingress.
-    pub(crate) fn for_annotation(
+    pub(crate) fn chain_for_annotation(
         &self,
         text: &str,
         user: &ObjectName,
@@ -64,7 +85,7 @@ impl Middlewares {
             .map(|name| MiddlewareRef { name: name.to_owned(), namespace: None })
             .collect();
 
-        let mut chain = self.for_route(&list, user, references, charge)?;
+        let mut chain = self.chain_for_route(&list, user, references, charge)?;
         if let Some(MiddlewareRef { name, .. }) = list.iter().find(|it| !it.name.contains('@')) {
             let form = format!("NAMESPACE-NAME{PROVIDER_SUFFIX}");
             chain.refuse(&format!("Traefik finds the Middleware {name:.200} only as {form}"));
@@ -72,7 +93,7 @@ impl Middlewares {
         Ok(chain)
     }
 
-    pub(super) fn for_route(
+    pub(super) fn chain_for_route(
         &self,
         list: &[MiddlewareRef],
         user: &ObjectName,
@@ -80,9 +101,15 @@ impl Middlewares {
         charge: &mut Charge,
     ) -> Result<Chain, Exceeded> {
         let chain = Chain::default();
-        let mut builder = Builder { middlewares: self, user, references, charge, chain, count: 0 };
+        let mut builder = Builder { lookups: self, user, references, charge, chain, count: 0 };
         builder.add_all(list, &user.namespace)?;
         Ok(builder.chain)
+    }
+}
+
+impl Middlewares {
+    pub(crate) fn new(informer: Informer<Middleware>) -> Self {
+        Self(Some(informer))
     }
 
     fn find(&self, wanted: &MiddlewareRef, namespace: &str) -> Result<Arc<Middleware>, Problem> {
@@ -119,7 +146,7 @@ fn find_by_joined_name(
 }
 
 struct Builder<'a> {
-    middlewares: &'a Middlewares,
+    lookups: &'a Lookups,
     /// The Ingress or IngressRoute.
     user: &'a ObjectName,
     references: &'a References,
@@ -155,7 +182,7 @@ impl Builder<'_> {
             return Err(Problem::TooMany);
         }
 
-        let middleware = self.middlewares.find(wanted, namespace)?;
+        let middleware = self.lookups.middlewares.find(wanted, namespace)?;
         let entry = middleware.spec.first_key_value().filter(|_| middleware.spec.len() == 1);
         let (kind, settings) = entry.ok_or(Problem::NotOneType)?;
         let shared_with = middleware.annotation(SHARED_WITH).unwrap_or_default();
@@ -173,7 +200,28 @@ impl Builder<'_> {
         let name = ObjectName::new(middleware.namespace(), middleware.name());
         let is_strict = middleware.annotation(STRICT_TRAEFIK) == Some("true");
         let usage = MiddlewareUse { name, is_strict, user: self.user, references: self.references };
-        Ok(self.chain.add(kind, settings, &usage, self.charge)?)
+        self.chain.add(kind, settings, &usage, self.charge)?;
+
+        match middleware.error_service() {
+            Some(service) => self.check_error_service(&service, &settings["service"]["port"]),
+            None => Ok(()),
+        }
+    }
+
+    fn check_error_service(&mut self, name: &ObjectName, port: &Value) -> Result<(), Problem> {
+        let service = self.lookups.service(name).ok_or(Problem::NoErrorService)?;
+        let ports = ports_of(&service);
+        self.charge.add_each(ports.len(), SKIPPED_ENTRY_BYTES).map_err(MiddlewareError::from)?;
+
+        let is_declared = ports.iter().any(|declared| {
+            *port == declared.port || declared.name.as_ref().is_some_and(|name| port == name)
+        });
+        let is_external = service.spec.as_ref().is_some_and(|spec| spec.external_name.is_some());
+        if is_declared || (is_external && port.is_number()) {
+            Ok(())
+        } else {
+            Err(Problem::NoErrorService)
+        }
     }
 
     /// Reads the list of a chain, which every route that uses it does again.

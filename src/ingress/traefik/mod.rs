@@ -17,9 +17,9 @@ mod tests;
 mod translate;
 
 pub(crate) use self::caches::Caches;
-pub(crate) use self::chain::Middlewares;
+pub(crate) use self::chain::{Lookups, Middlewares};
 pub(crate) use self::resources::IngressRoute;
-pub(crate) use self::services::{BackendBuilder, Lookups, has_same_settings};
+pub(crate) use self::services::{BackendBuilder, has_same_settings};
 pub(crate) use self::translate::{claims_of, hosts_of, refusing_routes, translate_ingress_route};
 
 pub(crate) const GROUP: &str = "traefik.io";

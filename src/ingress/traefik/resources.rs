@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::CLASS_NAME;
 use crate::ingress::filters::StickyCookie;
-use crate::ingress::table::ServicePort;
+use crate::ingress::table::{ObjectName, ServicePort};
 use crate::object::well_known::annotation::INGRESS_CLASS;
 use crate::object::{Value, ingress};
 use crate::reconcile::{Object, custom_kind};
@@ -75,6 +75,16 @@ impl IngressRoute {
 }
 
 impl Middleware {
+    /// Returns the Service of an `errors` Middleware, unless it names another kind.
+    pub(super) fn error_service(&self) -> Option<ObjectName> {
+        let service = &self.spec.get("errors")?["service"];
+        let text = |field: &str| service[field].as_str().filter(|text| !text.is_empty());
+
+        let namespace = text("namespace").unwrap_or(self.namespace());
+        let name = ObjectName::new(namespace, text("name").unwrap_or_default());
+        text("kind").is_none_or(|kind| kind == "Service").then_some(name)
+    }
+
     pub(super) fn auth_secret(&self) -> Option<&str> {
         self.spec.get("basicAuth")?.get("secret")?.as_str().filter(|name| !name.is_empty())
     }

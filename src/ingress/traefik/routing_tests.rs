@@ -291,3 +291,30 @@ fn an_object_whose_chains_exceed_its_budget_closes_its_hosts() {
     assert!(site.routes("/")[0].restricts_access());
     assert!(site.findings("large").contains("memory for routes"));
 }
+
+#[test]
+fn an_ignored_middleware_closes_its_route_if_traefik_refuses_it() {
+    let web = json!({"name": "web", "port": 80});
+    for (kind, settings, is_valid) in [
+        ("compress", json!({"defaultEncoding": "br"}), true),
+        ("compress", json!({"excludedContentTypes": ["image/*", "a/b; c=\"d e\";"]}), true),
+        ("compress", json!({"excludedContentTypes": ["a/b, c/d"]}), false),
+        ("compress", json!({"excludedContentTypes": ["a"], "includedContentTypes": ["b"]}), false),
+        ("compress", json!({"encodings": []}), false),
+        ("compress", json!({"encodings": ["deflate"]}), false),
+        ("compress", json!({"encodings": ["gzip"], "defaultEncoding": "br"}), false),
+        ("errors", json!({"status": ["404", "500-599"], "service": web}), true),
+        ("errors", json!({"service": {"namespace": "b", "name": "web", "port": "http"}}), true),
+        ("errors", json!({"status": ["404,500"], "service": web}), false),
+        ("errors", json!({"statusRewrites": {"5xx": 200}, "service": web}), false),
+        ("errors", json!({"service": {"name": "web", "port": 81}}), false),
+        ("errors", json!({"service": {"name": "missing", "port": 80}}), false),
+        ("errors", json!({}), false),
+    ] {
+        let user = annotate(ingress("site", "/"), "router.middlewares", "a-tuning@kubernetescrd");
+        let site = Site::new(&[middleware("tuning", json!({kind: settings})), user]);
+
+        assert_eq!(site.routes("/")[0].restricts_access(), !is_valid, "{settings}");
+        assert_eq!(site.findings("site").contains("503"), !is_valid, "{settings}");
+    }
+}

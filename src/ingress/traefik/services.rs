@@ -5,27 +5,16 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{self as core, Service};
+use k8s_openapi::api::core::v1::Service;
 
-use super::Middlewares;
+use super::chain::{Lookups, SKIPPED_ENTRY_BYTES, ports_of};
 use super::resources::ServiceRef;
 use crate::ingress::filters::{
     BackendProtocol, Chain, Filters, RouteSettings, StickyCookie, parse_bool, traefik_annotations,
 };
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{Backend, ObjectName, References, ServicePort};
-use crate::reconcile::Informer;
 use crate::stdx::budget::{Charge, Exceeded};
-
-/// The charge for each annotation and port of a Service that is looked through.
-const SKIPPED_ENTRY_BYTES: usize = 8;
-
-/// The other objects that a translation reads. By default there are none, as while Traefik is installed.
-#[derive(Clone, Default)]
-pub(crate) struct Lookups {
-    pub(crate) middlewares: Middlewares,
-    pub(crate) services: Option<Informer<Service>>,
-}
 
 /// Builds the filters of one backend of an Ingress or IngressRoute.
 pub(crate) struct BackendBuilder<'a> {
@@ -50,23 +39,9 @@ pub(crate) fn has_same_settings(old: &Service, new: &Service) -> bool {
     ports_of(old) == ports_of(new) && annotations_of(old).eq(annotations_of(new))
 }
 
-fn ports_of(service: &Service) -> &[core::ServicePort] {
-    service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default()
-}
-
 fn annotations_of(service: &Service) -> impl Iterator<Item = (String, &str)> {
     traefik_annotations(service.metadata.annotations.as_ref())
         .filter_map(|(name, value)| Some((name.strip_prefix("service.")?.to_owned(), value)))
-}
-
-impl Lookups {
-    fn service(&self, name: &ObjectName) -> Option<Arc<Service>> {
-        self.services.as_ref()?.get(&name.namespace, &name.name)
-    }
-
-    pub(super) fn lacks(&self, service: &ObjectName) -> bool {
-        self.services.is_some() && self.service(service).is_none()
-    }
 }
 
 impl BackendBuilder<'_> {
@@ -104,9 +79,8 @@ impl BackendBuilder<'_> {
         settings.cookie.take_if(|_| !has_cookie);
 
         let names = settings.middlewares;
-        let middlewares = &self.lookups.middlewares;
         let mut chain =
-            middlewares.for_annotation(names, &self.user, self.references, self.charge)?;
+            self.lookups.chain_for_annotation(names, &self.user, self.references, self.charge)?;
         if let Some(problem) = invalid {
             chain.refuse(&problem);
         }
@@ -129,8 +103,7 @@ impl BackendBuilder<'_> {
         };
 
         let list = service.middlewares.as_deref().unwrap_or_default();
-        let middlewares = &self.lookups.middlewares;
-        let chain = middlewares.for_route(list, &self.user, self.references, self.charge)?;
+        let chain = self.lookups.chain_for_route(list, &self.user, self.references, self.charge)?;
         self.finish(settings, chain)
     }
 

@@ -251,6 +251,7 @@ impl Translator<'_> {
             path: PathMatch::Fallback,
             entry_points: EntryPoints::of(listeners),
             is_strict: self.is_strict,
+            claimed_at: None,
         };
         let first = self.translation.routes.routes.len();
         self.add_routes(rule, selections, &filters, &traefik)?;
@@ -306,7 +307,7 @@ impl Translator<'_> {
 
         let list = rule.middlewares.as_deref().unwrap_or_default();
         let user = self.object_name(&self.source.name);
-        let mut chain = lookups.middlewares.for_route(list, &user, self.references, self.charge)?;
+        let mut chain = lookups.chain_for_route(list, &user, self.references, self.charge)?;
 
         let mut problem = self.check_fields("routes.", &rule.other);
         for service in rule.services.iter().flatten() {

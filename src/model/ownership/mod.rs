@@ -47,6 +47,8 @@ impl ClaimKey {
 pub(crate) struct Claims {
     /// Each with a wider claim that includes it, if there is one.
     keys: BTreeMap<ClaimKey, Option<ClaimKey>>,
+    /// Those that count only if the record lists them.
+    dated: BTreeSet<ClaimKey>,
     /// The hosts that the claims are about, with `*` for all.
     pub(crate) hosts: BTreeSet<String>,
 }
@@ -59,6 +61,16 @@ impl Claims {
     /// Adds a claim that whoever had `wider` has had just as long.
     pub(crate) fn add_within(&mut self, key: ClaimKey, wider: ClaimKey) {
         self.keys.insert(key, Some(wider));
+    }
+
+    /// Adds a claim that had no effect in an earlier release, and so must not count from the creation.
+    pub(crate) fn add_dated(&mut self, key: ClaimKey) {
+        self.dated.insert(key.clone());
+        self.add(key);
+    }
+
+    pub(crate) fn has_dated(&self) -> bool {
+        !self.dated.is_empty()
     }
 
     /// Forgets the claims that `other` does not make.
@@ -80,6 +92,12 @@ pub(crate) struct Holding {
 }
 
 impl Holding {
+    pub(crate) fn new(mut claims: Claims, record: Record) -> Self {
+        let dated = std::mem::take(&mut claims.dated);
+        claims.keys.retain(|key, _| !dated.contains(key) || record.listed(key).is_some());
+        Self { claims, record }
+    }
+
     fn since(&self, key: &ClaimKey) -> Option<i64> {
         self.claims.keys.contains_key(key).then(|| self.record.since(key))
     }

@@ -70,6 +70,8 @@ STRICTER: dict[str, Manifest] = {
     "empty": {"headers": {}},
     "no-prefix": {"addPrefix": {}},
     "bad-range": {"ipAllowList": {"sourceRange": ["127.0.0.0/8,10.0.0.0/8"]}},
+    "bad-encoding": {"compress": {"encodings": ["deflate"]}},
+    "no-pages": {"errors": {"status": ["500-599"], "service": {"name": "no-pages", "port": 80}}},
     "dangling": chain("missing"),
 }
 

@@ -178,7 +178,13 @@ impl TraefikRouter {
     pub(crate) fn for_default_backend(self, host: &str) -> TraefikMatch {
         let Self { entry_points, is_strict, .. } = self;
         let priority = i64::MIN + i64::from(!host.is_empty());
-        TraefikMatch { priority, path: PathMatch::Fallback, entry_points, is_strict }
+        TraefikMatch {
+            priority,
+            path: PathMatch::Fallback,
+            entry_points,
+            is_strict,
+            claimed_at: None,
+        }
     }
 }
 

@@ -12,6 +12,7 @@ mod messages;
 mod patterns;
 mod scheme;
 mod step;
+mod tuning;
 mod urls;
 
 use std::sync::Arc;
@@ -107,14 +108,8 @@ impl Chain {
                     self.ignore(&format!("field {field:.100} of the Middleware {}", usage.name));
                 }
             }
-            // Traefik serves no route with one of these.
-            "retry" if settings["attempts"].as_u64().is_none_or(|attempts| attempts == 0) => {
-                return Err(MiddlewareError::invalid("attempts", "must be 1 or more"));
-            }
-            "circuitBreaker" if settings["expression"].as_str().is_none_or(str::is_empty) => {
-                return Err(MiddlewareError::invalid("expression", "is missing"));
-            }
             _ if TUNING_ONLY.contains(&kind) => {
+                tuning::check(kind, settings)?;
                 self.ignore(&format!("{kind} Middleware {}", usage.name));
             }
             _ => self.push(Step::Url(UrlStep::parse(kind, settings, charge)?)),
