@@ -3,6 +3,7 @@
 //! The next record follows from stored objects, so nothing that a client sends in the annotation counts,
 //! through whichever subresource. It is defined here because the API server does not know the ingress.
 
+mod mentions;
 mod routes;
 mod services;
 mod stored;

@@ -9,9 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use super::mentions::Mentions;
 use super::stored::{
     GATEWAY_CLASSES, GATEWAYS, INGRESS_CLASSES, INGRESS_ROUTES, INGRESSES, Reader, Resource, Scope,
-    Stored, may_assign_addresses, route_resources,
+    Stored, json_of, may_assign_addresses, route_resources,
 };
 use crate::api::admission::Request;
 use crate::api::objects::SharedObjects;
@@ -65,11 +66,12 @@ impl RecentClaims {
 pub(super) struct RouteRecords {
     objects: SharedObjects,
     recent: Mutex<RecentClaims>,
+    mentions: Arc<Mutex<Mentions>>,
 }
 
 impl RouteRecords {
     pub(super) fn new(objects: SharedObjects) -> Self {
-        Self { objects, recent: Mutex::default() }
+        Self { objects, recent: Mutex::default(), mentions: Arc::default() }
     }
 
     /// Returns `None` if the record stays as it is.
@@ -100,7 +102,8 @@ impl RouteRecords {
         let siblings = self.siblings(reader, resource, request, &claims).await?;
 
         // A new Gateway may have older routes, which must not count as having been at its address.
-        let needs_time = request.old.is_some() || is_contested || resource == GATEWAYS;
+        let needs_time =
+            request.old.is_some() || is_contested || resource == GATEWAYS || claims.has_dated();
         Ok(Some(old.next(&claims, &siblings, needs_time.then_some(now))))
     }
 
@@ -140,7 +143,7 @@ impl RouteRecords {
 
     async fn holding(&self, resource: Resource, object: &Value) -> Holding {
         let record = Record::of(&ObjectMeta::deserialize(&object["metadata"]).unwrap_or_default());
-        Holding { claims: self.claims(resource, object).await, record }
+        Holding::new(self.claims(resource, object).await, record)
     }
 
     /// An object has no claims if it is malformed or for another controller.
@@ -191,7 +194,15 @@ impl RouteRecords {
 
         let hosts: Vec<_> = claims.hosts.iter().take(SEARCHED_HOSTS_MAX).cloned().collect();
         let own = namespace.clone();
-        let search = move |stored: &Stored| naming_contested_hosts(stored, &own, &kinds, &hosts);
+        let index = self.mentions.clone();
+        let search = move |stored: &Stored| {
+            let may_be_contested = index.lock().may_be_contested(stored, &own, &hosts);
+            if may_be_contested {
+                naming_contested_hosts(stored, &own, &kinds, &hosts)
+            } else {
+                Vec::new()
+            }
+        };
 
         let mut siblings = Vec::new();
         for (kind, object) in reader.search(namespace, search).await? {
@@ -226,21 +237,22 @@ fn naming_contested_hosts(
     let mut found = Vec::new();
     let mut bytes = 0;
     for &kind in kinds {
-        stored.scan(kind, Scope::In(namespace), &mut |text| {
+        stored.scan_while(kind, Scope::In(namespace), &mut |entry| {
+            let text = json_of(entry);
             let has_room = found.len() < SIBLINGS_MAX && bytes + text.len() <= SIBLING_BYTES_MAX;
             if has_room && mentions(text, hosts) {
                 bytes += text.len();
                 found.extend(serde_json::from_str(text).ok().map(|object| (kind, object)));
             }
+            found.len() < SIBLINGS_MAX
         });
     }
 
-    let mut is_contested = false;
-    for kind in route_resources().filter(|_| !found.is_empty()) {
-        stored.scan(kind, Scope::Outside(namespace), &mut |text| {
-            is_contested = is_contested || mentions(text, hosts);
+    let others = Scope::Outside(namespace);
+    let is_contested = !found.is_empty()
+        && route_resources().any(|kind| {
+            !stored.scan_while(kind, others, &mut |entry| !mentions(json_of(entry), hosts))
         });
-    }
 
     if is_contested { found } else { Vec::new() }
 }

@@ -36,6 +36,10 @@ pub(super) async fn next_record(
 ) -> Result<Option<Record>> {
     let Some(object) = &request.object else { return Ok(None) };
     if object["spec"]["type"] != LOAD_BALANCER && object["spec"]["externalIPs"].is_null() {
+        // The allocator reads the claims of other Services.
+        if object["spec"]["type"] == "NodePort" {
+            reader.catch_up().await?;
+        }
         return Ok(Some(Record::default()));
     }
 

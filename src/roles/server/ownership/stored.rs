@@ -5,14 +5,14 @@ use serde::de::DeserializeOwned;
 
 use crate::api::admission::Request;
 use crate::api::authn::MASTERS;
-use crate::api::storage;
+use crate::api::{object_store, storage};
 use crate::ingress::{gateway, traefik};
 use crate::model::floating::{CONFIG_MAP, NAMESPACE, Settings};
 use crate::object::Status;
 use crate::object::status::Result;
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::budget::{Tenant, Turns};
-use crate::store::{KeyRange, Keyspace, Store};
+use crate::store::{Entry, KeyRange, Keyspace, Store, Watcher};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Resource {
@@ -53,12 +53,21 @@ impl Reader {
         Self { stored: Stored(store), turns: Turns::new(2) }
     }
 
+    /// Waits until this master has every acknowledged claim. One with a full disk stops replicating, but
+    /// its writes still reach the leader.
+    pub(super) async fn catch_up(&self) -> Result<()> {
+        let view = self.stored.0.linearizable_view(Keyspace::Kubernetes).await;
+        view.map(drop).map_err(object_store::failure)
+    }
+
     /// Runs a search on a blocking thread, for which namespaces take turns.
     pub(super) async fn search<T: Send + 'static>(
         &self,
         namespace: &str,
         work: impl FnOnce(&Stored) -> T + Send + 'static,
     ) -> Result<T> {
+        self.catch_up().await?;
+
         let turn = self.turns.acquire(&Tenant::namespace(namespace)).await;
         let stored = self.stored.clone();
         let finished = spawn_blocking(move || {
@@ -114,17 +123,38 @@ impl Stored {
     }
 
     pub(super) fn has_any(&self, resource: Resource, scope: Scope<'_>) -> bool {
-        let view = self.0.view(Keyspace::Kubernetes);
-        scope.ranges(resource).iter().any(|range| view.range(range, None).next().is_some())
+        !self.scan_while(resource, scope, &mut |_| false)
     }
 
     /// Shows `visit` the JSON of each object.
     pub(super) fn scan(&self, resource: Resource, scope: Scope<'_>, visit: &mut dyn FnMut(&str)) {
-        let view = self.0.view(Keyspace::Kubernetes);
-        for range in scope.ranges(resource) {
-            for entry in view.range(&range, None) {
-                visit(std::str::from_utf8(&entry.value).unwrap_or_default());
-            }
-        }
+        self.scan_while(resource, scope, &mut |entry| {
+            visit(json_of(entry));
+            true
+        });
     }
+
+    /// Returns false as soon as `visit` does.
+    pub(super) fn scan_while(
+        &self,
+        resource: Resource,
+        scope: Scope<'_>,
+        visit: &mut dyn FnMut(&Entry) -> bool,
+    ) -> bool {
+        let view = self.0.view(Keyspace::Kubernetes);
+        scope
+            .ranges(resource)
+            .iter()
+            .all(|range| view.range(range, None).all(|entry| visit(&entry)))
+    }
+
+    /// Follows the writes from now on.
+    pub(super) fn watch(&self, resource: Resource) -> Option<Watcher> {
+        let range = KeyRange::prefix(storage::prefix(resource.name, resource.group));
+        self.0.watch(Keyspace::Kubernetes, range, 0).ok()
+    }
+}
+
+pub(super) fn json_of(entry: &Entry) -> &str {
+    str::from_utf8(&entry.value).unwrap_or_default()
 }

@@ -118,6 +118,16 @@ impl Cluster {
         self.store.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
     }
 
+    /// Makes an Ingress one that release 0.2.0 has written.
+    async fn erase_record(&self, namespace: &str, name: &str) {
+        let mut object: Value = self.plugin.reader.stored.get(INGRESSES, namespace, name).unwrap();
+        meta::remove(&mut object, &ANNOTATION);
+
+        let key = storage::key(INGRESSES.name, INGRESSES.group, namespace, name);
+        let put = Op::put(key, serde_json::to_vec(&object).unwrap());
+        self.store.txn(Txn::new(Keyspace::Kubernetes).then(put)).await.unwrap();
+    }
+
     fn all<T: serde::de::DeserializeOwned>(&self, resource: Resource) -> Vec<Arc<T>> {
         let mut all = Vec::new();
         self.plugin.reader.stored.scan(resource, Scope::All, &mut |text| {
@@ -126,13 +136,16 @@ impl Cluster {
         all
     }
 
-    /// Returns the namespaces that get the shop's page and its certificate.
-    async fn shop_owners(&self) -> [String; 2] {
+    fn served_ingresses(&self) -> Vec<Arc<Ingress>> {
         let mut ingresses = self.all::<Ingress>(INGRESSES);
         ingresses.retain(|it| it.spec.as_ref().unwrap().ingress_class_name != Some("other".into()));
+        ingresses
+    }
 
+    /// Returns the namespace that gets a path of the shop's host.
+    async fn owner_of(&self, path: &str) -> String {
         let router = Router::default();
-        for ingress in &ingresses {
+        for ingress in &self.served_ingresses() {
             let routes = try_translation(ingress, |it| it.routes).await.ok();
             let source = Source::new("Ingress", ingress.namespace(), ingress.name());
             router.update(vec![(source, routes)]);
@@ -140,14 +153,20 @@ impl Cluster {
         let request = RouteRequest {
             listener: Listener::HTTP,
             host: SHOP,
-            path: "/app",
+            path,
             query: None,
             method: &Method::GET,
             headers: &HeaderMap::new(),
             origin: Default::default(),
         };
-        let of_page = router.table().find(&request).unwrap().route.source.namespace.to_string();
+        router.table().find(&request).unwrap().route.source.namespace.to_string()
+    }
 
+    /// Returns the namespaces that get the shop's page and its certificate.
+    async fn shop_owners(&self) -> [String; 2] {
+        let of_page = self.owner_of("/app").await;
+
+        let mut ingresses = self.served_ingresses();
         let key = host_key(&HostMatch::ingress(SHOP));
         ingresses.retain(|ingress| named_hosts(ingress).contains(SHOP));
         let first = ingresses.iter().min_by_key(|it| Record::of(&it.metadata).since(&key));
@@ -176,6 +195,19 @@ fn ingress(host: &str, path: &str, path_type: &str) -> Value {
         "rules": [{"host": host, "http": {"paths": paths}}]}})
 }
 
+fn with_matcher(path: &str, matcher: &str) -> Value {
+    let mut object = ingress(SHOP, path, "ImplementationSpecific");
+    let name = "traefik.ingress.kubernetes.io/router.pathmatcher";
+    object["metadata"]["annotations"][name] = matcher.into();
+    object
+}
+
+fn prefix_for_traefik(path: &str) -> Value {
+    let mut object = with_matcher(path, "PathPrefix");
+    object["spec"] = ingress(SHOP, path, "Prefix")["spec"].clone();
+    object
+}
+
 fn service(kind: &str, address: &str, port: u16) -> Value {
     json!({"spec": {"type": kind, "externalIPs": [address], "ports": [{"port": port}]}})
 }
@@ -198,6 +230,7 @@ fn any_ingress(random: &mut StdRng) -> Value {
         1 => object["spec"]["tls"] = json!([{"hosts": [SHOP], "secretName": "tls"}]),
         2 => object["spec"]["rules"] = json!([{"host": SHOP}]),
         3 => object["status"] = json!({}),
+        4 => object = with_matcher(pick(random, &["/.*", "/a", "/app/x|app"]), "PathRegexp"),
         _ => {}
     }
     object
@@ -334,4 +367,70 @@ async fn a_load_balancer_keeps_its_port_while_it_has_no_address() {
 
     cluster.publish("a/s", &[NODE_ADDRESS]).await;
     assert_eq!(cluster.served_at(NODE_ADDRESS), ["a"]);
+}
+
+#[tokio::test]
+async fn an_ingress_keeps_what_it_matches_as_traefik_reads_it() {
+    let cluster = Cluster::new().await;
+    cluster.write(INGRESSES, "shop/app", with_matcher("/app/[0-9]", "PathRegexp")).await;
+    cluster.write(INGRESSES, "shop/admin", prefix_for_traefik("/admin")).await;
+    for (key, path) in [("rival/root", "/"), ("rival/same", "/app"), ("rival/longer", "/app/7")] {
+        cluster.write(INGRESSES, key, ingress(SHOP, path, "Prefix")).await;
+    }
+    cluster.write(INGRESSES, "shop/app", with_matcher("/app/[0-9]+|/other", "PathRegexp")).await;
+
+    for path in ["/app/1", "/admin.php"] {
+        assert_eq!(cluster.owner_of(path).await, "shop", "{path}");
+    }
+    for path in ["/app/x", "/app/7", "/other"] {
+        assert_eq!(cluster.owner_of(path).await, "rival", "{path}");
+    }
+}
+
+#[tokio::test]
+async fn an_old_ingress_takes_nothing_by_a_new_matcher_or_expression() {
+    for old in [with_matcher("/.*", "PathPrefix"), with_matcher("/(own)", "PathRegexp")] {
+        let cluster = Cluster::new().await;
+        cluster.write(INGRESSES, "rival/old", old).await;
+        cluster.write(INGRESSES, "shop/web", ingress(SHOP, "/", "Prefix")).await;
+
+        cluster.write(INGRESSES, "rival/old", with_matcher("/.*", "PathRegexp")).await;
+        assert_eq!(cluster.owner_of("/app").await, "shop");
+    }
+}
+
+#[tokio::test]
+async fn an_upgrade_gives_an_ingress_no_requests_of_another_namespace() {
+    for mut old in [with_matcher("/a.*", "PathRegexp"), prefix_for_traefik("/a")] {
+        let cluster = Cluster::new().await;
+        cluster.write(INGRESSES, "rival/old", old.clone()).await;
+        cluster.erase_record("rival", "old").await;
+
+        for host in ["*.test", SHOP] {
+            cluster.write(INGRESSES, "shop/web", ingress(host, "/", "Prefix")).await;
+            assert_eq!(cluster.owner_of("/app").await, "shop", "{host}");
+        }
+
+        old["metadata"]["annotations"]["edited"] = "true".into();
+        for key in ["rival/copy", "rival/old"] {
+            cluster.write(INGRESSES, key, old.clone()).await;
+            assert_eq!(cluster.owner_of("/app").await, "shop", "{key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_a_host_that_another_namespace_names_needs_a_search() {
+    let cluster = Cluster::new().await;
+    let stored = &cluster.plugin.reader.stored;
+    let mut index = mentions::Mentions::default();
+    let hosts = [SHOP.to_owned()];
+
+    cluster.write(INGRESSES, "shop/web", ingress(SHOP, "/", "Prefix")).await;
+    cluster.write(INGRESSES, "rival/web", ingress("own.test", "/", "Prefix")).await;
+    assert!(!index.may_be_contested(stored, "shop", &hosts));
+    assert!(index.may_be_contested(stored, "rival", &hosts));
+
+    cluster.write(INGRESSES, "rival/web", ingress(SHOP, "/", "Prefix")).await;
+    assert!(index.may_be_contested(stored, "shop", &hosts));
 }
