@@ -35,13 +35,13 @@ start_clusterd() {
     [ -e "$dir/token" ] || ask_for_token "$host"
     role+=(--join "$(cat "$dir/join")" --token-file "$dir/token")
   fi
+  [ -e "$dir/detects-address" ] || role+=(--node-ip "$(node_ips_of "$host")")
   # The hosts share this machine's disk and logind, so by default no node acts on either. These are
   # variables and not flags, because older releases must ignore them.
   background "$host" "$dir/clusterd" env \
     CLUSTERD_EVICTION_HARD="${CLUSTERD_EVICTION_HARD-memory.available<100Mi}" \
     CLUSTERD_SHUTDOWN_GRACE_PERIOD="${CLUSTERD_SHUTDOWN_GRACE_PERIOD-0}" \
-    "$dir/bin/clusterd" "${role[@]}" \
-    --node-ip "$(node_ips_of "$host")" --node-name "$host"
+    "$dir/bin/clusterd" "${role[@]}" --node-name "$host"
 }
 
 # Whom a new host joins, and with what: one for masters opens more, and only for an hour.
@@ -66,9 +66,9 @@ clusterd_pid() {
   proc=$(proc_of "$host")
 
   # A reload changes the id. This file may be left from before a reboot, and then names any process.
-  # Only clusterd has the host's address as an argument.
+  # Only clusterd has this argument.
   pid=$(cat "$dir/data/clusterd.pid" 2>/dev/null) || true
-  if [ -n "$pid" ] && grep -qszxF -- "$(node_ips_of "$host")" "$proc/$pid/cmdline"; then
+  if [ -n "$pid" ] && grep -qszxF -- --node-name "$proc/$pid/cmdline"; then
     echo "$pid"
     return
   fi

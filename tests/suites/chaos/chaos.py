@@ -3,21 +3,28 @@ the addresses' owners, what clients see, and that healthy hosts keep their endpo
 """
 
 import argparse
+import json
 import os
 import random
+import re
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
 from typing import Any
 
+import busy
+import faults
+import half_broken
 from clients import Http, Load, api_request
-from faults import KINDS, NO_FAULT, Fault, schedule
+from faults import NO_FAULT, Fault, schedule
 from harness.checks import CheckFailed, eventually, require, run_main, step
 from harness.cluster import MASTERS, Host, running_cluster
 from owners import Owners
 from workload import (
     API_ADDRESS,
     CONFIG,
+    ENDPOINT_SLICES,
     FAILOVER_AFTER_SECONDS,
     LOAD_BALANCER_PORTS,
     LOCAL_HOSTS,
@@ -26,8 +33,14 @@ from workload import (
     host_of,
     ingress_request,
     is_ready,
+    ready_hosts,
+    service_of,
 )
 
+KINDS = faults.KINDS | half_broken.KINDS
+
+# Each response fills several packets, so that a small MTU is noticed.
+PADDING_BYTES = 4000
 RATE = 20
 TIMEOUT_SECONDS = 2
 # Each request costs a TLS handshake, and waits for the new process during a reload.
@@ -40,7 +53,10 @@ RECOVERY_SECONDS = 20
 # The kernel keeps a Service's address for 15 s without clusterd. Its move then resets the open connections.
 SERVICE_ADDRESS_MOVE_SECONDS = 20
 MOVE_FAILURE_SECONDS = 3
-ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+# For a half-broken host: by when every request must succeed again, and an event must name the cause.
+SERVED_AGAIN_SECONDS = 15
+NAMED_SECONDS = 60
+NODE_EVENTS = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode"
 
 
 class Observer:
@@ -73,10 +89,10 @@ class Observer:
         """The hosts that can serve an address. Services are in the kernel, and need no clusterd."""
         hosts = frozenset(self.cluster.hosts)
         return {
-            "api": frozenset(MASTERS) - fault.without_api,
+            "api": frozenset(MASTERS) - fault.without_api - fault.without_store,
             "ingress": hosts - fault.unhealthy,
             "web": hosts - fault.dead,
-            "local": LOCAL_HOSTS - fault.dead,
+            "local": LOCAL_HOSTS - fault.dead - fault.without_pods,
         }[name]
 
     def require_served(self, names: list[str], fault: Fault) -> None:
@@ -113,7 +129,7 @@ class Observer:
         eventually(lambda: self.require_none_left_behind(fault), LASTING_SECONDS)
 
         for host in self.cluster.hosts.values():
-            if host.number not in fault.unhealthy:
+            if host.number not in fault.unhealthy | fault.unfit:
                 self.require_pod_served(host)
 
         if "api" in names:
@@ -121,9 +137,50 @@ class Observer:
             self.cluster.kubectl_at(API_ADDRESS, "annotate", "--overwrite", "namespace/default", now)
         return recovered
 
+    def settle(self) -> None:
+        self.site.wait_until_complete()
+        self.check_state(list(self.addresses), NO_FAULT)
+
     def require_no_failure(self, names: list[str], since: float) -> None:
         for name in names:
             self.loads[name].require_served(name, since)
+
+    def require_served_again(self, names: list[str], began: float) -> None:
+        time.sleep(max(0, began + SERVED_AGAIN_SECONDS + 2 * LASTING_SECONDS - time.monotonic()))
+        for name in names:
+            require_recovered(name, self.loads[name], began)
+
+    def store_reads(self) -> Load:
+        """Unlike /livez, these requests fail on a master whose store does not answer."""
+        request = api_request(API_ADDRESS, "/api/v1/namespaces/default")
+        request.tls = self.cluster.admin_tls
+        return Load(self.cluster.client_namespace, request, API_RATE, API_TIMEOUT_SECONDS)
+
+    def reports(self, fault: Fault, host: Host) -> list[str]:
+        """The events about a host, or its log if it cannot write any. Each begins with its time."""
+        if host.number in fault.isolated:
+            return host.log()
+
+        events = json.loads(self.cluster.kubectl_at(API_ADDRESS, "get", "--raw", NODE_EVENTS))["items"]
+        lines = [
+            f"{event.get(field)} {event['involvedObject']['name']} {event['reason']}: {event['message']}"
+            for event in events
+            for field in ("firstTimestamp", "lastTimestamp")
+        ]
+        return [line for line in lines if host.name in line]
+
+    def require_named(self, fault: Fault, host: Host, began: float) -> None:
+        # Events have whole seconds of the wall clock.
+        since = int(time.time() - (time.monotonic() - began))
+
+        for line in filter(re.compile(fault.cause).search, self.reports(fault, host)):
+            timestamp, text = line.split(maxsplit=1)
+            seconds = datetime.fromisoformat(timestamp).timestamp() - since
+            if 0 <= seconds <= NAMED_SECONDS:
+                print(f"    named after {seconds:.0f} s: {text}")
+                return
+
+        raise CheckFailed(f"nothing about {host.name} matched {fault.cause!r} within {NAMED_SECONDS} s")
 
     def require_only_moves_failed(self, names: list[str], since: float, began: float) -> None:
         """Accepts failures only while the address of a Service leaves a host whose clusterd stopped at `began`."""
@@ -146,15 +203,19 @@ class Observer:
             print(f"    {name}: {self.loads[name].summary(since)}; owners {self.owners.changes(address, since)}")
 
 
+def require_recovered(name: str, load: Load, began: float) -> None:
+    summary = load.summary(began)
+    require(max(summary.last_failure, summary.longest_silence) <= SERVED_AGAIN_SECONDS, f"{name}: {summary}")
+
+
 def require_endpoints_kept(site: Site, endpoint_slice: Any, fault: Fault) -> None:
-    name = endpoint_slice["metadata"]["labels"]["kubernetes.io/service-name"]
+    name = service_of(endpoint_slice)
     if name not in site.placement:
         return
 
-    endpoints = endpoint_slice.get("endpoints") or []
-    ready = {host_of(endpoint["nodeName"]) for endpoint in endpoints if endpoint["conditions"].get("ready")}
+    ready = ready_hosts(endpoint_slice)
     # Nothing shows whether a stopped host is dead, unless the masters were away themselves.
-    healthy = site.placement[name] - (fault.unhealthy if fault.has_quorum else frozenset())
+    healthy = site.placement[name] - fault.unfit - (fault.unhealthy if fault.has_quorum else frozenset())
     require(ready or not healthy, f"the Service {name} was emptied")
 
     dropped = healthy - fault.without_api - ready
@@ -201,17 +262,39 @@ def hold(observer: Observer, fault: Fault, names: list[str]) -> None:
         observer.require_no_failure(names, recovered)
 
 
-def run_round(observer: Observer, fault: Fault) -> list[str]:
+def hold_half_broken(observer: Observer, fault: Fault, names: list[str], host: Host) -> None:
+    """Like `hold`, with the limits for a host that keeps running."""
+    with observer.store_reads() as reads:
+        began = time.monotonic()
+        for command in fault.inject:
+            observer.cluster.do(*command)
+
+        eventually(lambda: observer.require_named(fault, host, began), NAMED_SECONDS)
+        observer.check_state(names, fault)
+        time.sleep(max(0, began + fault.min_seconds - time.monotonic()))
+
+        print(f"    reads: {reads.summary(began)}")
+        observer.require_served_again(names, began)
+        require_recovered("reads", reads, began)
+
+    if fault.without_store:
+        observer.require_no_failure([name for name in names if name != "api"], began)
+
+
+def run_round(observer: Observer, fault: Fault, host: Host) -> list[str]:
     """Returns the failed checks. Raises if the cluster does not recover, since no round can follow."""
     site = observer.site
-    containers = site.containers(except_on=fault.unhealthy if fault.has_quorum else frozenset())
+    containers = site.containers(except_on=fault.unhealthy | fault.without_pods if fault.has_quorum else frozenset())
     resource_version = site.cluster.get(PODS)["metadata"]["resourceVersion"]
     failures = []
 
     names = observer.expected_names(fault)
     began = time.monotonic()
     try:
-        hold(observer, fault, names)
+        if fault.cause:
+            hold_half_broken(observer, fault, names, host)
+        else:
+            hold(observer, fault, names)
     except CheckFailed as failure:
         failures.append(f"during the fault: {failure}")
     observer.describe(began)
@@ -222,9 +305,10 @@ def run_round(observer: Observer, fault: Fault) -> list[str]:
         site.cluster.do(*command)
     site.wait_until_complete()
 
+    require_served = observer.require_served_again if fault.has_disruptive_repair else observer.require_no_failure
     checks: list[Callable[[], object]] = [
         lambda: observer.check_state(list(observer.addresses), NO_FAULT),
-        lambda: observer.require_no_failure([name for name in names if name != "api"], repaired),
+        lambda: require_served([name for name in names if name != "api"], repaired),
         lambda: observer.require_no_conflict(began),
         lambda: check_history(observer, fault, resource_version),
         lambda: site.require_containers(containers),
@@ -238,8 +322,24 @@ def run_round(observer: Observer, fault: Fault) -> list[str]:
     return failures
 
 
-def choose_host(observer: Observer, generator: random.Random) -> int:
+@contextmanager
+def set_up_for(kind: str, observer: Observer) -> Iterator[None]:
+    if kind not in half_broken.SETUPS:
+        yield
+        return
+
+    step(f"Restarting the hosts for {kind}")
+    with half_broken.SETUPS[kind](observer.cluster):
+        observer.settle()
+        yield
+    observer.settle()
+
+
+def choose_host(observer: Observer, kind: str, generator: random.Random) -> int:
     """Chooses by role, because a fault of a host without one shows little."""
+    if kind.endswith("-disk"):
+        return generator.choice([observer.owner_of("api"), observer.cluster.leader()])
+
     role = generator.choice([*observer.addresses, "leader", "any"])
     any_host = generator.choice(list(observer.cluster.hosts))
     if role == "leader":
@@ -249,11 +349,17 @@ def choose_host(observer: Observer, generator: random.Random) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/chaos traffic", description=__doc__)
-    parser.add_argument("rounds", nargs="?", type=int, default=2 * len(KINDS), help="default: %(default)s")
+    parser.add_argument("rounds", nargs="?", type=int, help="default: two of each fault")
     parser.add_argument("--faults", nargs="+", choices=KINDS, default=list(KINDS), help="default: all")
     parser.add_argument("--agents", type=int, choices=range(4), default=1, help="beside three masters (default: 1)")
     parser.add_argument("--keep", action="store_true", help="do not remove the cluster")
+    parser.add_argument("--busy", type=float, metavar="MINUTES", help="inject no fault, and saturate the cores instead")
+    parser.add_argument("--spinners", type=int, default=4, help="for each core, with --busy (default: 4; 0 for none)")
     options = parser.parse_args()
+    if options.busy is not None and options.busy <= 0:
+        parser.error("--busy must be more than 0")
+    if options.rounds is None:
+        options.rounds = 2 * len(options.faults)
     if options.rounds < 1:
         parser.error("there must be at least one round")
 
@@ -263,15 +369,23 @@ def main() -> None:
     failures = []
 
     with running_cluster("traffic", CONFIG, options.agents, options.keep) as cluster, ExitStack() as stack:
-        observer = Observer(Site(cluster), stack)
-        observer.check_state(list(observer.addresses), NO_FAULT)
+        observer = Observer(Site(cluster, PADDING_BYTES), stack)
+        observer.settle()
+
+        if options.busy:
+            stack.callback(observer.describe, time.monotonic())
+            busy.observe(observer.site, observer.owners, options.busy, options.spinners)
+            return
 
         for number, kind in enumerate(schedule(options.faults, options.rounds, generator), start=1):
-            fault = KINDS[kind](choose_host(observer, generator))
-            step(f"Round {number}, {kind}: {fault} (host{cluster.leader()} leads)")
-            for failure in run_round(observer, fault):
-                print(f"  FAILED {failure}")
-                failures.append(f"round {number} ({fault}), {failure}")
+            with set_up_for(kind, observer):
+                host = cluster.hosts[choose_host(observer, kind, generator)]
+                fault = KINDS[kind](host.number)
+                step(f"Round {number}, {kind}: {fault} (host{cluster.leader()} leads)")
+
+                for failure in run_round(observer, fault, host):
+                    print(f"  FAILED {failure}")
+                    failures.append(f"round {number} ({kind} on {host.name}), {failure}")
 
     require(not failures, "\n".join([f"CHAOS_SEED={seed}", *failures]))
     step(f"All {options.rounds} rounds passed")

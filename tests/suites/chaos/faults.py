@@ -25,6 +25,16 @@ class Fault:
     stopped: frozenset[int] = frozenset()
     # Healthy hosts that cannot reach the API.
     isolated: frozenset[int] = frozenset()
+    # Masters whose store does not answer. They must give up the API's address, and nothing else.
+    without_store: frozenset[int] = frozenset()
+    # Hosts whose pods have ended, while clusterd works.
+    without_pods: frozenset[int] = frozenset()
+    # Hosts whose pods may leave their Services, but must keep running.
+    unreachable_pods: frozenset[int] = frozenset()
+    # For a half-broken host: a pattern for "REASON: MESSAGE" of the event that must name the fault.
+    cause: str = ""
+    # Whether the repair is a fault of the same kind.
+    has_disruptive_repair: bool = False
     has_quorum: bool = True
     # Whether every request must succeed, also at the moment of the fault.
     is_seamless: bool = False
@@ -39,6 +49,10 @@ class Fault:
     @property
     def without_api(self) -> frozenset[int]:
         return self.unhealthy | self.isolated
+
+    @property
+    def unfit(self) -> frozenset[int]:
+        return self.without_pods | self.unreachable_pods
 
     def __str__(self) -> str:
         return ", ".join(" ".join(map(str, command)) for command in self.inject)

@@ -96,6 +96,10 @@ class Owners(NamespaceThread):
             longest = max(longest, poll.time - began + INTERVAL_SECONDS)
         return longest
 
+    def seconds_without_owner(self, address: str, since: float) -> float:
+        pairs = itertools.pairwise(poll for poll in self.polls if poll.time >= since)
+        return sum(later.time - poll.time for poll, later in pairs if not poll.owners[address])
+
     def moves(self, address: str) -> list[float]:
         """The times at which the owners changed."""
         pairs = itertools.pairwise(self.polls)

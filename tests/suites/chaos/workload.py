@@ -24,6 +24,7 @@ LOAD_BALANCER_PORTS = {"web": 8001, "local": 8002}
 LOCAL_HOSTS = frozenset({2, 3})
 
 PODS = "/api/v1/namespaces/default/pods"
+ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 SERVICES = "/api/v1/namespaces/default/services"
 
 
@@ -32,12 +33,14 @@ def host_selector(hosts: frozenset[int]) -> dict[str, Any]:
     return {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": names}]}
 
 
-def controller(kind: str, name: str, node_affinity: dict[str, Any]) -> dict[str, Any]:
+def controller(kind: str, name: str, node_affinity: dict[str, Any], padding: int = 0) -> dict[str, Any]:
     # A slow machine must not make a pod unready.
     probe = {"httpGet": {"path": "/healthz", "port": POD_PORT}, "periodSeconds": 2, "timeoutSeconds": 10}
     container: dict[str, Any] = {"name": "sample", "image": "clusterd/sample:v1", "readinessProbe": probe}
     # Without a request, a pod gets almost no CPU time on a busy machine.
     container["resources"] = {"requests": {"cpu": "200m"}}
+    # The server responds with its version.
+    container["env"] = [{"name": "SAMPLE_VERSION", "value": "v1" + "." * padding}]
     template = {
         "metadata": {"labels": {"app": name}},
         "spec": {"containers": [container], "affinity": {"nodeAffinity": node_affinity}},
@@ -46,9 +49,9 @@ def controller(kind: str, name: str, node_affinity: dict[str, Any]) -> dict[str,
     return {"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def daemon_set(name: str, hosts: frozenset[int]) -> dict[str, Any]:
+def daemon_set(name: str, hosts: frozenset[int], padding: int) -> dict[str, Any]:
     terms = {"nodeSelectorTerms": [host_selector(hosts)]}
-    return controller("DaemonSet", name, {"requiredDuringSchedulingIgnoredDuringExecution": terms})
+    return controller("DaemonSet", name, {"requiredDuringSchedulingIgnoredDuringExecution": terms}, padding)
 
 
 def single_pod_deployment(host: int) -> dict[str, Any]:
@@ -79,26 +82,38 @@ def host_of(node_name: str) -> int:
     return int(node_name.removeprefix("host"))
 
 
+def service_of(endpoint_slice: Any) -> str:
+    return str(endpoint_slice["metadata"]["labels"]["kubernetes.io/service-name"])
+
+
+def ready_hosts(endpoint_slice: Any) -> frozenset[int]:
+    endpoints = endpoint_slice.get("endpoints") or []
+    return frozenset(host_of(endpoint["nodeName"]) for endpoint in endpoints if endpoint["conditions"].get("ready"))
+
+
 class Site:
     """A pod on every host behind an Ingress and a LoadBalancer Service; a second LoadBalancer Service
     with local traffic; and for each host a Service with a single pod."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, padding: int = 0) -> None:
+        """`padding` is a number of bytes to add to each response."""
         self.cluster = cluster
         hosts = frozenset(cluster.hosts)
         self.placement = {"web": hosts, "local": LOCAL_HOSTS}
         self.placement |= {f"single-{host}": frozenset({host}) for host in hosts}
 
         items = [
-            daemon_set("web", hosts),
-            daemon_set("local", LOCAL_HOSTS),
+            daemon_set("web", hosts, padding),
+            daemon_set("local", LOCAL_HOSTS, padding),
             service("web", LOAD_BALANCER_PORTS["web"], type="LoadBalancer"),
             service("local", LOAD_BALANCER_PORTS["local"], type="LoadBalancer", externalTrafficPolicy="Local"),
             ingress(),
             *(single_pod_deployment(host) for host in hosts),
             *(service(f"single-{host}", 80) for host in hosts),
         ]
-        cluster.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+        manifest = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
+        # On a busy machine, the download of the schemas can time out.
+        cluster.kubectl("create", "--validate=false", "-f", "-", stdin=manifest)
         self.wait_until_complete()
 
     def wait_until_complete(self) -> None:
