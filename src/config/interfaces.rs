@@ -94,12 +94,16 @@ fn is_external_link(name: &str) -> bool {
 }
 
 /// Returns an address in each network of /proc/net/route that is on an external link, by link name.
+///
+/// The routes to pods lead to the pods' gateway as a source. They have a next hop, or `*` for a link.
 fn attached_networks(table: &str) -> Vec<(&str, Ipv4Addr)> {
     let mut networks = Vec::new();
     for line in table.lines().skip(1) {
         let mut fields = line.split_whitespace();
         if let (Some(link), Some(network)) = (fields.next(), fields.next())
             && let Ok(network) = u32::from_str_radix(network, 16)
+            && (network == 0 || fields.next() == Some("00000000"))
+            && link != "*"
             && is_external_link(link)
         {
             let network = Ipv4Addr::from(u32::from_be(network) | 1);
@@ -184,6 +188,8 @@ mod tests {
             row("docker0", [172, 17, 0, 0]),
             row("br-0123456789ab", [172, 18, 0, 0]),
             row("clusterd-vxlan", [10, 42, 1, 0]),
+            row("*", [10, 42, 0, 0]),
+            row("eth0", [10, 42, 2, 0]).replace("00000000", "0200090A"),
             row("eth1", [10, 9, 0, 0]),
             row("eth0", [169, 254, 0, 0]),
             row("br-lan", [192, 168, 7, 0]),
