@@ -95,6 +95,10 @@ impl Hints {
         }
     }
 
+    fn of_agent(agent: &AgentOptions) -> Self {
+        Self { masters: agent.join.clone(), bound: None, is_agent: true }
+    }
+
     fn routed(&self, family: Family) -> Option<IpAddr> {
         toward_masters(&self.masters, family)
             .filter(|ip| !(self.is_agent && ip.is_loopback()))
@@ -105,6 +109,45 @@ impl Hints {
     fn find(&self, family: Family) -> Option<Found> {
         let routed = self.routed(family).map(Found::Routed);
         routed.or_else(|| interfaces::on_external_link(family).map(Found::FirstInterface))
+    }
+}
+
+/// How a node chooses its addresses.
+#[derive(Clone)]
+pub(crate) struct Choice {
+    given: Option<DualStack<IpAddr>>,
+    hints: Hints,
+}
+
+impl Choice {
+    pub(crate) fn of_server(server: &ServerOptions) -> Self {
+        Self { given: server.node_ip, hints: Hints::of_server(server) }
+    }
+
+    pub(crate) fn of_agent(agent: &AgentOptions) -> Self {
+        Self { given: agent.node_ip, hints: Hints::of_agent(agent) }
+    }
+
+    pub(crate) fn is_agent(&self) -> bool {
+        self.hints.is_agent
+    }
+
+    /// Returns the flag that names `ip`, if any.
+    pub(crate) fn fixing_flag(&self, ip: IpAddr) -> Option<&'static str> {
+        if self.given.is_some_and(|given| given.get(ip.family()) == Some(ip)) {
+            return Some("--node-ip");
+        }
+        (self.hints.bound == Some(ip)).then_some("--bind-address")
+    }
+
+    /// Returns the address that a start would choose now: the first, or the one `beside` the first.
+    pub(crate) async fn repeat(&self, family: Family, beside: Option<IpAddr>) -> Option<IpAddr> {
+        let hints = self.given.is_none().then(|| self.hints.clone());
+        let found = spawn_blocking(move || match beside {
+            Some(first) => find_second(first, family, hints.as_ref()),
+            None => hints?.find(family).map(|(Found::Routed(ip) | Found::FirstInterface(ip))| ip),
+        });
+        found.await.ok()?.filter(|ip| !ip.is_loopback())
     }
 }
 
@@ -142,10 +185,7 @@ async fn add_missing_family(
         return known;
     };
 
-    let find = move || {
-        let beside = interfaces::on_same_link(known.primary(), family);
-        beside.or_else(|| hints.as_ref()?.routed(family)).filter(|ip| !ip.is_loopback())
-    };
+    let find = move || find_second(known.primary(), family, hints.as_ref());
     let found = match is_booting() {
         true => wait_for(&format!("an {family} address"), SECOND_ADDRESS_TIMEOUT, find).await,
         false => spawn_blocking(find).await.ok().flatten(),
@@ -157,6 +197,11 @@ async fn add_missing_family(
         );
     }
     DualStack::first_of_each(known.iter().chain(found)).unwrap_or(known)
+}
+
+fn find_second(first: IpAddr, family: Family, hints: Option<&Hints>) -> Option<IpAddr> {
+    let beside = interfaces::on_same_link(first, family);
+    beside.or_else(|| hints?.routed(family)).filter(|ip| !ip.is_loopback())
 }
 
 fn is_booting() -> bool {
@@ -230,7 +275,7 @@ pub(crate) async fn agent_addresses(
 ) -> Result<DualStack<IpAddr>, Error> {
     let primary = families.primary();
     let Some(given) = agent.node_ip else {
-        let hints = Hints { masters: agent.join.clone(), bound: None, is_agent: true };
+        let hints = Hints::of_agent(agent);
         let first = choose(hints.clone(), DualStack::single(primary)).await;
         return Ok(add_missing_family(DualStack::single(first), families, Some(hints)).await);
     };

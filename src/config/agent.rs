@@ -13,6 +13,7 @@ use super::{DATA_DIR, Error, KUBELET_PORT, LogFormat, ProxyMode, checks, node_na
 use crate::api::admission::is_forbidden_label;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
+use crate::membership::node_name;
 use crate::monitoring::options::MonitoringOptions;
 use crate::net::options::NetworkOptions;
 use crate::object::selector::{is_label_value, is_qualified_name};
@@ -36,7 +37,7 @@ pub(crate) struct AgentOptions {
     /// Data directory for certificates and pod volumes
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Name of this node [default: the host name]
+    /// Name of this node [default: its previous name, or the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
     /// IP address of this node, or one of each family [default: the source address of the route to the
@@ -102,9 +103,10 @@ impl AgentOptions {
         self.kubelet.validate().map_err(Error::Value)
     }
 
-    /// Returns `--node-name`, or the host name in lower case.
+    /// Returns `--node-name`, else the name in the data directory, else the host name in lower case.
     pub(crate) fn node_name(&self) -> Result<String, Error> {
-        node_name_or_host_name(self.node_name.as_deref())
+        let name = self.node_name.clone().or_else(|| node_name::of_agent(&self.data_dir));
+        node_name_or_host_name(name.as_deref())
     }
 
     /// Parses and validates `--node-label`.

@@ -26,6 +26,7 @@ use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
 use crate::membership::hosts::options::FailoverOptions;
+use crate::membership::node_name;
 use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::object::node_ports::PortRange;
@@ -47,7 +48,7 @@ pub(crate) struct ServerOptions {
     /// Data directory for the store, certificates and pod volumes
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Name of this node [default: the host name]
+    /// Name of this node [default: its previous name, or the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
     /// IP address of this node, or one of each family [default: the source address of the default route]
@@ -190,9 +191,10 @@ impl ServerOptions {
         Self::from_arg_matches(&command.try_get_matches_from(["server"])?)
     }
 
-    /// Returns `--node-name`, or the host name in lower case.
+    /// Returns `--node-name`, else the name in the data directory, else the host name in lower case.
     pub(crate) fn node_name(&self) -> Result<String, Error> {
-        node_name_or_host_name(self.node_name.as_deref())
+        let name = self.node_name.clone().or_else(|| node_name::of_master(&self.data_dir));
+        node_name_or_host_name(name.as_deref())
     }
 
     /// Returns the family of the first Service range.

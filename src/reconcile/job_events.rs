@@ -10,17 +10,21 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 const RECOVERY_REASON: &str = "BackgroundJobRecovered";
 
-/// Records events until `tasks` stop. Failures from before the call are included.
-pub(crate) fn spawn(jobs: &'static Registry, node_name: &str, recorder: Recorder, tasks: &Tasks) {
+/// Returns the object of an event about a node.
+pub(crate) fn node_reference(node_name: &str) -> ObjectReference {
     // Like the kubelet, use the name as the UID. `kubectl describe node` looks for that.
-    let node = ObjectReference {
+    ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Node".to_owned()),
         name: Some(node_name.to_owned()),
         uid: Some(node_name.to_owned()),
         ..ObjectReference::default()
-    };
+    }
+}
 
+/// Records events until `tasks` stop. Failures from before the call are included.
+pub(crate) fn spawn(jobs: &'static Registry, node_name: &str, recorder: Recorder, tasks: &Tasks) {
+    let node = node_reference(node_name);
     tasks.spawn_loop("background job events", RESTART, move || {
         record_reports(jobs, node.clone(), recorder.clone())
     });

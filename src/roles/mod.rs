@@ -17,6 +17,7 @@ mod log_output;
 #[cfg(test)]
 mod multiplying_objects;
 mod node;
+mod node_address;
 mod node_ports;
 mod process;
 mod rehearsal;

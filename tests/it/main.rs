@@ -28,6 +28,7 @@ mod gateway;
 mod gateway_streams;
 mod helm;
 mod host;
+mod host_identity;
 mod hosts;
 mod image_sharing;
 mod images;

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::pods::{is_ready, is_terminal, on_node};
-use crate::model::{host_reachability, service_budget};
+use crate::model::{fitness, host_reachability, service_budget};
 use crate::object::selector::Selector;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
@@ -63,8 +63,12 @@ pub fn discount_unreachable(
     nodes: &Informer<Node>,
 ) {
     discount(pods, ip_families(service), |name| {
-        nodes.get("", name).map(|node| host_reachability::is_unreachable(&node))
+        nodes.get("", name).map(|node| is_out_of_reach(&node))
     });
+}
+
+fn is_out_of_reach(node: &Node) -> bool {
+    host_reachability::is_unreachable(node) || fitness::has_lost_address(node)
 }
 
 /// `is_unreachable` returns `None` for a node that does not exist.
@@ -268,9 +272,10 @@ pub fn watch_hosts(
     let pods = pods.clone();
     let queue = queue.clone();
     nodes.subscribe_to_changes(move |event| {
-        let Some(node) = event.newest().filter(|_| host_reachability::has_changed(event)) else {
-            return;
-        };
+        let was = event.old.is_some_and(|node| is_out_of_reach(node));
+        let is = event.new.is_some_and(|node| is_out_of_reach(node));
+        let Some(node) = event.newest().filter(|_| was != is) else { return };
+
         for pod in on_node(&pods, node.name()) {
             services_of(&services, &pod).into_iter().for_each(|key| queue.add(key));
         }

@@ -131,14 +131,14 @@ pub fn node_user_name(node: &str) -> String {
 }
 
 /// The subject and validity period of a certificate, in Unix seconds.
-pub(super) struct CertificateInfo {
+pub(crate) struct CertificateInfo {
     user: String,
     start: i64,
     end: i64,
 }
 
 impl CertificateInfo {
-    pub(super) fn from_certificate_pem(pem: &str) -> Option<Self> {
+    pub(crate) fn from_certificate_pem(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let user = pki::common_name(parsed.subject())?.to_owned();
@@ -149,7 +149,7 @@ impl CertificateInfo {
     }
 
     /// Returns the name of the node that the certificate was issued to.
-    pub(super) fn node_name(&self) -> Option<&str> {
+    pub(crate) fn node_name(&self) -> Option<&str> {
         self.user.strip_prefix(&node_user_name(""))
     }
 

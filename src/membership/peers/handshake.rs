@@ -97,7 +97,7 @@ impl Peers {
         &self,
         to: &MemberRecord,
         id: Option<u64>,
-    ) -> anyhow::Result<(TlsStream<TcpStream>, u64)> {
+    ) -> anyhow::Result<(TlsStream<TcpStream>, MemberRecord)> {
         let (_, pki) = self.started.get().context("peer transport is not started")?;
         let (host, port) =
             to.host_port().with_context(|| format!("invalid peer URL {:?}", to.url))?;
@@ -138,12 +138,12 @@ impl Peers {
                     self.check_version(&hello)?;
                     self.cluster_is_live.fetch_or(hello.is_serving, Ordering::AcqRel);
                     anyhow::ensure!(
-                        self.book.update_from_peer(other, hello.record),
+                        self.book.update_from_peer(other, hello.record.clone()),
                         "the peer was removed from the cluster"
                     );
                     let is_expected = id.is_none_or(|id| id == other);
                     anyhow::ensure!(is_expected, "the peer has an unexpected member ID");
-                    Ok((stream, other))
+                    Ok((stream, hello.record))
                 }
             }
         };
@@ -162,6 +162,16 @@ impl Peers {
                  keep this cluster instead, stop that master first"
             ));
         }
+    }
+
+    /// Returns the URL of the process that is known to be running as this member.
+    fn live_url_of(&self, id: u64) -> Option<String> {
+        if id == self.own.id {
+            return Some(self.own.record.url.clone());
+        }
+
+        let link = self.links.read().get(&id).cloned()?;
+        link.up.load(Ordering::Acquire).then(|| link.announced_url.read().clone())
     }
 
     /// Returns the response to a peer's handshake, including the reason for a rejection.
@@ -183,6 +193,11 @@ impl Peers {
                 cluster: self.own.cluster.clone(),
                 supersedes_caller,
             };
+        }
+
+        // A master that has moved gets in as soon as the connection to its old address has timed out.
+        if let Some(url) = self.live_url_of(id).filter(|url| *url != hello.record.url) {
+            return HelloResponse::Rejected(format!("this member is still connected at {url}"));
         }
 
         if !self.book.update_from_peer(id, hello.record.clone()) {

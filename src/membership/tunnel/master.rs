@@ -14,6 +14,7 @@ use hyper::client::conn::{http1, http2};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
+use super::claims;
 use super::registry::NodeRegistry;
 use super::sessions::Sessions;
 use super::stream::NodeStream;
@@ -50,6 +51,17 @@ impl TunnelAcceptor {
     /// Like [`Self::new`], for version 2 of the protocol.
     pub(crate) fn with_sessions(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
         Self { nodes, tasks, has_sessions: true }
+    }
+
+    /// A node's second tunnel may come from a copy of its machine.
+    fn introduce_tunnels(&self, node: &str) {
+        let mut earlier = self.nodes.connections(node);
+        let Some(newest) = earlier.pop().filter(|_| !earlier.is_empty()) else { return };
+
+        let stop = self.tasks.stop_token();
+        self.tasks.spawn_once("introduction of tunnels", async move {
+            stop.run_until_cancelled(claims::introduce(newest, earlier)).await;
+        });
     }
 }
 
@@ -104,6 +116,7 @@ impl Protocol for TunnelAcceptor {
         let id = self.nodes.register(node, remote);
         self.nodes.set_address(node, from.ip());
         tracing::info!(node, %from, "tunnel from node established");
+        self.introduce_tunnels(node);
 
         let stop = self.tasks.stop_token();
         tokio::select! {

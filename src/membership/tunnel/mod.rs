@@ -12,6 +12,7 @@
 //! In version 1 of the protocol, all requests share one HTTP/2 connection. In version 2, each has its own in
 //! one of the tunnel's `sessions`. Both ends support both, and ALPN selects the newer one.
 
+pub(crate) mod claims;
 pub mod directory;
 pub mod master;
 pub mod node;

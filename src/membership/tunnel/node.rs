@@ -156,9 +156,9 @@ async fn run(
     credentials: &Credentials,
     connected_at: &mut Option<Instant>,
 ) -> anyhow::Result<()> {
-    let stream =
-        tokio::time::timeout(MASTER_CONNECT_TIMEOUT, connect_to_master(url, &credentials()?))
-            .await??;
+    let tls = credentials()?;
+    let connecting = connect_to_master(url, &tls, &[SESSIONS_ALPN, ALPN]);
+    let stream = tokio::time::timeout(MASTER_CONNECT_TIMEOUT, connecting).await??;
     tracing::info!(master = url, "tunnel to master established");
     *connected_at = Some(Instant::now());
 
@@ -198,12 +198,13 @@ async fn serve_http2(service: TunnelRequestHandler, stream: Connection) -> hyper
         .await
 }
 
-async fn connect_to_master(
+pub(super) async fn connect_to_master(
     url: &str,
     credentials: &ClientTlsOptions,
+    protocols: &[&[u8]],
 ) -> anyhow::Result<TlsStream<TcpStream>> {
     let master = Server::parse(url, None)?;
-    let config = pki::client_config(credentials, &[SESSIONS_ALPN, ALPN])?;
+    let config = pki::client_config(credentials, protocols)?;
 
     // The masters probe this host at the tunnel's source address, and would take its expiry for a failure.
     let tcp = master.connect_from_stable_address().await?;

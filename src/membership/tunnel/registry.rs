@@ -123,6 +123,13 @@ impl NodeRegistry {
         self.find(node).is_some()
     }
 
+    /// Returns the connections to `node`, oldest first.
+    pub(super) fn connections(&self, node: &str) -> Vec<SharedNodeStreams> {
+        let connections_by_node = self.connections_by_node.read();
+        let connections = connections_by_node.get(node).into_iter().flatten();
+        connections.map(|(_, streams)| streams.clone()).collect()
+    }
+
     fn find(&self, node: &str) -> Option<SharedNodeStreams> {
         let connections_by_node = self.connections_by_node.read();
         connections_by_node.get(node)?.last().map(|(_, streams)| streams.clone())

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use parking_lot::Mutex;
 
+use super::node_address::NodeAddresses;
 use super::reload::{self, Launch, Role, Service};
 use super::traffic::TrafficOptions;
 use super::{ca_rotation, node, rehearsal, settings};
@@ -23,10 +24,12 @@ use crate::client::node::SharedNodeStreams;
 use crate::client::watch_cache::CachingClient;
 use crate::config::{AgentOptions, address};
 use crate::logging::NodeLogs;
-use crate::membership::agent::identity::Files;
+use crate::membership::agent::identity::{Files, Identity};
 use crate::membership::agent::masters::MasterList;
 use crate::membership::agent::serving_certificate::Owner;
 use crate::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
+use crate::membership::clones::{Claimant, Subject};
+use crate::membership::tunnel::node::Credentials;
 use crate::membership::{discovery, tunnel};
 use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
@@ -95,11 +98,8 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let identity =
         load_or_bootstrap(join, token, &files, &masters, &directory, &name, &clock).await?;
 
-    let agent = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
-    let mut urls = masters.all()?.into_iter();
-    let server = urls.next().context("--join is empty")?;
-    let access = Access { server, others: urls.collect(), ..identity.api_client_credentials() };
-    let http = Http::for_node(&access, agent, tasks.clone())?;
+    let known_masters = masters.all()?;
+    let http = api_client(&known_masters, &identity, tasks)?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
 
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
@@ -111,6 +111,12 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
     let options = &effective_options(options, &cluster);
     let ips = address::agent_addresses(options, cluster.stacks.families()).await?;
+    let addresses = NodeAddresses::new(ips, address::Choice::of_agent(options)).await;
+
+    let subject = Subject::Agent { node: name.clone() };
+    let claimant = Claimant::open(subject, ips.primary(), &directory, tasks)?;
+    claimant.check(known_masters, credentials(&identity)).await?;
+
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
     let owner = Owner { name: name.clone(), ips, ca_pem, http: http.clone(), clock: clock.clone() };
@@ -126,6 +132,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
         resolv_conf: options.kubelet.resolv_conf.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
         cni: options.network.cni.clone(),
+        floating_hook: options.network.floating_address_hook.clone(),
         disable_network_policy: false,
         ingress: options.ingress.clone(),
         cluster,
@@ -134,27 +141,47 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
         clock: clock.clone(),
     };
 
-    let node_options = node::Options {
-        base,
+    let node_options = node::Options { kubelet, ..node_options(base, options, &identity)? };
+    let (started, served) = start_node(node_options, options, http, claimant, tasks).await?;
+    tunnel::node::start(&name, served, credentials(&identity), masters, tasks);
+
+    started.ready().await;
+    rotation.spawn(tasks);
+    addresses.follow(&options.data_dir, tasks);
+    tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
+    Ok(())
+}
+
+fn api_client(masters: &[String], identity: &Identity, tasks: &Tasks) -> anyhow::Result<Http> {
+    let mut urls = masters.iter().cloned();
+    let server = urls.next().context("--join is empty")?;
+    let access = Access { server, others: urls.collect(), ..identity.api_client_credentials() };
+    Http::for_node(&access, concat!("clusterd-agent/", env!("CARGO_PKG_VERSION")), tasks.clone())
+}
+
+fn credentials(identity: &Arc<Identity>) -> Credentials {
+    let identity = identity.clone();
+    Arc::new(move || Ok(identity.client_tls_options()))
+}
+
+/// Returns the options of a node without a kubelet port.
+fn node_options(
+    base: TrafficOptions,
+    options: &AgentOptions,
+    identity: &Identity,
+) -> anyhow::Result<node::Options> {
+    Ok(node::Options {
         docker_host: options.docker_host.clone(),
-        kubelet,
+        kubelet: None,
         kubelet_options: options.kubelet.clone(),
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
         ca_pem: identity.client_tls_options().ca_pem,
-        logs: NodeLogs::new(&name, &options.data_dir, &options.logging, clock),
+        logs: NodeLogs::new(&base.name, &options.data_dir, &options.logging, base.clock.clone()),
         traffic: None,
-    };
-    let (started, served) = start_node(node_options, options, http, tasks).await?;
-
-    let credentials = Arc::new(move || anyhow::Ok(identity.client_tls_options()));
-    tunnel::node::start(&name, served, credentials, masters, tasks);
-
-    started.ready().await;
-    rotation.spawn(tasks);
-    tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
-    Ok(())
+        base,
+    })
 }
 
 fn effective_options(flags: &AgentOptions, cluster: &settings::ClusterSettings) -> AgentOptions {
@@ -170,6 +197,7 @@ async fn start_node(
     options: node::Options,
     flags: &AgentOptions,
     masters: Http,
+    claimant: Arc<Claimant>,
     tasks: &Tasks,
 ) -> anyhow::Result<(node::Started, SharedNodeStreams)> {
     let base = &options.base;
@@ -183,14 +211,17 @@ async fn start_node(
 
     let client = base.client.clone();
     let recorder = Recorder::new(client, base.clock.clone(), tasks, "clusterd", &base.name);
-    job_events::spawn(Registry::of_process(), &base.name, recorder, tasks);
+    job_events::spawn(Registry::of_process(), &base.name, recorder.clone(), tasks);
+    claimant.clone().settle_later(&base.name, base.client.clone());
 
+    let name = base.name.clone();
     let logs = options.logs.clone();
     let started = node::start(options, tasks).await?;
 
     let kubelet = started.streams.clone();
     let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
+    claimant.defend(&name, &served, recorder);
     started.serve_volumes(&served);
     started.images.connect(&served, Arc::new(masters));
     super::upgrade::serve(&served, &flags.upgrade, &flags.data_dir, None, tasks)?;

@@ -18,7 +18,7 @@ use crate::stdx::sockets::{self, Purpose};
 /// ALPN protocols of the kubelet port and of the API port.
 const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 const API_PROTOCOLS: &[&[u8]] =
-    &[b"h2", b"http/1.1", tunnel::SESSIONS_ALPN, tunnel::ALPN, peers::ALPN];
+    &[b"h2", b"http/1.1", tunnel::SESSIONS_ALPN, tunnel::ALPN, tunnel::claims::ALPN, peers::ALPN];
 
 /// Returns the TLS configuration of the API port. Raft peers, recognized by ALPN, are presented the
 /// member certificate; all other clients get the API serving certificate.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::model::fitness::{Check, FIXED_ADDRESS_GONE, HostFitness};
 use crate::object::meta;
 use crate::object::selector::is_dns_subdomain;
 use crate::stdx::ip::DualStack;
@@ -93,8 +94,28 @@ fn addresses_of(node: &Value) -> impl Iterator<Item = &Value> {
     node["status"]["addresses"].as_array().into_iter().flatten()
 }
 
+/// Fails, with the message of the Ready condition, while the node is tied to an address that is gone.
+pub(super) fn readiness(fitness: &HostFitness) -> Result<(), String> {
+    let fault = fitness.fault(Check::Address);
+    fault.filter(|it| it.reason == FIXED_ADDRESS_GONE).map_or(Ok(()), |it| Err(it.message))
+}
+
+/// Returns the message for an event if the Node `new` has lost an internal address of `old`.
+pub(super) fn describe_move(old: &Value, new: &Value) -> Option<String> {
+    let from = internal_ips(old);
+    let to = internal_ips(new);
+    let has_moved = from.iter().any(|ip| !to.contains(ip));
+    has_moved
+        .then(|| format!("The node's address changed from {} to {}", from.join(","), to.join(",")))
+}
+
+fn internal_ips(node: &Value) -> Vec<&str> {
+    let internal = addresses_of(node).filter(|address| address["type"] == "InternalIP");
+    internal.filter_map(|address| address["address"].as_str()).collect()
+}
+
 fn is_dual_stack(node: &Value) -> bool {
-    addresses_of(node).filter(|address| address["type"] == "InternalIP").count() > 1
+    internal_ips(node).len() > 1
 }
 
 fn is_always_reported(address: &Value) -> bool {

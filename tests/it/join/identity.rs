@@ -203,3 +203,35 @@ fn clock_skew_fails_the_join_but_is_tolerated_afterwards() {
     let page = master.ctl(&format!("exec {} -- /sample get http://sample.default", pods[0]));
     assert!(pods.iter().any(|pod| page.contains(pod.as_str())), "{page}");
 }
+
+#[test]
+fn an_agent_follows_its_address_and_refuses_its_copy() {
+    let Some((mut master, mut agent)) = pair("move") else { return };
+    master.start_server();
+    agent.start_agent(&["--token-file", &new_token(&master, &agent)]);
+    let wait_for = |line: &str, expected: &str| {
+        eventually(expected, || master.try_ctl(line).ok().filter(|it| it.contains(expected)));
+    };
+    wait_for("get nodes -o wide", AGENT_IP);
+
+    agent.space.run(|| {
+        command(&format!("ip addr del {AGENT_IP}/24 dev cable"));
+        command("ip addr add 10.96.9.102/24 dev cable");
+    });
+    wait_for("get events", "from 10.96.9.2 to 10.96.9.102");
+    wait_for(&format!("get --raw /api/v1/nodes/{}/proxy/healthz", agent.node), "ok");
+
+    // The copy gets its name from the directory.
+    let copy = master.path("copy").display().to_string();
+    std::fs::create_dir_all(master.path("copy/agent")).unwrap();
+    for file in ["ca.crt", "node.crt", "node.key", "machine"] {
+        std::fs::copy(agent.path("data/agent").join(file), master.path("copy/agent").join(file))
+            .unwrap();
+    }
+    let refusal = text(&master.run(&["agent", "--join", &agent.join, "--data-dir", &copy]));
+    assert!(refusal.contains(&format!("is a copy of node {}", agent.node)), "{refusal}");
+
+    wait_for("get events", "NodeCloned");
+    agent.process.as_mut().unwrap().assert_running();
+    agent.end(Signal::TERM);
+}

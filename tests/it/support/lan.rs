@@ -96,7 +96,11 @@ impl Master {
 
     /// Starts the server without waiting for readiness.
     pub fn start(&mut self, extra_args: &str) {
-        let arguments = self.arguments(extra_args);
+        self.start_line(&self.arguments(extra_args));
+    }
+
+    /// Like [`Self::start`], with a whole command line.
+    pub fn start_line(&mut self, arguments: &str) {
         let mut command =
             self.command(&CLUSTERD, &arguments.split_whitespace().collect::<Vec<_>>());
         let log = self.path("log");

@@ -1,0 +1,64 @@
+//! Keeps a master the same member when its address changes, and its copies out of the cluster.
+
+use std::sync::Arc;
+
+use super::Master;
+use super::components::Dependencies;
+use crate::api::bootstrap::apiserver_user;
+use crate::api::pki::member::id_text;
+use crate::api::pki::{ClientTlsOptions, Leaf};
+use crate::membership::clones::{Claimant, Subject};
+use crate::membership::member_state::MemberState;
+use crate::membership::tunnel::node::Credentials;
+use crate::reconcile::Recorder;
+use crate::roles::node_address::{NodeAddresses, host_addresses};
+use crate::stdx::tasks::Tasks;
+
+/// Fails if this member runs on another machine. Call it before the peers start, or the two would both vote.
+pub(super) async fn check(
+    master: &Master,
+    state: &MemberState,
+    tasks: &Tasks,
+) -> anyhow::Result<Arc<Claimant>> {
+    let Master { options, pki, peers, .. } = master;
+    let subject = Subject::Master { member: id_text(state.member), cluster: state.cluster.clone() };
+    let address = options.advertised_ip();
+    let claimant = Claimant::open(subject, address, &options.data_dir, tasks)?;
+
+    // This member's own record leads to the original. So does the advertised address, if the copy has
+    // inherited a --node-ip.
+    let advertises_original = claimant.is_newcomer()
+        && host_addresses().await.is_ok_and(|own| !own.contains_key(&address));
+    let mut masters = peers.known_urls();
+    masters.retain(|url| advertises_original || *url != peers.record().url);
+
+    let pki = pki.clone();
+    let credentials: Credentials = Arc::new(move || {
+        let identity = Some(pki.identity(Leaf::Member)?);
+        Ok(ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity })
+    });
+    claimant.check(masters, credentials).await?;
+    Ok(claimant)
+}
+
+/// A master that has reached its quorum has votes and entries that its copies lack, so it no longer yields
+/// to the machine that it came from.
+pub(super) fn defend(claimant: &Arc<Claimant>, name: &str, deps: &Dependencies, tasks: &Tasks) {
+    let client = (deps.clients)(&apiserver_user().name, None);
+    let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", name);
+
+    claimant.settle();
+    claimant.defend(name, &deps.telemetry.node_services, recorder);
+}
+
+/// Returns the error that ends a start whose address has changed. Such a master would wait for its quorum
+/// for ever, and cannot be reloaded yet.
+pub(super) async fn until_moved(mut addresses: NodeAddresses) -> anyhow::Error {
+    match addresses.next_move().await {
+        Ok(change) => anyhow::anyhow!("{change}: start clusterd again"),
+        Err(error) => {
+            tracing::warn!("failed to watch the host's addresses: {error:#}");
+            std::future::pending().await
+        }
+    }
+}
