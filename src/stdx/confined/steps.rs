@@ -42,7 +42,7 @@ pub(super) fn open(
     let found = walk.find(!flags.contains(OFlags::NOFOLLOW))?;
     walk.climb_to_root()?;
 
-    if flags | HANDLE == HANDLE {
+    if flags.contains(OFlags::PATH) && !flags.contains(OFlags::DIRECTORY) {
         return Ok(found);
     }
     let same_file = format!("/proc/self/fd/{}", found.as_raw_fd());
