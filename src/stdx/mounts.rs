@@ -1,9 +1,12 @@
-//! Reads the kernel's tables of mounts.
+//! Reads the kernel's tables of mounts, and makes bind mounts.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
 /// A line of `mountinfo`.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,6 +52,44 @@ fn unescape(text: &[u8]) -> PathBuf {
     }
 
     PathBuf::from(OsString::from_vec(path))
+}
+
+/// Unmounts all that is mounted on `point`, even if it is in use.
+pub(crate) fn detach_all(point: &Path) -> io::Result<()> {
+    loop {
+        match rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+            Ok(()) => {}
+            Err(Errno::INVAL | Errno::NOENT) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Mounts the directory `source` on `target`, in place of what is mounted there. No mount or unmount below
+/// one of them reaches the other.
+pub(crate) fn bind_isolated(source: &Path, target: &Path) -> io::Result<()> {
+    // A bind mount is a peer of its source, and so are the copies that propagate from it at once. Making it
+    // private would leave those as they are, so `target` is bound from a mount that is private already.
+    let mut name = OsString::from(".");
+    name.push(target.file_name().unwrap_or_default());
+    let private = target.with_file_name(name);
+
+    for point in [private.as_path(), target] {
+        detach_all(point)?;
+        std::fs::create_dir_all(point)?;
+    }
+
+    let bound = rustix::mount::mount_bind(source, &private)
+        .and_then(|()| rustix::mount::mount_change(&private, MountPropagationFlags::PRIVATE))
+        .and_then(|()| rustix::mount::mount_bind(&private, target));
+    if bound.is_err() {
+        // An empty directory would pass for the source.
+        std::fs::remove_dir(target).ok();
+    }
+
+    detach_all(&private)?;
+    std::fs::remove_dir(&private)?;
+    Ok(bound?)
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
 use super::state::RETRY;
 use super::{
-    Volumes, builtin, data_guard, expand, flex, is_managed, lineage_guard, resolve, san, system,
-    tree,
+    Volumes, builtin, data_guard, expand, flex, is_managed, lineage_guard, pod_view, resolve, san,
+    system, tree,
 };
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
@@ -260,7 +260,7 @@ async fn desired_mount_record(
 
     let others = kubelet.volumes.records.records_for_pod(&record.pod);
     ensure!(
-        others.iter().all(|one| one.target() != record.target() || one.id() == record.id()),
+        !others.iter().any(|other| other.collides_with(&record)),
         "an inline volume and a PV of this pod are both named {:?}: rename one",
         record.name
     );
@@ -298,7 +298,15 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
     let missing = kubelet.volumes.data_guard.missing_claims(&record.pod);
     let was_missing = record.claim.as_ref().is_some_and(|claim| missing.contains(claim));
 
-    let clearance = data_guard::check(kubelet, model, &record).await?;
+    let clearance = match data_guard::check(kubelet, model, &record).await {
+        Ok(clearance) => clearance,
+        Err(error) => {
+            // A disk cannot be repaired while the view has it mounted.
+            pod_view::hide(kubelet, &record).await?;
+            return Err(error);
+        }
+    };
+
     let path = set_up_storage(kubelet, model, &mut record).await?;
     let is_replaced =
         was_missing || clearance.as_ref().is_some_and(|clearance| clearance.replaces_data);
@@ -316,6 +324,11 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
 
     record.state.path = Some(path.clone());
     records.put(&kubelet.config, &record).await?;
+
+    if let Err(error) = pod_view::show(kubelet, &record, &path).await {
+        let message = format!("Backup tools will not find volume {:?}: {error:#}", record.name);
+        kubelet.pod_event(model, EventType::Warning, "VolumeNotInPodDirectory", message);
+    }
     Ok(path)
 }
 
@@ -382,6 +395,8 @@ async fn mount_image(kubelet: &Kubelet, handle: &str, record: &MountRecord) -> R
 pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<()> {
     let manager = &kubelet.volumes;
     let _lock = manager.acquire_named_lock(&record.id()).await;
+    pod_view::hide(kubelet, record).await?;
+
     match &record.source {
         VolumeBackend::Csi(_) | VolumeBackend::Flex(_)
             if !record.state.staged && !record.state.published => {}

@@ -75,10 +75,14 @@ impl Location {
         let found = found.with_context(|| format!("cannot read {}", self.path.display()))?;
 
         let is_local = matches!(record.source, VolumeBackend::Local(_));
+        // A `local` directory has its view at the mount point, but containers do not use that.
+        let used_path = record.state.path.as_ref();
+        let is_view = is_local && used_path.is_some_and(|path| !path.ends_with(record.target()));
+
         Ok(match found {
             Found::Directory(contents) => contents,
             // A mounted file system keeps its data, whatever became of the path that it was mounted from.
-            _ if system::is_mounted(&self.mount_point).await? => Contents::Intact,
+            _ if !is_view && system::is_mounted(&self.mount_point).await? => Contents::Intact,
             Found::Device if is_local && builtin::is_unformatted_device(&self.path).await? => {
                 Contents::Empty
             }

@@ -172,6 +172,22 @@ impl MountRecord {
         })
     }
 
+    /// Where a kubelet would mount the volume. To other programs, a local-path volume is a CSI volume.
+    pub fn upstream_path(&self) -> PathBuf {
+        let Self { pod, name, .. } = self;
+        match self.source {
+            VolumeBackend::LocalPath { .. } => {
+                format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount").into()
+            }
+            _ => self.target(),
+        }
+    }
+
+    /// Whether two different volumes need the same place in a pod's directory.
+    pub fn collides_with(&self, other: &Self) -> bool {
+        self.upstream_path() == other.upstream_path() && self.id() != other.id()
+    }
+
     pub fn has_mode(&self, mode: &str) -> bool {
         self.access_modes.iter().any(|own| own == mode)
     }

@@ -11,6 +11,7 @@ mod copies;
 mod legacy;
 mod lineage;
 mod missing_data;
+mod pod_view;
 
 const CLAIMS: &str = "persistentvolumeclaims";
 
