@@ -4,21 +4,40 @@
 //! driver's mounts below it propagate to the kubelet's root directory, and from there into containers.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::host;
+use crate::stdx::mounts;
 
 pub(crate) const PATH: &str = "/var/lib/kubelet";
 /// The subdirectory of the kubelet's root that holds CSI driver sockets and staged volumes.
 pub(super) const PLUGINS: &str = "plugins";
 /// The subdirectory of the kubelet's root that holds plugin registration sockets.
 pub(super) const REGISTRY: &str = "plugins_registry";
+/// An administrator's registry logins.
+const LOGINS: &str = "config.json";
+/// The subdirectory of the kubelet's root that shows what the mount covers.
+const COVERED: &str = "covered";
+
+/// Why `/var/lib/kubelet` is left as it is.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{PATH} holds files that are not this node's, such as {}: move them away and recreate the pod, \
+     or set the add-on's kubelet directory to {}",
+    entry.display(),
+    node_dir.display()
+)]
+pub(crate) struct Occupied {
+    entry: PathBuf,
+    node_dir: PathBuf,
+}
 
 /// Whether `/var/lib/kubelet` and `node_dir` are the same directory (same device and inode).
 pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
@@ -27,39 +46,68 @@ pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
 }
 
 /// Bind-mounts the kubelet's root directory at `/var/lib/kubelet` if the pod has a hostPath volume under
-/// that path.
-pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
+/// that path. Returns a warning if the pod may run, but will see another directory there.
+pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<Option<Occupied>> {
     static MOUNTING: Mutex<()> = Mutex::new(());
 
     let sources = model.spec().volumes.iter().flatten().filter_map(|one| one.host_path.as_ref());
     let paths = sources.filter_map(|source| Path::new(&source.path).strip_prefix(PATH).ok());
     let paths: Vec<&Path> = paths.collect();
     if paths.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
 
     let _lock = MOUNTING.lock();
     if is_node_dir(node_dir) {
-        return Ok(());
+        return Ok(None);
     }
 
     fs::create_dir_all(PATH).with_context(|| format!("cannot create {PATH}"))?;
-    if fs::read_dir(PATH)?.next().is_some() {
-        // `/var/lib/kubelet` may belong to another kubelet. That is an error only for CSI drivers and device
-        // plugins.
-        ensure!(
-            !paths
-                .iter()
-                .any(|path| path.starts_with(REGISTRY) || path.starts_with("device-plugins")),
-            "{PATH} holds files that are not this node's: move them away, or set the CSI \
-             driver's or device plugin's kubelet directory to {}",
-            node_dir.display()
-        );
+    if let Some(entry) = find_foreign_entry(Path::new(PATH))? {
+        let occupied = Occupied { entry, node_dir: node_dir.to_owned() };
+
+        // A CSI driver or a device plugin would register with the other kubelet.
+        let is_plugin = paths
+            .iter()
+            .any(|path| path.starts_with(REGISTRY) || path.starts_with("device-plugins"));
+        return if is_plugin { Err(occupied.into()) } else { Ok(Some(occupied)) };
+    }
+
+    keep_logins_visible(node_dir).with_context(|| format!("cannot keep {PATH}/{LOGINS} in use"))?;
+    create_bind_mount(node_dir)
+        .with_context(|| format!("cannot mount {} on {PATH}", node_dir.display()))?;
+    Ok(None)
+}
+
+/// Returns an entry that the mount must not cover, because it may be another kubelet's.
+fn find_foreign_entry(dir: &Path) -> std::io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+
+        // A pod's hostPath creates this while the directory is occupied.
+        let is_leftover = path.ends_with("pods")
+            && fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+        if !is_leftover && !path.ends_with(LOGINS) {
+            return Ok(Some(path));
+        }
+    }
+
+    Ok(None)
+}
+
+/// Links to the logins that the mount is about to cover. A copy would go stale, and `uninstall` would delete
+/// a file that was moved.
+fn keep_logins_visible(node_dir: &Path) -> std::io::Result<()> {
+    if !Path::new(PATH).join(LOGINS).exists() {
         return Ok(());
     }
 
-    create_bind_mount(node_dir)
-        .with_context(|| format!("cannot mount {} on {PATH}", node_dir.display()))
+    mounts::bind_isolated(Path::new(PATH), &node_dir.join(COVERED))?;
+    match symlink(Path::new(COVERED).join(LOGINS), node_dir.join(LOGINS)) {
+        // The link of an earlier boot, or the node's own logins, which have precedence.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        linked => linked,
+    }
 }
 
 fn create_bind_mount(node_dir: &Path) -> Result<()> {
@@ -92,4 +140,21 @@ pub(crate) fn remove(node_dir: &Path) -> std::io::Result<()> {
         fs::remove_dir(PATH).ok();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logins_and_an_empty_directory_of_pods_are_not_another_kubelets() {
+        let dir = tempfile::tempdir().unwrap();
+        let pods = dir.path().join("pods");
+        fs::write(dir.path().join(LOGINS), "{}").unwrap();
+        fs::create_dir(&pods).unwrap();
+        assert_eq!(find_foreign_entry(dir.path()).unwrap(), None);
+
+        fs::create_dir(pods.join("uid")).unwrap();
+        assert_eq!(find_foreign_entry(dir.path()).unwrap(), Some(pods));
+    }
 }

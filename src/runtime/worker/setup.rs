@@ -429,13 +429,19 @@ async fn prepare_volumes(
     let snapshot = read_env_and_volume_inputs(kubelet, model, addresses).await?;
     let (tokens, renew) = request_projected_tokens(kubelet, model).await?;
 
-    let model = model.clone();
+    let own_model = model.clone();
     let node_dir = kubelet.config.data_dir.clone();
     let prepared = spawn_blocking(move || {
-        kubelet_dir::ensure_mounted(&node_dir, &model).map_err(SetupError::KubeletDir)?;
-        volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(SetupError::Volume)
+        let warning =
+            kubelet_dir::ensure_mounted(&node_dir, &own_model).map_err(SetupError::KubeletDir)?;
+        Ok::<_, SetupError>((volumes::prepare(&pod_dir, &own_model, &snapshot, &tokens), warning))
     });
-    Ok(PreparedVolumes { volumes: prepared.await??, renew })
+
+    let (volumes, warning) = prepared.await??;
+    if let Some(warning) = warning {
+        kubelet.pod_event(model, EventType::Warning, "ForeignKubeletDir", warning.to_string());
+    }
+    Ok(PreparedVolumes { volumes: volumes?, renew })
 }
 
 /// Rewrites a pod's volumes with current content; returns the time of the next token renewal.

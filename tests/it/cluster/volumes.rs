@@ -79,6 +79,18 @@ fn until(what: &str, holds: impl Fn() -> bool) {
     eventually(what, || holds().then_some(()));
 }
 
+/// Checks what a backup tool finds, and that the registry logins are still in their place.
+fn check_kubelet_directory(cluster: &DevCluster) {
+    let read = "cd /pods/*/volumes; cat *csi/pvc-*/mount/sub/f *csi/pvc-*/mount/f */disk/f";
+    assert_eq!(cluster.in_pod(read).unwrap(), "abc");
+    assert_eq!(cluster.on_agent("cat /var/lib/kubelet/config.json"), "{}");
+
+    // A mount that spread to the pod's directory would be unmounted with the pod.
+    let count_copies = "cd storage/pvc-*/; mkdir inner; mount -t tmpfs inner inner; \
+                        grep -c ^inner /proc/mounts; umount inner";
+    assert_eq!(cluster.on_agent(count_copies), "1");
+}
+
 #[test]
 fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
     const READ: &str = "cat /plain/f /sized/f /disk/f; head -c1 /dev/raw";
@@ -94,6 +106,7 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
     cluster.claim("plain", "local-path", "Filesystem");
     cluster.claim("sized", "sized", "Filesystem");
     let _devices = [cluster.disk("disk", "Filesystem"), cluster.disk("raw", "Block")];
+    cluster.on_agent("echo {} >/var/lib/kubelet/config.json");
     cluster.start_db();
     let run = |script: &str| cluster.in_pod(script).unwrap();
     assert_eq!(run("ls -A /plain; ls -A /sized"), "");
@@ -101,8 +114,9 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
         "printf a >/plain/f; printf b >/sized/f; printf c >/disk/f; test -b /dev/raw; printf d >/dev/raw",
     );
     assert_eq!(run("stat -c %g /plain/f /sized/f /disk/f"), "2000\n".repeat(3));
-    assert_eq!(run("stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount"), "tmpfs\n");
-    assert_eq!(run("cat /pods/*/volumes/*/disk/f"), "c");
+    let mount = run("grep serviceaccount /proc/mounts");
+    assert!(mount.contains(",noswap") || mount.starts_with("ramfs "), "{mount}");
+    check_kubelet_directory(&cluster);
     assert!(run("grep ' /sized ' /proc/mounts").contains("noatime"));
     assert!(cluster.in_pod(FILL).unwrap_err().contains("No space left"));
 
@@ -116,7 +130,8 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
         status() == "64Mi" || status().contains("NodeResizeError")
     });
     cluster.ctl("delete pod db");
-    assert_eq!(cluster.on_agent("grep -c \"$PWD/node/\" /proc/mounts || true"), "0");
+    assert_eq!(cluster.on_agent("grep -cE \"$PWD/node/(pods|local)\" /proc/mounts || true"), "0");
+    until("the image is released", || cluster.on_agent("losetup -j storage/*.img").is_empty());
     cluster.start_db();
     until("the claim has its new size", || status() == "64Mi");
     run(FILL);
@@ -137,7 +152,7 @@ fn volume_data_survives_expansion_a_restart_without_a_master_and_uninstall() {
 
     cluster.script(&["kill", "host2"]);
     assert!(cluster.on_agent("clusterd uninstall --yes").contains("use --volumes to remove them"));
-    assert_eq!(cluster.on_agent("ls; ls /var/lib/kubelet"), "storage");
+    assert_eq!(cluster.on_agent("ls; ls /var/lib/kubelet"), "storage\nconfig.json");
     let read =
         "cat storage/*/sub/f; debugfs -R 'cat data/f' storage/*.img; debugfs -R 'cat f' ../disk";
     assert_eq!(cluster.on_agent(read), "abc");
