@@ -10,7 +10,9 @@ use super::env::{self, EnvError, Snapshot};
 use super::env_files::EnvFiles;
 use super::expansion::{Expansion, TooLarge};
 use super::model::{ContainerKind, PodContainer, PodModel};
-use super::nested_mounts::{MountPointError, create_missing_mount_points};
+use super::nested_mounts::{
+    MountPointError, create_missing_mount_points, normalize_mount_target, remove_covered_mounts,
+};
 use super::security::{NonRootError, ProfileError};
 use super::{etc_files, resources, security};
 use crate::object::pod_support::{self, Effect};
@@ -264,6 +266,7 @@ fn build_container_mounts(
         });
     }
 
+    remove_covered_mounts(&mut mounts);
     add_managed_mounts(unit, inputs, &pod_dir, &mut mounts)?;
     create_missing_mount_points(model, inputs.volumes, &mounts)?;
     Ok(mounts)
@@ -326,7 +329,8 @@ fn add_managed_mounts(
     mounts: &mut Vec<Mount>,
 ) -> Result<(), SpecError> {
     let mut add = |source: &Path, target: &str| {
-        if !mounts.iter().any(|mount| mount.target == target) {
+        let path = normalize_mount_target(target);
+        if !mounts.iter().any(|mount| normalize_mount_target(&mount.target) == path) {
             let source = source.display().to_string();
             let target = target.to_owned();
             mounts.push(Mount { source, target, ..Mount::default() });

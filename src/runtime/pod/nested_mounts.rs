@@ -56,8 +56,18 @@ pub(super) fn create_missing_mount_points(
     Ok(())
 }
 
+/// Keeps the last of the mounts that have one target, such as `/tmp` and `/tmp/`. Under containerd it covers
+/// the others, but Docker refuses them.
+pub(super) fn remove_covered_mounts(mounts: &mut Vec<Mount>) {
+    let mut targets = BTreeSet::new();
+
+    mounts.reverse();
+    mounts.retain(|mount| targets.insert(normalize_mount_target(&mount.target)));
+    mounts.reverse();
+}
+
 /// Normalizes a mount path as Docker does: absolute, without `.` and `..`.
-fn normalize_mount_target(target: &str) -> PathBuf {
+pub(super) fn normalize_mount_target(target: &str) -> PathBuf {
     let mut path = PathBuf::from("/");
     for part in Path::new(target).components() {
         match part {
@@ -89,6 +99,18 @@ mod tests {
     use super::*;
     use crate::runtime::pod::model::tests::pod_model_from_spec;
     use crate::runtime::volumes::atomic;
+
+    #[test]
+    fn the_last_mount_of_a_path_covers_the_others() {
+        let targets = ["/tmp", "/tmp/a", "/b/../tmp", "/tmp/", "/c"];
+        let mut mounts =
+            targets.map(|target| Mount { target: target.to_owned(), ..Mount::default() }).to_vec();
+
+        remove_covered_mounts(&mut mounts);
+
+        let left: Vec<&str> = mounts.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(left, ["/tmp/a", "/tmp/", "/c"]);
+    }
 
     #[test]
     fn mount_points_are_created_in_the_nearest_volume_and_survive_updates() {
