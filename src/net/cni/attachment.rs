@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::chain::{Call, Chain};
 use super::conflist::sorted_files;
+use super::pin;
 use super::sandbox::Sandbox;
 use super::wiring::Wiring;
 use crate::client::node::{IpPortMapping, PodRef};
@@ -17,6 +18,7 @@ use crate::net::config::IpStack;
 use crate::net::podnet::ipam::PodLease;
 use crate::net::podnet::links::POD_INTERFACE;
 use crate::object::Value;
+use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, HasFamily};
 use crate::stdx::{files, ids};
 
@@ -108,6 +110,11 @@ impl Attachment {
 
         let written = fs::create_dir_all(directory).and_then(|()| files::replace(&file, &bytes));
         written.with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    pub(super) async fn unpin(&self) -> anyhow::Result<()> {
+        let id = self.id.clone();
+        Ok(spawn_blocking(move || pin::remove(&id)).await?)
     }
 
     pub(super) async fn remove_file(&self, directory: &Path) -> io::Result<()> {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::conflist::{ConfList, type_of};
+use super::pin;
 use super::plugin::{CONTAINER_ID, PluginError, Programs};
 use super::sandbox::Sandbox;
 use crate::net::options::CniOptions;
@@ -135,7 +136,8 @@ impl Chain {
         }
 
         // The sandbox may have ended while the previous plug-in ran.
-        let netns = call.sandbox.namespace().map(|path| path.display().to_string());
+        let pin = pin::path(call.id);
+        let netns = call.sandbox.path_for_plugins(&pin).map(|path| path.display().to_string());
         let variables = [
             (CONTAINER_ID, call.id.to_owned()),
             ("CNI_NETNS", netns.unwrap_or_default()),

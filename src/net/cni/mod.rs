@@ -14,6 +14,7 @@ mod chain;
 mod conflist;
 mod host;
 mod network;
+mod pin;
 mod plugin;
 mod pod_rules;
 mod rules;

@@ -15,9 +15,9 @@ use tokio::sync::{Notify, OwnedMutexGuard, RwLock, RwLockReadGuard};
 use super::attachment::Attachment;
 use super::capabilities::{self, PORT_MAPPINGS};
 use super::chain::Chain;
-use super::plugin;
 use super::rules::{self, Rules};
 use super::wiring::{self, Unenforceable};
+use super::{pin, plugin};
 use crate::client::node::{IpPortMapping, PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::net::config::NetworkConfig;
 use crate::net::peers::plan::IpPeer;
@@ -210,6 +210,10 @@ impl CniNetwork {
             spawn_blocking(move || attachment.save(&directory).map(|()| attachment)).await??;
         self.remember(&attachment);
 
+        let id = attachment.id.clone();
+        let netns = attachment.sandbox.namespace().context("the sandbox has exited")?.to_owned();
+        spawn_blocking(move || pin::create(&id, &netns)).await??;
+
         let result = attachment.chain.add(&attachment.call()).await?;
         attachment.result = Some(result);
         self.remember(&attachment);
@@ -296,6 +300,7 @@ impl CniNetwork {
             corrected.ok_or(error)?.delete(&attachment.call()).await?;
         }
 
+        attachment.unpin().await?;
         attachment.remove_file(&self.config.cni_directory).await?;
         self.attachments.lock().remove(uid);
         Ok(())

@@ -93,7 +93,19 @@ fn error_message(output: &Output) -> String {
         None => format!("{}; {}", output.status, String::from_utf8_lossy(&output.stderr)),
     };
 
-    message.trim_end().trim_end_matches(';').chars().take(MESSAGE_CHARS_MAX).collect()
+    shorten(message.trim_end().trim_end_matches(';'))
+}
+
+/// Cuts out the middle: a panic has its cause at the start, and a wrapped error, like Multus's, at the end.
+fn shorten(message: &str) -> String {
+    let length = message.chars().count();
+    if length <= MESSAGE_CHARS_MAX {
+        return message.to_owned();
+    }
+
+    let start: String = message.chars().take(MESSAGE_CHARS_MAX / 2).collect();
+    let end: String = message.chars().skip(length - MESSAGE_CHARS_MAX / 2).collect();
+    format!("{start} ... {end}")
 }
 
 /// Kills the plug-ins that a killed clusterd had started for an attachment. Its ID is unique. Blocks.

@@ -43,6 +43,12 @@ impl Sandbox {
         Self::at(&self.path).is_ok_and(|found| found == *self).then_some(self.path.as_path())
     }
 
+    /// Returns `pin` if the namespace is mounted there. Pods of earlier releases have only their process.
+    pub(super) fn path_for_plugins<'a>(&'a self, pin: &'a Path) -> Option<&'a Path> {
+        let is_pinned = fs::metadata(pin).is_ok_and(|found| found.ino() == self.inode);
+        if is_pinned { Some(pin) } else { self.namespace() }
+    }
+
     pub(super) fn is_of_this_boot(&self) -> bool {
         self.boot_id == boot_id()
     }

@@ -144,6 +144,10 @@ async fn errors_name_the_plugin_and_the_cause() {
         assert_eq!(error.to_string(), format!("the CNI plug-in second failed (ADD): {expected}"));
     }
 
+    host.write("second.ADD", "seq 1000 >&2; echo the cause >&2; exit 1");
+    let error = attachment.chain.add(&attachment.call()).await.unwrap_err().to_string();
+    assert!(error.len() < 700 && error.ends_with("the cause"), "{error}");
+
     host.write("first.ADD", "sleep 600");
     let options = CniOptions { cni_timeout: Some(Duration::from_millis(50)), ..host.options() };
     let error = Chain::load(&options).unwrap().add(&attachment.call()).await.unwrap_err();

@@ -136,10 +136,15 @@ fn check_uninstall(server: &mut Server) {
     }
     assert_eq!(server.allocated(), 2);
 
+    let uid = server.ctl("get pod web -o jsonpath={.metadata.uid}");
+    let is_pinned = || command("ip netns list").contains(uid.trim());
+    assert!(is_pinned());
+
     // DEL uses the recorded configuration.
     fs::remove_dir_all(server.path("net.d")).unwrap();
     let output = server.uninstall();
     assert_eq!(server.allocated(), 0, "{}", text(&output));
+    assert!(!is_pinned());
     assert!(!command("nft list tables").contains("clusterd"));
     assert!(!command("iptables -t nat -S").contains("10.42."));
 }
