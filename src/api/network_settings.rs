@@ -9,6 +9,18 @@ use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 /// The key that only the settings of a dual-stack cluster have.
 pub(super) const SECONDARY_SERVICE_CIDR: &str = "secondaryServiceCIDR";
 
+const NEEDS_BANDWIDTH: &str =
+    "does not limit bandwidth; use --pod-network cni with the bandwidth plug-in";
+const NEEDS_MULTUS: &str = "attaches no other network; use --pod-network cni with Multus";
+
+/// The annotations of a pod that only CNI plug-ins read, each with what the built-in network lacks.
+const PLUGIN_ANNOTATIONS: [(&str, &str); 4] = [
+    (INGRESS_BANDWIDTH, NEEDS_BANDWIDTH),
+    (EGRESS_BANDWIDTH, NEEDS_BANDWIDTH),
+    ("k8s.v1.cni.cncf.io/networks", NEEDS_MULTUS),
+    ("v1.multus-cni.io/default-network", NEEDS_MULTUS),
+];
+
 /// The ConfigMap with the cluster's settings, or null before it exists.
 pub(super) struct NetworkSettings(Value);
 
@@ -51,12 +63,11 @@ pub(super) fn warnings(
     };
 
     let mut warnings = Vec::new();
-    for key in [INGRESS_BANDWIDTH, EGRESS_BANDWIDTH] {
+    for (key, lack) in PLUGIN_ANNOTATIONS {
         let is_set = meta::at(object, annotations).is_some_and(|all| all.get(key).is_some());
         if is_set && settings().has_built_in_pod_network() {
             warnings.push(format!(
-                "{}[{key}] has no effect (the built-in pod network does not limit bandwidth; \
-                 use --pod-network cni with the bandwidth plug-in)",
+                "{}[{key}] has no effect (the built-in pod network {lack})",
                 annotations.join(".")
             ));
         }
@@ -91,9 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn bandwidth_annotations_get_a_warning_only_on_the_built_in_network() {
+    fn annotations_for_plugins_get_a_warning_only_on_the_built_in_network() {
         let pod = json!({"metadata": {"annotations": {EGRESS_BANDWIDTH: "1M"}}});
-        let workload = json!({"spec": {"template": pod}});
+        let template = json!({"metadata": {"annotations": {"k8s.v1.cni.cncf.io/networks": "lan"}}});
+        let workload = json!({"spec": {"template": template}});
 
         for (gvk, object, path) in [
             (Gvk::new("", "v1", "Pod"), pod, "metadata.annotations["),
