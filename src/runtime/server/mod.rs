@@ -72,7 +72,7 @@ pub(super) async fn route(
     let host = &kubelet.host;
 
     match path.as_slice() {
-        ["healthz"] => Ok(text_response("text/plain", "ok")),
+        ["healthz"] => Ok(answer_health_check(host)),
         ["containerLogs", namespace, pod, container] => {
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
@@ -119,19 +119,8 @@ pub(super) async fn route(
                 stats::build_summary(kubelet, brief).await.to_string(),
             ))
         }
-        ["metrics", "resource"] => {
-            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::resource(host).await))
-        }
-        ["metrics", "cadvisor"] => {
-            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::cadvisor(host).await))
-        }
-        ["metrics", "node"] => {
-            Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::node_exporter().await))
-        }
         ["metrics"] => job_metrics(kubelet, query.get("job").unwrap_or("")).await,
-        ["metrics", "probes"] => {
-            Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(kubelet)))
-        }
+        ["metrics", group] => metrics_of_group(kubelet, group).await,
         _ => Err(Status::no_such_path()),
     }
 }
@@ -139,6 +128,11 @@ pub(super) async fn route(
 /// Decodes a path segment, in which `+` is not a space.
 fn decode_segment(segment: &str) -> String {
     percent::decode_query(&segment.replace('+', "%2B"))
+}
+
+fn answer_health_check(host: &SharedHost) -> Response<NodeBody> {
+    host.stats.health.record("healthz", "ping", true);
+    text_response("text/plain", "ok")
 }
 
 fn list_pods(host: &SharedHost) -> Response<NodeBody> {
@@ -151,6 +145,20 @@ async fn job_metrics(kubelet: &SharedKubelet, job: &str) -> Result<Response<Node
     let text = kubelet::job_metrics(kubelet, job).await.ok_or_else(|| {
         Status::failure(404, "NotFound", format!("a node has no metrics of the job {job:?}"))
     })?;
+    Ok(text_response(METRICS_CONTENT_TYPE, text))
+}
+
+async fn metrics_of_group(kubelet: &SharedKubelet, group: &str) -> Result<Response<NodeBody>> {
+    let host = &kubelet.host;
+    let text = match group {
+        "resource" => stats::metrics::resource(host).await,
+        "cadvisor" => stats::metrics::cadvisor(host).await,
+        "node" => stats::metrics::node_exporter().await,
+        "probes" => kubelet::probe_metrics(kubelet),
+        "slis" => host.stats.health.render(),
+        _ => return Err(Status::no_such_path()),
+    };
+
     Ok(text_response(METRICS_CONTENT_TYPE, text))
 }
 

@@ -13,6 +13,7 @@ use super::interface::Interface;
 use super::probe_counts::ProbeCounts;
 use crate::runtime::engine::Usage;
 use crate::runtime::hook_output::HookFailures;
+use crate::stdx::metrics::health::HealthMetrics;
 
 /// The window that frequent requests get. A shorter one would make the rates that autoscalers read noisy.
 const WINDOW_PREFERRED: Duration = Duration::from_secs(10);
@@ -75,6 +76,8 @@ pub struct SampleWithCpuRates {
 pub struct Sampler {
     /// The counters behind `/metrics/probes`.
     pub(crate) probes: ProbeCounts,
+    /// The results behind `/metrics/slis`.
+    pub(in crate::runtime) health: HealthMetrics,
     /// The failures behind `/hookOutput`.
     pub(in crate::runtime) hooks: HookFailures,
     pub(super) processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,

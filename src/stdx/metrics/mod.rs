@@ -4,6 +4,7 @@
 //! are read at scrape time, into a [`ScrapeTimeFamily`].
 
 mod atomic_histogram;
+pub(crate) mod health;
 pub(crate) mod process;
 
 use std::fmt::{self, Write};

@@ -67,7 +67,9 @@ fn an_agent_runs_without_its_port_and_serves_it_to_authorized_clients() {
         "roleRef": {"kind": "ClusterRole", "name": "collector"},
         "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "default"}]});
     post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding);
-    for path in ["/metrics", "/metrics/cadvisor", "/metrics/resource", "/metrics/probes"] {
+    for path in
+        ["/metrics", "/metrics/cadvisor", "/metrics/resource", "/metrics/probes", "/metrics/slis"]
+    {
         assert!(eventually(path, || get(&collector, path).ok()).starts_with("# HELP"));
     }
     for path in ["/stats/summary", "/pods", "/exec/default/pod/main"] {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::stdx::metrics::{ScrapeTimeFamily, process};
+use super::{ScrapeTimeFamily, process};
 
 /// The results so far. The server defines all checks and routes, so their number is bounded.
 #[derive(Default)]
