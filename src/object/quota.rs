@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::device_quota::{self, CLASS_RESOURCE_PREFIX, DEVICES_SUFFIX, DeviceDemand};
+use super::node_ports::PortRange;
 use super::well_known::annotation;
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
@@ -95,17 +96,9 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
             ));
         }
         "services" => {
-            let ports = array_at_path(spec, &["ports"]);
             let kind = meta::text(spec, &["type"]);
-            let given = ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0);
-            let node_ports = match kind {
-                "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => given.count(),
-                "LoadBalancer" | "NodePort" => ports.len(),
-                _ => 0,
-            };
-
             let count = |number| Quantity::from_units(i64::try_from(number).unwrap_or(i64::MAX));
-            used.insert("services.nodeports".to_owned(), count(node_ports));
+            used.insert("services.nodeports".to_owned(), count(count_node_ports(spec)));
             let load_balancers = usize::from(kind == "LoadBalancer");
             used.insert("services.loadbalancers".to_owned(), count(load_balancers));
         }
@@ -275,4 +268,22 @@ pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
         format!("{name} for: {}", containers.join(","))
     });
     parts.collect::<Vec<_>>().join("; ")
+}
+
+/// Unlike upstream, this includes an external `port` in the range of node ports, because the allocator
+/// keeps that number from other namespaces.
+fn count_node_ports(spec: &Value) -> usize {
+    let kind = meta::text(spec, &["type"]);
+    let is_balancer = kind == "LoadBalancer";
+    let is_external = is_balancer || !array_at_path(spec, &["externalIPs"]).is_empty();
+    let allocates_all =
+        kind == "NodePort" || (is_balancer && spec["allocateLoadBalancerNodePorts"] != false);
+
+    let is_counted = |port: &&Value| {
+        let number = |field: &str| port[field].as_i64().unwrap_or(0);
+        allocates_all
+            || (is_balancer && number("nodePort") != 0)
+            || (is_external && PortRange::default().contains(number("port")))
+    };
+    array_at_path(spec, &["ports"]).iter().filter(is_counted).count()
 }

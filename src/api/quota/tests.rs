@@ -97,6 +97,12 @@ fn services_and_claims_are_counted_by_their_kind() {
         of("services", json!({"type": "LoadBalancer", "ports": [{}, {}]})),
         ["count/services=1", "services=1", "services.loadbalancers=1", "services.nodeports=2"]
     );
+
+    let ports = json!([{"port": 80}, {"port": 30_000}]);
+    let external = json!({"externalIPs": ["192.0.2.1"], "ports": ports});
+    assert_eq!(of("services", external)[3], "services.nodeports=1");
+    assert_eq!(of("services", json!({"ports": ports}))[3], "services.nodeports=0");
+
     let claim = json!({"storageClassName": "gold", "resources": {"requests": {"storage": "1Gi"}}});
     assert_eq!(
         of("persistentvolumeclaims", claim),
