@@ -46,7 +46,8 @@ async fn publish(
         // The lead goes to a master with room. So if the leader has none, no master is better.
         let has_room = store.disk_room() == Room::Everything;
         for (id, record) in records::list(&store) {
-            let has_fault = nodes.get("", &record.name).is_some_and(|node| reports_fault(&node));
+            let has_fault =
+                nodes.get("", &record.name).is_some_and(|node| Check::Store.fails_on(&node));
             let is_unfit = lags.is_stalled(id) || (has_fault && has_room);
             if is_unfit && !record.removed && id != store.member_id() {
                 addresses.retain(|address| Some(*address) != record.ip());
@@ -61,11 +62,6 @@ async fn publish(
             () = tokio::time::sleep(INTERVAL), if has_others => lags.sample(&store.progress()),
         }
     }
-}
-
-fn reports_fault(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|it| it.type_ == Check::Store.condition() && it.status == "True")
 }
 
 /// The members that lack entries. This finds also those that have no Node, or cannot write to it.

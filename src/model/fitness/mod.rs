@@ -48,6 +48,16 @@ impl Check {
         }
     }
 
+    /// Whether a node reports this check as failing. A condition that a rollback has left behind lacks the
+    /// heartbeat of Ready. The node feed leaves such a condition out, and has no heartbeats.
+    pub(crate) fn fails_on(self, node: &Node) -> bool {
+        let heartbeat = |kind: &str| {
+            let conditions = node.status.as_ref()?.conditions.as_ref()?;
+            conditions.iter().find(|it| it.type_ == kind).map(|it| it.last_heartbeat_time.clone())
+        };
+        heartbeat(self.condition()).is_some_and(|time| Some(time) == heartbeat("Ready"))
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Store => "store",

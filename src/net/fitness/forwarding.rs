@@ -6,6 +6,8 @@ use std::sync::Arc;
 use rand::seq::SliceRandom as _;
 
 use crate::model::fitness::Fault;
+use crate::net::config::NetworkConfig;
+use crate::net::firewall::{self, Requirements};
 use crate::net::podnet::attached::AttachedPods;
 use crate::net::podnet::hairpin::Hairpin;
 use crate::stdx::blocking::spawn_blocking;
@@ -19,20 +21,28 @@ const ROUNDS_BETWEEN_SEARCHES: u32 = 30;
 pub(super) struct ForwardingCheck {
     /// Each has sent a probe in the last round.
     hairpins: Vec<Hairpin>,
-    /// A firewall that has never passed a probe may pass real traffic nevertheless.
-    has_worked: bool,
+    /// A firewall may pass real traffic and no probe. So losses count only once a probe has returned, or
+    /// the rules are known to block pods.
+    counts_losses: bool,
     losses: u32,
     rounds_until_search: u32,
 }
 
 impl ForwardingCheck {
     /// Reads the probes of the last round, and sends the next.
-    pub(super) async fn run_round(&mut self, pods: &Arc<AttachedPods>) -> anyhow::Result<()> {
+    pub(super) async fn run_round(
+        &mut self,
+        pods: &Arc<AttachedPods>,
+        config: &NetworkConfig,
+    ) -> anyhow::Result<()> {
         let mut unused = std::mem::take(&mut self.hairpins);
         let working = unused.iter().position(Hairpin::has_returned);
 
-        self.has_worked |= working.is_some();
-        let is_lost = self.has_worked && working.is_none() && !unused.is_empty();
+        if !self.counts_losses && !unused.is_empty() {
+            self.counts_losses = working.is_some() || firewall_blocks_pods(config).await;
+        }
+
+        let is_lost = self.counts_losses && working.is_none() && !unused.is_empty();
         self.losses = if is_lost { self.losses.saturating_add(1) } else { 0 };
         self.rounds_until_search = match working.is_some() || is_lost {
             true => 0,
@@ -62,11 +72,27 @@ impl ForwardingCheck {
     }
 
     pub(super) fn fault(&self) -> Option<Fault> {
-        let message = "this host no longer forwards the packets of its pods: run `clusterd check` \
+        let message = "this host does not forward the packets of its pods: run `clusterd check` \
                        on it to find the firewall rule that drops them";
         let fault = || Fault { reason: "PacketsNotForwarded", message: message.to_owned() };
         (self.losses >= LOSSES_FOR_FAULT).then(fault)
     }
+}
+
+async fn firewall_blocks_pods(config: &NetworkConfig) -> bool {
+    let requirements = Requirements {
+        cluster_cidr: config.stacks.map(|stack| stack.cluster),
+        service_cidr: config.stacks.map(|stack| stack.service),
+        node_ip: config.node_ips,
+        api_port: None,
+        kubelet_port: 0,
+        pod_network: config.pod_network,
+        ingress_ports: Vec::new(),
+    };
+
+    // The inspection at the node's start logs a failure.
+    let findings = spawn_blocking(move || firewall::inspect(&requirements)).await;
+    matches!(findings, Ok(Ok(findings)) if findings.iter().any(|finding| finding.blocks_pods))
 }
 
 /// Blocks.

@@ -88,7 +88,7 @@ impl Checker {
         let mut forwarding = ForwardingCheck::default();
 
         loop {
-            forwarding.run_round(&self.pods).await?;
+            forwarding.run_round(&self.pods, &self.config).await?;
             let failure = self.repairs.failure();
             let fault = failure.map(|message| Fault { reason: "RepairFailed", message });
             fitness.report(Check::Forwarding, fault.or_else(|| forwarding.fault()));

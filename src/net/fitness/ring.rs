@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::client::node_feed::projection::{FORWARDING_CONDITION, SUSPECTS_ANNOTATION};
+use crate::client::node_feed::projection::SUSPECTS_ANNOTATION;
+use crate::model::fitness::Check;
 use crate::net::peers::plan::{IpPeer, internal_ips, pod_cidrs};
 use crate::reconcile::Object;
 use crate::stdx::ip::{DualStack, HasFamily, IpCidr};
@@ -49,15 +50,6 @@ impl Peer {
     }
 }
 
-/// In the node feed, which has left out an outdated condition already, neither has a heartbeat.
-fn fails_to_forward(node: &Node) -> bool {
-    let heartbeat = |kind: &str| {
-        let conditions = node.status.as_ref()?.conditions.as_ref()?;
-        conditions.iter().find(|it| it.type_ == kind).map(|it| it.last_heartbeat_time.clone())
-    };
-    heartbeat(FORWARDING_CONDITION).is_some_and(|time| Some(time) == heartbeat("Ready"))
-}
-
 /// The hash separates nodes with similar names, which are likely to fail together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
@@ -96,7 +88,7 @@ impl Ring {
             let suspects = names.split(',').take(NAMES_MAX).map(Position::of);
             self.reports.insert(position.clone(), suspects.collect());
         }
-        if fails_to_forward(node) {
+        if Check::Forwarding.fails_on(node) {
             self.unforwarded.insert(position.clone(), peer.ranges);
         }
         self.peers.insert(position, Arc::new(peer));

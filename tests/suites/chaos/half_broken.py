@@ -123,6 +123,17 @@ def no_forwarding(host: int) -> Fault:
     return Fault([inject], [], cause="HostNetworkRepaired: .*ip_forward")
 
 
+def forward_filter(host: int) -> Fault:
+    """With a reload, so that the fault is there from the start of the process."""
+    table = "table inet chaos { chain forward { type filter hook forward priority 0; policy drop; }; }"
+    return Fault(
+        [("exec", host, "nft", table), ("reload", host)],
+        [("exec", host, "nft", "delete table inet chaos")],
+        cause="ForwardingUnavailable",
+        unreachable_pods=frozenset({host}),
+    )
+
+
 def tunnel_filter(host: int, hooks: list[str], condition: str, cause: str) -> Fault:
     rule = f"udp dport {TUNNEL_PORT} {condition} drop"
     chains = "".join(f"chain {hook} {{ type filter hook {hook} priority -500; {rule}; }}; " for hook in hooks)
@@ -161,6 +172,7 @@ KINDS: dict[str, Callable[[int], Fault]] = {
     "fixed-address": lambda host: changed_address(host, is_fixed=True),
     "routes": flushed_routes,
     "forwarding": no_forwarding,
+    "forward-filter": forward_filter,
     "tunnel": blocked_tunnel,
     "mtu": small_mtu,
     "path-mtu": small_path_mtu,
