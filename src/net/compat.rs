@@ -114,6 +114,7 @@ impl Config {
 
         NetworkConfig {
             is_rehearsal: false,
+            has_floating_hook: false,
             node_name: self.node_name,
             stacks: settings.stacks.unwrap_or(DualStack::single(ipv4)),
             masquerades_ipv6: !settings.disable_ipv6_masquerade,

@@ -48,6 +48,8 @@ pub(crate) struct NetworkConfig {
     pub(crate) disable_network_policy: bool,
     /// Whether pods are kept from reaching anything outside the cluster.
     pub(crate) is_rehearsal: bool,
+    /// Whether the elections of floating addresses use UDP ports.
+    pub(crate) has_floating_hook: bool,
     /// The client for the node's API writes.
     pub(crate) client: SharedClient,
     /// The port of the Service proxy's health, on all addresses.

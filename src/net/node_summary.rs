@@ -10,7 +10,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::multiset::Multiset;
 use super::peers::plan::IpPeer;
-use super::proxy::planner::{Reservation, ReservedPorts};
+use super::proxy::planner::{Protocol, Reservation, ReservedPorts};
+use crate::model::floating::{API_ELECTION_PORT, NODE_ELECTION_PORT};
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr, to_octets};
 
 /// The number of nodes to which a node's DNS fails over. With all of them, every node would rewrite its
@@ -72,6 +73,13 @@ impl NodeSummary {
         let reservations = ReservedPorts::of(&[], servers).reservations();
         // No Node has an empty name.
         self.set("", Some(Contribution { failover: Vec::new(), reservations }));
+    }
+
+    /// A Service on one of these ports would get the hellos, and every candidate would claim the address.
+    pub(super) fn reserve_election_ports(&mut self) {
+        let ports = [API_ELECTION_PORT, NODE_ELECTION_PORT];
+        let reservations = ports.map(|port| Reservation::Port(Protocol::Udp, port)).to_vec();
+        self.add(&Contribution { failover: Vec::new(), reservations });
     }
 
     fn set(&mut self, name: &str, new: Option<Contribution>) -> bool {
@@ -192,6 +200,17 @@ mod tests {
         assert_eq!(changed.count(), FAILOVER_NODES_MAX);
         assert!(!after.concat().contains(&IpAddr::from([10, 42, 7, 1])));
         assert!(summary.affected_ports().is_empty());
+    }
+
+    #[test]
+    fn the_election_ports_are_reserved_only_on_request() {
+        let port = Reservation::Port(Protocol::Udp, NODE_ELECTION_PORT);
+        let mut summary = NodeSummary::default();
+        summary.set_servers(&[]);
+        assert_eq!(summary.take_changes().get(&port), None);
+
+        summary.reserve_election_ports();
+        assert_eq!(summary.take_changes().get(&port), Some(&true));
     }
 
     #[test]

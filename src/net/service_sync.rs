@@ -169,6 +169,10 @@ impl ServiceSync {
         let nodes = informers.of::<Node>();
 
         let dirty = Arc::new(DirtyServices::default());
+        if config.has_floating_hook {
+            dirty.nodes.lock().reserve_election_ports();
+        }
+
         let clusters = config.stacks.map(|stack| stack.cluster);
         let subscriptions = [
             dirty.watch_services(&services),

@@ -165,6 +165,7 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         has_proxy: cluster.has_proxy,
         has_dns: cluster.has_dns,
         is_rehearsal: cluster.is_rehearsal,
+        has_floating_hook: options.floating_hook.is_some(),
         ipvs: options.ipvs,
         disable_network_policy: options.disable_network_policy,
         client: options.client.clone(),
