@@ -163,6 +163,12 @@ def running_cluster(name: str, config: dict[str, str], agents: int = 0, keep: bo
     try:
         run("env", "DEV_CLUSTER_CONFIG=/dev/stdin", *command, stdin=lines)
         yield cluster
+    except CheckFailed:
+        # The logs go with the cluster.
+        for host in cluster.hosts.values():
+            with suppress(FileNotFoundError):
+                print(f"The end of the log of {host.name}:", *host.log()[-20:], sep="\n  ")
+        raise
     finally:
         if keep:
             step(f"Remove the cluster with: scripts/dev-cluster --name {cluster.name} down")
