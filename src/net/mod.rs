@@ -101,6 +101,7 @@ use dns::pods::PodResolvers;
 use netlink::{Notifications, Socket};
 use nft::NFTABLES_GROUP;
 use options::PodNetworkBackend;
+use podnet::connection::on_new_thread;
 use podnet::docker_user::ForwardRules;
 use podnet::links::Links;
 use podnet::repairs::Repairs;
@@ -430,15 +431,6 @@ pub(crate) fn default_route_interface() -> anyhow::Result<Option<String>> {
 /// Returns `source`, or if that is a floating address, the host's own address in the same network.
 pub(crate) fn own_address_for(source: IpAddr) -> Option<IpAddr> {
     on_new_thread(|| floating::own_address_for(source))
-}
-
-/// Runs `work` on a new thread in the caller's network namespace. [`Links`] blocks on its own runtime,
-/// which is not allowed on a thread that drives async tasks.
-fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| match scope.spawn(work).join() {
-        Ok(result) => result,
-        Err(panic) => std::panic::resume_unwind(panic),
-    })
 }
 
 fn preflight_blocking(

@@ -21,6 +21,7 @@ use super::netlink::Socket;
 use super::nft;
 use super::nft::ruleset::{self, FAMILY_INET, TableId};
 use super::options::PodNetworkBackend;
+use super::podnet::connection::on_new_thread;
 use super::podnet::docker_user;
 use crate::stdx::blocking::spawn_blocking;
 use crate::stdx::ip::{DualStack, Family, IpCidr};
@@ -65,7 +66,7 @@ impl fmt::Display for Finding {
 
 /// Evaluates the host's firewall rules. Blocks, and needs root.
 pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding>> {
-    super::on_new_thread(|| {
+    on_new_thread(|| {
         let all = required_traffic(requirements)?;
 
         let mut findings = Vec::new();

@@ -15,10 +15,11 @@ use super::packet::{Interface, Packet, TCP, UDP};
 use super::traffic::{Uplink, needs_scope};
 use super::{FilterTable, local_routes, read_filter_tables};
 use crate::model::network_policy::PodView;
+use crate::net::Network;
 use crate::net::cni::CniNetwork;
+use crate::net::podnet::connection::on_new_thread;
 use crate::net::podnet::ipam::Allocator;
 use crate::net::podnet::links::{Links, pod_link_name};
-use crate::net::{Network, on_new_thread};
 use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// How long the rules are used before they are read again.

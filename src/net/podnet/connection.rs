@@ -221,3 +221,12 @@ fn connection_closed_error(operation: &str) -> Error {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::NotificationStream as Heard;
+
+/// Runs `work` on a new thread in the caller's network namespace. A connection blocks on its own runtime,
+/// which is not allowed on a thread that drives async tasks.
+pub(in crate::net) fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| match scope.spawn(work).join() {
+        Ok(result) => result,
+        Err(panic) => std::panic::resume_unwind(panic),
+    })
+}
