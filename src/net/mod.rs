@@ -233,7 +233,7 @@ fn start_routes(
         added_ranges,
         pods: pods.attached.clone(),
     };
-    upkeep::start(desired, repairs.clone(), tasks)?;
+    upkeep::start(desired, repairs.clone(), informers, tasks)?;
     if config.uses_cni() {
         return Ok(());
     }

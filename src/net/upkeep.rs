@@ -23,6 +23,7 @@ use super::podnet::repairs::{REPAIR_PAUSE, Repairs, Restored};
 use super::podnet::{PodSubnets, forwarding, host, ipv6};
 use super::proxy::ipvs;
 use super::service_cidrs::RoutedRanges;
+use crate::reconcile::Informers;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::blocking::spawn_blocking;
@@ -60,7 +61,12 @@ struct Outcome {
 }
 
 /// Starts the checks of a host that has been set up.
-pub(super) fn start(desired: DesiredHost, repairs: Repairs, tasks: &Tasks) -> anyhow::Result<()> {
+pub(super) fn start(
+    desired: DesiredHost,
+    repairs: Repairs,
+    informers: &Informers,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
     let upkeep =
         Arc::new(Upkeep { desired, repairs, node_link: AtomicU32::new(0), wake: Notify::new() });
 
@@ -70,7 +76,7 @@ pub(super) fn start(desired: DesiredHost, repairs: Repairs, tasks: &Tasks) -> an
             watcher.wake.notify_one();
         }
     };
-    changes::watch("host network monitor", tasks, Arc::new(on_change))?;
+    changes::watch("host network monitor", informers.of(), tasks, Arc::new(on_change))?;
 
     tasks.spawn("host network", RESTART, move |stop| upkeep.clone().run(stop));
     Ok(())

@@ -172,7 +172,7 @@ pub(super) fn start_route_sync(
             watcher.pending.request_full_sync();
         }
     };
-    changes::watch("link monitor", tasks, Arc::new(on_change))?;
+    changes::watch("link monitor", peers.nodes.clone(), tasks, Arc::new(on_change))?;
 
     tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())

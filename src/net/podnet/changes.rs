@@ -7,13 +7,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
+
 use super::links::{ROUTE_PROTOCOL, is_pod_link_name};
 use crate::net::netlink::{Attr, Notifications, Received, Result, attrs, read_native_u32};
+use crate::reconcile::Informer;
 use crate::stdx::ip::{IpCidr, from_octets};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The interval of the check behind the notifications. Most sysctls and WireGuard's peers have none.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// That check reads the routes to all nodes. Beyond 300 nodes, its interval grows with its cost.
+const SLOW_CHECK_SECONDS_PER_NODE: u64 = 1;
 
 const INTERFACE_GROUPS: [u32; 3] =
     [libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
@@ -125,9 +130,15 @@ fn attribute(message: Received<'_>, header: usize, kind: u16) -> Option<Attr<'_>
 pub(in crate::net) type OnChange = Arc<dyn Fn(HostChange<'_>) + Send + Sync>;
 
 /// Passes every change from now on to `on_change`, until `tasks` stop.
-pub(in crate::net) fn watch(name: &str, tasks: &Tasks, on_change: OnChange) -> Result<()> {
+pub(in crate::net) fn watch(
+    name: &str,
+    nodes: Informer<Node>,
+    tasks: &Tasks,
+    on_change: OnChange,
+) -> Result<()> {
     let mut first = Some(listen_to_all()?);
-    tasks.spawn_loop(name, RESTART, move || pass_on(first.take(), on_change.clone()));
+    tasks
+        .spawn_loop(name, RESTART, move || pass_on(first.take(), nodes.clone(), on_change.clone()));
     Ok(())
 }
 
@@ -141,9 +152,12 @@ fn listen_to_all() -> Result<Notifications> {
 }
 
 /// `opened` is `None` after a restart of the task.
-async fn pass_on(opened: Option<Notifications>, on_change: OnChange) -> anyhow::Result<()> {
+async fn pass_on(
+    opened: Option<Notifications>,
+    nodes: Informer<Node>,
+    on_change: OnChange,
+) -> anyhow::Result<()> {
     let mut slow_check = tokio::time::interval(SLOW_CHECK_INTERVAL);
-    slow_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     if opened.is_some() {
         slow_check.reset();
     }
@@ -155,7 +169,12 @@ async fn pass_on(opened: Option<Notifications>, on_change: OnChange) -> anyhow::
                 Some(batch) => batch.filter_map(HostChange::parse).for_each(&*on_change),
                 None => on_change(HostChange::Unknown),
             },
-            _ = slow_check.tick() => on_change(HostChange::Unknown),
+            _ = slow_check.tick() => {
+                on_change(HostChange::Unknown);
+
+                let seconds = SLOW_CHECK_SECONDS_PER_NODE * nodes.len() as u64;
+                slow_check.reset_after(Duration::from_secs(seconds).max(SLOW_CHECK_INTERVAL));
+            }
         }
     }
 }
