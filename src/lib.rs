@@ -87,10 +87,14 @@
 //! - **Upgrades and CA rotation** (`membership::upgrade`, `membership::ca_rotation`): the progress is in the
 //!   store, and the leader reloads one master at a time (`membership::restart_safety`).
 //! - **Floating addresses**: `controllers::floating` allocates them and names a few candidates on their
-//!   Nodes. The candidates elect the owner by ARP (`net::floating`), which needs no leader.
+//!   Nodes. The candidates elect the owner by ARP, or by UDP with a hook (`net::floating`), without a leader.
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
 //!   and `controllers::taint_eviction` deletes their pods. `membership::hosts` finds a dead host within
 //!   seconds, and the endpoint controllers then drop its pods.
+//! - **Half-broken hosts**: `net::upkeep` repairs the host's network. `net::fitness`, the kubelet and
+//!   `membership::store_fitness` report their checks to `model::fitness`, which traffic reads in-process.
+//! - **A host's identity**: `roles::node_address` follows a new address by a reload, and
+//!   `membership::clones` refuses a copy of a running machine.
 //!
 //! # Extensions and volumes
 //!
