@@ -57,7 +57,7 @@ use crate::stdx::net::accept;
 use crate::stdx::net::handover::HANDOVER;
 use crate::stdx::net::sockets;
 use crate::stdx::tasks::Tasks;
-use crate::store::{Keyspace, Store};
+use crate::store::{Keyspace, Room, Store};
 use crate::{runtime, snapshots};
 
 /// How long in a reload running API requests keep the store open.
@@ -152,11 +152,17 @@ impl Role for Server {
         }
 
         let read = running.store.linearizable_view(Keyspace::Internal);
+        if let Ok(Ok(_)) = tokio::time::timeout(QUORUM_CHECK_TIMEOUT, read).await {
+            return Ok(());
+        }
+
         anyhow::ensure!(
-            matches!(tokio::time::timeout(QUORUM_CHECK_TIMEOUT, read).await, Ok(Ok(_))),
-            "this master has no quorum, so a new process could not become ready: bring back the other masters, or restart this one"
+            running.store.disk_room() == Room::Everything,
+            "this master's disk is full, so a new process could not become ready: free some space"
         );
-        Ok(())
+        anyhow::bail!(
+            "this master has no quorum, so a new process could not become ready: bring back the other masters, or restart this one"
+        )
     }
 
     async fn resign(&self) {
