@@ -49,6 +49,20 @@ need_standard_library() {
     fail "Rust has no standard library for $1: install it, or set RUSTC to a compiler that has it"
 }
 
+# compile TRIPLE: sets EXECUTABLE. The triple is empty for this machine's own compiler.
+compile() {
+  local options=(--locked --profile "$PROFILE" ${1:+--target "$1"})
+  EXECUTABLE=$(cd "$ROOT" && realpath -m "$(profile_directory "$PROFILE" "$1")/clusterd")
+
+  if [ -z "${PGO_GENERATE:-}${PGO_USE:-}" ]; then
+    (cd "$ROOT" && cargo build "${options[@]}")
+    return
+  fi
+
+  # build.rs tracks this variable, so Cargo never takes the result for that of a build with other flags.
+  (cd "$ROOT" && CLUSTERD_CHECKOUT="$ROOT ${PGO_GENERATE:-$PGO_USE}" cargo build "${options[@]}")
+}
+
 # build ARCHITECTURE: sets EXECUTABLE.
 build() {
   local triple=${CPU[$1]}-unknown-linux-gnu
@@ -70,7 +84,13 @@ build() {
   # the static library there.
   [ -z "$TOOLS" ] || ln -sf "$("$TOOLS-c++" -print-file-name=libstdc++.a)" "$ROCKSDB_LIB_DIR/"
 
-  step "Building for $1"
-  (cd "$ROOT" && cargo build --locked --profile "$PROFILE" ${triple:+--target "$triple"})
-  EXECUTABLE=$(cd "$ROOT" && realpath "$(profile_directory "$PROFILE" "$triple")/clusterd")
+  if "$WANTS_PGO" && is_native "$1"; then
+    train "$triple"
+    step "Building for $1 with the profile"
+    PGO_USE=$WORK/clusterd.profdata compile "$triple"
+  else
+    ! "$WANTS_PGO" || warn "the training cannot run for $1 on this machine, so it is built without a profile"
+    step "Building for $1"
+    compile "$triple"
+  fi
 }

@@ -8,6 +8,7 @@ lint_scripts() {
   local program
   ruff check --no-cache benches scripts tests/{harness,suites} tests/suites/compose-compare/run
   check_types benches/*.py scripts/package.d/*.py tests/suites/compose-compare/run
+  MYPYPATH=tests check_types scripts/package.d/training/*.py
   check_types scripts/public-api.d/*.py
   check_types scripts/manual.d/*.py
   check_types scripts/schema.d/*.py
@@ -17,7 +18,7 @@ lint_scripts() {
 
   shellcheck --external-sources scripts/{audit,build-rocksdb,cargo,install.sh,manual,minimum-rust,package,release} \
     scripts/{public-api,public-api.d/rustdoc-json,schema,test,up,verify} scripts/{bench,lib,test,up}.d/* \
-    scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/dev-cluster{,.d/*} benches/node/boot.sh \
+    scripts/package.d/{*.sh,training/run,deb/{postinst,prerm,postrm}} scripts/dev-cluster{,.d/*} benches/node/boot.sh \
     tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
   grep -rlE '^#!.*sh$|^# shellcheck' tests/{harness,suites} | xargs shellcheck --external-sources
 
