@@ -14,13 +14,13 @@ concurrency: nightly
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: ./scripts/package --output release amd64
+      - run: ./scripts/package --pgo --output release amd64
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -12,7 +12,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -40,7 +40,8 @@ CONTAINER = {
     "env": [{"name": "QUEUE", "value": "orders"}],
     "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
 }
-POD_SPEC = {"containers": [CONTAINER], "nodeSelector": {"simulated": "true"}}
+# Simulated nodes send no heartbeat, so they are tainted before a slow machine has placed all pods.
+POD_SPEC = {"containers": [CONTAINER], "nodeSelector": {"simulated": "true"}, "tolerations": [{"operator": "Exists"}]}
 WORKER = {"app": "worker"}
 WORKERS = {"selector": {"matchLabels": WORKER}, "template": {"metadata": {"labels": WORKER}, "spec": POD_SPEC}}
 
@@ -235,7 +236,7 @@ def run_simulated_pods(cluster: Cluster) -> None:
     wait_until("the pods are placed", lambda: len(client.items(placed)) == SIMULATED_PODS)
 
     for number, pod in enumerate(client.items(placed)):
-        state = {"running": {"startedAt": datetime.now(timezone.utc).isoformat(timespec="seconds")}}
+        state = {"running": {"startedAt": datetime.now(UTC).isoformat(timespec="seconds")}}
         container = {"name": "worker", "image": "worker:1", "ready": True, "restartCount": 0, "state": state}
         address = f"10.42.{100 + number // 250}.{1 + number % 250}"
         running = {"phase": "Running", "podIP": address, "conditions": ready, "containerStatuses": [container]}
@@ -253,7 +254,7 @@ def investigate(cluster: Cluster) -> None:
         ctl(cluster, "search", search, "--histogram")
 
     client = Client(cluster)
-    now = int(datetime.now(timezone.utc).timestamp())
+    now = int(datetime.now(UTC).timestamp())
     queries = [
         "topk(5, sum by (namespace, pod) (container_memory_working_set_bytes))",
         "sum by (pod) (rate(container_cpu_usage_seconds_total[2m])) * 100",
