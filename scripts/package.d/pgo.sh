@@ -44,6 +44,6 @@ train() {
   mkdir "$raw"
   as_root env "PATH=$PATH" "CLUSTERD_BIN=$EXECUTABLE" "$PARTS/training/run" "$raw" >&2
 
-  "$PROFDATA" merge --text "$raw" | zero_corrupt_counters >"$WORK/clusterd.proftext"
+  "$PROFDATA" merge --failure-mode=warn --text "$raw" | zero_corrupt_counters >"$WORK/clusterd.proftext"
   "$PROFDATA" merge --output "$WORK/clusterd.profdata" "$WORK/clusterd.proftext"
 }
