@@ -79,6 +79,7 @@ build() {
     if is_native "$1"; then triple=''; else use_debian_cross_compiler "$1" "$triple"; fi
   fi
 
+  if "$WANTS_PGO" && is_native "$1"; then BUILD_MEMORY["dist"]=$INSTRUMENTED_MEGABYTES; fi
   prepare_build "$PROFILE" "$triple"
   # Old systems lack this compiler's libstdc++. The linker searches RocksDB's directory first, and finds only
   # the static library there.

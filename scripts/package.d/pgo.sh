@@ -5,7 +5,7 @@
 # shellcheck shell=bash
 
 # The compiler's peak for the instrumented library.
-# shellcheck disable=SC2034 # scripts/package reads it
+# shellcheck disable=SC2034 # build.sh reads it
 INSTRUMENTED_MEGABYTES=14000
 
 # Sets PROFDATA. It runs before the builds, so that a missing tool does not cost an hour.
@@ -23,13 +23,15 @@ need_training_tools() {
   need h2load:nghttp2-client
   need_engine
   as_root true
+  [ "$(id -u)" = 0 ] || warn "the training needs root after the first build, when sudo may ask for your password again"
   [ "$RUSTC_WRAPPER" -ef "$ROOT/scripts/lib.d/rustc-wrapper" ] || fail "--pgo cannot use your RUSTC_WRAPPER: unset it"
 }
 
-# A counter can come out near 2^63, beside which all other code would look cold. No real count has 13 digits.
+# With Rust 1.95, one counter comes out as a random 64-bit number, probably that of a select on an undefined value.
+# Beside it, all other code would look cold. The largest real count has 8 digits.
 zero_corrupt_counters() {
   awk '/^#/ || !NF { is_counter = /^# Counter Values/; print; next }
-    { print (is_counter && length >= 13 ? 0 : $0) }'
+    { print (is_counter && length >= 11 ? 0 : $0) }'
 }
 
 # train TRIPLE: writes $WORK/clusterd.profdata.

@@ -10,9 +10,9 @@ import socket
 import struct
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -236,7 +236,7 @@ def run_simulated_pods(cluster: Cluster) -> None:
     wait_until("the pods are placed", lambda: len(client.items(placed)) == SIMULATED_PODS)
 
     for number, pod in enumerate(client.items(placed)):
-        state = {"running": {"startedAt": datetime.now(UTC).isoformat(timespec="seconds")}}
+        state = {"running": {"startedAt": pod["metadata"]["creationTimestamp"]}}
         container = {"name": "worker", "image": "worker:1", "ready": True, "restartCount": 0, "state": state}
         address = f"10.42.{100 + number // 250}.{1 + number % 250}"
         running = {"phase": "Running", "podIP": address, "conditions": ready, "containerStatuses": [container]}
@@ -254,7 +254,7 @@ def investigate(cluster: Cluster) -> None:
         ctl(cluster, "search", search, "--histogram")
 
     client = Client(cluster)
-    now = int(datetime.now(UTC).timestamp())
+    now = int(time.time())
     queries = [
         "topk(5, sum by (namespace, pod) (container_memory_working_set_bytes))",
         "sum by (pod) (rate(container_cpu_usage_seconds_total[2m])) * 100",
