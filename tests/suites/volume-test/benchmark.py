@@ -4,9 +4,11 @@ import argparse
 import shutil
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from backups import Backup, back_up
 from databases import PLAIN_CLASS, POSTGRES, Database
@@ -17,6 +19,16 @@ from pool import HOST, as_seen_by, pool_command, storage
 
 BYTES_PER_SCALE = 15.7e6
 PLAIN_HOST = 3
+
+
+def allocated_bytes(files: Iterable[Path]) -> int:
+    total = 0
+    # Directories and files may vanish meanwhile. One missing file must not end the count.
+    with suppress(FileNotFoundError):
+        for file in files:
+            with suppress(FileNotFoundError):
+                total += file.lstat().st_blocks * 512
+    return total
 
 
 @dataclass
@@ -30,14 +42,12 @@ class Side:
     def used_bytes(self) -> int:
         """In a pool, files share blocks. Without one, the disk has other users."""
         directory = as_seen_by(self.host, storage(self.host))
-        if self.host.number == HOST:
-            return shutil.disk_usage(directory).used
+        if self.host.number != HOST:
+            return allocated_bytes(directory.glob(".copies/scratch/**/*"))
 
-        total = 0
-        with suppress(FileNotFoundError):
-            for file in directory.glob(".copies/scratch/**/*"):
-                total += file.lstat().st_blocks * 512
-        return total
+        # After a heavier load, PostgreSQL's log shrinks for many minutes, which would hide what the backup takes.
+        # The tables hardly grow, and listing them all the time would compete with the clients.
+        return shutil.disk_usage(directory).used - allocated_bytes(directory.glob("pvc-*/pg/pg_wal/*"))
 
     def wait_until_erased(self, pattern: str) -> None:
         directory = storage(self.host)
@@ -54,9 +64,14 @@ class Side:
 
     def measure_backup(self, rate: int) -> Backup:
         self.database.query("TRUNCATE ledger")
+
+        # Btrfs's count lags until its next commit. Forcing one under load would delay the clients.
+        if self.host.number == HOST:
+            self.database.cluster.do("exec", HOST, "btrfs", "filesystem", "sync", storage(self.host))
+        used = [self.used_bytes()]
+
         with under_load(self.database, rate) as load, ThreadPoolExecutor() as threads:
             started = time.monotonic()
-            used = [self.used_bytes()]
             running = threads.submit(back_up, self.database, load.acknowledged())
             while not running.done():
                 used.append(self.used_bytes())
