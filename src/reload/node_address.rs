@@ -107,7 +107,7 @@ impl NodeAddresses {
                 if let Some(change) = self.find_move(from, &now).await {
                     return Ok(change);
                 }
-                report(Some(self.fault(from)));
+                report(Some(self.fault(from, HostFitness::of_process())));
             }
             sleep(SETTLING_TIME).await;
             has_settled = true;
@@ -124,15 +124,17 @@ impl NodeAddresses {
         Some(Move { from, to }).filter(|change| change.is_replacement(&self.before, now))
     }
 
-    fn fault(&self, gone: IpAddr) -> Fault {
+    fn fault(&self, gone: IpAddr, host: &HostFitness) -> Fault {
         let flag = self.choice.fixing_flag(gone);
         let advice = match flag {
             Some(flag) => format!("put it back, or change {flag} and restart clusterd"),
             None => "the node moves once its interface has another".to_owned(),
         };
 
-        // A master among several stops being ready by itself, and a single one still serves its pods.
-        let is_cut_off = flag.is_some() && self.choice.is_agent() && gone == self.ips.primary();
+        // A single master still serves its pods. One among several loses its store with its address, but
+        // then renews its Lease through the others, so nothing else would take its pods out of Services.
+        let needs_other_hosts = self.choice.is_agent() || host.fault(Check::Store).is_some();
+        let is_cut_off = flag.is_some() && needs_other_hosts && gone == self.ips.primary();
         Fault {
             reason: if is_cut_off { FIXED_ADDRESS_GONE } else { "AddressGone" },
             message: format!("the node's address {gone} is gone from the host: {advice}"),
@@ -183,6 +185,20 @@ mod tests {
             let change = Move { from: ip(1), to: ip(to) };
             assert_eq!(change.is_replacement(&before, &now), is_replacement, "{to}");
         }
+    }
+
+    #[test]
+    fn a_master_without_its_fixed_address_is_cut_off_once_its_store_is() {
+        let ips = DualStack::single(ip(1));
+        let options = ServerOptions { node_ip: Some(ips), ..ServerOptions::defaults().unwrap() };
+        let choice = Choice::of_server(&options);
+        let master = NodeAddresses { ips, choice, before: LinksByAddress::new() };
+
+        let host = HostFitness::default();
+        assert_eq!(master.fault(ip(1), &host).reason, "AddressGone");
+
+        host.report(Check::Store, Some(Fault { reason: "NoAnswer", message: String::new() }));
+        assert_eq!(master.fault(ip(1), &host).reason, FIXED_ADDRESS_GONE);
     }
 
     #[test]
