@@ -108,13 +108,34 @@ impl Token<'_> {
 
     /// Returns the value of a string.
     pub(super) fn unquote(&self) -> Result<String> {
-        promql_parser::util::unquote_string(self.text).map_err(|_| {
+        let invalid = || {
             self.position.error(format!(
                 "invalid escape sequence or line break in {}: write a backslash as \\\\",
                 self.text
             ))
-        })
+        };
+
+        // The crate panics on these.
+        if escapes_non_ascii(self.text) {
+            return Err(invalid());
+        }
+        promql_parser::util::unquote_string(self.text).map_err(|_| invalid())
     }
+}
+
+/// Whether a quoted string has an escape sequence such as `\é`. Between backticks, nothing is escaped.
+fn escapes_non_ascii(quoted: &str) -> bool {
+    if quoted.starts_with('`') {
+        return false;
+    }
+
+    let mut bytes = quoted.bytes();
+    while let Some(byte) = bytes.next() {
+        if byte == b'\\' && bytes.next().is_some_and(|escaped| !escaped.is_ascii()) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the tokens of a query whose brackets are balanced and not nested too deeply.
@@ -346,5 +367,22 @@ impl CallSite {
 
     pub(super) fn argument(&self, index: usize) -> Position {
         self.arguments.get(index).copied().unwrap_or(self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::monitoring::promql::parse;
+
+    #[test]
+    fn only_ascii_characters_can_be_escaped() {
+        for query in [r#"up{a="\é"}"#, r"up{a='\\\é'}", r#"{"\é"}"#, r#""\é""#] {
+            let error = parse(query).err().unwrap().to_string();
+            assert!(error.contains("invalid escape sequence"), "{query}: {error}");
+        }
+
+        for query in [r#"up{a="\\é"}"#, r"up{a=`\é`}"] {
+            assert!(parse(query).is_ok(), "{query}");
+        }
     }
 }
