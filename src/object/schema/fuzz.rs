@@ -111,3 +111,13 @@ fn accepted_protobuf_is_valid_as_json_and_survives_a_round_trip() {
         true
     });
 }
+
+#[test]
+fn an_empty_packed_list_is_absent() {
+    let root = builtin().root_by_name("core.v1.Pod").unwrap();
+    // The last two bytes are `spec.securityContext.supplementalGroups`.
+    let bytes = b"k8s\x00\n\t\n\x02v1\x12\x03Pod\x12\x06\x12\x04\x72\x02\x22\x00";
+
+    let (_, pod) = decode::protobuf(bytes, &|_| Some(root)).unwrap();
+    assert_eq!(pod["spec"]["securityContext"], json!({}));
+}

@@ -164,9 +164,15 @@ impl ProtobufDecoder<'_> {
         let name = field.name.as_ref();
         match &field.ty {
             Type::List(list) => {
+                let packed = matches!(list.item, Type::Bool | Type::Int32 | Type::Int64);
+
+                // In protobuf, a list without items is the same as no list.
+                if packed && matches!(payload, FieldPayload::Bytes([])) {
+                    return Ok(());
+                }
+
                 let slot = map.entry(name).or_insert_with(|| Value::Array(Vec::new()));
                 let Value::Array(items) = slot else { return Ok(()) };
-                let packed = matches!(list.item, Type::Bool | Type::Int32 | Type::Int64);
                 match payload {
                     FieldPayload::Bytes(bytes) if packed => {
                         let mut rest = FieldReader(bytes);
