@@ -150,6 +150,24 @@ class Observer:
         for name in names:
             require_recovered(name, self.loads[name], began)
 
+    def require_served_after_repair(self, fault: Fault, names: list[str], repaired: float) -> None:
+        if fault.has_disruptive_repair:
+            self.require_served_again(names, repaired)
+        elif fault.is_split:
+            self.require_only_conflicts_failed(names, repaired)
+        else:
+            self.require_no_failure(names, repaired)
+
+    def require_only_conflicts_failed(self, names: list[str], since: float) -> None:
+        """When two owners meet, the connections that reach the one that gives way are lost."""
+        for name in names:
+            load = self.loads[name]
+            summary = load.summary(since)
+
+            failed = [sample.sent for sample in load.samples if sample.error and sample.ended >= since]
+            is_explained = all(self.owners.had_conflict(self.addresses[name], sent) for sent in failed)
+            require(summary.requests and is_explained, f"{name}: {summary}")
+
     def store_reads(self) -> Load:
         """Unlike /livez, these requests fail on a master whose store does not answer."""
         request = api_request(API_ADDRESS, "/api/v1/namespaces/default")
@@ -305,10 +323,9 @@ def run_round(observer: Observer, fault: Fault, host: Host) -> list[str]:
         site.cluster.do(*command)
     site.wait_until_complete()
 
-    require_served = observer.require_served_again if fault.has_disruptive_repair else observer.require_no_failure
     checks: list[Callable[[], object]] = [
         lambda: observer.check_state(list(observer.addresses), NO_FAULT),
-        lambda: require_served([name for name in names if name != "api"], repaired),
+        lambda: observer.require_served_after_repair(fault, [name for name in names if name != "api"], repaired),
         lambda: observer.require_no_conflict(began),
         lambda: check_history(observer, fault, resource_version),
         lambda: site.require_containers(containers),

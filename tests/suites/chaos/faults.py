@@ -35,6 +35,8 @@ class Fault:
     cause: str = ""
     # Whether the repair is a fault of the same kind.
     has_disruptive_repair: bool = False
+    # Whether the host does not notice that it is cut off, and still has its addresses at the repair.
+    is_split: bool = False
     has_quorum: bool = True
     # Whether every request must succeed, also at the moment of the fault.
     is_seamless: bool = False
@@ -71,7 +73,7 @@ def reboot(host: int) -> Fault:
 
 
 def link_cut(host: int, *kind: str) -> Fault:
-    return Fault([("cut", host, *kind)], [("heal", host)], dead=frozenset({host}))
+    return Fault([("cut", host, *kind)], [("heal", host)], dead=frozenset({host}), is_split="--silent" in kind)
 
 
 def pause(host: int) -> Fault:

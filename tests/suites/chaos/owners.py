@@ -96,6 +96,10 @@ class Owners(NamespaceThread):
             longest = max(longest, poll.time - began + INTERVAL_SECONDS)
         return longest
 
+    def had_conflict(self, address: str, at: float) -> bool:
+        """Whether several hosts replied to a poll next to that time."""
+        return any(len(poll.owners[address]) > 1 for poll in self.polls if abs(poll.time - at) <= INTERVAL_SECONDS)
+
     def seconds_without_owner(self, address: str, since: float) -> float:
         pairs = itertools.pairwise(poll for poll in self.polls if poll.time >= since)
         return sum(later.time - poll.time for poll, later in pairs if not poll.owners[address])
