@@ -173,6 +173,7 @@ impl ProtobufDecoder<'_> {
 
                 let slot = map.entry(name).or_insert_with(|| Value::Array(Vec::new()));
                 let Value::Array(items) = slot else { return Ok(()) };
+
                 match payload {
                     FieldPayload::Bytes(bytes) if packed => {
                         let mut rest = FieldReader(bytes);
@@ -194,6 +195,7 @@ impl ProtobufDecoder<'_> {
             Type::Map(definition) => {
                 let slot = map.entry(name).or_insert_with(|| Value::Object(Map::new()));
                 let Value::Object(entries) = slot else { return Ok(()) };
+
                 self.weight.borrow_mut().add_entry(entries.len())?;
                 let (key, value) = self.decode_map_entry(definition, depth, payload.bytes()?)?;
                 entries.insert(key, value);
