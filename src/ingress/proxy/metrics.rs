@@ -1,9 +1,9 @@
-//! Request counters per route. A route gets them with its first request.
+//! Request counters per route. A route gets them with its first request, and keeps them through edits.
 //!
 //! Routes of an Ingress are also reported under ingress-nginx's names, for its dashboards and alerts.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::counters::{CLASSES, Counters, RouteMetrics, STATUS_CODES, class_index};
 use super::failure::Failure;
-use crate::ingress::table::{Action, Route};
+use crate::ingress::table::{Action, Route, Router, Source};
 use crate::interfaces::service::Namespaces;
 use crate::model::request_path::{FailingRule, RouteId, rule_name};
 use crate::stdx::budget::{Pool, Resource, Tenant};
@@ -48,6 +48,10 @@ impl RouteLabels {
         }
     }
 
+    fn source(&self) -> Source {
+        Source::new(self.kind, &self.namespace, &self.name)
+    }
+
     fn new(route: &Route) -> Self {
         let source = &route.source;
         let path = route.path.as_str();
@@ -61,23 +65,24 @@ impl RouteLabels {
     }
 }
 
+type CountersByLabels = HashMap<RouteLabels, Arc<Counters>>;
+
 pub(super) struct Metrics {
+    router: Arc<Router>,
     /// By their labels, so that the route of an edited object continues its predecessor's counters.
-    counters: Mutex<HashMap<RouteLabels, Arc<Counters>>>,
+    counters: Mutex<CountersByLabels>,
     /// For requests that match no route.
     unmatched: OnceLock<RouteMetrics>,
     series: Pool,
 }
 
-impl Default for Metrics {
-    fn default() -> Self {
+impl Metrics {
+    pub(super) fn new(router: Arc<Router>) -> Self {
         let resource = Resource::Count("routes with metrics");
         let series = Pool::new(resource, TOTAL_ROUTES_MAX, NAMESPACE_ROUTES_MAX);
-        Self { counters: Mutex::default(), unmatched: OnceLock::new(), series }
+        Self { router, counters: Mutex::default(), unmatched: OnceLock::new(), series }
     }
-}
 
-impl Metrics {
     pub(super) fn of_route<'a>(&'a self, route: Option<&'a Route>) -> &'a RouteMetrics {
         route.map_or(&self.unmatched, |route| &route.metrics).get_or_init(|| self.register(route))
     }
@@ -86,7 +91,7 @@ impl Metrics {
         let mut all = self.counters.lock();
         // Without scrapes, this is what removes the counters of deleted routes.
         if all.len() == all.capacity() {
-            all.retain(|_, counters| Arc::strong_count(counters) > 1);
+            self.remove_deleted(&mut all);
             let in_use = all.len();
             all.reserve(in_use);
         }
@@ -111,6 +116,20 @@ impl Metrics {
         RouteMetrics(counters.clone())
     }
 
+    /// Removes and returns the counters of deleted routes. An edited route holds no reference to its
+    /// counters until its next request, so only the router can tell the two apart.
+    fn remove_deleted(&self, all: &mut CountersByLabels) -> Vec<(RouteLabels, Arc<Counters>)> {
+        let unreferenced = all.iter().filter(|(_, counters)| Arc::strong_count(counters) == 1);
+        let mut deleted: HashSet<_> = unreferenced.map(|(labels, _)| labels.clone()).collect();
+
+        let sources: BTreeSet<_> = deleted.iter().map(RouteLabels::source).collect();
+        for route in sources.iter().flat_map(|source| self.router.routes_of(source)) {
+            deleted.remove(&RouteLabels::new(&route));
+        }
+
+        deleted.iter().filter_map(|labels| all.remove_entry(labels)).collect()
+    }
+
     pub(super) fn failing_rules(&self, namespaces: &Namespaces) -> Vec<FailingRule> {
         self.rules(namespaces, failing_rule)
     }
@@ -133,12 +152,11 @@ impl Metrics {
 
     /// Appends all counters. Those of deleted routes are written for the last time.
     pub(super) fn write(&self, out: &mut String) {
-        let mut routes: Vec<(RouteLabels, Arc<Counters>)> = Vec::new();
-        self.counters.lock().retain(|labels, counters| {
-            let is_in_use = Arc::strong_count(counters) > 1;
-            routes.push((labels.clone(), counters.clone()));
-            is_in_use
-        });
+        let mut all = self.counters.lock();
+        let mut routes = self.remove_deleted(&mut all);
+        routes.extend(all.iter().map(|(labels, counters)| (labels.clone(), counters.clone())));
+        drop(all);
+
         if routes.is_empty() {
             return;
         }

@@ -130,12 +130,12 @@ impl Proxy {
         let tasks = &data_plane.tasks;
         let connections = listeners::ConnectionLimit::new();
         let state = Arc::new(ProxyState {
-            router,
+            router: router.clone(),
             filters: FilterState::new(cluster_domain, guard.clone()),
             tls: tls::ServerConfigs::default(),
             pool: backend::Pool::new(guard.clone()),
             guard,
-            metrics: Metrics::default(),
+            metrics: Metrics::new(router),
             access_log: options
                 .ingress_access_log
                 .clone()

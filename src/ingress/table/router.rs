@@ -12,7 +12,7 @@ use super::backlog::TableChange;
 use super::budget::Ledger;
 use super::names::{Listener, Source};
 use super::references::References;
-use super::route::RouteSet;
+use super::route::{Route, RouteSet};
 use super::{InsertedSet, RouteTable};
 
 /// The maximum number of objects that [`Router::listener_sources`] returns.
@@ -171,6 +171,10 @@ impl Router {
     /// Returns the objects that have routes in the table.
     pub(crate) fn sources(&self) -> Vec<Source> {
         self.state.lock().route_sets.keys().cloned().collect()
+    }
+
+    pub(crate) fn routes_of(&self, source: &Source) -> Vec<Arc<Route>> {
+        self.state.lock().route_sets.get(source).map(|set| set.routes.to_vec()).unwrap_or_default()
     }
 
     /// Returns the first few objects that need a port.

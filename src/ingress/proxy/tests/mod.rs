@@ -5,6 +5,7 @@ mod http1;
 mod http2;
 mod inspection;
 mod listeners;
+mod metrics;
 mod reentry;
 mod silence;
 mod streams;
