@@ -36,7 +36,7 @@ class Cost:
 
 
 def run_job(executable: str, job: object) -> bytes:
-    request = json.dumps(job).encode()
+    request = json.dumps({"job": job, "reserve": {"bytes": 0, "inodes": 0}}).encode()
     with subprocess.Popen([executable, "volume-worker"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         assert worker.stdin and worker.stdout
         worker.stdin.write(HEADER.pack(REQUEST, len(request)) + request)
@@ -125,12 +125,11 @@ class Round:
 
     def worker_backup(self) -> None:
         with tempfile.TemporaryDirectory(dir=self.directory) as scratch:
-            job = {
-                "repository": self.repository,
+            volume = {
                 "source": {"directory": str(self.volume), "scratch": scratch, "cgroups": []},
                 "origin": {"namespace": "bench", "claim": "data", "handle": "data"},
-                "is_manual": True,
             }
+            job = {"repository": self.repository, "volumes": [volume], "is_manual": True, "previous": []}
             run_job(self.executable, {"backup": job})
 
     def compare(self, number: int) -> dict[str, Cost]:
