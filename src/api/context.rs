@@ -3,13 +3,30 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use serde_json::json;
 use tracing::Span;
 
 use super::body::Body;
 use super::query::Query;
 use super::router::Route;
 use crate::client::User;
-use crate::object::Gvr;
+use crate::object::{Gvr, Map, Value};
+
+/// Converts a user to a `UserInfo`.
+pub(crate) fn user_info(user: &User) -> Value {
+    let mut info = Map::new();
+    info.insert("username".to_owned(), json!(user.name));
+    if !user.uid.is_empty() {
+        info.insert("uid".to_owned(), json!(user.uid));
+    }
+    if !user.groups.is_empty() {
+        info.insert("groups".to_owned(), json!(user.groups));
+    }
+    if !user.extra.is_empty() {
+        info.insert("extra".to_owned(), json!(user.extra));
+    }
+    Value::Object(info)
+}
 
 /// The user and the action of a request (upstream's `authorizer.Attributes`).
 #[derive(Clone, Debug)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::authn::token_extension;
 use super::state::{API_SERVER_JOB, Api, Metrics};
 use super::storage;
 use crate::object::version::{MINOR, git_version};
@@ -30,6 +31,7 @@ fn write_api_server_metrics(api: &Api, out: &mut String) {
         log.write_metrics(out);
     }
     api.flow_control.write_metrics(out);
+    token_extension::write_metrics(out);
 
     let (reads, writes) = api.flow_control.running_requests();
     ScrapeTimeFamily::new("apiserver_current_inflight_requests", "Number of running requests.")

@@ -19,26 +19,28 @@ pub trait Clock: Send + Sync + 'static {
 /// A reference-counted [`Clock`].
 pub type SharedClock = Arc<dyn Clock>;
 
-/// How often [`sleep_until_clock_is_set`] looks at the wall clock.
+/// How often [`wait_until_clock_is_set`] looks at the wall clock.
 const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A smaller step of the wall clock does not count as setting it.
 const JUMP_MIN: Duration = Duration::from_secs(60);
 
 /// Sleeps for `longest`, but ends early if the wall clock is set meanwhile, in either direction.
 pub(crate) async fn sleep_until_clock_is_set(clock: &dyn Clock, longest: Duration) {
+    tokio::time::timeout(longest, wait_until_clock_is_set(clock)).await.ok();
+}
+
+/// Returns after the wall clock has been set, in either direction.
+pub(crate) async fn wait_until_clock_is_set(clock: &dyn Clock) {
     let wall_start = clock.now();
     let monotonic_start = clock.monotonic();
 
-    let is_set = async {
-        loop {
-            tokio::time::sleep(JUMP_CHECK_INTERVAL).await;
-            let expected = wall_start + clock.monotonic().saturating_sub(monotonic_start);
-            if clock.now().duration_since(expected).unsigned_abs() >= JUMP_MIN {
-                return;
-            }
+    loop {
+        tokio::time::sleep(JUMP_CHECK_INTERVAL).await;
+        let expected = wall_start + clock.monotonic().saturating_sub(monotonic_start);
+        if clock.now().duration_since(expected).unsigned_abs() >= JUMP_MIN {
+            return;
         }
-    };
-    tokio::time::timeout(longest, is_set).await.ok();
+    }
 }
 
 /// The operating system's clock.

@@ -23,8 +23,8 @@ const LAYERS: &[&[&str]] = &[
     &["network_settings"],
     &["allocate"],
     &["quota"],
-    &["authn"],
     &["audit"],
+    &["authn"],
     &["flow_control"],
     // The shared state and the types that it holds.
     &[

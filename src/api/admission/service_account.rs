@@ -9,6 +9,7 @@ use futures::StreamExt;
 use serde_json::json;
 
 use super::{Operation, Plugin, Request, append_at_path, list_at_path};
+use crate::api::authn::token_extension::DEFAULT_POD_TOKEN_SECONDS;
 use crate::api::authz::node::{ReferenceKind, references};
 use crate::api::objects::{Change, SharedObjects};
 use crate::object::status::Result;
@@ -19,8 +20,6 @@ use crate::stdx::ids;
 const DEFAULT: &str = "default";
 const VOLUME_PREFIX: &str = "kube-api-access-";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Lifetime of the mounted token. Upstream uses this exact value to recognize injected tokens.
-const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 /// How long to wait for the default service account of a new namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(2);
 
@@ -226,7 +225,7 @@ fn mount_token(pod: &mut Value) {
     if mounted && !has_volume {
         // One literal, because `json!` copies the values that it is given.
         let volume = json!({"name": volume, "projected": {"defaultMode": 0o644, "sources": [
-            {"serviceAccountToken": {"path": "token", "expirationSeconds": TOKEN_EXPIRATION_SECONDS}},
+            {"serviceAccountToken": {"path": "token", "expirationSeconds": DEFAULT_POD_TOKEN_SECONDS}},
             {"configMap": {"name": "kube-root-ca.crt",
                 "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
             {"downwardAPI": {"items": [{"path": "namespace",

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::policy::{Level, Stage};
 use super::redact;
-use crate::api::authn::review::user_info;
+use crate::api::context::user_info;
 use crate::api::negotiate::Format;
 use crate::api::router::Route;
 use crate::client::User;

@@ -14,6 +14,7 @@ pub(crate) mod oidc;
 pub mod review;
 mod secret_token;
 pub mod service_account;
+pub(crate) mod token_extension;
 pub(crate) mod token_use;
 pub mod x509;
 

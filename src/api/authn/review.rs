@@ -5,22 +5,11 @@ use serde_json::json;
 use super::{Accepted, Authentication, AuthnError};
 use crate::client::User;
 use crate::object::status::Result;
-use crate::object::{Map, Status, Value, meta, time};
+use crate::object::{Status, Value, meta, time};
 
 /// Converts a user to a `UserInfo`.
 pub fn user_info(user: &User) -> Value {
-    let mut info = Map::new();
-    info.insert("username".to_owned(), json!(user.name));
-    if !user.uid.is_empty() {
-        info.insert("uid".to_owned(), json!(user.uid));
-    }
-    if !user.groups.is_empty() {
-        info.insert("groups".to_owned(), json!(user.groups));
-    }
-    if !user.extra.is_empty() {
-        info.insert("extra".to_owned(), json!(user.extra));
-    }
-    Value::Object(info)
+    crate::api::context::user_info(user)
 }
 
 /// Handles the creation of a TokenReview of a service account or bootstrap token.

@@ -2,14 +2,18 @@
 //!
 //! The service account and any bound pod, Secret or node are looked up on every request, so deleting one
 //! revokes the token immediately. Only the signature check is cached, because its result cannot change.
+//!
+//! The token that every pod mounts by default is valid for a year: see [`super::token_extension`].
 
 use std::sync::OnceLock;
 
 use serde_json::json;
 
 use super::jwt::{Bindings, Claims, Reference, Signer, VerifiedTokens, VerifyError};
+use super::token_extension::{self, IssuedClaims};
 use super::token_use::TokenUse;
 use super::{Accepted, AuthnError, TokenAuthenticator, secret_token};
+use crate::api::audit;
 use crate::api::objects::SharedObjects;
 use crate::certificates::Pki;
 use crate::client::User;
@@ -27,6 +31,9 @@ pub(crate) const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 /// The maximum `expirationSeconds`.
 const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
+
+/// The audit annotation with the ID of the token that a TokenRequest has issued.
+const ISSUED_CREDENTIAL_ID: &str = "authentication.kubernetes.io/issued-credential-id";
 
 /// The prefix of a service account's user name.
 pub const USER_PREFIX: &str = "system:serviceaccount:";
@@ -77,7 +84,7 @@ pub struct ServiceAccounts {
     issuer: String,
     objects: SharedObjects,
     clock: SharedClock,
-    verified: VerifiedTokens<Claims>,
+    verified: VerifiedTokens<IssuedClaims>,
     verified_secret_tokens: VerifiedTokens<SecretTokenClaims>,
     token_use: OnceLock<TokenUse>,
 }
@@ -188,7 +195,8 @@ impl ServiceAccounts {
             nbf: now.as_second(),
             sub: format!("{USER_PREFIX}{namespace}:{name}"),
         };
-        let token = self.signer.sign_payload(&claims).map_err(Status::internal)?;
+        let end = jiff::Timestamp::from_second(claims.exp).map_err(Status::internal)?;
+        let token = self.sign(claims)?;
 
         for (field, text) in [("name", name), ("namespace", namespace), ("uid", uid)] {
             meta::set(&mut body, &["metadata", field], text);
@@ -197,11 +205,19 @@ impl ServiceAccounts {
         meta::set(&mut body, &["spec", "audiences"], audiences);
         meta::set(&mut body, &["spec", "expirationSeconds"], lifetime);
 
-        let end = jiff::Timestamp::from_second(claims.exp).map_err(Status::internal)?;
+        // The status has the requested lifetime even if the token's is longer, so that nodes renew it.
         body["status"] = json!({"token": token, "expirationTimestamp": time::seconds(end)});
         body["apiVersion"] = json!("authentication.k8s.io/v1");
         body["kind"] = json!("TokenRequest");
         Ok(body)
+    }
+
+    /// Signs a new token, which gets a longer lifetime if it is the default token of a pod.
+    fn sign(&self, requested: Claims) -> Result<String> {
+        audit::annotate(ISSUED_CREDENTIAL_ID, || format!("JTI={}", requested.jti));
+
+        let payload = token_extension::payload(requested);
+        self.signer.sign_payload(&payload).map_err(Status::internal)
     }
 
     fn check_token_request_names(&self, namespace: &str, name: &str, body: &Value) -> Result<()> {
@@ -327,7 +343,8 @@ impl ServiceAccounts {
         token: &str,
         audiences: &[String],
     ) -> std::result::Result<Accepted, TokenError> {
-        let claims = self.verified.verify(&self.signer, token)?;
+        let issued = self.verified.verify(&self.signer, token)?;
+        let claims = &issued.claims;
         let audiences = self.shared_audiences(&claims.aud, audiences)?;
 
         let now = self.clock.now().as_second();
@@ -342,7 +359,8 @@ impl ServiceAccounts {
         }
 
         self.check_bound_objects_exist(&claims.kubernetes)?;
-        Ok(Accepted { user: user_from_claims(&claims), audiences })
+        issued.report_if_stale(now);
+        Ok(Accepted { user: user_from_claims(claims), audiences })
     }
 
     /// Checks that every object that the token is bound to still exists.
@@ -471,7 +489,7 @@ mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
     use crate::certificates::tests::temporary_pki;
-    use crate::stdx::clock::ManualClock;
+    use crate::stdx::clock::{Clock, ManualClock};
     use base64::Engine;
     use std::sync::Arc;
     use std::time::Duration;
@@ -564,6 +582,57 @@ mod tests {
         let fresh = issue_test_token(&setup, json!({}));
         setup.objects.remove("serviceaccounts", "", "ns", "sa");
         assert_eq!(rejection_message(&setup, &fresh), "serviceaccounts \"sa\" not found");
+    }
+
+    fn decoded_payload(token: &str) -> Value {
+        let payload = token.split('.').nth(1).unwrap();
+        let json = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(payload).unwrap();
+        serde_json::from_slice(&json).unwrap()
+    }
+
+    #[test]
+    fn the_default_token_of_a_pod_works_for_a_year_or_until_the_pod_is_deleted() {
+        let setup = token_fixture();
+        let issued_at = setup.clock.now();
+        let spec = json!({"expirationSeconds": 3607,
+            "boundObjectRef": {"kind": "Pod", "name": "pod"}});
+        let response = setup.accounts.request_token("ns", "sa", json!({"spec": spec})).unwrap();
+        let token = response["status"]["token"].as_str().unwrap();
+
+        let renewal = issued_at + Duration::from_secs(3607);
+        assert_eq!(response["status"]["expirationTimestamp"], time::seconds(renewal));
+        assert_eq!(decoded_payload(token)["kubernetes.io"]["warnafter"], renewal.as_second());
+
+        setup.clock.advance(Duration::from_secs(365 * 86_400));
+        assert!(setup.accounts.authenticate_token(token, &[]).unwrap().is_some());
+
+        let fresh = issue_test_token(&setup, spec);
+        setup.clock.advance(Duration::from_secs(61));
+        assert_eq!(rejection_message(&setup, token), "service account token has expired");
+
+        setup.objects.remove("pods", "", "ns", "pod");
+        assert_eq!(rejection_message(&setup, &fresh), "service account token has been invalidated");
+    }
+
+    #[test]
+    fn other_tokens_have_the_requested_lifetime() {
+        let setup = token_fixture();
+        let pod = json!({"kind": "Pod", "name": "pod"});
+        let issuer = setup.accounts.issuer();
+
+        for spec in [
+            json!({"expirationSeconds": 3600, "boundObjectRef": pod}),
+            json!({"expirationSeconds": 3607}),
+            json!({"expirationSeconds": 3607, "boundObjectRef": {"kind": "Node", "name": "n1"}}),
+            json!({"expirationSeconds": 3607, "boundObjectRef": pod, "audiences": ["vault"]}),
+            json!({"expirationSeconds": 3607, "boundObjectRef": pod, "audiences": [issuer, "vault"]}),
+        ] {
+            let payload = decoded_payload(&issue_test_token(&setup, spec.clone()));
+            let lifetime = payload["exp"].as_i64().unwrap() - payload["iat"].as_i64().unwrap();
+
+            assert_eq!(spec["expirationSeconds"], lifetime, "{spec}");
+            assert_eq!(payload["kubernetes.io"].get("warnafter"), None, "{spec}");
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub struct FlakyClient {
     server: SharedClient,
     offline: AtomicBool,
     failed_lists: AtomicUsize,
+    issued_tokens: AtomicUsize,
 }
 
 impl FlakyClient {
@@ -25,6 +26,7 @@ impl FlakyClient {
             server,
             offline: AtomicBool::new(false),
             failed_lists: AtomicUsize::new(0),
+            issued_tokens: AtomicUsize::new(0),
         })
     }
 
@@ -36,6 +38,12 @@ impl FlakyClient {
     /// Returns the number of list requests that failed while offline.
     pub fn refused_lists(&self) -> usize {
         self.failed_lists.load(Ordering::SeqCst)
+    }
+
+    /// Returns the number of service account tokens that were requested while online.
+    #[cfg(test)]
+    pub(crate) fn issued_tokens(&self) -> usize {
+        self.issued_tokens.load(Ordering::SeqCst)
     }
 
     fn client_if_online(&self) -> Result<&SharedClient> {
@@ -70,7 +78,10 @@ impl Client for FlakyClient {
         let server = self.client_if_online()?;
         if target.subresource == "token" {
             // The fake server does not issue tokens.
-            return Ok(serde_json::json!({"status": {"token": "fake-token"}}));
+            self.issued_tokens.fetch_add(1, Ordering::SeqCst);
+            let status = serde_json::json!({"token": "fake-token",
+                "expirationTimestamp": "2999-01-01T00:00:00Z"});
+            return Ok(serde_json::json!({"status": status}));
         }
         server.create(target, body, options).await
     }

@@ -42,7 +42,7 @@ use crate::model::container_logs::ContainerLogs;
 use crate::model::fitness::HostFitness;
 use crate::reconcile::{Informer, Informers, Recorder};
 use crate::runtime::stats::sockets::SocketService;
-use crate::stdx::clock::SharedClock;
+use crate::stdx::clock::{SharedClock, wait_until_clock_is_set};
 use crate::stdx::net::ip::DualStack;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::{Policy, RESTART, Tasks};
@@ -113,6 +113,22 @@ fn notify_worker(workers: Workers) -> OnChange {
             mailbox.send(Event::Sources);
         }
     })
+}
+
+/// Makes every worker rewrite its pod's volumes whenever the wall clock has been set. The tokens in them may
+/// then have expired or not be valid yet, and their timers would renew them too late.
+async fn refresh_volumes_after_clock_steps(
+    clock: SharedClock,
+    workers: Workers,
+) -> anyhow::Result<()> {
+    loop {
+        wait_until_clock_is_set(&*clock).await;
+        tracing::info!("the clock has been set; renewing the pods' service account tokens");
+
+        for mailbox in workers.lock().values() {
+            mailbox.send(Event::Sources);
+        }
+    }
 }
 
 impl Node {
@@ -255,6 +271,12 @@ impl Node {
         let watcher_health = health.clone();
         kubelet.tasks.spawn_loop("engine check", RESTART, move || {
             engine_check::run(checked.clone(), watcher_health.clone())
+        });
+
+        let clock = kubelet.clock.clone();
+        let workers = self.workers.clone();
+        kubelet.tasks.spawn_loop("token renewal after clock steps", RESTART, move || {
+            refresh_volumes_after_clock_steps(clock.clone(), workers.clone())
         });
 
         super::devices::start(&kubelet);

@@ -33,6 +33,7 @@ use crate::stdx::tasks::Tasks;
 
 mod mock_driver;
 mod node_features;
+mod token_renewal;
 mod volumes;
 
 /// The kubelet's dependencies, as in-memory fakes.

@@ -23,7 +23,8 @@ pub enum Event {
     Relisted,
     /// A lifecycle event of one of the pod's containers.
     Engine(EngineEvent),
-    /// A ConfigMap, Secret, certificate or trust bundle that the pod refers to has changed.
+    /// A ConfigMap, Secret, certificate or trust bundle that the pod refers to has changed, or the clock has
+    /// been set.
     Sources,
     /// A probe's result has changed.
     Probe {

@@ -497,12 +497,13 @@ async fn get_service_account_token(
     let pod = &model.pod;
     let audiences: Vec<&str> =
         source.audience.as_deref().filter(|text| !text.is_empty()).into_iter().collect();
+    let requested_seconds = source.expiration_seconds.unwrap_or(3600);
     let body = json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenRequest",
         "spec": {
             "audiences": audiences,
-            "expirationSeconds": source.expiration_seconds.unwrap_or(3600),
+            "expirationSeconds": requested_seconds,
             "boundObjectRef": {
                 "apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid(),
             },
@@ -519,6 +520,10 @@ async fn get_service_account_token(
     let expires = time::parse(meta::text(&response, &["status", "expirationTimestamp"]));
     let lifetime =
         expires.map_or(RETRY, |expires| expires.duration_since(now).try_into().unwrap_or(RETRY));
+
+    // If this host's clock is behind the master's, the token seems to last longer than it does.
+    let lifetime = lifetime.min(Duration::from_secs(requested_seconds.unsigned_abs()));
+
     // As upstream, renew a service account token at 80% of its lifetime, and at least daily.
     let due = lifetime.mul_f64(0.8).min(Duration::from_secs(24 * 3600)).max(RETRY);
     Ok(IssuedToken { token, renew: now + due })
