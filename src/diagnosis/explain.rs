@@ -56,7 +56,7 @@ pub(super) fn workload(inventory: &Inventory, item: &Item) -> Explanation {
     let first = if let Some(cause) = cause.filter(|it| it.pods.is_empty()) {
         Step::new(item.kind.name, Outcome::Failed, &cause.summary)
     } else {
-        Step::new(item.kind.name, Outcome::Passed, settings::workload(item))
+        Step::new(item.kind.name, Outcome::Passed, settings::workload(inventory, item))
     };
 
     let mut steps = vec![first.about(item.subject())];

@@ -18,6 +18,8 @@ use crate::interfaces::service::{
 use crate::interfaces::session::Credential;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
+use crate::object::time_zone;
+use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::stdx::budget::MIB;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
@@ -109,7 +111,18 @@ impl Inquiry {
                 }
             }
         }
+
+        if !inventory.all(Kind::CRON_JOB).is_empty() {
+            inventory.cron_job_zone = self.cron_job_zone().await?;
+        }
         Ok(Arc::new(inventory))
+    }
+
+    /// Reads the cluster's time zone. Every caller may know it, since it decides when their CronJobs run.
+    async fn cron_job_zone(&self) -> Result<Option<String>> {
+        let target = Target::object(&Kind::NAMESPACE.gvr(), "", SYSTEM_NAMESPACE);
+        let namespace = self.context.client.get(&target).await?;
+        Ok(namespace["metadata"]["annotations"][time_zone::ANNOTATION].as_str().map(str::to_owned))
     }
 
     fn scope(&self, kind: Kind, namespace: &str) -> Namespaces {

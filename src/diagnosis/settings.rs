@@ -11,19 +11,20 @@ use super::placement;
 use super::workloads::Replicas;
 use crate::model::finding::{Outcome, Step};
 use crate::object::Value;
+use crate::object::time_zone::UTC;
 
 const MOUNTS_MAX: usize = 50;
 const CONFIGURATION_VOLUMES: &[&str] = &["configMap", "secret"];
 const TEMPORARY_VOLUMES: &[&str] = &["emptyDir", "ephemeral"];
 const LASTING_VOLUMES: &[&str] = &["persistentVolumeClaim", "hostPath", "nfs", "iscsi", "csi"];
 
-pub(super) fn workload(item: &Item) -> String {
+pub(super) fn workload(inventory: &Inventory, item: &Item) -> String {
     let spec = &item.value()["spec"];
     match item.kind {
         Kind::CRON_JOB => format!(
             "Its schedule is \"{}\" in {}, with concurrencyPolicy {}. Last run: {}.",
             text(spec, "/schedule"),
-            spec["timeZone"].as_str().unwrap_or("UTC"),
+            spec["timeZone"].as_str().or(inventory.cron_job_zone.as_deref()).unwrap_or(UTC),
             text(spec, "/concurrencyPolicy"),
             item.value()["status"]["lastScheduleTime"].as_str().unwrap_or("none"),
         ),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -20,7 +21,7 @@ use crate::interfaces::fan_out::{NodeService, NodeServices};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};
 use crate::object::status::{Result, Status};
-use crate::object::time;
+use crate::object::{time, time_zone};
 use crate::stdx::tasks::background_job::{JobKind, Registry};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::Store;
@@ -51,6 +52,9 @@ impl NodeService for HostRisks {
         observations.extend(failing_job(JobKind::SNAPSHOT, Risk::SnapshotFailing));
         observations.extend(failing_job(JobKind::VOLUME_VERIFICATION, Risk::VolumeBackupFailing));
         observations.extend(outdated_snapshot());
+        if self.store.is_some() {
+            observations.extend(local_time_zone());
+        }
 
         let (machine, docker) = tokio::join!(
             timeout(PATIENCE, self.examine_machine()),
@@ -103,4 +107,15 @@ fn outdated_snapshot() -> Option<Observation> {
 
     let is_outdated = Timestamp::now().duration_since(taken) > SNAPSHOT_AGE_MAX;
     is_outdated.then(|| Risk::SnapshotFailing.seen(detail))
+}
+
+/// Reports a master's time zone. The diagnosis drops the risk unless CronJobs run in UTC by default.
+fn local_time_zone() -> Option<Observation> {
+    let zone = TimeZone::system();
+    if time_zone::is_like_utc(&zone, Timestamp::now()) {
+        return None;
+    }
+
+    let name = time_zone::portable_name(&zone).unwrap_or("not UTC, and has no name");
+    Some(Risk::CronJobsInUtc.seen(format!("the host's time zone is {name}")))
 }

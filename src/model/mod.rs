@@ -17,6 +17,7 @@
 pub(crate) mod alerting;
 pub(crate) mod attachment;
 pub(crate) mod cluster_identity;
+pub(crate) mod cluster_time_zone;
 pub(crate) mod container_logs;
 pub(crate) mod device_claims;
 pub(crate) mod finding;

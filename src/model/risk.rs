@@ -48,6 +48,7 @@ pub(crate) enum Risk {
     OnlyAdministrator,
     NoAuditLog,
     NoExport,
+    CronJobsInUtc,
     /// Reported by a host with a later release.
     #[serde(other)]
     #[value(skip)]

@@ -57,6 +57,7 @@ pub mod status;
 pub(crate) mod storage_class;
 pub(crate) mod structural;
 pub mod time;
+pub(crate) mod time_zone;
 pub(crate) mod version;
 pub(crate) mod volume_usage;
 pub(crate) mod well_known;

@@ -76,7 +76,7 @@ impl Schedule {
         let mut zone = None;
         if let Some(rest) = text.strip_prefix("TZ=").or(text.strip_prefix("CRON_TZ=")) {
             let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let found = TimeZone::get(name);
+            let found = super::time_zone::lookup(name);
             zone = Some(found.map_err(|error| format!("provided bad location {name}: {error}"))?);
             expression = rest.trim();
         }
@@ -117,6 +117,17 @@ impl Schedule {
             }
         }
         Ok(Self { times: ScheduleKind::Fields(parsed), zone })
+    }
+
+    /// Returns whether the cluster's time zone decides on which days or at which hours the schedule runs.
+    /// For example, it does for `0 3 * * *`, but not for `*/5 * * * *`.
+    pub(crate) fn depends_on_time_zone(&self) -> bool {
+        let ScheduleKind::Fields([_, hour, day, month, weekday]) = &self.times else {
+            return false;
+        };
+
+        let values = [hour, day, month, weekday].map(|field| field.bits.count_ones());
+        self.zone.is_none() && values != [24, 31, 12, 7]
     }
 
     /// Returns the first scheduled time after `after`. Uses `zone` unless the expression has its own.

@@ -14,6 +14,7 @@ mod table;
 use std::collections::HashMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use jiff::tz::TimeZone;
 use serde_json::json;
 
 pub use self::table::{rbac_objects, rules_of_default};
@@ -23,8 +24,8 @@ use crate::api::network_settings::SECONDARY_SERVICE_CIDR;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
 use crate::object::schema::decode::yaml_documents;
 use crate::object::status::Result;
-use crate::object::well_known::label;
-use crate::object::{Gvr, Status, Value, meta};
+use crate::object::well_known::{SYSTEM_NAMESPACE, label};
+use crate::object::{Gvr, Status, Value, meta, time_zone};
 
 const OBJECTS: &str = include_str!("../../../embedded/bootstrap/objects.yaml");
 /// The maximum number of objects written concurrently. Concurrent writes are committed in batches.
@@ -79,6 +80,7 @@ const KINDS: [(&str, &str); 11] = [
 /// Returns all bootstrap objects, namespaces first.
 pub fn objects(options: &Options) -> Result<Vec<Value>> {
     let mut objects = yaml_documents(OBJECTS.as_bytes()).map_err(Status::internal)?;
+    record_time_zone(&mut objects, &TimeZone::system());
     objects.extend(defaults::schemas().into_iter().chain(defaults::levels()));
     objects.extend(rbac_objects().map_err(Status::internal)?);
     objects.push(json!({
@@ -117,6 +119,18 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
     }
 
     Ok(objects)
+}
+
+/// Makes this host's time zone that of a new cluster. An existing cluster keeps its own, because
+/// bootstrapping never changes a Namespace that exists.
+fn record_time_zone(objects: &mut [Value], host_zone: &TimeZone) {
+    let Some(name) = time_zone::portable_name(host_zone) else { return };
+
+    for object in objects {
+        if object["kind"] == "Namespace" && meta::name(object) == SYSTEM_NAMESPACE {
+            meta::set(object, &["metadata", "annotations", time_zone::ANNOTATION], name);
+        }
+    }
 }
 
 /// Builds the `kube-dns` Service, with kubeadm's labels, which Helm charts use to find the cluster DNS.
@@ -468,6 +482,16 @@ mod tests {
             front_proxy_ca_pem: "FRONT".to_owned(),
             node_config: ("node-config", json!({DNS_ADDRESS: "10.43.0.10"})),
         }
+    }
+
+    #[test]
+    fn only_a_new_cluster_takes_the_time_zone_of_its_master() {
+        let existing = json!({"kind": "Namespace", "metadata": {"name": "kube-system"}});
+        let mut wanted = [existing.clone()];
+        record_time_zone(&mut wanted, &time_zone::lookup("Asia/Tokyo").unwrap());
+
+        assert_eq!(wanted[0]["metadata"]["annotations"][time_zone::ANNOTATION], "Asia/Tokyo");
+        assert_eq!(plan_reconcile(&wanted[0], &existing), ReconcileAction::Nothing);
     }
 
     #[test]

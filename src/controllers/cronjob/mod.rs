@@ -11,12 +11,14 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
-use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use super::common::workload::{LocalWorkload, WorkloadController};
 use crate::client::{DeleteOptions, Propagation, Target};
+use crate::model::cluster_time_zone;
 use crate::object::status::Result;
+use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::{Status, meta};
 use crate::reconcile::change::{Pass, reference_to};
 use crate::reconcile::driver::Action;
@@ -35,6 +37,8 @@ const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 pub struct CronJobController {
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
+    /// `kube-system` has the cluster's time zone.
+    namespaces: Informer<Namespace>,
     clock: SharedClock,
 }
 
@@ -278,9 +282,42 @@ impl CronJobSync<'_> {
     }
 }
 
+/// Queues a CronJob whose schedule or time zone has changed. It waits for its next scheduled time, so that no
+/// Job starts for a past time of the new schedule.
+fn enqueue_at_next_run(
+    queue: &Queue<ObjectKey>,
+    cron: &CronJob,
+    cluster_zone: &str,
+    now: Timestamp,
+) {
+    match CronSchedule::parse(cron, cluster_zone).ok().and_then(|schedule| schedule.wait(now)) {
+        Some(wait) => queue.add_after(cron.key(), wait),
+        None => queue.add(cron.key()),
+    }
+}
+
 impl CronJobController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self { crons: informers.of(), jobs: informers.of(), clock }
+        Self { crons: informers.of(), jobs: informers.of(), namespaces: informers.of(), clock }
+    }
+
+    /// After the cluster's time zone has changed, reschedules the CronJobs that use it.
+    fn watch_time_zone(&self, queue: &Queue<ObjectKey>) -> Subscription {
+        let queue = queue.clone();
+        let crons = self.crons.clone();
+        let clock = self.clock.clone();
+
+        self.namespaces.subscribe_to_changes(move |event| {
+            let (Some(old), Some(new)) = (event.old, event.new) else { return };
+            let zone = cluster_time_zone::named_by(new);
+            if new.name() != SYSTEM_NAMESPACE || cluster_time_zone::named_by(old) == zone {
+                return;
+            }
+
+            for cron in crons.list("").iter().filter(|cron| cron.spec.time_zone.is_none()) {
+                enqueue_at_next_run(&queue, cron, zone, clock.now());
+            }
+        })
     }
 
     async fn run(
@@ -305,7 +342,8 @@ impl CronJobController {
             sync.record_event(EventType::Warning, "UnsupportedSchedule", text);
         }
 
-        let schedule = match CronSchedule::parse(sync.cron) {
+        let cluster_zone = cluster_time_zone::current(&self.namespaces);
+        let schedule = match CronSchedule::parse(sync.cron, &cluster_zone) {
             Ok(schedule) => schedule,
             Err(error) => {
                 sync.record_event(EventType::Warning, error.reason(), error.to_string());
@@ -345,26 +383,30 @@ impl WorkloadController for CronJobController {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        vec![Arc::new(self.crons.clone()), Arc::new(self.jobs.clone())]
+        vec![
+            Arc::new(self.crons.clone()),
+            Arc::new(self.jobs.clone()),
+            Arc::new(self.namespaces.clone()),
+        ]
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let time_zone = self.watch_time_zone(queue);
+
         let own = queue.clone();
+        let namespaces = self.namespaces.clone();
         let clock = self.clock.clone();
         let crons = self.crons.subscribe(move |event| {
             let Some(cron) = event.newest() else { return };
 
-            // After a schedule change, wait for the next scheduled time instead of running a past time of
-            // the new schedule.
             let changed = event.old.is_some_and(|old| {
                 old.spec.schedule != cron.spec.schedule || old.spec.time_zone != cron.spec.time_zone
             });
-            let wait =
-                CronSchedule::parse(cron).ok().and_then(|schedule| schedule.wait(clock.now()));
-
-            match wait.filter(|_| changed && event.new.is_some()) {
-                Some(wait) => own.add_after(cron.key(), wait),
-                None => own.add(cron.key()),
+            if changed && event.new.is_some() {
+                let cluster_zone = cluster_time_zone::current(&namespaces);
+                enqueue_at_next_run(&own, cron, &cluster_zone, clock.now());
+            } else {
+                own.add(cron.key());
             }
         });
 
@@ -377,7 +419,7 @@ impl WorkloadController for CronJobController {
             }
         });
 
-        vec![crons, jobs]
+        vec![crons, jobs, time_zone]
     }
 
     async fn reconcile(

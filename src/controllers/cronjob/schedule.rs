@@ -11,6 +11,7 @@ use k8s_openapi::api::batch::v1::CronJob;
 
 use crate::controllers::common::duration;
 use crate::object::schedule::Schedule;
+use crate::object::time_zone;
 
 /// A margin added to the requeue delay, so that the next scheduled time has passed when the CronJob is
 /// reconciled.
@@ -22,7 +23,7 @@ const MISSED_MAX: i64 = 100;
 pub struct CronSchedule<'a> {
     pub cron: &'a CronJob,
     pub schedule: Schedule,
-    /// The CronJob's `spec.timeZone`, or UTC if it is unset.
+    /// The CronJob's `spec.timeZone`, or the cluster's zone if it is unset.
     pub zone: TimeZone,
 }
 
@@ -69,12 +70,10 @@ impl ParseError {
 pub struct RunsTooClose;
 
 impl<'a> CronSchedule<'a> {
-    pub fn parse(cron: &'a CronJob) -> Result<Self, ParseError> {
-        let zone = match cron.spec.time_zone.as_deref() {
-            None => TimeZone::UTC,
-            Some(name) => TimeZone::get(name)
-                .map_err(|source| ParseError::UnknownTimeZone { name: name.to_owned(), source })?,
-        };
+    pub fn parse(cron: &'a CronJob, cluster_zone: &str) -> Result<Self, ParseError> {
+        let name = cron.spec.time_zone.as_deref().unwrap_or(cluster_zone);
+        let zone = time_zone::lookup(name)
+            .map_err(|source| ParseError::UnknownTimeZone { name: name.to_owned(), source })?;
 
         let text = &cron.spec.schedule;
         let schedule = Schedule::parse(text).map_err(|problem| {

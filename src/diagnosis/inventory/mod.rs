@@ -32,6 +32,8 @@ pub(crate) struct Inventory {
     pub now: Timestamp,
     /// The lists that were permitted but failed, each with its error.
     pub failures: Vec<String>,
+    /// The time zone that the cluster names for CronJobs. It is read only together with CronJobs.
+    pub cron_job_zone: Option<String>,
     collections: BTreeMap<Kind, Collection>,
     pods_by_label: OnceLock<Index>,
 }
@@ -68,6 +70,7 @@ impl Inventory {
         Self {
             now,
             failures: Vec::new(),
+            cron_job_zone: None,
             collections: BTreeMap::new(),
             pods_by_label: OnceLock::new(),
         }

@@ -13,7 +13,7 @@ use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_copies::origin_of;
 use crate::model::volume_operations::{BACKED_UP, BACKUP_SCHEDULE, STANDBY_READY};
-use crate::object::schedule::means_off;
+use crate::object::schedule::{Schedule, means_off};
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::{POD_SECURITY, SERVICE_NAME};
 use crate::object::{Value, meta, time};
@@ -31,6 +31,7 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
     Kind::SECRET,
     Kind::ENDPOINT_SLICE,
     Kind::VOLUME,
+    Kind::CRON_JOB,
     QUOTA,
     INGRESS,
     POLICY,
@@ -114,9 +115,19 @@ fn applies(observation: &Observation, inventory: &Inventory, claims: &[LocalClai
         }
         Risk::NoAlertReceiver => lacks_receiver(inventory, |kind| kind != HEARTBEAT),
         Risk::NoHeartbeat => lacks_receiver(inventory, |kind| kind == HEARTBEAT),
+        Risk::CronJobsInUtc => {
+            let mut cron_jobs = inventory.all(Kind::CRON_JOB).iter();
+            inventory.cron_job_zone.is_none() && cron_jobs.any(uses_the_clusters_time_zone)
+        }
         Risk::NoAuditLog => has_people(inventory) == Some(true),
         _ => true,
     }
+}
+
+fn uses_the_clusters_time_zone(cron_job: &Item) -> bool {
+    let schedule = Schedule::parse(cron_job.text("/spec/schedule"));
+    cron_job.text("/spec/timeZone").is_empty()
+        && schedule.is_ok_and(|schedule| schedule.depends_on_time_zone())
 }
 
 fn local_claims(inventory: &Inventory) -> Vec<LocalClaim<'_>> {

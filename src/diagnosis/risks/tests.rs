@@ -127,3 +127,20 @@ fn a_certificate_is_at_risk_once_its_renewal_is_overdue() {
         assert_eq!(reasons(1, &[], &[secret]), expected);
     }
 }
+
+#[test]
+fn the_masters_time_zone_is_offered_only_where_it_would_move_a_cron_job() {
+    let offered = |spec: Value, cluster_zone: Option<&str>| {
+        let objects = [object("CronJob", json!({"spec": spec}))];
+        let mut inventory = Inventory::of("2030-03-01T00:00:00Z".parse().unwrap(), KINDS, &objects);
+        inventory.cron_job_zone = cluster_zone.map(str::to_owned);
+
+        let seen = objects::assess(&inventory, vec![Risk::CronJobsInUtc.seen("Asia/Tokyo")]);
+        seen.iter().any(|observation| observation.risk == Risk::CronJobsInUtc)
+    };
+
+    assert!(offered(json!({"schedule": "0 3 * * *"}), None));
+    assert!(!offered(json!({"schedule": "0 3 * * *"}), Some("UTC")));
+    assert!(!offered(json!({"schedule": "0 3 * * *", "timeZone": "UTC"}), None));
+    assert!(!offered(json!({"schedule": "*/5 * * * *"}), None));
+}

@@ -237,4 +237,11 @@ pub(super) const ALL: &[Wording] = &[
                  logs are lost with it.",
         command: EDIT_CONFIG,
     },
+    Wording {
+        risk: Risk::CronJobsInUtc,
+        summary: "CronJobs run in UTC, not in the master's time zone",
+        advice: "Kubernetes would use the master's zone. Name the zone that you want, or UTC to \
+                 keep the present times. Another zone moves every CronJob without a timeZone.",
+        command: "clusterd ctl annotate namespace kube-system clusterd.io/cronjob-time-zone=ZONE",
+    },
 ];

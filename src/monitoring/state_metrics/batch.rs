@@ -1,10 +1,12 @@
 //! The series of Jobs and CronJobs.
 
 use jiff::tz::TimeZone;
-use k8s_openapi::api::batch::v1::{CronJob, Job, JobCondition};
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobCondition};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::kind::{Kind, text, unix_seconds};
 use crate::object::schedule::Schedule;
+use crate::object::time_zone;
 
 pub(super) static JOBS: Kind<Job> = Kind {
     name: "job",
@@ -75,6 +77,26 @@ pub(super) static CRON_JOBS: Kind<CronJob> = Kind {
     })],
 };
 
+/// Returns the fields of a CronJob that its series need, with another time zone. The Job's template is left
+/// out, because it can be large.
+pub(super) fn reported_in_zone(cron: &CronJob, zone: &str) -> CronJob {
+    let metadata = ObjectMeta {
+        namespace: cron.metadata.namespace.clone(),
+        name: cron.metadata.name.clone(),
+        uid: cron.metadata.uid.clone(),
+        creation_timestamp: cron.metadata.creation_timestamp.clone(),
+        ..ObjectMeta::default()
+    };
+    let spec = CronJobSpec {
+        schedule: cron.spec.schedule.clone(),
+        concurrency_policy: cron.spec.concurrency_policy.clone(),
+        suspend: cron.spec.suspend,
+        time_zone: Some(zone.to_owned()),
+        ..CronJobSpec::default()
+    };
+    CronJob { metadata, spec, status: cron.status.clone() }
+}
+
 fn condition<'a>(job: &'a Job, kind: &str) -> Option<&'a JobCondition> {
     job.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }
@@ -84,7 +106,7 @@ fn next_run(cron: &CronJob) -> Option<i64> {
         return None;
     }
 
-    let zone = cron.spec.time_zone.as_deref().map_or(Ok(TimeZone::UTC), TimeZone::get).ok()?;
+    let zone = cron.spec.time_zone.as_deref().map_or(Ok(TimeZone::UTC), time_zone::lookup).ok()?;
     let last_run = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
     let after = last_run.or(cron.metadata.creation_timestamp.as_ref())?.0;
     Some(Schedule::parse(&cron.spec.schedule).ok()?.next(after, &zone)?.as_second())

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::{Namespace, Node};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -25,7 +26,7 @@ use self::kind::{Kind, Objects, Priority, Snapshot, write_families};
 use self::partition::{Members, Partition};
 use super::scrape::{Exposition, LocalTarget, Part, Scraper};
 use super::storage::Labels;
-use crate::model::host_reachability;
+use crate::model::{cluster_time_zone, host_reachability};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{CachedPod, Informer, Informers, Object};
 use crate::stdx::metrics::ScrapeTimeFamily;
@@ -57,7 +58,7 @@ pub(super) fn target(informers: &Informers, series_max: usize) -> LocalTarget {
         watch(informers, &workloads::AUTOSCALERS, |_| Priority::Normal),
         watch(informers, &workloads::DISRUPTION_BUDGETS, |_| Priority::Normal),
         watch(informers, &batch::JOBS, |_| Priority::Normal),
-        watch(informers, &batch::CRON_JOBS, |_| Priority::Normal),
+        watch_cron_jobs(informers),
         watch(informers, &cluster::NODES, |_| Priority::Node),
         watch(informers, &cluster::NAMESPACES, |_| Priority::Normal),
         watch(informers, &cluster::QUOTAS, |_| Priority::Normal),
@@ -115,6 +116,23 @@ fn watch_pods(informers: &Informers) -> KindCache {
     let informer = informers.of::<CachedPod>();
     let cache = Arc::new(informer.clone());
     let list = move || -> Box<dyn Objects> { Box::new(pods::PodSnapshot(informer.list(""))) };
+    (cache, Box::new(list))
+}
+
+/// Reports a CronJob without `spec.timeZone` with the cluster's zone, in which its next run is due.
+fn watch_cron_jobs(informers: &Informers) -> KindCache {
+    let informer = informers.of::<CronJob>();
+    let namespaces = informers.of::<Namespace>();
+    let cache = Arc::new(informer.clone());
+
+    let list = move || -> Box<dyn Objects> {
+        let cluster_zone = cluster_time_zone::current(&namespaces);
+        let mut objects = informer.list("");
+        for cron in objects.iter_mut().filter(|cron| cron.spec.time_zone.is_none()) {
+            *cron = Arc::new(batch::reported_in_zone(cron, &cluster_zone));
+        }
+        Box::new(Snapshot { kind: &batch::CRON_JOBS, priority: |_| Priority::Normal, objects })
+    };
     (cache, Box::new(list))
 }
 

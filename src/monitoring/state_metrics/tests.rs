@@ -127,3 +127,14 @@ fn a_failed_job_and_a_cronjobs_next_run_are_reported() {
     let line = r#"kube_cronjob_next_schedule_time{namespace="n",cronjob="c"} 7200"#;
     assert_lines(&render(&batch::CRON_JOBS, cron), &[line]);
 }
+
+#[test]
+fn a_cronjobs_next_run_is_in_the_clusters_time_zone() {
+    let cron = json!({"metadata": {"namespace": "n", "name": "c"},
+        "spec": {"schedule": "0 12 * * *", "jobTemplate": {}},
+        "status": {"lastScheduleTime": "1970-01-01T01:00:00Z"}});
+    let in_tokyo = batch::reported_in_zone(&serde_json::from_value(cron).unwrap(), "Asia/Tokyo");
+
+    let line = r#"kube_cronjob_next_schedule_time{namespace="n",cronjob="c"} 10800"#;
+    assert_lines(&render(&batch::CRON_JOBS, json!(in_tokyo)), &[line]);
+}

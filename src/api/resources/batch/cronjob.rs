@@ -1,7 +1,6 @@
 //! CronJob defaulting, validation and table columns.
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use serde_json::json;
 
 use super::job::{check_template_spec, default_failure_policy};
@@ -16,6 +15,7 @@ use crate::api::resources::podspec::{warnings, workload};
 use crate::api::resources::validate;
 use crate::object::schedule::Schedule;
 use crate::object::status::FieldError;
+use crate::object::time_zone;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) struct CronJob;
@@ -162,7 +162,7 @@ fn validate_time_zone(zone: &Field, out: &mut Errors) {
         out.push(zone.invalid(
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones",
         ));
-    } else if TimeZone::get(text).is_err() {
+    } else if time_zone::lookup(text).is_err() {
         out.push(zone.invalid(format!("unknown time zone {text}")));
     }
 }

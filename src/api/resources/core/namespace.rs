@@ -12,12 +12,27 @@ use crate::api::resources::columns::{AGE, string_column};
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::names;
 use crate::object::status::FieldError;
-use crate::object::well_known::{finalizer, label};
-use crate::object::{Value, meta};
+use crate::object::well_known::{SYSTEM_NAMESPACE, finalizer, label};
+use crate::object::{Value, meta, time_zone};
 
 pub(in crate::api::resources) struct Namespace;
 
 const NAME_LABEL: &str = label::NAMESPACE_NAME;
+
+/// Refuses to give the cluster an unknown time zone, which would stop all CronJobs without their own.
+fn check_time_zone(new: &Value, old: &Value) -> Option<FieldError> {
+    let path = ["metadata", "annotations", time_zone::ANNOTATION];
+    let zone = meta::at(new, &path)?;
+    if meta::name(new) != SYSTEM_NAMESPACE || meta::at(old, &path) == Some(zone) {
+        return None;
+    }
+
+    let name = zone.as_str().unwrap_or_default();
+    (!time_zone::is_portable(name)).then(|| {
+        let field = format!("metadata.annotations[{}]", time_zone::ANNOTATION);
+        FieldError::invalid(field, name, "must be an IANA time zone, such as Europe/Berlin or UTC")
+    })
+}
 
 impl Strategy for Namespace {
     fn default(&self, object: &mut Value) {
@@ -70,8 +85,8 @@ impl Strategy for Namespace {
         out
     }
 
-    fn validate_update(&self, write: &Write<'_>, new: &Value, _old: &Value) -> Vec<FieldError> {
-        let mut out = Errors::new();
+    fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+        let mut out = Errors::from_iter(check_time_zone(new, old));
         if write.subresource != "status" {
             validate_finalizers(new, write.subresource == "finalize", &mut out);
             return out;
@@ -160,6 +175,18 @@ mod tests {
         assert!(!Namespace.may_vanish(&plain), "a plain update keeps finalizers");
         let finalized = prepared_for_update(&Namespace, "finalize", without, &namespace);
         assert!(Namespace.may_vanish(&finalized));
+    }
+
+    #[test]
+    fn the_clusters_time_zone_must_exist() {
+        let with_zone = |zone: &str| json!({"metadata": {"name": "kube-system", "annotations": {time_zone::ANNOTATION: zone}}});
+        let errors = |new, old| update_errors(&Namespace, "", &with_zone(new), &with_zone(old));
+
+        assert_eq!(errors("Europe/Berlin", "UTC"), Vec::<String>::new());
+        assert_eq!(errors("Berlin", "Berlin"), Vec::<String>::new());
+        for unknown in ["Berlin", "", "../etc/passwd", "Local", "localtime"] {
+            assert!(errors(unknown, "UTC")[0].contains("must be an IANA time zone"), "{unknown}");
+        }
     }
 
     #[test]

@@ -1,12 +1,15 @@
 //! What an object needs beyond being accepted: settings, data, and things on the hosts.
 
 mod add_ons;
+mod cron_jobs;
 mod decode;
 mod network;
 mod nodes;
 mod pods;
 mod storage;
 mod traefik;
+
+use jiff::tz::TimeZone;
 
 pub(super) use self::add_ons::{is_known_as_namespaced, missing_definition};
 use self::decode::decode;
@@ -77,6 +80,7 @@ pub(super) fn check(
         ("", "PersistentVolumeClaim") => Vec::from_iter(surroundings.claims.check(id, original)),
         ("", "Secret") => Vec::from_iter(check_token(original)),
         ("storage.k8s.io", "StorageClass") => Vec::from_iter(storage::check_class(object)),
+        ("batch", "CronJob") => Vec::from_iter(cron_jobs::check(original, &TimeZone::system())),
         // A cluster has the claims themselves.
         ("apps", "StatefulSet") if !surroundings.is_cluster => {
             surroundings.claims.check_templates(object)

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, date};
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::Offset;
 
 use super::convert::value_or_conversion_error;
 use super::{
@@ -100,7 +100,11 @@ fn timestamp_field<'a>(args: &[Val], read: fn(DateTime) -> i64) -> Result<Val<'a
 fn to_time_zone(at: DateTime, zone: &str) -> Option<DateTime> {
     match parse_utc_offset(zone) {
         Some(offset) => at.checked_add(offset).ok(),
-        None => Some(TimeZone::get(zone).ok()?.to_datetime(Offset::UTC.to_timestamp(at).ok()?)),
+        None => Some(
+            crate::object::time_zone::lookup(zone)
+                .ok()?
+                .to_datetime(Offset::UTC.to_timestamp(at).ok()?),
+        ),
     }
 }
 

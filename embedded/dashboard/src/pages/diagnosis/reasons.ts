@@ -214,6 +214,7 @@ const REASONS: Titles = {
   VolumeReleased: "存储卷仍属于已删除的声明",
 
   // Risks
+  CronJobsInUtc: "定时任务按 UTC 运行",
   DiskFilling: "磁盘即将写满",
   HostCertificateExpiring: "证书续期失败",
   HostCheckWarns: "主机检查未通过",
