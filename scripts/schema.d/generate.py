@@ -10,6 +10,7 @@ import re
 import sys
 from pathlib import Path
 
+import defaults
 from go_source import Member, Source, Type, markers
 
 TABLE = Path(__file__).resolve().parents[2] / "embedded/schema.txt"
@@ -169,6 +170,24 @@ def add_common_kinds(table: dict[str, Lines], api_version: str) -> None:
         table[name][""] = " ".join([name, *sorted({*kinds, f"@{api_version}/{kind}"})])
 
 
+def report_undecided(directories: list[Path]) -> None:
+    """Lists the kinds, fields and feature gates without a decision, and fails if there are any."""
+    problems = []
+    if undecided := re.findall(r"^\S+ undecided.*", DECISIONS.read_text(), re.MULTILINE):
+        print(*undecided, sep="\n")
+        problems.append(f"{len(undecided)} kinds and fields need a decision in {DECISIONS}")
+
+    gate_lists = [file for directory in directories if (file := directory / defaults.GATE_LIST).is_file()]
+    if not gate_lists:
+        print("Feature gates were not checked: only a checkout of kubernetes/kubernetes lists them.")
+    elif gates := defaults.undecided_gates(gate_lists[-1]):
+        print(*(f"gate {gate}" for gate in gates), sep="\n")
+        problems.append(f"{len(gates)} feature gates need a line in {defaults.DECISIONS}")
+
+    if problems:
+        sys.exit("\n".join(problems))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser("scripts/schema", description="See docs/internals/kubernetes-release.md.")
     parser.add_argument("directory", type=Path, nargs="+")
@@ -197,9 +216,7 @@ def main() -> None:
             print(name, "undecided", *generator.feature_gates.get(name, []), file=decisions)
     TABLE.write_text("".join(f"{table[name][field]}\n" for name in sorted(table) for field in sorted(table[name])))
 
-    if undecided := re.findall(r"^\S+ undecided.*", DECISIONS.read_text(), re.MULTILINE):
-        print(*undecided, sep="\n")
-        sys.exit(f"{len(undecided)} kinds and fields need a decision in {DECISIONS}")
+    report_undecided(arguments.directory)
 
 
 if __name__ == "__main__":

@@ -41,6 +41,7 @@ lint() {
   part "Formatting" cargo fmt --check
   part "Lints of scripts" lint_scripts
   part "Links" python3 -B scripts/manual.d/links.py
+  part "Upstream's defaults" python3 -B scripts/schema.d/defaults.py
   part "Performance page" scripts/bench page --check
   ! command -v mdbook >/dev/null || part "Manual" scripts/manual "$WORK"
   ! command -v actionlint >/dev/null || part "Workflows" actionlint .github/workflows/*.yml

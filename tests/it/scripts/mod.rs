@@ -268,3 +268,13 @@ fn verify_repeats_a_passed_suite_only_for_another_executable_or_source() {
 fn verify_cleans_up_and_resumes_after_a_signal() {
     case_succeeds("verify.sh", "resumes_after_a_signal", &[]);
 }
+
+#[test]
+fn a_decision_about_a_default_needs_a_running_test_a_section_or_a_reason() {
+    case_succeeds("defaults.sh", "refuses_a_line_without_evidence", &["python3"]);
+}
+
+#[test]
+fn gates_that_a_release_turns_on_are_listed_until_they_have_a_decision() {
+    case_succeeds("defaults.sh", "lists_the_new_gates_without_a_line", &["python3"]);
+}
