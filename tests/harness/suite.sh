@@ -6,7 +6,7 @@ export DEV_CLUSTER_DIR=${DEV_CLUSTER_DIR:-/var/lib/clusterd-dev}
 
 # The commits of the releases, the last one first.
 # shellcheck disable=SC2034 # the suites read it
-RELEASES=(f5f99120 7a7a2f1 d591c38)
+RELEASES=(f53a07a5 f5f99120 7a7a2f1 d591c38)
 
 # Prints the comment at the top of the running script.
 print_help() { sed -n '2,/^# shellcheck/{/shellcheck/d;s/^# \{0,1\}//p}' "$0"; }

@@ -25,6 +25,8 @@ IS_FIRST_RELEASE = sys.argv[3] == "d591c38"
 HAS_VOLUMES = not IS_FIRST_RELEASE
 # The first two had no `clusterd upgrade`, volume backups, standbys or floating addresses.
 IS_BY_HAND = sys.argv[3] in ("d591c38", "7a7a2f1")
+# A cluster that 0.3.0 has created already has the newest cluster version.
+HAS_OLD_VERSION = sys.argv[3] != "f53a07a5"
 HERE = Path(__file__).parent
 MASTERS, AGENTS = [1, 2, 3], [4, 5]
 HOSTS = MASTERS + AGENTS
@@ -201,6 +203,12 @@ def check_pods_work(phase: str) -> None:
     ctl(f"wait pods --all --for=condition=Ready --timeout={WAIT_SECONDS}s")
 
 
+def check_time_zone_is_kept() -> None:
+    """Only a new cluster takes its master's time zone, so that an upgrade moves no CronJob."""
+    annotations = api(1, "/api/v1/namespaces/kube-system")["metadata"].get("annotations", {})
+    require("clusterd.io/cronjob-time-zone" not in annotations, f"the cluster got a time zone: {annotations}")
+
+
 def start_database() -> None:
     ctl("apply -f -", (HERE / "volume.yaml").read_text())
     ctl("-n volume scale deployment database --replicas=1")
@@ -372,7 +380,9 @@ def main() -> None:
     step("Upgrading")
     change_release(NEW, load)
     check_pods_work("upgraded")
-    check_new_kinds_are_refused(MASTERS)
+    check_time_zone_is_kept()
+    if HAS_OLD_VERSION:
+        check_new_kinds_are_refused(MASTERS)
     if telemetry:
         telemetry.check()
     # This comes before the missing volume, which must raise an alert.
@@ -409,9 +419,10 @@ def main() -> None:
     wait_until("only the pods from before the upgrade run", lambda: running_containers() == old_containers)
     check_pods_work("restored")
 
-    step("Upgrading the masters again, and raising the cluster version")
-    check_raising_the_version()
-    check_pods_work("raised")
+    if HAS_OLD_VERSION:
+        step("Upgrading the masters again, and raising the cluster version")
+        check_raising_the_version()
+        check_pods_work("raised")
     if not IS_BY_HAND:
         eventually(lambda: check_addresses(CLUSTER))
     require_same_containers(old_containers)
