@@ -256,6 +256,8 @@ pub(crate) mod signer {
 pub(crate) mod user_extra {
     /// Identifies the token or certificate that authenticated a request.
     pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+    /// The node of the pod that a service account token is bound to, or the node that it is bound to itself.
+    pub(crate) const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 }
 
 /// The first byte of a WebSocket message of exec or attach.

@@ -55,6 +55,7 @@ pub(super) enum RequestBody {
 pub(super) struct Details {
     pub(super) user: Option<User>,
     pub(super) impersonated_user: Option<User>,
+    pub(super) impersonation_constraint: Option<String>,
     /// The fields of `objectRef` that come from the request body.
     pub(super) object_ref: Map,
     pub(super) status: Option<Status>,
@@ -141,6 +142,8 @@ struct SerializedEvent<'a> {
     user: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     impersonated_user: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    authentication_metadata: Option<Value>,
     #[serde(rename = "sourceIPs", skip_serializing_if = "Vec::is_empty")]
     source_ips: Vec<IpAddr>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -166,6 +169,7 @@ impl Event {
 
         let request = &*self.request;
         let details = &self.details;
+        let constraint = details.impersonation_constraint.as_ref();
         let serialized = SerializedEvent {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
@@ -176,6 +180,8 @@ impl Event {
             verb: &request.route.verb,
             user: details.user.as_ref().map_or_else(|| json!({}), user_info),
             impersonated_user: details.impersonated_user.as_ref().map(user_info),
+            authentication_metadata: constraint
+                .map(|verb| json!({"impersonationConstraint": verb})),
             source_ips: request.source_ips.clone(),
             user_agent: &request.user_agent,
             object_ref: self.object_ref(),

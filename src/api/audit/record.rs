@@ -97,6 +97,11 @@ impl AuditRecord {
         }
     }
 
+    /// Records the verb of the constrained mode that allowed the impersonation.
+    pub(crate) fn record_impersonation_constraint(&self, verb: String) {
+        self.details.lock().impersonation_constraint = Some(verb);
+    }
+
     pub(crate) fn record_authorization(&self, allowed: bool, reason: &str) {
         if self.records(Level::Metadata) {
             self.details.lock().record_authorization(allowed, reason);

@@ -17,6 +17,7 @@
 //! The server's security depends on this order, so the steps are called in sequence in this file.
 
 mod audit;
+mod constrained;
 pub mod identity;
 pub mod impersonate;
 mod service;
@@ -32,6 +33,7 @@ use http::{HeaderValue, Request, StatusCode, header};
 use rustls::pki_types::CertificateDer;
 use tracing::{Instrument, Span};
 
+use self::impersonate::Impersonated;
 use self::service::ServiceRoute;
 use super::audit::{AuditRecord, with_record};
 use super::authorize::authorize_and_audit;
@@ -45,7 +47,7 @@ use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
 use super::state::request_metrics;
-use super::{dispatch, offload, websocket};
+use super::{dispatch, member_proxy, offload, websocket};
 use crate::client::{REVISION, User};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::REQUEST_TIMEOUT;
@@ -189,7 +191,7 @@ async fn run_filters(
     let RequestInfo { query, route, service, long_running, record, flow_schema, rejection_delay } =
         info;
     let (mut parts, body) = request.into_parts();
-    let identified = effective_user(api, peer, &parts, record).await;
+    let identified = effective_user(api, peer, &parts, &route, &query, record).await;
     let EffectiveUser { user, impersonator } = identified.inspect_err(|status| {
         if status.code == 401 {
             *rejection_delay = api.flow_control.unauthenticated_delay();
@@ -302,6 +304,8 @@ async fn effective_user(
     api: &Arc<Api>,
     peer: &Peer,
     parts: &http::request::Parts,
+    route: &Route,
+    query: &Query,
     record: Option<&AuditRecord>,
 ) -> Result<EffectiveUser> {
     let path = parts.uri.path();
@@ -326,13 +330,33 @@ async fn effective_user(
     if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {
         user = impersonate::continue_session(api, user, wanted).await?;
     }
-    let user = impersonate::impersonate(api, user, &parts.headers).await?;
+    if let Some(wanted) = impersonate::requested_user(&parts.headers)? {
+        if reaches_other_objects(api, route, path) {
+            user = impersonate::impersonate(api, user, &parts.headers).await?;
+        } else {
+            let request = request_attributes(Arc::new(user), route, query, path);
+            let allowed = Box::pin(impersonate::for_request(&api.authorizers, &request, wanted));
+            let Impersonated { user: impersonated, constraint } = allowed.await?;
+            if let Some((record, constraint)) = record.zip(constraint) {
+                record.record_impersonation_constraint(constraint);
+            }
+            user = impersonated;
+        }
+    }
     if let Some(record) = record {
         record.record_effective_user(&user);
     }
 
     let impersonator = (authenticated != user.name).then_some(authenticated);
     Ok(EffectiveUser { user, impersonator })
+}
+
+/// Whether a request can reach objects that its verb and path do not name, as log search, snapshots and the
+/// proxy to a federation member do. A constrained permission for such a path would not constrain anything.
+fn reaches_other_objects(api: &Api, route: &Route, path: &str) -> bool {
+    ServiceRoute::find(api, path).is_some()
+        || api.endpoint_at(path).is_some()
+        || member_proxy::serves(route)
 }
 
 fn timeout_error() -> Status {

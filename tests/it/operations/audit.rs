@@ -68,6 +68,8 @@ async fn requests_are_logged_with_users_stages_and_bodies() {
     let denied = event_of(&master, &format!("GET {MAPS}"), &as_eve, Value::Null).await;
     assert_eq!(denied["user"]["username"], "kubernetes-admin");
     assert_eq!(denied["impersonatedUser"]["username"], "eve");
+    let constraint = &denied["authenticationMetadata"]["impersonationConstraint"];
+    assert_eq!(constraint, "impersonate:user-info");
     assert_eq!(denied["annotations"]["authorization.k8s.io/decision"], "forbid");
 
     assert_eq!(who_am_i(&master, "nonsense").await["code"], 401);

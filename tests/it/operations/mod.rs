@@ -4,6 +4,7 @@ mod admission_files;
 mod api_changes;
 mod audit;
 mod audit_webhook;
+mod impersonation;
 mod manifests;
 mod oidc;
 mod token_labels;
