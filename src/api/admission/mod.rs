@@ -18,6 +18,7 @@ mod node_taint;
 mod plugins;
 mod pod_resize;
 mod pod_security;
+mod pod_topology;
 pub(crate) mod policy;
 mod priority;
 pub(crate) mod review;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     Plugin, backup_hooks, certificates, device_claims, federation, helm, ingress_class,
     limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
-    priority, runtime_class, service_account, storage_class, storage_protection,
+    pod_topology, priority, runtime_class, service_account, storage_class, storage_protection,
     toleration_seconds,
 };
 use crate::api::authz::Authorizer;
@@ -40,6 +40,8 @@ pub fn plugins(
         Arc::new(certificates::ClusterTrustBundleAttest(authorizer.clone())),
         Arc::new(certificates::CertificateSubjectRestriction),
         Arc::new(ingress_class::DefaultIngressClass::new(objects())),
+        Arc::new(pod_topology::PodTopologyLabels(objects())),
+        Arc::new(pod_resize::NodeDeclaredFeatureValidator(objects())),
         Arc::new(pod_resize::PodResizeValidator(objects())),
         Arc::new(device_claims::DeviceClaimAccess {
             objects: objects(),
