@@ -54,6 +54,16 @@ fn is_externally_accessible(service: &Value) -> bool {
             && !list_at(service, &["spec", "externalIPs"]).is_empty())
 }
 
+/// Removes `internalTrafficPolicy` from an ExternalName Service, which gets no traffic. An invalid value stays
+/// for validation to refuse.
+fn drop_unused_traffic_policy(service: &mut Value) {
+    if spec_string(service, "type") == "ExternalName"
+        && matches!(spec_string(service, "internalTrafficPolicy"), "Cluster" | "Local")
+    {
+        meta::remove(service, &["spec", "internalTrafficPolicy"]);
+    }
+}
+
 impl Strategy for Service {
     fn default(&self, object: &mut Value) {
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
@@ -99,6 +109,8 @@ impl Strategy for Service {
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         object["status"] = json!({ "loadBalancer": {} });
+        drop_unused_traffic_policy(object);
+
         let ip = spec_string(object, "clusterIP").to_owned();
         if !ip.is_empty() && list_at(object, &["spec", "clusterIPs"]).is_empty() {
             meta::set(object, &["spec", "clusterIPs"], vec![Value::from(ip)]);
@@ -107,6 +119,8 @@ impl Strategy for Service {
 
     fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
         allocate::prepare_update(new, old);
+        drop_unused_traffic_policy(new);
+
         if spec_string(old, "type") == "LoadBalancer" && spec_string(new, "type") != "LoadBalancer"
         {
             meta::set(new, &["status", "loadBalancer"], json!({}));
@@ -438,5 +452,28 @@ mod tests {
         assert_eq!(row(&object), ("<pending>".into(), "80:30001/TCP,53/UDP".into()));
         object["status"]["loadBalancer"]["ingress"] = json!([{"ip": "1.2.3.4"}]);
         assert_eq!(row(&object).0, "1.2.3.4");
+    }
+
+    #[test]
+    fn an_external_name_has_no_internal_traffic_policy() {
+        let service = |kind: &str, policy: &str| {
+            json!({"metadata": {"name": "mail"}, "spec": {"type": kind, "ports": [{"port": 25}],
+                "externalName": "mail.example.com", "internalTrafficPolicy": policy}})
+        };
+
+        for policy in ["Cluster", "Local"] {
+            let created = prepared_for_create(&Service, service("ExternalName", policy));
+            assert_eq!(created["spec"].get("internalTrafficPolicy"), None);
+
+            for old_type in ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"] {
+                let old = service(old_type, policy);
+                let new = prepared_for_update(&Service, "", service("ExternalName", policy), &old);
+                assert_eq!(new["spec"].get("internalTrafficPolicy"), None, "{old_type}");
+            }
+        }
+
+        let invalid = prepared_for_create(&Service, service("ExternalName", "Far"));
+        let errors = create_errors(&Service, &invalid);
+        assert!(errors.concat().contains("spec.internalTrafficPolicy"), "{errors:?}");
     }
 }
