@@ -134,8 +134,8 @@ fn validate_cron_job(object: &Value, old: Option<&Value>, out: &mut Errors) {
         ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"];
     validate::all_non_negative(&spec, &numbers, out);
 
-    let before = old.map_or("", |old| meta::text(old, &["spec", "timeZone"]));
-    if zone.is_set() && (old.is_none() || zone.str_or_empty() != before) {
+    let before = old.and_then(|old| meta::at(old, &["spec", "timeZone"]));
+    if zone.is_set() && before != Some(zone.value()) {
         validate_time_zone(&zone, out);
     }
 
@@ -162,7 +162,8 @@ fn validate_time_zone(zone: &Field, out: &mut Errors) {
         out.push(zone.invalid(
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones",
         ));
-    } else if time_zone::lookup(text).is_err() {
+    } else if !time_zone::lookup(text).is_ok_and(|found| found.iana_name() == Some(text)) {
+        // The lookup ignores the case of letters, and upstream's does not.
         out.push(zone.invalid(format!("unknown time zone {text}")));
     }
 }
@@ -170,7 +171,7 @@ fn validate_time_zone(zone: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, prepared_for_create};
+    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 
     #[test]
     fn schedules_and_zones_are_checked() {
@@ -192,5 +193,30 @@ mod tests {
                 "spec.timeZone: Invalid value: \"Mars\": unknown time zone Mars",
             ]
         );
+    }
+
+    #[test]
+    fn an_update_validates_the_time_zone_if_it_changes() {
+        let with_zone = |zone: Option<&str>| {
+            let pod =
+                json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+            let spec = json!({"schedule": "@daily", "timeZone": zone,
+                "jobTemplate": {"spec": {"template": {"spec": pod}}}});
+            prepared_for_create(&CronJob, json!({"metadata": {"name": "c"}, "spec": spec}))
+        };
+
+        for (old, new, is_valid) in [
+            (None, Some(""), false),
+            (Some("UTC"), Some(""), false),
+            (None, Some("europe/berlin"), false),
+            (None, Some("Europe/Berlin"), true),
+            (None, Some("UTC"), true),
+            (Some(""), Some(""), true),
+            (Some("Mars"), Some("Mars"), true),
+            (Some("Mars"), None, true),
+        ] {
+            let errors = update_errors(&CronJob, "", &with_zone(new), &with_zone(old));
+            assert_eq!(errors.is_empty(), is_valid, "{old:?} to {new:?}: {errors:?}");
+        }
     }
 }
