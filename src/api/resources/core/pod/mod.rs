@@ -1,8 +1,10 @@
 //! The Pod strategy: defaulting, validation, graceful deletion and field selectors.
 //!
-//! Update and subresource rules are in `update` and `resize`, and the `kubectl get` columns in `table`.
+//! Update and subresource rules are in `update`, `resize` and `status`, and the `kubectl get` columns in
+//! `table`.
 
 mod resize;
+mod status;
 mod table;
 mod update;
 
@@ -91,7 +93,7 @@ impl Strategy for Pod {
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         match write.subresource {
-            "status" => update::validate_status(new, old),
+            "status" => status::validate(status::Writer::of(write.user), new, old),
             "ephemeralcontainers" => update::validate_ephemeral_update(new, old),
             "resize" => resize::validate(new, old),
             _ => update::validate(new, old),
@@ -225,7 +227,9 @@ fn merge_label_keys(term: &mut Value, member: &str, operator: &str, labels: &Map
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
+    use crate::api::resources::testing::{
+        create_errors, prepared_for_create, prepared_for_update, update_errors,
+    };
 
     fn pod_with_spec(spec: Value) -> Value {
         json!({"apiVersion": "v1", "kind": "Pod",
@@ -361,5 +365,17 @@ mod tests {
             pod["spec"]["topologySpreadConstraints"][0]["labelSelector"]["matchExpressions"],
             json!([{"key": "hash", "operator": "In", "values": ["1"]}])
         );
+    }
+
+    #[test]
+    fn ephemeral_containers_cannot_be_removed_all_at_once() {
+        let mut old = minimal_pod();
+        old["spec"]["ephemeralContainers"] = json!([{"name": "debug", "image": "b:1"}]);
+        Pod.default(&mut old);
+
+        let subresource = "ephemeralcontainers";
+        let new = prepared_for_update(&Pod, subresource, minimal_pod(), &old);
+        let errors = update_errors(&Pod, subresource, &new, &old);
+        assert!(errors.concat().contains("\"debug\" may not be removed"), "{errors:?}");
     }
 }

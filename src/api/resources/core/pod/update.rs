@@ -246,8 +246,9 @@ fn validate_annotations(new: &Value, old: &Value, out: &mut Errors) {
 pub(super) fn prepare_ephemeral_containers(new: &mut Value, old: &Value) {
     let containers = meta::at(new, &["spec", "ephemeralContainers"]).cloned();
     meta::set(new, &["spec"], old.get("spec").cloned().unwrap_or_default());
-    if let Some(containers) = containers {
-        meta::set(new, &["spec", "ephemeralContainers"], containers);
+    match containers {
+        Some(containers) => meta::set(new, &["spec", "ephemeralContainers"], containers),
+        None => drop(meta::remove(new, &["spec", "ephemeralContainers"])),
     }
 }
 
@@ -361,7 +362,7 @@ fn sync_pod_ips(new: &mut Value) {
     }
 }
 
-/// Validates an update of the `pods/status` subresource.
+/// Validates the fields of a pod's status that do not refer to its containers or ResourceClaims.
 pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     let mut out = Errors::new();
     validate_annotations(new, old, &mut out);
@@ -389,7 +390,6 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
 
     validate_conditions(&status.get("conditions"), &mut out);
     checks::immutable(&status.get("qosClass"), &old_status.get("qosClass"), &mut out);
-    validate_container_state_transitions(&status, &old_status, old, &mut out);
     validate_addresses(&status, &old_status, &mut out);
 
     out
@@ -440,42 +440,6 @@ fn validate_conditions(list: &Field, out: &mut Errors) {
             names::validate_qualified_name,
             out,
         );
-    }
-}
-
-/// Rejects moving a container out of the terminated state if its restart policy forbids a restart.
-fn validate_container_state_transitions(
-    status: &Field,
-    old_status: &Field,
-    pod: &Value,
-    out: &mut Errors,
-) {
-    let policy = meta::text(pod, &["spec", "restartPolicy"]);
-    let has_container_policy = list_at(pod, &["spec", "containers"])
-        .iter()
-        .any(|container| container.get("restartPolicy").is_some());
-    if policy == "Always" || has_container_policy {
-        return;
-    }
-
-    let statuses = status.get("containerStatuses");
-    let by_name: HashMap<_, _> =
-        statuses.items().map(|item| (item.get("name").str_or_empty(), item)).collect();
-    for (at, old) in old_status.get("containerStatuses").items().enumerate() {
-        let state = old.get("state");
-        let terminated = state.get("terminated");
-        let failed = terminated.get("exitCode").as_integer().unwrap_or(0) != 0;
-        if !terminated.is_set() || (failed && policy == "OnFailure") {
-            continue;
-        }
-
-        let name = old.get("name").str_or_empty();
-        let current = by_name.get(name);
-        if current.is_some_and(|current| !current.get("state").get("terminated").is_set()) {
-            let item = statuses.list_item(at);
-            let detail = "may not be transitioned to non-terminated state";
-            out.push(item.get("state").forbidden(detail));
-        }
     }
 }
 
