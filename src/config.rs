@@ -29,6 +29,7 @@ mod paths;
 pub(crate) mod ranges;
 pub(crate) mod rehearsal;
 mod server;
+mod shown;
 mod snapshots;
 pub(crate) mod test_server;
 mod volume_backups;
@@ -52,6 +53,7 @@ pub(crate) use keys::merge_keys;
 pub use paths::LocalPaths;
 pub(crate) use paths::{admin_kubeconfig_path, snapshot_passphrase_path};
 pub(crate) use server::ServerOptions;
+pub(crate) use shown::shown_flags;
 pub(crate) use snapshots::SnapshotSchedule;
 
 /// The default configuration file.

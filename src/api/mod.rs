@@ -99,6 +99,7 @@ mod versions;
 pub mod virtual_resources;
 mod watches;
 mod websocket;
+mod zpages;
 
 pub use compat::pki;
 

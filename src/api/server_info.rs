@@ -1,4 +1,5 @@
-//! The server's non-resource paths: version, health checks, `/metrics` and static documents.
+//! The server's non-resource paths: version, health checks, `/metrics`, `/statusz`, `/flagz` and static
+//! documents.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use warp::filters::BoxedFilter;
 
 use super::body::Reply;
 use super::query::Query;
-use super::server_metrics;
 use super::state::{Api, Document};
+use super::{server_metrics, zpages};
 use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
@@ -36,6 +37,12 @@ pub async fn handle(api: &Arc<Api>, mut parts: http::request::Parts) -> Reply {
     {
         return text_response(StatusCode::OK, table).map(super::body::full);
     }
+    if parts.method == http::Method::GET
+        && let Some(reply) = zpages::serve(api, path, &parts.headers)
+    {
+        return reply;
+    }
+
     let request = http::Request::from_parts(parts, Empty::<Bytes>::new());
     let service = warp::service(routes(api.clone()));
     match service.oneshot(request).await {
@@ -132,6 +139,7 @@ fn list_root_paths(api: &Api) -> Value {
     }
 
     let rest = [
+        "/flagz",
         "/healthz",
         "/livez",
         "/metrics",
@@ -139,6 +147,7 @@ fn list_root_paths(api: &Api) -> Value {
         "/openapi/v2",
         "/openapi/v3",
         "/readyz",
+        "/statusz",
         "/version",
     ];
     paths.extend(rest.map(str::to_owned));

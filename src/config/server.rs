@@ -1,5 +1,6 @@
 //! The configuration of `clusterd server`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -61,6 +62,9 @@ pub(crate) struct ServerOptions {
     /// Whether the cluster was restored with `--rehearsal`, once the data directory is open.
     #[arg(skip)]
     pub is_rehearsal: bool,
+    /// The flags as `/flagz` shows them, once all their sources are merged.
+    #[arg(skip)]
+    pub shown_flags: BTreeMap<String, String>,
     /// Address to listen on; 0.0.0.0 includes IPv6 if the cluster or the node has it
     #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,

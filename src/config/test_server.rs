@@ -3,16 +3,18 @@
 //! Neither reads a configuration file or a server's variables. A flag of kube-apiserver takes effect, is
 //! known to be irrelevant, or is refused: a test must not pass because a setting was silently dropped.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgAction, Args, Parser};
+use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, ValueEnum};
 
 use super::admission::AdmissionOptions;
 use super::audit::AuditOptions;
 use super::oidc::OidcOptions;
+use super::{Flags, shown_flags};
 use crate::controllers::test_server::TestControllers;
 use crate::object::node_ports::PortRange;
 use crate::stdx::net::ip::{DualStack, IpCidr};
@@ -40,19 +42,20 @@ const IRRELEVANT: &[&str] = &[
     "watch-cache",
 ];
 
-/// The settings that a test server always has.
-const FIXED: &[&str] = &[
+/// The switches that are always on in a test server.
+const ALWAYS_ON: &[&str] = &[
+    "aggregator-reject-forwarding-redirect",
     "allow-privileged",
-    "allow-privileged=true",
-    "anonymous-auth=true",
-    "enable-aggregator-routing=true",
+    "anonymous-auth",
+    "enable-aggregator-routing",
     "enable-bootstrap-token-auth",
-    "enable-bootstrap-token-auth=true",
-    "enable-garbage-collector=true",
-    "enable-priority-and-fairness=true",
-    "insecure-port=0",
-    "service-account-lookup=true",
+    "enable-garbage-collector",
+    "enable-priority-and-fairness",
+    "service-account-extend-token-expiration",
+    "service-account-lookup",
 ];
+/// The values with which kube-apiserver turns a switch on.
+const TRUE: &[&str] = &["1", "t", "T", "true", "True", "TRUE"];
 
 /// The flags of `clusterd test-server`.
 #[derive(Args, Debug)]
@@ -81,33 +84,33 @@ pub(crate) struct ApiServerFlags {
     #[arg(long, env = CONTROLLERS_VARIABLE, default_value = "none")]
     pub controllers: TestControllers,
     /// Loopback address to listen on
-    #[arg(long, default_value = "127.0.0.1")]
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     pub bind_address: IpAddr,
     /// Port to listen on
-    #[arg(long)]
+    #[arg(long, value_name = "PORT")]
     pub secure_port: u16,
 
     /// Directory with apiserver.crt and apiserver.key
-    #[arg(long)]
+    #[arg(long, value_name = "DIR")]
     pub cert_dir: Option<PathBuf>,
     /// Serving certificate, in place of that in --cert-dir
-    #[arg(long, requires = "tls_private_key_file")]
+    #[arg(long, value_name = "FILE", requires = "tls_private_key_file")]
     pub tls_cert_file: Option<PathBuf>,
     /// Key of --tls-cert-file
-    #[arg(long, requires = "tls_cert_file")]
+    #[arg(long, value_name = "FILE", requires = "tls_cert_file")]
     pub tls_private_key_file: Option<PathBuf>,
     /// File with the one CA that signs users' certificates
-    #[arg(long)]
+    #[arg(long, value_name = "FILE")]
     pub client_ca_file: Option<PathBuf>,
 
     /// Issuer and default audience of service account tokens
     #[arg(long)]
     pub service_account_issuer: Vec<String>,
     /// P-256 key that signs and verifies service account tokens
-    #[arg(long)]
+    #[arg(long, value_name = "FILE")]
     pub service_account_signing_key_file: Option<PathBuf>,
     /// Public half of the signing key; it is not read
-    #[arg(long, requires = "service_account_signing_key_file")]
+    #[arg(long, value_name = "FILE", requires = "service_account_signing_key_file")]
     pub service_account_key_file: Vec<PathBuf>,
 
     /// Authorizers; both are always on
@@ -115,20 +118,20 @@ pub(crate) struct ApiServerFlags {
     #[arg(value_delimiter = ',', value_parser = ["Node", "RBAC"])]
     _authorization_mode: Vec<String>,
     /// Admission plug-ins to add to the default ones
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub enable_admission_plugins: Vec<String>,
     /// Admission plug-ins to turn off
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub disable_admission_plugins: Vec<String>,
 
     /// Addresses of Services: one range, or one for each IP family
-    #[arg(long, default_value = "10.0.0.0/16")]
+    #[arg(long, value_name = "CIDR", default_value = "10.0.0.0/16")]
     pub service_cluster_ip_range: DualStack<IpCidr>,
     /// Node ports of Services
-    #[arg(long, default_value_t)]
+    #[arg(long, value_name = "FIRST-LAST", default_value_t)]
     pub service_node_port_range: PortRange,
     /// Level of the log: 0 for warnings only, up to 3
-    #[arg(short, long = "v", default_value_t = 0)]
+    #[arg(short, long = "v", value_name = "N", default_value_t = 0)]
     pub verbose: u8,
 
     #[command(flatten)]
@@ -137,26 +140,34 @@ pub(crate) struct ApiServerFlags {
     pub audit: AuditOptions,
     #[command(flatten)]
     pub admission: AdmissionOptions,
+
+    /// The flags as `/flagz` shows them.
+    #[arg(skip)]
+    pub shown: BTreeMap<String, String>,
 }
 
 impl ApiServerFlags {
     /// Returns the settings of a server that `clusterd test-server` runs itself.
     pub(crate) fn of(options: &TestServerOptions) -> clap::error::Result<Self> {
-        let defaults = Self::try_parse_from([
-            "kube-apiserver",
-            "--secure-port=0",
-            "--controllers=collection",
-            "--disable-admission-plugins=ServiceAccount",
-        ])?;
+        let chosen = options.controllers.and_then(|set| set.to_possible_value());
+        let controllers = chosen.as_ref().map_or("collection", |value| value.get_name());
 
-        let controllers = options.controllers.unwrap_or(defaults.controllers);
-        Ok(Self { controllers, verbose: options.verbose, ..defaults })
+        let line = format!(
+            "kube-apiserver --secure-port=0 --controllers={controllers} --v={} \
+             --disable-admission-plugins=ServiceAccount",
+            options.verbose
+        );
+        Self::read(&Vec::from_iter(line.split(' ').map(OsString::from)), "")
     }
 
     /// Parses a command line of kube-apiserver. `ignored` is the value of [`IGNORE_VARIABLE`].
     pub(crate) fn read(arguments: &[OsString], ignored: &str) -> clap::error::Result<Self> {
         let relevant = arguments.iter().filter(|it| is_relevant(&it.to_string_lossy(), ignored));
-        let flags = Self::try_parse_from(relevant).map_err(explain_unknown_flag)?;
+        let command = Self::command();
+        let known = Flags::new(&command);
+        let matches = command.try_get_matches_from(relevant).map_err(explain_unknown_flag)?;
+        let shown = shown_flags(&known, &matches);
+        let flags = Self { shown, ..Self::from_arg_matches(&matches)? };
 
         if flags.service_account_issuer.len() > 1 || flags.service_account_key_file.len() > 1 {
             let text = "give only one --service-account-issuer and one --service-account-key-file";
@@ -169,9 +180,10 @@ impl ApiServerFlags {
 fn is_relevant(argument: &str, ignored: &str) -> bool {
     // envtest's templates leave an empty argument for a flag that they omit.
     let Some(flag) = argument.strip_prefix("--") else { return !argument.is_empty() };
-    let name = flag.split_once('=').map_or(flag, |(name, _)| name);
+    let (name, value) = flag.split_once('=').unwrap_or((flag, "true"));
 
-    !(FIXED.contains(&flag)
+    !((ALWAYS_ON.contains(&name) && TRUE.contains(&value))
+        || flag == "insecure-port=0"
         || IRRELEVANT.iter().any(|prefix| name.starts_with(prefix))
         || ignored.split(',').any(|it| it.trim() == name))
 }
@@ -193,8 +205,6 @@ fn explain_unknown_flag(error: clap::Error) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     fn read(flags: &str, ignored: &str) -> clap::error::Result<ApiServerFlags> {
@@ -227,5 +237,23 @@ mod tests {
             assert!(error.to_string().contains(name), "{error}");
             read(&format!("--{flag}"), &format!("other,{name}")).unwrap();
         }
+    }
+
+    #[test]
+    fn a_switch_without_a_value_is_on() {
+        for name in ALWAYS_ON {
+            for value in ["", "=true", "=True", "=1"] {
+                read(&format!("--{name}{value}"), "").unwrap();
+            }
+            for value in ["=false", "=0", "=", "=yes"] {
+                read(&format!("--{name}{value}"), "").unwrap_err();
+            }
+        }
+
+        let line = "--audit-policy-file=policy --audit-webhook-config-file=receiver \
+            --audit-webhook-truncate-enabled --profiling --v=2";
+        let flags = read(line, "").unwrap();
+        assert_eq!(flags.shown["audit-webhook-truncate-enabled"], "true");
+        assert_eq!(flags.verbose, 2);
     }
 }

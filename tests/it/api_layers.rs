@@ -57,6 +57,7 @@ const LAYERS: &[&[&str]] = &[
     &["aggregation"],
     &["member_proxy"],
     &["server_metrics"],
+    &["zpages"],
     &["server_info"],
     &["discovery"],
     &["openapi"],

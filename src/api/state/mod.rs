@@ -12,10 +12,11 @@ pub(crate) mod request_metrics;
 pub(crate) mod services;
 pub(crate) mod slots;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
@@ -168,12 +169,15 @@ pub struct Api {
     pub(super) flow_control: Arc<FlowControl>,
     pub(super) request_metrics: RequestMetrics,
     pub(super) health_metrics: HealthMetrics,
+    /// The reading of the monotonic clock when the server was built.
+    pub(super) started_at: Duration,
 
     // Set after construction, while the server starts.
     pub(super) anonymous_access: OnceLock<AnonymousAccess>,
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     change_history: OnceLock<Arc<History>>,
     pub(super) services: OnceLock<Services>,
+    pub(super) shown_flags: OnceLock<BTreeMap<String, String>>,
 
     draining: AtomicBool,
     held: watch::Sender<bool>,
@@ -184,6 +188,7 @@ prove_send_and_sync! {
     post_only, documents, endpoints, nodes, checks, metrics, webhooks, policies, backends,
     aggregator, member_clients, indexes, watches, discovery, openapi, flow_control, request_metrics,
     health_metrics, anonymous_access, audit_log, change_history, services, draining, held,
+    started_at, shown_flags,
 }
 
 impl Api {
@@ -194,6 +199,7 @@ impl Api {
             data: parts.data,
             registry: ArcSwap::from_pointee(Registry::new(parts.kinds)),
             flow_control: FlowControl::new(parts.clock.clone()),
+            started_at: parts.clock.monotonic(),
             clock: parts.clock,
             tasks: parts.tasks,
             virtuals: parts.virtuals,
@@ -221,6 +227,7 @@ impl Api {
             audit_log: OnceLock::new(),
             change_history: OnceLock::new(),
             services: OnceLock::new(),
+            shown_flags: OnceLock::new(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
         }
@@ -249,6 +256,11 @@ impl Api {
     /// Limits requests without credentials. Call it before the server accepts connections.
     pub(crate) fn set_anonymous_access(&self, access: AnonymousAccess) {
         self.anonymous_access.get_or_init(|| access);
+    }
+
+    /// Sets the flags that `/flagz` shows. Their values must be free of secrets.
+    pub(crate) fn show_flags(&self, flags: BTreeMap<String, String>) {
+        self.shown_flags.get_or_init(|| flags);
     }
 
     /// Writes all later requests to `log`, as its policy selects.

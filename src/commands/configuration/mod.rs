@@ -213,7 +213,12 @@ fn parse_merged(
         }
     };
 
-    let cli = Cli::from_arg_matches(&matches)?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let (Command::Server(options), Some((_, matches))) = (&mut cli.command, matches.subcommand())
+    {
+        options.shown_flags = config::shown_flags(&flags, matches);
+    }
+
     validate(&cli.command, &mut merged.warnings).map_err(|error| merged.with_origins(error))?;
     Ok(ParsedCommand { cli, merged: Some(merged) })
 }

@@ -87,6 +87,7 @@ pub(super) fn build_api(
         files.enforce(&api);
     }
     api.set_anonymous_access(anonymous_access);
+    api.show_flags(options.shown_flags.clone());
     authorization.use_pod_index(&api);
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok((api, authorization))

@@ -86,6 +86,7 @@ pub(super) fn build(base: &Base, url: &str, tasks: &Tasks) -> anyhow::Result<Arc
         files.enforce(&api);
     }
     api.set_anonymous_access(anonymous_access);
+    api.show_flags(flags.shown.clone());
     authorization.use_pod_index(&api);
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok(api)
