@@ -177,4 +177,21 @@ mod tests {
         assert!(authenticator.authenticate(&[proxy]).is_err());
         assert_eq!(authenticator.authenticate(&[]), Ok(None));
     }
+
+    #[test]
+    fn the_subject_may_have_a_uid() {
+        use rcgen::{CertificateParams, DnType, KeyPair};
+        let user_with = |uid: &str| {
+            let oid = UID_OID.split('.').map(|part| part.parse().unwrap()).collect();
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CustomDnType(oid), uid);
+
+            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let (_, parsed) = x509_parser::parse_x509_certificate(made.der()).unwrap();
+            user_from_certificate(&parsed, &[])
+        };
+
+        assert_eq!(user_with("7").unwrap().unwrap().uid, "7");
+        assert!(user_with("").is_err());
+    }
 }

@@ -146,6 +146,7 @@ async fn the_backend_sees_the_authenticated_user_and_no_other() {
     register(&master, &backend, "v1.example.test").await;
     let headers = [
         ("impersonate-user", "user"),
+        ("impersonate-uid", "7"),
         ("impersonate-extra-a%2fb", "c"),
         ("authorization", "Basic forged"),
         ("x-remote-user", "forged"),
@@ -163,6 +164,7 @@ async fn the_backend_sees_the_authenticated_user_and_no_other() {
     let all = format!("{:?}", recorded.headers);
     assert!(!["forged", "impersonate", "connection"].iter().any(|it| all.contains(it)), "{all}");
     assert_eq!(recorded.headers["x-remote-user"], "user");
+    assert_eq!(recorded.headers["x-remote-uid"], "7");
     assert_eq!(recorded.headers["x-remote-group"], "system:authenticated");
     assert_eq!(recorded.headers["x-remote-extra-a%2fb"], "c");
 

@@ -2,6 +2,7 @@
 
 mod admission_files;
 mod api_changes;
+mod api_defaults;
 mod audit;
 mod audit_webhook;
 mod impersonation;
