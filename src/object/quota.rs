@@ -5,12 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
+
 use super::device_quota::{self, CLASS_RESOURCE_PREFIX, DEVICES_SUFFIX, DeviceDemand};
 use super::node_ports::PortRange;
 use super::well_known::annotation;
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, time};
 
 /// Quantities keyed by quota resource name (a `ResourceList`).
 pub type Amounts = BTreeMap<String, Quantity>;
@@ -71,6 +73,24 @@ fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
 pub fn count_name(group: &str, resource: &str) -> String {
     let dot = if group.is_empty() { "" } else { "." };
     format!("count/{resource}{dot}{group}")
+}
+
+/// Returns whether a pod is still terminating a whole grace period after it should have stopped.
+pub(crate) fn is_overdue(deadline: Option<Timestamp>, grace: Option<i64>, now: Timestamp) -> bool {
+    let late = deadline.map(|deadline| now.duration_since(deadline).as_secs());
+    late.zip(grace).is_some_and(|(late, grace)| late >= grace)
+}
+
+/// Like [`usage`], but an [overdue](is_overdue) pod counts only towards `count/pods`. The pods of a dead
+/// node stay terminating, and would otherwise use up the quota that their replacements need.
+pub(crate) fn usage_at(group: &str, resource: &str, object: &Value, now: Timestamp) -> Amounts {
+    let deadline = time::parse(meta::text(object, &["metadata", "deletionTimestamp"]));
+    let grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64();
+
+    if group.is_empty() && resource == "pods" && is_overdue(deadline, grace, now) {
+        return Amounts::from([(count_name(group, resource), Quantity::from_units(1))]);
+    }
+    usage(group, resource, object)
 }
 
 /// Returns an object's quota usage. A terminal pod counts only towards `count/pods`.
