@@ -14,13 +14,14 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 
 #[doc(hidden)]
 pub use super::compat::usage;
 use super::storage::{self, Companion, CompanionChange, Lookup};
 use crate::object::device_quota::is_claim;
 use crate::object::quantity::Quantity;
-use crate::object::quota::{Amounts, amounts, consumes_quota_resource, in_scope, usage};
+use crate::object::quota::{Amounts, amounts, consumes_quota_resource, in_scope, usage_at};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
 
@@ -67,11 +68,12 @@ impl Write<'_> {
         quota: &Value,
         object: Option<&Value>,
         devices: &Amounts,
+        now: Timestamp,
     ) -> Amounts {
         let object = object.filter(|object| in_scope(quota, self.group, self.resource, object));
         let Some(object) = object else { return Amounts::new() };
 
-        let mut used = usage(self.group, self.resource, object);
+        let mut used = usage_at(self.group, self.resource, object, now);
         used.extend(devices.clone());
         used
     }
@@ -96,8 +98,9 @@ impl Write<'_> {
             return Ok(None);
         }
 
-        let after = self.object_quota_usage(quota, self.new, devices);
-        let before = self.object_quota_usage(quota, self.old, devices);
+        let now = Timestamp::now();
+        let after = self.object_quota_usage(quota, self.new, devices, now);
+        let before = self.object_quota_usage(quota, self.old, devices, now);
         let mut used = amounts(meta::at(quota, &["status", "used"]));
         let name = meta::name(quota);
         let enters_scope = before.is_empty() && !after.is_empty();
