@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 
-use super::negotiate::Format;
+use super::negotiate::{self, Format};
 use crate::interfaces::node::NodeBody;
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
@@ -149,15 +149,29 @@ pub(crate) fn failure_status(reply: &Reply) -> Option<&Status> {
     reply.extensions().get::<FailureStatusExtension>().map(|extension| &extension.0)
 }
 
-/// Re-encodes an error response built by [`failure`] as protobuf. Other responses are unchanged.
-pub(crate) fn failure_to_protobuf(reply: &mut Reply) {
-    if let Some(FailureStatusExtension(status)) =
-        reply.extensions_mut().remove::<FailureStatusExtension>()
-        && let Some(bytes) =
+/// Returns the format in which a request with these headers gets its errors.
+pub(crate) fn failure_format(headers: &HeaderMap) -> Format {
+    if negotiate::needs_protobuf(headers) {
+        return Format::Protobuf;
+    }
+    let negotiated = negotiate::accepted(headers, false, &[Format::Json, Format::Yaml]);
+    negotiated.map_or(Format::Json, |negotiated| negotiated.format)
+}
+
+/// Re-encodes an error response built by [`failure`] in `format`. Other responses are unchanged.
+pub(crate) fn encode_failure(reply: &mut Reply, format: Format) {
+    let Some(status) = failure_status(reply) else { return };
+    let bytes = match format {
+        Format::Json => None,
+        Format::Yaml => Some(encode::yaml(&status.to_value()).into_bytes()),
+        Format::Protobuf => {
             encode::encode_builtin_object(&Gvk::new("", "v1", "Status"), &status.to_value())
-    {
+        }
+    };
+
+    if let Some(bytes) = bytes {
         *reply.body_mut() = full(bytes);
-        let content_type = HeaderValue::from_static(Format::Protobuf.content_type());
+        let content_type = HeaderValue::from_static(format.content_type());
         reply.headers_mut().insert(header::CONTENT_TYPE, content_type);
     }
 }

@@ -158,7 +158,10 @@ pub(crate) fn admission_request(
 
     set_unless_empty(&mut value, "subResource", &attributes.subresource);
     set_unless_empty(&mut value, "requestSubResource", &attributes.subresource);
-    set_unless_empty(&mut value, "name", &request.name);
+    // As upstream, the delete of a collection has no name. Each object's name is in `oldObject`.
+    if attributes.verb != "deletecollection" {
+        set_unless_empty(&mut value, "name", &request.name);
+    }
     set_unless_empty(&mut value, "namespace", &attributes.namespace);
     value
 }

@@ -42,7 +42,6 @@ use super::changes::IMPERSONATOR;
 pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext, request_span};
 use super::flow_control::{self, Permit, RejectionDelay, Schema, work};
-use super::negotiate;
 use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
@@ -100,7 +99,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
         rejection_delay: &mut rejection_delay,
     };
 
-    let needs_protobuf = negotiate::needs_protobuf(request.headers());
+    let failure_format = body::failure_format(request.headers());
     let needs_sandbox = service.is_none() && service::needs_sandbox(&peer, &request);
     let start = api.clock.monotonic();
     let Route { verb, gvr, subresource, namespace, name, .. } = &*route;
@@ -128,9 +127,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
         let is_api_object = audit::responds_with_api_object(&api, &route, long_running);
         record.finish(&mut reply, is_api_object).await;
     }
-    if needs_protobuf {
-        body::failure_to_protobuf(&mut reply);
-    }
+    body::encode_failure(&mut reply, failure_format);
 
     let latency = (!long_running).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));

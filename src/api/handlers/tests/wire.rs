@@ -183,3 +183,36 @@ async fn a_create_with_a_resource_version_is_refused_only_after_the_other_checks
     assert!(valid.unwrap_err().message.contains("resourceVersion should not be set"));
     server.tasks.shutdown().await;
 }
+
+#[tokio::test]
+async fn an_error_is_yaml_for_a_client_that_prefers_yaml() {
+    let server = Server::start().await;
+    let missing = format!("{MAPS}/missing");
+
+    let yaml = server.send_http2("GET", &missing, "application/yaml,application/json").await;
+    assert_eq!(yaml.headers()["content-type"], "application/yaml");
+    assert!(String::from_utf8_lossy(yaml.body()).contains("\nreason: NotFound\n"));
+    assert_eq!(server.get(&missing, "application/json,application/yaml").await["code"], 404);
+    server.tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_admission_of_a_collections_delete_has_no_name() {
+    let server = Server::start().await;
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"],
+        "resources": ["configmaps"]});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]},
+        "validations": [{"expression": "!has(request.name) && oldObject.metadata.name != ''"}]});
+    let binding = json!({"policyName": "p", "validationActions": ["Deny"]});
+    for (resource, spec) in
+        [("validatingadmissionpolicies", policy), ("validatingadmissionpolicybindings", binding)]
+    {
+        let all = Target::all(&Gvr::new("admissionregistration.k8s.io", "v1", resource), "");
+        let object = json!({"metadata": {"name": "p"}, "spec": spec});
+        server.client.create(&all, object, &WriteOptions::default()).await.unwrap();
+    }
+
+    assert_eq!(server.send_http2("DELETE", &format!("{MAPS}/m1"), JSON).await.status(), 422);
+    assert_eq!(server.send_http2("DELETE", MAPS, JSON).await.status(), 200);
+    server.tasks.shutdown().await;
+}
