@@ -1,7 +1,7 @@
 //! `/statusz` and `/flagz`: a master's start time, version and flags.
 //!
-//! Both are text for people, unless the client asks for their kind in `config.k8s.io`. They pass authorization
-//! like any other path, and the flags are already free of secrets when they get here.
+//! Both are text for people, unless the client asks for their kind in `config.k8s.io`. They pass
+//! authorization like any other path, and the flags are already free of secrets when they get here.
 
 use std::collections::BTreeMap;
 

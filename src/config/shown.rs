@@ -1,7 +1,8 @@
 //! The values of a process's flags, as `/flagz` shows them.
 //!
 //! No secret is shown. Passwords and keys come from files, but the URL of a webhook or a repository can be a
-//! secret itself. So a value is shown only if its kind is known to be harmless, and a new kind starts out hidden.
+//! secret itself. So a value is shown only if its kind is known to be harmless, and a new kind starts out
+//! hidden.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,9 +16,9 @@ use super::flags::{self, Flags};
 const HIDDEN: &str = "CLASSIFIED";
 
 /// The placeholders in the help of the flags whose values are shown, separated by spaces.
-const HARMLESS_KINDS: &str = "ALGORITHM BITS BYTES CIDR CIDRS CLAIM COUNT CRON|TIME DAYS DIR DOMAIN \
-    DURATION FILE FIRST-LAST IP LIST MB MODE N NAME NAMES NUMBER PATH PATTERNS PERCENT PORT PREFIX RANGES \
-    RATE RATIO RESOURCE=QUANTITY SECONDS SIZE";
+const HARMLESS_KINDS: &str = "ALGORITHM BITS BYTES CIDR CIDRS CLAIM COUNT CRON|TIME DAYS DIR \
+    DOMAIN DURATION FILE FIRST-LAST IP LIST MB MODE N NAME NAMES NUMBER PATH PATTERNS PERCENT PORT \
+    PREFIX RANGES RATE RATIO RESOURCE=QUANTITY SECONDS SIZE";
 
 /// Returns the value of each flag by its name. A flag that is not set and has no default has an empty value.
 pub(crate) fn shown_flags(flags: &Flags, matches: &ArgMatches) -> BTreeMap<String, String> {
@@ -78,5 +79,13 @@ mod tests {
         for name in flags.names().filter(|name| name.ends_with("-url") || name.ends_with("-key")) {
             assert!(!is_harmless(flags.get(name).unwrap()), "{name}");
         }
+    }
+
+    #[test]
+    fn addresses_and_ports_default_to_upstreams() {
+        let options = ServerOptions::defaults().unwrap();
+        assert_eq!(options.bind_address.to_string(), "0.0.0.0");
+        assert_eq!(options.https_port, 6443);
+        assert_eq!(options.service_node_port_range.unwrap_or_default().to_string(), "30000-32767");
     }
 }

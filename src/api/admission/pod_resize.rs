@@ -1,5 +1,5 @@
-//! Rejects a resize that the pod's node could never apply: it lacks a feature, does not run Linux, or could not
-//! hold the pod even if it were empty.
+//! Rejects a resize that the pod's node could never apply: it lacks a feature, does not run Linux, or could
+//! not hold the pod even if it were empty.
 
 use std::sync::Arc;
 

@@ -72,7 +72,8 @@ mod tests {
     #[tokio::test]
     async fn a_new_pod_gets_the_zone_and_region_of_its_node() {
         let own = json!({"app": "a", ZONE: "own"});
-        let pod = |node: &str| json!({"metadata": {"name": "p", "labels": own}, "spec": {"nodeName": node}});
+        let metadata = json!({"name": "p", "labels": own});
+        let pod = |node: &str| json!({"metadata": metadata, "spec": {"nodeName": node}});
 
         let labels = labels_after(request("pods", "", "ns", pod("attic"))).await;
         assert_eq!(labels, json!({"app": "a", ZONE: "upstairs", REGION: "house"}));

@@ -60,6 +60,10 @@ mod tests {
             DefaultTolerationSeconds.admit(&mut request).await.unwrap();
             let object = request.object.unwrap();
             assert_eq!(list_at_path(&object, &["spec", "tolerations"]).len(), count, "{object}");
+
+            let added = list_at_path(&object, &["spec", "tolerations"]).iter();
+            let mut added = added.skip(given.as_array().unwrap().len());
+            assert!(added.all(|toleration| toleration["tolerationSeconds"] == 300), "{object}");
         }
     }
 }

@@ -193,8 +193,8 @@ impl IdentityChecks<'_> {
     }
 }
 
-/// Whether the key is a domain, a slash and a path, all in lower case. Upstream accepts any path with at least
-/// one character that a URL's path may have.
+/// Whether the key is a domain, a slash and a path, all in lower case. Upstream accepts any path with at
+/// least one character that a URL's path may have.
 fn is_extra_key(key: &str) -> bool {
     let Some((domain, path)) = key.split_once('/') else { return false };
     let is_path_character =

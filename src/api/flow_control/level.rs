@@ -118,4 +118,11 @@ mod tests {
         assert_eq!(delays, [1, 2, 4, 8, 16, 32]);
         assert_eq!([at(2000), at(2010), at(2020)], [1, 1, 1]);
     }
+
+    #[test]
+    fn the_server_has_the_seats_of_both_of_upstreams_limits() {
+        let reads = 400.0;
+        let writes = 200.0;
+        assert_eq!(SERVER_SEATS, reads + writes);
+    }
 }

@@ -106,7 +106,8 @@ async fn optional_features_of_the_listener_are_off() {
 #[tokio::test]
 async fn pods_get_the_zone_and_region_of_their_node() {
     let master = Master::start().await;
-    let labels = json!({"topology.kubernetes.io/zone": "upstairs", "topology.kubernetes.io/region": "house"});
+    let labels = json!({"topology.kubernetes.io/zone": "upstairs",
+        "topology.kubernetes.io/region": "house"});
     master.must("POST", NODES, json!({"metadata": {"name": "attic", "labels": labels}})).await;
     let pods = format!("{CORE}/pods");
 

@@ -83,7 +83,7 @@ async fn a_constrained_permission_allows_only_the_requests_that_it_names() {
     for (method, path) in [
         ("GET", "/clusterd/v1/snapshot"),
         ("GET", "/clusterd/v1/logs/search"),
-        ("POST", "/ui/links"),
+        ("POST", "/ui/auth/links"),
         ("GET", "/apis/federation.clusterd.io/v1alpha1/clusters/a/proxy/api/v1/secrets"),
     ] {
         assert_fails(&robot.send(method, path).await, 403, "cannot impersonate resource");

@@ -1,8 +1,8 @@
 //! Validates what a pod's status says about its containers and ResourceClaims.
 //!
-//! A node must always be able to report what really runs, so two of upstream's rules are looser for nodes; see
-//! [`Writer`]. The spec is read from the stored pod. The shortcut for status writes decodes only a part of it,
-//! and repeats the validation with the whole pod if there is an error.
+//! A node must always be able to report what really runs, so two of upstream's rules are looser for nodes;
+//! see [`Writer`]. The spec is read from the stored pod. The shortcut for status writes decodes only a part
+//! of it, and repeats the validation with the whole pod if there is an error.
 
 use std::collections::{HashMap, HashSet};
 
@@ -25,8 +25,8 @@ const HEALTH_MESSAGE_BYTES_MAX: usize = 1024;
 /// Who writes a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Writer {
-    /// A node runs init containers again in a new sandbox, for example after a reboot, and reports that. It also
-    /// reports the user of an image as it is, and Docker allows IDs of up to 32 bits.
+    /// A node runs init containers again in a new sandbox, for example after a reboot, and reports that. It
+    /// also reports the user of an image as it is, and Docker allows IDs of up to 32 bits.
     Node,
     Other,
 }
@@ -332,7 +332,8 @@ mod tests {
     fn spec_with_devices() -> Value {
         let resources = json!({"requests": {"example.com/gpu": "1"},
             "claims": [{"name": "c"}, {"name": "c", "request": "r"}]});
-        json!({"containers": [{"name": "a", "resources": resources}], "resourceClaims": [{"name": "c"}]})
+        json!({"containers": [{"name": "a", "resources": resources}],
+            "resourceClaims": [{"name": "c"}]})
     }
 
     #[test]
@@ -356,7 +357,8 @@ mod tests {
             ("claim:c", json!([healthy, healthy]), Some("resources[1].resourceID")),
         ] {
             let resources = json!([{"name": name, "resources": devices}]);
-            let status = json!({"containerStatuses": [{"name": "a", "allocatedResourcesStatus": resources}]});
+            let container = json!({"name": "a", "allocatedResourcesStatus": resources});
+            let status = json!({"containerStatuses": [container]});
             let prefix = "status.containerStatuses[0].allocatedResourcesStatus[0]";
             let expected = Vec::from_iter(expected.map(|field| format!("{prefix}.{field}")));
             assert_eq!(refused(Writer::Node, &spec_with_devices(), &json!({}), &status), expected);

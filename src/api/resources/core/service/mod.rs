@@ -54,8 +54,8 @@ fn is_externally_accessible(service: &Value) -> bool {
             && !list_at(service, &["spec", "externalIPs"]).is_empty())
 }
 
-/// Removes `internalTrafficPolicy` from an ExternalName Service, which gets no traffic. An invalid value stays
-/// for validation to refuse.
+/// Removes `internalTrafficPolicy` from an ExternalName Service, which gets no traffic. An invalid value
+/// stays for validation to refuse.
 fn drop_unused_traffic_policy(service: &mut Value) {
     if spec_string(service, "type") == "ExternalName"
         && matches!(spec_string(service, "internalTrafficPolicy"), "Cluster" | "Local")
