@@ -1,6 +1,7 @@
 //! Tests quota accounting against a store with a single ResourceQuota.
 
 use super::*;
+use crate::object::quota::usage;
 use serde_json::json;
 
 struct SingleQuotaStore(Bytes, Value);
