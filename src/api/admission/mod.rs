@@ -66,7 +66,7 @@ pub struct Request {
     pub object: Option<Value>,
     /// The stored object (`None` for creates).
     pub old: Option<Arc<Value>>,
-    /// The object's name, after `generateName` has been resolved.
+    /// The object's name. A generated name is set only after mutating admission.
     pub name: String,
     /// Whether the request is a dry run, which persists nothing.
     pub dry_run: bool,
@@ -91,8 +91,9 @@ impl Request {
     pub fn forbidden(&self, reason: impl AsRef<str>) -> Status {
         let empty_gvr = Gvr::new("", "", "");
         let gvr = self.attributes.gvr.as_ref().unwrap_or(&empty_gvr);
-        let object_name = self.object.as_ref().map_or("", |object| meta::name(object));
-        let name = [self.name.as_str(), self.attributes.name.as_str(), object_name]
+        let object = self.object.as_ref().unwrap_or(&Value::Null);
+        let prefix = meta::text(object, &["metadata", "generateName"]);
+        let name = [self.name.as_str(), self.attributes.name.as_str(), meta::name(object), prefix]
             .into_iter()
             .find(|name| !name.is_empty())
             .unwrap_or("Unknown");

@@ -1,6 +1,7 @@
 //! Defaults of kube-apiserver 1.36 that no other test shows. tests/upstream-defaults/kube-apiserver.txt names
 //! these tests.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use clusterd::object::Value;
@@ -8,6 +9,7 @@ use clusterd::stdx::limits;
 use serde_json::json;
 
 use super::{stopped_master, who_am_i};
+use crate::extensions::backend::{Backend, json_reply};
 use crate::extensions::{MAPS, Master, assert_fails, eventually};
 use crate::support::api::Server;
 
@@ -238,26 +240,31 @@ async fn a_list_can_be_read_at_an_earlier_version() {
 
 #[tokio::test]
 async fn a_generated_name_that_is_taken_is_generated_again() {
-    let server = Server::start().await;
-    server.post(MAPS, json!({"metadata": {"name": "taken"}})).await;
+    let master = Master::start().await;
 
-    // The policy turns one generated name in nine into the name that is taken.
-    let patch = "[JSONPatch{op: 'replace', path: '/metadata/name', value: 'taken'}]";
+    // The webhook stands in for a namespace in which every name is taken.
+    let backend = Backend::start(|recorded| {
+        let response = json!({"uid": recorded.body["request"]["uid"], "allowed": false,
+            "status": {"code": 409, "reason": "AlreadyExists"}});
+        let review = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview",
+            "response": response});
+        json_reply(200, &review)
+    })
+    .await;
+
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"],
         "resources": ["configmaps"]});
-    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "reinvocationPolicy": "Never",
-        "matchConditions": [{"name": "a", "expression": "object.metadata.name.matches('[bcd]$')"}],
-        "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": patch}}]});
-    for (resource, spec) in [("policies", policy), ("policybindings", json!({"policyName": "p"}))] {
-        let path = format!("/apis/admissionregistration.k8s.io/v1/mutatingadmission{resource}");
-        let created = server.post(&path, json!({"metadata": {"name": "p"}, "spec": spec})).await;
-        assert_eq!(created.code, 201, "{}", created.text);
-    }
-    assert_eq!(server.post(MAPS, json!({"metadata": {"name": "b"}})).await.code, 409);
+    let url = format!("https://127.0.0.1:{}/", backend.port);
+    let webhook = json!({"name": "taken.example.test", "sideEffects": "None", "rules": [rule],
+        "objectSelector": {"matchLabels": {"a": "b"}}, "admissionReviewVersions": ["v1"],
+        "clientConfig": {"caBundle": backend.ca_bundle, "url": url}});
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    master.must("POST", path, json!({"metadata": {"name": "w"}, "webhooks": [webhook]})).await;
 
-    for _ in 0..80 {
-        let created = server.post(MAPS, json!({"metadata": {"generateName": "g-"}})).await;
-        assert_eq!(created.code, 201, "{}", created.text);
-    }
-    server.stop().await;
+    let map = json!({"metadata": {"generateName": "g-", "labels": {"a": "b"}}});
+    assert_eq!(master.send("POST", MAPS, map).await.code, 409);
+
+    let reviews = backend.take().into_iter();
+    let names = HashSet::<_>::from_iter(reviews.map(|one| one.body["request"]["name"].to_string()));
+    assert_eq!(names.len(), 8, "{names:?}");
 }
