@@ -15,7 +15,7 @@ fn partial_order(a: &Val, b: &Val) -> Option<Ordering> {
         (Val::Bool(a), Val::Bool(b)) => a.cmp(b),
         (Val::Uint(a), Val::Uint(b)) => a.cmp(b),
         (Val::Bytes(a), Val::Bytes(b)) => a.cmp(b),
-        (Val::Timestamp(a), Val::Timestamp(b)) => a.cmp(b),
+        (Val::Timestamp(a), Val::Timestamp(b)) => a.utc.cmp(&b.utc),
         (Val::Int(a), Val::Uint(b)) => i128::from(*a).cmp(&i128::from(*b)),
         (Val::Uint(a), Val::Int(b)) => i128::from(*a).cmp(&i128::from(*b)),
         _ => numeric_value(a)?.partial_cmp(&numeric_value(b)?)?,

@@ -200,7 +200,7 @@ fn functions_take_any_argument_without_a_panic() {
         Val::Int(1),
         Val::Double(f64::NAN),
         Val::Duration(i64::MIN),
-        Val::Timestamp(jiff::civil::DateTime::MAX),
+        Val::Timestamp(library::time::Timestamp::in_utc(jiff::civil::DateTime::MAX)),
         Val::string(""),
         Val::string("é%s[\\"),
         Val::from_untyped_json(&list),

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
-use jiff::civil::DateTime;
 
 use super::check::{VARIABLES, is_apply_type};
 use super::library::{self, time};
@@ -35,8 +34,7 @@ pub(crate) enum Val<'a> {
     Bytes(Rc<[u8]>),
     /// A duration in nanoseconds.
     Duration(i64),
-    /// A timestamp in UTC. `jiff::Timestamp` is not used because its range ends a day before CEL's.
-    Timestamp(DateTime),
+    Timestamp(time::Timestamp),
     /// A list borrowed from the input JSON, with its CEL type.
     JsonList(&'a [Value], &'a Type),
     /// A map or object borrowed from the input JSON, with its CEL type.
@@ -134,7 +132,8 @@ impl<'a> Val<'a> {
                 time::parse_openapi_duration(&text).ok_or_else(|| invalid("duration", &text))?,
             ),
             (Self::Str(text), Type::Timestamp { .. }) => {
-                let time = time::parse_rfc3339_timestamp(&text).or_else(|| text.parse().ok());
+                let time = time::parse_rfc3339_timestamp(&text)
+                    .or_else(|| text.parse().ok().map(time::Timestamp::in_utc));
                 Self::Timestamp(time.ok_or_else(|| invalid("date-time formatted string", &text))?)
             }
             (Self::Str(text), Type::Bytes(_)) => {

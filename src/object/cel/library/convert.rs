@@ -26,7 +26,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         Val::Double(it) => {
             int_or_overflow_error((it.abs() < TWO_TO_63).then_some(*it as i64)).map(Val::Int)
         }
-        Val::Timestamp(at) => Ok(Val::Int(time::unix_seconds(*at))),
+        Val::Timestamp(at) => Ok(Val::Int(time::unix_seconds(at.utc))),
         other => value_or_conversion_error(other.try_as_str()?.parse().ok().map(Val::Int), "int"),
     }),
     define_strict_function("uint", "NUM > uint; string > uint", UNIT, |a, _| match &a[0] {
@@ -81,7 +81,7 @@ pub(in crate::object::cel) fn convert_to_string(value: &Val) -> Result<String> {
         Val::Bytes(bytes) => String::from_utf8(bytes.to_vec())
             .map_err(|_| evaluation_error("invalid UTF-8 in bytes, cannot convert to string"))?,
         Val::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
-        Val::Timestamp(at) => format!("{at}Z"),
+        Val::Timestamp(at) => at.to_string(),
         Val::Ip(address) => address.to_string(),
         Val::Cidr(network) => network.to_string(),
         _ => return Err(no_such_overload_error()),

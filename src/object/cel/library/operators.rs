@@ -64,7 +64,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             time::add_nanoseconds(*at, int_or_overflow_error(by.checked_neg())?)
         }
         [Val::Timestamp(a), Val::Timestamp(b)] => {
-            int_or_overflow_error(a.duration_since(*b).as_nanos().try_into().ok())
+            int_or_overflow_error(a.utc.duration_since(b.utc).as_nanos().try_into().ok())
                 .map(Val::Duration)
         }
         _ => checked_integer_arithmetic(a, i64::checked_sub, u64::checked_sub),

@@ -43,7 +43,7 @@ fn is_zero(value: &Val) -> bool {
     match value {
         Val::Null | Val::Bool(false) | Val::Int(0) | Val::Uint(0) | Val::Duration(0) => true,
         Val::Double(number) => *number == 0.0,
-        Val::Timestamp(at) => *at == jiff::civil::date(1, 1, 1).at(0, 0, 0, 0),
+        Val::Timestamp(at) => at.utc == jiff::civil::date(1, 1, 1).at(0, 0, 0, 0),
         _ => value.length_or_one() == 0,
     }
 }

@@ -1,5 +1,7 @@
 //! Timestamps and durations.
 
+use std::fmt;
+
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, date};
 use jiff::tz::Offset;
@@ -30,6 +32,37 @@ const TIMESTAMP: &str = "timestamp > timestamp; string > timestamp; int > timest
 const DATE: &str = ".timestamp > int; .timestamp string > int";
 const CLOCK: &str = ".timestamp > int; .timestamp string > int; .duration > int";
 
+/// A CEL timestamp: an instant, and the UTC offset with which it was written.
+///
+/// As upstream, the offset survives arithmetic and shows in `string()`. Comparisons and functions such as
+/// `getHours()` ignore it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timestamp {
+    /// The instant. `jiff::Timestamp` is not used because its range ends a day before CEL's.
+    pub(in crate::object::cel) utc: DateTime,
+    offset_minutes: i16,
+}
+
+impl Timestamp {
+    pub(in crate::object::cel) const fn in_utc(utc: DateTime) -> Self {
+        Self { utc, offset_minutes: 0 }
+    }
+}
+
+impl fmt::Display for Timestamp {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sign = if self.offset_minutes < 0 { '-' } else { '+' };
+        let minutes = self.offset_minutes.unsigned_abs();
+
+        match self.utc.checked_add(SignedDuration::from_mins(self.offset_minutes.into())) {
+            Ok(local) if minutes > 0 => {
+                write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60)
+            }
+            _ => write!(out, "{}Z", self.utc),
+        }
+    }
+}
+
 pub(super) const FUNCTIONS: &[Function] = &[
     define_strict_function("duration", DURATION, UNIT, |a, _| match &a[0] {
         Val::Duration(nanos) | Val::Int(nanos) => Ok(Val::Duration(*nanos)),
@@ -40,7 +73,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     }),
     define_strict_function("timestamp", TIMESTAMP, UNIT, |a, _| match &a[0] {
         Val::Timestamp(_) => Ok(a[0].clone()),
-        Val::Int(seconds) => add_duration(EPOCH, SignedDuration::from_secs(*seconds)),
+        Val::Int(seconds) => {
+            add_duration(Timestamp::in_utc(EPOCH), SignedDuration::from_secs(*seconds))
+        }
         other => value_or_conversion_error(
             parse_rfc3339_timestamp(other.try_as_str()?).map(Val::Timestamp),
             "google.protobuf.Timestamp",
@@ -89,8 +124,8 @@ fn duration_or_timestamp_field<'a>(
 
 fn timestamp_field<'a>(args: &[Val], read: fn(DateTime) -> i64) -> Result<Val<'a>> {
     let local = match args {
-        [Val::Timestamp(at)] => *at,
-        [Val::Timestamp(at), Val::Str(zone)] => to_time_zone(*at, zone)
+        [Val::Timestamp(at)] => at.utc,
+        [Val::Timestamp(at), Val::Str(zone)] => to_time_zone(at.utc, zone)
             .ok_or_else(|| evaluation_error(format!("unknown time zone {}", &**zone)))?,
         _ => return Err(no_such_overload_error()),
     };
@@ -116,12 +151,13 @@ fn parse_utc_offset(text: &str) -> Option<SignedDuration> {
     Some(SignedDuration::from_mins(if text.starts_with('-') { -minutes } else { minutes }))
 }
 
-fn add_duration<'a>(at: DateTime, by: SignedDuration) -> Result<Val<'a>> {
-    let sum = at.checked_add(by).ok().filter(|sum| sum.year() >= 1);
-    sum.map(Val::Timestamp).ok_or_else(|| evaluation_error("timestamp overflow"))
+fn add_duration<'a>(at: Timestamp, by: SignedDuration) -> Result<Val<'a>> {
+    let sum = at.utc.checked_add(by).ok().filter(|sum| sum.year() >= 1);
+    sum.map(|utc| Val::Timestamp(Timestamp { utc, ..at }))
+        .ok_or_else(|| evaluation_error("timestamp overflow"))
 }
 
-pub(super) fn add_nanoseconds<'a>(at: DateTime, nanos: i64) -> Result<Val<'a>> {
+pub(super) fn add_nanoseconds<'a>(at: Timestamp, nanos: i64) -> Result<Val<'a>> {
     add_duration(at, SignedDuration::from_nanos(nanos))
 }
 
@@ -129,13 +165,14 @@ pub(super) fn unix_seconds(at: DateTime) -> i64 {
     at.duration_since(EPOCH).as_nanos().div_euclid(SECOND.into()) as i64
 }
 
-/// Parses an RFC 3339 timestamp and converts it to UTC.
-pub(in crate::object::cel) fn parse_rfc3339_timestamp(text: &str) -> Option<DateTime> {
+/// Parses an RFC 3339 timestamp.
+pub(in crate::object::cel) fn parse_rfc3339_timestamp(text: &str) -> Option<Timestamp> {
     let (local, zone) = text.split_at(19 + text.get(19..)?.find(['Z', 'z', '+', '-'])?);
     let offset =
         if zone.eq_ignore_ascii_case("Z") { SignedDuration::ZERO } else { parse_utc_offset(zone)? };
     let local: DateTime = local.get(..29).unwrap_or(local).parse().ok()?;
-    local.checked_sub(offset).ok().filter(|at| at.year() >= 1 && !text.contains(' '))
+    let utc = local.checked_sub(offset).ok().filter(|at| at.year() >= 1 && !text.contains(' '))?;
+    Some(Timestamp { utc, offset_minutes: offset.as_mins().try_into().ok()? })
 }
 
 /// Parses the OpenAPI `duration` format into nanoseconds. Accepts Go's syntax, or words as in `3 days`.
