@@ -54,7 +54,10 @@ pub(crate) fn complete_v3_operations(paths: &mut Value, kind: &Kind) {
         let mut response = &gvk.kind;
         match meta::text(operation, &["x-kubernetes-action"]) {
             "delete" | "deletecollection" => continue,
-            "list" => response = &version.list_kind,
+            "list" => {
+                response = &version.list_kind;
+                operation["description"] = format!("list objects of kind {}", gvk.kind).into();
+            }
             "post" | "put" => operation["requestBody"]["content"] = body(&gvk.kind),
             _ => {
                 let strategic = PatchKind::Strategic.content_type();

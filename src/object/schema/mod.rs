@@ -9,6 +9,7 @@ pub mod decode;
 mod docs;
 pub mod encode;
 pub mod openapi;
+mod openapi_operations;
 mod openapi_protobuf;
 mod shape;
 mod table;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use super::docs::{self, TypeDescriptions};
+use super::openapi_operations::Subject;
 use super::{Field, ListKind, Schemas, Struct, Type, builtin};
 use crate::object::{Gvk, Map, Value, meta};
 
@@ -101,6 +102,14 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
             None => format!("{collection}/{{name}}"),
         };
 
+        let parent = served.iter().find(|other| other.path == plural).unwrap_or(resource);
+        let subject = Subject {
+            kind: parent.kind,
+            subresource: subresource.unwrap_or(""),
+            namespaced: resource.namespaced,
+            can_watch: resource.verbs.contains(&"watch"),
+        };
+
         for verb in resource.verbs {
             let (path, method) = match *verb {
                 "list" => (&collection, "get"),
@@ -114,12 +123,17 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
                 _ => continue,
             };
 
-            let target = all.entry(path.clone()).or_default();
-            target.insert(method.to_owned(), operation_for_verb(resource, verb, method));
+            let mut operation = operation_for_verb(resource, verb, method);
             if resource.namespaced && *verb == "list" {
-                let all_namespaces = all.entry(format!("{prefix}/{plural}")).or_default();
-                all_namespaces.insert("get".to_owned(), operation_for_verb(resource, verb, "get"));
+                let mut across = operation.clone();
+                subject.describe_list_of_all_namespaces(&mut across);
+                all.entry(format!("{prefix}/{plural}"))
+                    .or_default()
+                    .insert("get".to_owned(), across);
             }
+
+            subject.describe(verb, method, &mut operation);
+            all.entry(path.clone()).or_default().insert(method.to_owned(), operation);
         }
     }
 
@@ -571,5 +585,41 @@ mod tests {
         let parameters = patch["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|item| item["name"] == "fieldValidation"));
         assert!(paths["/apis/apps/v1/deployments"]["get"].is_object());
+    }
+
+    #[test]
+    fn operations_have_upstreams_descriptions_and_ids() {
+        let pod = Gvk::new("", "v1", "Pod");
+        let eviction = Gvk::new("policy", "v1", "Eviction");
+        let verbs = ["get", "list", "watch", "create", "deletecollection"];
+        let served = |path, kind, verbs| Resource { path, kind, namespaced: true, verbs };
+        let resources = [
+            served("pods", &pod, &verbs[..]),
+            served("pods/eviction", &eviction, &["create"][..]),
+            served("pods/exec", &pod, &["create"][..]),
+        ];
+        let all = paths("", &resources);
+
+        let describe = |path: &str, method: &str| {
+            let item = path_item_to_v2(all[path].clone());
+            assert_eq!(item[method]["tags"], json!(["core_v1"]));
+            let text = |name| meta::text(&item[method], &[name]).to_owned();
+            format!("{}: {}", text("operationId"), text("description"))
+        };
+        let found = [
+            describe("/pods", "get"),
+            describe("/namespaces/{namespace}/pods", "delete"),
+            describe("/namespaces/{namespace}/pods/{name}", "get"),
+            describe("/namespaces/{namespace}/pods/{name}/eviction", "post"),
+            describe("/namespaces/{namespace}/pods/{name}/exec", "post"),
+        ];
+        let expected = [
+            "listCoreV1PodForAllNamespaces: list or watch objects of kind Pod",
+            "deleteCoreV1CollectionNamespacedPod: delete collection of Pod",
+            "readCoreV1NamespacedPod: read the specified Pod",
+            "createCoreV1NamespacedPodEviction: create eviction of a Pod",
+            "connectCoreV1PostNamespacedPodExec: connect POST requests to exec of Pod",
+        ];
+        assert_eq!(found, expected);
     }
 }
