@@ -39,6 +39,7 @@ pub mod meta;
 pub(crate) mod names;
 pub(crate) mod node_identity;
 pub(crate) mod node_ports;
+pub(crate) mod numbers;
 pub mod patch;
 pub(crate) mod pod_resources;
 pub(crate) mod pod_security;

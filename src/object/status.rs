@@ -274,9 +274,24 @@ impl Status {
         self.reason == "AlreadyExists"
     }
 
-    /// Returns whether this is a 409 Conflict, such as an update with a stale `resourceVersion`.
+    /// Returns whether a write failed because the object has changed since the caller read it.
+    ///
+    /// That is a 409 Conflict, such as an update with a stale `resourceVersion`. It is also the 422 for a
+    /// patch that names the UID of an object that has been deleted and created again.
     pub fn is_conflict(&self) -> bool {
-        self.code == 409 && self.reason == "Conflict"
+        let mut causes = self.details.iter().flat_map(|details| &details.causes);
+        match self.code {
+            409 => self.reason == "Conflict",
+            422 => causes.any(|cause| {
+                cause.field == "metadata.uid" && cause.message.ends_with("field is immutable")
+            }),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the request, or the object that it would store, exceeds a size limit (413).
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.code == 413
     }
 
     /// Returns whether a watch or list requested a compacted resource version (410).
@@ -384,14 +399,25 @@ impl FieldError {
         Self::new(ErrorType::NotFound, field, value, "")
     }
 
-    /// The value is not one of `allowed`. The message lists them sorted, as upstream does.
+    /// The value is not one of `allowed`. The message lists them sorted, as upstream does for most fields of
+    /// built-in kinds.
     pub fn not_supported(
         field: impl Into<String>,
         value: impl Into<Value>,
         allowed: &[&str],
     ) -> Self {
-        let mut names: Vec<String> = allowed.iter().map(|name| format!("{name:?}")).collect();
-        names.sort();
+        let mut sorted = allowed.to_vec();
+        sorted.sort_unstable();
+        Self::not_supported_in_order(field, value, &sorted)
+    }
+
+    /// The value is not one of `allowed`. The message lists them in the given order.
+    pub(crate) fn not_supported_in_order(
+        field: impl Into<String>,
+        value: impl Into<Value>,
+        allowed: &[&str],
+    ) -> Self {
+        let names: Vec<String> = allowed.iter().map(|name| format!("{name:?}")).collect();
         let detail = format!("supported values: {}", names.join(", "));
         Self::new(ErrorType::NotSupported, field, value, detail)
     }
@@ -403,13 +429,15 @@ impl FieldError {
 
     /// The string has more than `max` bytes.
     pub fn too_long(field: impl Into<String>, max: usize) -> Self {
-        let detail = format!("may not be more than {max} bytes");
+        let unit = if max == 1 { "byte" } else { "bytes" };
+        let detail = format!("may not be more than {max} {unit}");
         Self::new(ErrorType::TooLong, field, Value::Null, detail)
     }
 
     /// The list has more than `max` items.
     pub fn too_many(field: impl Into<String>, actual: usize, max: usize) -> Self {
-        let detail = format!("must have at most {max} items");
+        let unit = if max == 1 { "item" } else { "items" };
+        let detail = format!("must have at most {max} {unit}");
         Self::new(ErrorType::TooMany, field, actual, detail)
     }
 

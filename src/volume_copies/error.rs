@@ -122,7 +122,7 @@ impl Error {
     /// Whether a restart of a node or a change of the leader can cause it.
     pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Api(status) => matches!(status.code, 409 | 429) || status.code >= 500,
+            Self::Api(status) => matches!(status.code, 409 | 429 | 500..) || status.is_conflict(),
             Self::Disconnected { .. } | Self::CatalogIncomplete | Self::Held(_) => true,
             _ => false,
         }

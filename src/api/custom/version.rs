@@ -159,7 +159,7 @@ impl Version {
         value.map(jsonpath::to_text).unwrap_or_default()
     }
 
-    fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+    fn validate(&self, write: &Write<'_>, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
         let mut errors = Vec::new();
         for (field, expected) in [("kind", &self.gvk.kind), ("apiVersion", &self.api_version)] {
             let given = meta::text(new, &[field]);
@@ -168,7 +168,10 @@ impl Version {
             }
         }
         if let Some(schema) = self.spec.schema(&self.api_version).filter(|_| errors.is_empty()) {
-            errors = schema.validate(new, old);
+            errors = match old {
+                Some(old) if write.subresource == "status" => schema.validate_status(new, old),
+                _ => schema.validate(new, old),
+            };
             self.validate_scale(new, old, &mut errors);
         }
         errors
@@ -229,12 +232,12 @@ impl Strategy for Version {
         false
     }
 
-    fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
-        self.validate(object, None)
+    fn validate_create(&self, write: &Write<'_>, object: &Value) -> Vec<FieldError> {
+        self.validate(write, object, None)
     }
 
-    fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        self.validate(new, Some(old))
+    fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+        self.validate(write, new, Some(old))
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {

@@ -3,7 +3,7 @@
 //! An object has one entry per field manager and operation. Clients may reset the entries, and the number
 //! of update entries is capped.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::fields::{self, Set};
 use crate::object::well_known::MANAGED_FIELDS;
@@ -117,10 +117,29 @@ impl Entry {
     }
 }
 
-/// Parses an object's managed fields. Returns `None` if any entry is malformed.
+/// Parses an object's managed fields. Returns `None` if any entry is malformed. Of several entries of one
+/// field manager, which an earlier release could store, only the last counts.
 pub fn read(object: &Value) -> Option<Vec<Entry>> {
-    let entries = meta::at(object, &MANAGED_FIELDS);
-    entries.and_then(Value::as_array).into_iter().flatten().map(Entry::from_json).collect()
+    let encoded = meta::at(object, &MANAGED_FIELDS).and_then(Value::as_array);
+    let encoded = encoded.map(Vec::as_slice).unwrap_or_default();
+
+    let mut entries: Vec<Entry> = encoded.iter().map(Entry::from_json).collect::<Option<_>>()?;
+    let mut superseded = find_superseded(encoded).into_iter();
+    entries.retain(|_| superseded.next() == Some(false));
+    Some(entries)
+}
+
+/// Returns for each entry whether a later one has the same manager, in the sense of
+/// [`Entry::same_manager`].
+fn find_superseded(entries: &[Value]) -> Vec<bool> {
+    let mut later = HashSet::new();
+    let mut superseded = vec![false; entries.len()];
+    for (index, entry) in entries.iter().enumerate().rev() {
+        let [operation, _, manager, version, subresource] = encoded_order(entry);
+        let version = if operation == "Apply" { "" } else { version };
+        superseded[index] = !later.insert([operation, manager, version, subresource]);
+    }
+    superseded
 }
 
 /// Like [`read`], with the response to an apply on an object that has a malformed entry.
@@ -191,6 +210,14 @@ impl EncodedEntries {
             *entry = Entry::from_json(entry)?.to_json();
         }
         (!entries.is_empty()).then_some(Self(entries))
+    }
+
+    /// Keeps only the last entry of each field manager, as upstream. A client makes a second one when it
+    /// renames a manager to a name that is in use.
+    pub(super) fn with_one_for_each_manager(mut self) -> Self {
+        let mut superseded = find_superseded(&self.0).into_iter();
+        self.0.retain(|_| superseded.next() == Some(false));
+        self
     }
 
     /// Removes fields from all entries, and drops the entries that become empty.

@@ -1,12 +1,12 @@
 //! OpenAPI's value constraints: bounds, patterns, formats, enums and the logical operators.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use super::path::{Path, ROOT_FIELD};
 use super::{Schema, formats, keyword_array, keyword_strings, validate};
 use crate::object::status::FieldError;
-use crate::object::{Value, cel, meta};
+use crate::object::{Value, cel, meta, numbers};
 use crate::stdx::regex::Regex;
 
 /// The constraints of one schema node.
@@ -14,7 +14,8 @@ pub(super) struct Constraints(Box<[Constraint]>);
 
 enum Constraint {
     Required(Box<[Box<str>]>),
-    Enum(HashSet<Value>),
+    /// The allowed values, each with its position in the schema.
+    Enum(HashMap<Value, usize>),
     Pattern(Box<str>, OnceLock<Result<Regex, String>>),
     Format(Box<str>, formats::Check),
     Int32,
@@ -72,7 +73,7 @@ impl Constraints {
 impl Constraint {
     fn compile(source: &Value, keyword: &str) -> Option<Self> {
         let value = &source[keyword];
-        let size = || validate::as_integer(value).map(|size| size.try_into().unwrap_or(0));
+        let size = || numbers::as_integer(value).map(|size| size.try_into().unwrap_or(0));
         let items = Some(keyword_array(source, keyword)).filter(|items| !items.is_empty());
         let schemas =
             || Some(items?.iter().map(|one| Schema::compile_node(one, false, None)).collect());
@@ -80,11 +81,7 @@ impl Constraint {
 
         Some(match keyword {
             "required" => Self::Required(keyword_strings(source, keyword)),
-            "enum" => {
-                let canonical = |one: &Value| validate::as_integer(one).map(Value::from);
-                let values = items?.iter().map(|one| canonical(one).unwrap_or_else(|| one.clone()));
-                Self::Enum(values.collect())
-            }
+            "enum" => Self::Enum(items?.iter().map(numbers::canonical).zip(0..).collect()),
             "pattern" => Self::Pattern(value.as_str()?.into(), OnceLock::new()),
             "format" => match (meta::text(source, &["type"]), value.as_str()?) {
                 ("integer", "int32") => Self::Int32,
@@ -135,12 +132,9 @@ impl Constraint {
                 }
                 None
             }
-            Self::Enum(allowed) => (!allowed.contains(value)).then(|| {
-                let text = |one: &Value| one.as_str().map_or_else(|| one.to_string(), Into::into);
-                let texts: Vec<String> = allowed.iter().map(text).collect();
-                let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-                FieldError::not_supported(path.to_field_path(), value.clone(), &texts)
-            }),
+            Self::Enum(allowed) => {
+                (!allowed.contains_key(value)).then(|| enum_error(allowed, value, path))
+            }
             Self::Format(name, is_valid) => (!is_valid(value.as_str()?)).then(|| {
                 let detail = format!("{path} in body must be of type {name}: {value}");
                 FieldError::type_invalid(path.to_field_path(), value.clone(), detail)
@@ -254,4 +248,15 @@ impl Constraint {
             _ => None,
         }
     }
+}
+
+/// Builds the error for a value that is not in an `enum`. It lists the allowed values in the schema's order.
+fn enum_error(allowed: &HashMap<Value, usize>, value: &Value, path: &Path<'_>) -> FieldError {
+    let mut listed: Vec<&Value> = allowed.keys().collect();
+    listed.sort_by_key(|one| allowed.get(*one));
+
+    let text = |one: &Value| one.as_str().map_or_else(|| one.to_string(), Into::into);
+    let texts: Vec<String> = listed.into_iter().map(text).collect();
+    let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
+    FieldError::not_supported_in_order(path.to_field_path(), value.clone(), &texts)
 }

@@ -15,10 +15,10 @@ mod tests;
 mod validate;
 
 use self::constraints::Constraints;
-use self::path::Path;
+use self::path::{Path, ROOT_FIELD};
 use self::rules::Rule;
 use super::status::FieldError;
-use super::{Value, cel, meta};
+use super::{Value, cel, meta, numbers};
 
 /// The fields that every resource has, whatever its schema declares.
 pub(crate) const RESOURCE_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -100,7 +100,11 @@ impl Schema {
             is_embedded: !is_root && source["x-kubernetes-embedded-resource"] == true,
             has_defaults,
             has_rules,
-            default: source.get("default").filter(|one| !one.is_null()).cloned().map(Box::new),
+            default: source
+                .get("default")
+                .filter(|one| !one.is_null())
+                .map(numbers::canonical)
+                .map(Box::new),
             list_type: match meta::text(source, &["x-kubernetes-list-type"]) {
                 "set" => ListType::Set,
                 "map" => ListType::Map(keyword_strings(source, "x-kubernetes-list-map-keys")),
@@ -132,9 +136,11 @@ impl Schema {
         self.has_defaults
     }
 
-    /// Removes undeclared fields and returns their paths. Also removes nulls that are not allowed.
-    /// The root's `apiVersion`, `kind` and `metadata` are left to the caller.
+    /// Removes undeclared fields and returns their paths. Also removes nulls that are not allowed, and
+    /// turns whole floats into integers. The root's `apiVersion`, `kind` and `metadata` are left to the caller.
     pub(crate) fn prune(&self, object: &mut Value) -> Vec<String> {
+        numbers::canonicalize(object);
+
         let mut unknown = Vec::new();
         normalize::prune(self, object, false, &Path::Root, &mut unknown);
         unknown
@@ -151,6 +157,27 @@ impl Schema {
         validate::validate_value(self, new, old, &Path::Root, &mut errors);
         if self.has_rules {
             rules::validate(self, new, old, &mut { cel::COST_BUDGET }, &mut errors);
+        }
+        errors
+    }
+
+    /// Validates a write to the `status` subresource. As upstream, the status is checked as a document of
+    /// its own, so that a message says `done in body` about the field `status.done`.
+    pub(crate) fn validate_status(&self, new: &Value, old: &Value) -> Vec<FieldError> {
+        let mut errors = Vec::new();
+        if let Some((schema, status)) = self.property_schema("status").zip(new.get("status")) {
+            validate::validate_value(schema, status, old.get("status"), &Path::Root, &mut errors);
+        }
+
+        for error in &mut errors {
+            error.field = match error.field.as_str() {
+                ROOT_FIELD => "status".to_owned(),
+                field => format!("status.{field}"),
+            };
+        }
+
+        if self.has_rules {
+            rules::validate(self, new, Some(old), &mut { cel::COST_BUDGET }, &mut errors);
         }
         errors
     }

@@ -41,12 +41,6 @@ pub(super) fn prune(
                 prune(schema, item, preserve, &Path::Index(path, index), unknown);
             }
         }
-        // Convert floats such as 1.0 to integers, as upstream, so that typed clients can decode them.
-        Value::Number(number) if number.is_f64() => {
-            if let Some(integer) = super::validate::as_integer(value) {
-                *value = integer.into();
-            }
-        }
         _ => {}
     }
 }

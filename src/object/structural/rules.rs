@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use super::Schema;
 use super::path::{self, Path, ROOT_FIELD};
-use super::validate::{ERRORS_MAX, OldItems};
+use super::validate::{ERRORS_MAX, OldItems, is_unchanged};
 use crate::object::cel::{self, EvalError, Program, ValidationRuleField};
 use crate::object::status::{ErrorType, FieldError};
 use crate::object::{Value, meta};
@@ -120,7 +120,7 @@ pub(super) fn validate(
         return;
     }
 
-    let values = NewAndOld { new, old, unchanged: old == Some(new) };
+    let values = NewAndOld { new, old, unchanged: is_unchanged(schema, new, old) };
     let _ = RuleEvaluator { budget, errors }.evaluate_subtree(schema, values, &Path::Root);
 }
 
@@ -134,9 +134,9 @@ struct NewAndOld<'a> {
 }
 
 impl<'a> NewAndOld<'a> {
-    fn child(self, new: &'a Value, old: Option<&'a Value>) -> Self {
+    fn child(self, schema: &Schema, new: &'a Value, old: Option<&'a Value>) -> Self {
         let old = old.filter(|old| !old.is_null());
-        Self { new, old, unchanged: self.unchanged || old == Some(new) }
+        Self { new, old, unchanged: self.unchanged || is_unchanged(schema, new, old) }
     }
 }
 
@@ -170,7 +170,7 @@ impl RuleEvaluator<'_> {
             let path = if is_map { Path::Key(path, name) } else { Path::Field(path, name) };
             self.evaluate_subtree(
                 member,
-                at.child(new, at.old.and_then(|old| old.get(name))),
+                at.child(member, new, at.old.and_then(|old| old.get(name))),
                 &path,
             )?;
         }
@@ -180,7 +180,7 @@ impl RuleEvaluator<'_> {
             for (index, new) in at.new.as_array().into_iter().flatten().enumerate() {
                 self.evaluate_subtree(
                     item,
-                    at.child(new, old_items.find(new)),
+                    at.child(item, new, old_items.find(new)),
                     &Path::Index(path, index),
                 )?;
             }

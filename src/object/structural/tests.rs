@@ -71,6 +71,8 @@ fn each_constraint_accepts_and_rejects() {
         [{"type": "integer", "format": "int32"}, 1, 2_147_483_648_i64, "int32"],
         [{"required": ["a"]}, {"a": 1}, {}, "spec.a: Required value"],
         [{"enum": ["a", "b"]}, "a", "c", "Unsupported value: \"c\": supported values: \"a\", \"b\""],
+        [{"enum": ["s", "m", "l"]}, "s", "x", "supported values: \"s\", \"m\", \"l\""],
+        [{"enum": [[2.0], 1.0]}, [2], 3, "supported values: \"[2]\", \"1\""],
         [{"pattern": "^\\d+$"}, "12", "١", "should match '^\\d+$'"],
         [{"minimum": 1}, 1, 0, "should be greater than or equal to 1"],
         [{"maximum": 1, "exclusiveMaximum": true}, 0, 1, "should be less than 1"],
@@ -137,6 +139,22 @@ fn ratcheting_follows_the_keys_of_a_map_list() {
     assert_eq!(update(7), [""; 0]);
     assert_eq!(update(4), ["spec[1].size: Invalid value: 4: may not shrink"]);
     assert_eq!(update(9).len(), 2);
+}
+
+#[test]
+fn ratcheting_ignores_the_order_of_a_map_list() {
+    let list = json!({
+        "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
+        "minItems": 3, "items": {"type": "object", "properties": {"name": {"type": "string"}}},
+    });
+    let spec = json!({"type": "object", "properties": {"list": list},
+        "x-kubernetes-validations": [{"rule": "self.list.size() > 2"}]});
+    let named = |names: [&str; 2]| json!({"list": names.map(|name| json!({"name": name}))});
+    let errors = |names| validation_errors(&spec, named(names), Some(named(["a", "b"])));
+
+    assert_eq!(errors(["b", "a"]), [""; 0]);
+    assert_eq!(errors(["b", "c"]).len(), 2);
+    assert!(errors(["a", "a"]).iter().any(|error| error.contains("Duplicate")));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::path::Path;
 use super::{ListType, Schema, normalize};
+use crate::object::numbers::as_integer;
 use crate::object::selector::{is_dns_label, is_label_value, is_qualified_name};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
@@ -18,7 +19,10 @@ pub(super) fn validate_value(
     path: &Path<'_>,
     errors: &mut Vec<FieldError>,
 ) {
-    if errors.len() >= ERRORS_MAX || old == Some(new) || (new.is_null() && schema.nullable) {
+    if errors.len() >= ERRORS_MAX
+        || is_unchanged(schema, new, old)
+        || (new.is_null() && schema.nullable)
+    {
         return;
     }
 
@@ -66,11 +70,26 @@ pub(super) fn validate_value(
     }
 }
 
-/// Converts a JSON integer, or a float that represents one exactly, to `i64`.
-pub(super) fn as_integer(value: &Value) -> Option<i64> {
-    const EXACT_MAX: f64 = (1_u64 << 53) as f64;
-    let exact = |float: &f64| float.fract() == 0.0 && float.abs() < EXACT_MAX;
-    value.as_i64().or_else(|| value.as_f64().filter(exact).map(|float| float as i64))
+/// Returns whether an update leaves a value as it was, so that ratcheting ignores its errors. The order of a
+/// `map` list does not count, because its items are identified by their keys.
+pub(super) fn is_unchanged(schema: &Schema, new: &Value, old: Option<&Value>) -> bool {
+    match (new, old, &schema.list_type, schema.item_schema()) {
+        (Value::Object(members), Some(Value::Object(before)), ..) => {
+            members.len() == before.len()
+                && members.iter().all(|(name, member)| match schema.property_schema(name) {
+                    Some(schema) => is_unchanged(schema, member, before.get(name)),
+                    None => before.get(name) == Some(member),
+                })
+        }
+        (Value::Array(items), Some(Value::Array(before)), ListType::Map(_), Some(item_schema))
+            if items.len() == before.len() && items != before =>
+        {
+            let old_items = OldItems::new(schema, old);
+            items.iter().all(|item| is_unchanged(item_schema, item, old_items.find(item)))
+                && find_duplicate_items(schema, new).is_empty()
+        }
+        _ => old == Some(new),
+    }
 }
 
 fn check_type(expected: &str, value: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {

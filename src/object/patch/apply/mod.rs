@@ -12,7 +12,7 @@ use super::typed::{Changes, SchemaWalker};
 use crate::object::schema::{Root, decode};
 use crate::object::status::{Cause, Details};
 use crate::object::well_known::{MANAGED_FIELDS, annotation};
-use crate::object::{Gvk, Map, Status, Value, meta, time};
+use crate::object::{Gvk, Map, Status, Value, meta, numbers, time};
 use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
 /// The annotation in which client-side apply stores the last applied configuration.
@@ -101,11 +101,11 @@ pub fn apply(
     force: bool,
 ) -> Result<Value, Status> {
     let sent = config;
-    let config = validate_config(root, config, writer)?;
+    let config = validate_config(root, numbers::canonical(config), writer)?;
     let walker = SchemaWalker::new(root);
 
     let empty = Value::Object(Map::new());
-    let mut before = live.cloned().unwrap_or_else(|| empty.clone());
+    let mut before = live.map_or_else(|| empty.clone(), numbers::canonical);
     let mut entries = managed::read_valid(&before)?;
     meta::remove(&mut before, &["metadata", "managedFields"]);
 
@@ -157,7 +157,8 @@ pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager
         return;
     }
     let empty = Value::Object(Map::new());
-    record_changes(root, live.unwrap_or(&empty), new, entries.unwrap_or_default(), writer);
+    let entries = entries.unwrap_or_default().with_one_for_each_manager();
+    record_changes(root, live.unwrap_or(&empty), new, entries, writer);
 }
 
 /// Like [`track`] for a subresource, with `managedFields` kept outside both objects. Returns its new value.
@@ -192,18 +193,18 @@ fn record_changes(
 }
 
 /// Validates the apply configuration and returns it in canonical form.
-fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value, Status> {
-    let actual = meta::gvk(config).unwrap_or_else(|| Gvk::new("", "", ""));
+fn validate_config(root: Root, config: Value, writer: &Manager) -> Result<Value, Status> {
+    let actual = meta::gvk(&config).unwrap_or_else(|| Gvk::new("", "", ""));
     if root.kind.is_some_and(|kind| *kind != actual) || actual.api_version() != writer.api_version {
         return Err(Status::bad_request(format!("invalid object type: {actual}")));
     }
 
-    let managed_fields = meta::at(config, &["metadata", "managedFields"]);
+    let managed_fields = meta::at(&config, &["metadata", "managedFields"]);
     if managed_fields.is_some_and(|value| !value.is_null()) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
 
-    let errors = SchemaWalker::new(root).validate(config);
+    let errors = SchemaWalker::new(root).validate(&config);
     if !errors.is_empty() {
         let text = match errors.as_slice() {
             [item] => item.clone(),
@@ -214,16 +215,16 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
             "",
             format!(
                 "failed to create typed patch object ({}/{}; {actual}): {text}",
-                meta::namespace(config),
-                meta::name(config)
+                meta::namespace(&config),
+                meta::name(&config)
             ),
         ));
     }
 
     if root.is_custom() {
-        return Ok(config.clone());
+        return Ok(config);
     }
-    let decoded = decode::value(config.clone(), root, decode::Validation::Ignore);
+    let decoded = decode::value(config, root, decode::Validation::Ignore);
     decoded.map(|decoded| decoded.value).map_err(Status::bad_request)
 }
 
