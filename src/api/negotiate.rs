@@ -11,6 +11,9 @@ use crate::object::status::{Result, Status};
 /// The response formats of built-in kinds.
 pub(crate) const OBJECT_FORMATS: &[Format] = &[Format::Json, Format::Yaml, Format::Protobuf];
 
+/// The formats of a kind that has no protobuf encoding.
+const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
+
 /// A serialization format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -102,8 +105,8 @@ fn parse_accept_clause(text: &str) -> Option<Clause<'_>> {
     Some(clause)
 }
 
-/// Negotiates the response among the `served` formats. JSON is preferred over protobuf if both are
-/// accepted, because objects are stored as JSON.
+/// Negotiates the response among the `served` formats. For full objects, JSON is preferred over
+/// protobuf if both are accepted, because objects are stored as JSON.
 pub fn accepted(headers: &HeaderMap, pretty: bool, served: &[Format]) -> Result<NegotiatedFormat> {
     accepted_in(headers, pretty, served, |_| true)
 }
@@ -116,14 +119,32 @@ pub fn accepted_in(
     served: &[Format],
     has_shape: impl Fn(&Shape) -> bool,
 ) -> Result<NegotiatedFormat> {
+    let formats_of = |shape: &Shape| if has_shape(shape) { served } else { &[] };
+    choose(headers, pretty, &formats_of).ok_or_else(|| not_acceptable(served))
+}
+
+/// Like [`accepted`], for a custom resource, of which only the metadata has a protobuf encoding.
+pub(crate) fn accepted_for_custom(headers: &HeaderMap, pretty: bool) -> Result<NegotiatedFormat> {
+    let formats_of = |shape: &Shape| match shape {
+        Shape::Metadata(_) => OBJECT_FORMATS,
+        Shape::Whole | Shape::Table(_) => TEXT_FORMATS,
+    };
+    choose(headers, pretty, &formats_of).ok_or_else(|| not_acceptable(TEXT_FORMATS))
+}
+
+fn choose<'a>(
+    headers: &HeaderMap,
+    pretty: bool,
+    formats_of: &dyn Fn(&Shape) -> &'a [Format],
+) -> Option<NegotiatedFormat> {
     if !headers.contains_key(ACCEPT) {
-        return Ok(NegotiatedFormat { pretty, ..NegotiatedFormat::default() });
+        return Some(NegotiatedFormat { pretty, ..NegotiatedFormat::default() });
     }
 
     let mut fallback = None;
     for clause in clauses(headers) {
-        let Some(shape) = requested_shape(&clause).filter(&has_shape) else { continue };
-        for format in served.iter().copied() {
+        let Some(shape) = requested_shape(&clause) else { continue };
+        for format in formats_of(&shape).iter().copied() {
             let has_no_encoding = format == Format::Protobuf && matches!(shape, Shape::Table(_));
             if has_no_encoding || !clause_accepts_format(&clause, format) {
                 continue;
@@ -131,15 +152,15 @@ pub fn accepted_in(
 
             let pretty = pretty || clause.param("pretty") == "1";
             let negotiated = NegotiatedFormat { format, shape: shape.clone(), pretty };
-            if format == Format::Json || clause.kind != "application" || clause.subtype == "yaml" {
-                return Ok(negotiated);
+            if format != Format::Protobuf || clause.kind != "application" || shape != Shape::Whole {
+                return Some(negotiated);
             }
             fallback.get_or_insert(negotiated);
             break;
         }
     }
 
-    fallback.ok_or_else(|| not_acceptable(served))
+    fallback
 }
 
 /// Whether the client accepts protobuf and not JSON.

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::api::custom::Definition;
 use crate::api::custom::definition::{DefinitionStatus, Names};
+use crate::api::custom::{Definition, ca_bundle};
 use crate::object::time;
 
 const APPROVAL_POLICY: &str = "https://github.com/kubernetes/enhancements/pull/1111";
@@ -74,11 +74,19 @@ pub(super) fn plan(definition: &Definition, others: &[&Names], now: Timestamp) -
     status.set_condition("NamesAccepted", accepted, cause, now);
 
     if !status.is_established() || definition.shadowed {
-        let cause = match accepted {
-            true => Cause::new("InitialNamesAccepted", "the initial names have been accepted"),
-            false => Cause::new("NotAccepted", "not all names are accepted"),
+        let obstacle = if !accepted {
+            Some(Cause::new("NotAccepted", "not all names are accepted"))
+        } else if ca_bundle::is_invalid(&summary.spec.conversion) {
+            Some(Cause::new("InvalidCABundle", "The conversion webhook CABundle is invalid"))
+        } else {
+            None
         };
-        status.set_condition("Established", accepted, cause, now);
+
+        let is_established = obstacle.is_none();
+        let cause = obstacle.unwrap_or_else(|| {
+            Cause::new("InitialNamesAccepted", "the initial names have been accepted")
+        });
+        status.set_condition("Established", is_established, cause, now);
     }
 
     status

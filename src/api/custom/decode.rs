@@ -70,7 +70,12 @@ impl Version {
             *metadata = checked.value;
             root.default(metadata);
             if let Some(fields) = metadata.as_object_mut() {
-                fields.retain(|_, value| value.as_str() != Some(""));
+                // As upstream, only `[{}]` clears the `managedFields` of a custom resource.
+                fields.retain(|name, value| match value {
+                    Value::String(text) => !text.is_empty(),
+                    Value::Array(entries) => name != "managedFields" || !entries.is_empty(),
+                    _ => true,
+                });
             }
             let findings = checked.warnings.iter();
             warnings.extend(findings.map(|text| text.replacen('"', "\"metadata.", 1)));

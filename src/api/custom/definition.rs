@@ -15,7 +15,7 @@ use super::webhook::Webhook;
 use crate::api::kind::Kind;
 use crate::api::{object_store, storage};
 use crate::object::structural::Schema;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, numbers};
 use crate::store::{Entry, KeyRange};
 
 pub(crate) const GROUP: &str = "apiextensions.k8s.io";
@@ -77,7 +77,7 @@ pub(crate) struct DeclaredSpec {
     pub scope: String,
     pub names: Names,
     pub versions: Vec<DeclaredVersion>,
-    conversion: Value,
+    pub conversion: Value,
     preserve_unknown_fields: bool,
 }
 
@@ -244,8 +244,11 @@ impl EstablishedSpec {
     /// Drops the fields that the object's own version does not declare, and returns their paths.
     pub(crate) fn prune(&self, object: &mut Value) -> Vec<String> {
         let schema = self.schema(meta::text(object, &["apiVersion"]));
-        let schema = schema.filter(|_| !self.preserves_unknown_fields);
-        schema.map(|schema| schema.prune(object)).unwrap_or_default()
+        let Some(schema) = schema.filter(|_| !self.preserves_unknown_fields) else {
+            numbers::canonicalize(object);
+            return Vec::new();
+        };
+        schema.prune(object)
     }
 
     /// Applies the schema defaults of the object's `apiVersion`.

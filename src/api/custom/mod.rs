@@ -5,6 +5,7 @@
 //! as soon as its `Established` condition is visible. A schema is decoded from the stored CRD only when
 //! an object needs it.
 
+pub(crate) mod ca_bundle;
 mod columns;
 pub(crate) mod conversion;
 mod decode;

@@ -67,6 +67,14 @@ impl<'a> Admission<'a> {
         self
     }
 
+    /// Tells validating admission the name that was generated for a new object.
+    pub(super) fn set_name(&mut self, name: &str) {
+        name.clone_into(&mut self.request.name);
+        if self.call.kind.resource == "namespaces" && self.request.attributes.namespace.is_empty() {
+            name.clone_into(&mut self.request.attributes.namespace);
+        }
+    }
+
     /// Returns true if no policy or webhook can match the request. None will then see its objects, not even
     /// one that is created meanwhile, so the objects may be incomplete.
     pub(crate) fn skip_extensions(&mut self) -> bool {

@@ -10,7 +10,7 @@ use crate::api::state::Call;
 use crate::api::storage::Companion;
 use crate::api::versions::{built_in_bytes, built_in_value};
 use crate::object::status::Result;
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, numbers};
 use crate::store::Entry;
 
 /// Returns a stored object's JSON in the requested API version.
@@ -25,7 +25,13 @@ pub(super) async fn entry_to_json_bytes(call: &Call, entry: &Entry) -> Result<By
 /// Returns a stored object, decoded, in the requested API version.
 pub(super) async fn entry_to_object(call: &Call, entry: &Entry) -> Result<Value> {
     match call.kind.crd_version() {
-        Some(_) => object_store::decode(&entry_to_json_bytes(call, entry).await?),
+        Some(_) => {
+            // An earlier release stored `2.0` in fields without a schema. The next write must not take
+            // its `2` for a change.
+            let mut object = object_store::decode(&entry_to_json_bytes(call, entry).await?)?;
+            numbers::canonicalize(&mut object);
+            Ok(object)
+        }
         None => built_in_value(&call.kind, &entry.value),
     }
 }

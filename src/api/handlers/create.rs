@@ -1,6 +1,6 @@
 //! POST of a new object.
 
-use super::write::{self, Written};
+use super::write::{self, Form, Written};
 use super::{fields, prepare};
 use crate::api::metadata;
 use crate::api::state::Call;
@@ -17,5 +17,5 @@ pub async fn create(call: &Call, mut body: Value, options: &WriteOptions) -> Res
         call.warn(write::repeated_owners(&repeated, ""));
     }
     let track = fields::update(call, options);
-    write::create_owned(call, body, options, &track).await
+    write::create_owned(call, body, Form::Object, options, &track).await
 }

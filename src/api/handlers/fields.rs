@@ -3,7 +3,7 @@
 //! The patch library works on objects only. This module supplies the manager, time and subresource from
 //! the request.
 
-use super::write::{self, Rules, Written};
+use super::write::{self, Form, Rules, Written};
 use crate::api::state::Call;
 use crate::client::WriteOptions;
 use crate::object::patch::apply::{self, Manager};
@@ -83,5 +83,5 @@ pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Resul
             .value)
     };
 
-    write::update(call, &rules, &next).await
+    write::update_from(call, Form::Apply, &rules, &next).await
 }

@@ -45,9 +45,6 @@ use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 
-/// Custom resources have no protobuf encoding.
-const TEXT_FORMATS: &[Format] = &[Format::Json, Format::Yaml];
-
 /// The HTTP headers, body and query of a resource request.
 pub struct Request {
     /// Method, path and headers.
@@ -75,11 +72,12 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
         return Err(Status::method_not_supported(&call.kind.gvr(), verb));
     }
 
-    let negotiated = request.negotiate(if call.kind.crd_version().is_some() {
-        TEXT_FORMATS
-    } else {
-        OBJECT_FORMATS
-    })?;
+    let negotiated = match call.kind.crd_version() {
+        Some(_) => {
+            negotiate::accepted_for_custom(&request.parts.headers, request.query.flag("pretty"))?
+        }
+        None => request.negotiate(OBJECT_FORMATS)?,
+    };
 
     match verb {
         "get" => {

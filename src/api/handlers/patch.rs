@@ -6,16 +6,19 @@
 use bytes::Bytes;
 
 use super::write::partial::{self, Body};
-use super::write::{self, Rules, Written};
+use super::write::{self, Form, Rules, Written};
 use super::{apply_body, fields, validation_of};
 use crate::api::audit;
 use crate::api::state::Call;
 use crate::api::versions::check_and_prune;
 use crate::client::{PatchKind, WriteOptions};
-use crate::object::schema::decode::{self, Validation};
+use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::schema::{self, Root};
 use crate::object::status::{FieldError, Result, Status};
-use crate::object::{Gvk, Value, patch};
+use crate::object::{Gvk, Map, Value, patch};
+
+/// The maximum number of unknown and duplicate fields reported for one JSON patch.
+const FINDINGS_MAX: usize = 100;
 
 /// Decodes the request body of a PATCH.
 pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) -> Result<Value> {
@@ -47,11 +50,43 @@ fn decode_patch(
         return Err(Status::invalid("meta.k8s.io", "PatchOptions", "", &[error]));
     }
 
-    match kind {
-        PatchKind::Json => serde_json::from_slice(bytes)
-            .map_err(|error| Status::bad_request(format!("error decoding patch: {error}"))),
-        _ => Ok(decode::json(bytes, None, Validation::Ignore)?.value),
+    let Decoded { value, warnings } = match kind {
+        PatchKind::Json => decode_json_patch(bytes)?,
+        _ => decode::json(bytes, None, Validation::Warn)?,
+    };
+
+    match validation_of(&options.field_validation) {
+        Validation::Strict if !warnings.is_empty() => {
+            let reason = format!("strict decoding error: {}", warnings.join(", "));
+            return Err(invalid_patch_status(&value, reason));
+        }
+        Validation::Warn => warnings.into_iter().for_each(|text| call.warn(text)),
+        Validation::Strict | Validation::Ignore => {}
     }
+    Ok(value)
+}
+
+/// Decodes a JSON patch, with a warning for each duplicate key and each unknown field of an operation.
+fn decode_json_patch(bytes: &[u8]) -> Result<Decoded> {
+    let value: Value = serde_json::from_slice(bytes)
+        .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
+    let duplicates = decode::json(bytes, None, Validation::Warn).map(|decoded| decoded.warnings);
+
+    let operations = value.as_array().into_iter().flatten().enumerate();
+    let unknown = operations.flat_map(|(index, operation)| {
+        let names = operation.as_object().into_iter().flat_map(Map::keys);
+        names
+            .filter(|name| !["op", "path", "from", "value"].contains(&name.as_str()))
+            .map(move |name| format!("unknown field {:?}", format!("[{index}].{name}")))
+    });
+
+    let findings = unknown.chain(duplicates.unwrap_or_default()).take(FINDINGS_MAX);
+    let warnings = findings.map(|text| format!("json patch {text}")).collect();
+    Ok(Decoded { value, warnings })
+}
+
+fn invalid_patch_status(body: &Value, reason: String) -> Status {
+    Status::invalid("", "", "", &[FieldError::invalid("patch", patch::go_print(body), reason)])
 }
 
 /// Patches the object named in the request.
@@ -97,7 +132,7 @@ pub(super) async fn patch_whole(
         Some(old) => changed(call, &call.kind.gvk, kind, old, body, options),
         None => Err(Status::not_found(&call.kind.gvr(), &call.attributes.name)),
     };
-    write::update(call, &rules, &next).await
+    write::update_from(call, Form::Patch, &rules, &next).await
 }
 
 /// Returns `old` with the patch applied, checked against its schema.
@@ -139,10 +174,7 @@ fn check_patched(
         None => check_and_prune(&call.kind, new, how),
     };
 
-    let decoded = decoded.map_err(|reason| {
-        let error = FieldError::invalid("patch", patch::go_print(body), reason);
-        Status::invalid("", "", "", &[error])
-    })?;
+    let decoded = decoded.map_err(|reason| invalid_patch_status(body, reason))?;
 
     decoded.warnings.into_iter().for_each(|text| call.warn(text));
     Ok(decoded.value)

@@ -7,7 +7,7 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::representation::table_gvk;
-use super::write::{self, Rules, Written};
+use super::write::{self, Form, Rules, Written};
 use super::{Request, encode, fields, get, patch, patch_kind, prepare};
 use crate::api::body::Reply;
 use crate::api::kind::{Subresource, age};
@@ -141,7 +141,7 @@ async fn apply_scale(call: &Call, config: &Value, options: &WriteOptions) -> Res
 
     let track = |_: Option<&Value>, new: Value| Ok(new);
     let rules = Rules { create: false, track: &track, options };
-    let written = write::update(call, &rules, &applied).await?;
+    let written = write::update_from(call, Form::Apply, &rules, &applied).await?;
     of(call, &written.value)
 }
 

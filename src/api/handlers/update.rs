@@ -2,7 +2,7 @@
 
 use super::fields;
 use super::write::partial::{self, Body};
-use super::write::{self, Rules, Written};
+use super::write::{self, Form, Rules, Written};
 use crate::api::state::Call;
 use crate::client::WriteOptions;
 use crate::object::Value;
@@ -26,5 +26,5 @@ pub(super) async fn update_whole(
     let create =
         call.attributes.subresource.is_empty() && call.kind.strategy.allows_create_on_update();
     let rules = Rules { create, track: &track, options };
-    write::update(call, &rules, &|_| Ok(body.clone())).await
+    write::update_from(call, Form::Object, &rules, &|_| Ok(body.clone())).await
 }

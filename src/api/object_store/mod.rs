@@ -155,7 +155,9 @@ impl ObjectStore {
             Some((value, slot)) => {
                 if value.len() > OBJECT_BYTES_MAX {
                     return Err(Status::too_large(format!(
-                        "Request entity too large: limit is {OBJECT_BYTES_MAX}"
+                        "Request entity too large: limit is {OBJECT_BYTES_MAX}, and the object has {} bytes \
+                         as JSON, where each quote, backslash and line break takes two",
+                        value.len()
                     )));
                 }
                 let key = change.key.clone();

@@ -7,11 +7,11 @@
 use std::collections::HashSet;
 
 use crate::api::kind::Kind;
-use crate::api::metadata;
 use crate::api::network_settings::{self, NetworkSettings};
 use crate::api::object_store::StoreView;
 use crate::api::resources::address_warnings;
 use crate::api::state::Call;
+use crate::api::{custom, metadata};
 use crate::object::schema::zeros;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::well_known::MANAGED_FIELDS;
@@ -77,6 +77,9 @@ pub(crate) fn validate_update(call: &Call, new: &Value, old: &Value) -> Vec<Fiel
         metadata::validate_finalizers(&call.kind, object, &mut errors);
         if with_strategy {
             errors.extend(call.kind.strategy.validate_update(&call.write(), object, old));
+        }
+        if custom::is_definition(&call.kind) {
+            errors.extend(custom::ca_bundle::validate_update(object, old));
         }
         errors
     };
@@ -199,11 +202,30 @@ pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
 /// subresource.
 pub fn restore_protected_fields(call: &Call, new: &mut Value, old: &Value) {
     keep_unwritable_fields(&call.kind, &call.attributes.subresource, new, old);
-    let fields = ["uid", "creationTimestamp", "deletionTimestamp", "generation"];
-    for field in fields.into_iter().chain(["deletionGracePeriodSeconds"]) {
+    for field in ["uid", "creationTimestamp", "generation"] {
         restore_field(new, old, &["metadata", field]);
     }
+
+    // A write need not repeat the marks of a deletion. If it adds a mark or changes the grace period,
+    // validation refuses it.
+    if meta::is_deleting(old) {
+        restore_field(new, old, &["metadata", "deletionTimestamp"]);
+    }
+    let grace_period = ["metadata", "deletionGracePeriodSeconds"];
+    if meta::at(new, &grace_period).is_none_or(Value::is_null) {
+        restore_field(new, old, &grace_period);
+    }
+
     meta::remove(new, &["metadata", "selfLink"]);
+}
+
+/// Rewrites `managedFields: []` as `[{}]`. Both ask to clear the entries, but defaulting drops an empty list.
+pub(super) fn keep_reset_of_managers(new: &mut Value) {
+    if let Some(Value::Array(entries)) = meta::at_mut(new, &MANAGED_FIELDS)
+        && entries.is_empty()
+    {
+        entries.push(Value::Object(Map::new()));
+    }
 }
 
 fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: &Value) {
@@ -273,8 +295,14 @@ fn restore_content(new: &mut Value, old: &Value) {
 /// Returns the metadata fields that a write to `/status` cannot change. Upstream's older kinds allow such
 /// changes, and their controllers rely on that.
 fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
-    const ALL: &[&str] =
-        &["labels", "annotations", "finalizers", "ownerReferences", "generateName"];
+    const ALL: &[&str] = &[
+        "labels",
+        "annotations",
+        "finalizers",
+        "ownerReferences",
+        "generateName",
+        "deletionTimestamp",
+    ];
     match kind.gvk.kind.as_str() {
         _ if !is_builtin(kind) => ALL,
         "APIService"
@@ -286,7 +314,7 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
         | "ValidatingAdmissionPolicy"
         | "VolumeAttachment" => ALL,
         "Deployment" => &["labels"],
-        "Pod" => &["ownerReferences"],
+        "Pod" => &["ownerReferences", "deletionTimestamp"],
         _ => &[],
     }
 }

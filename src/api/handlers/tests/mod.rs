@@ -1,8 +1,11 @@
 //! Tests the handlers in states that requests alone cannot produce, such as a stored object that exceeds
 //! a limit, or a master that lags behind the leader.
 
+mod custom;
 mod gate;
 mod lists;
+mod patches;
+mod server;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};

@@ -7,6 +7,7 @@
 mod excerpt;
 mod gate;
 pub(crate) mod partial;
+mod preconditions;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use crate::api::state::Call;
 use crate::api::storage::{self, Companion, CompanionChange, Lookup};
 use crate::client::WriteOptions;
 use crate::object::status::{FieldError, Result, Status};
+use crate::object::well_known::MANAGED_FIELDS;
 use crate::object::{Value, meta};
 use crate::stdx::ids;
 use crate::stdx::limits::PATCH_ATTEMPTS_MAX;
@@ -56,6 +58,17 @@ impl Written {
 /// Records the writer in managedFields, given the old and the new object.
 pub type Track<'a> = &'a (dyn Fn(Option<&Value>, Value) -> Result<Value> + Send + Sync);
 
+/// How a request describes the object that it writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// The whole object, as in a POST or PUT.
+    Object,
+    /// A JSON patch, a merge patch or a strategic merge patch.
+    Patch,
+    /// The configuration of a server-side apply.
+    Apply,
+}
+
 /// Stores a new object. `track` records the writer in managedFields.
 pub async fn create(
     call: &Call,
@@ -63,13 +76,14 @@ pub async fn create(
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
-    create_owned(call, body.clone(), options, track).await
+    create_owned(call, body.clone(), Form::Object, options, track).await
 }
 
 /// Like [`create`], without copying the object.
 pub(super) async fn create_owned(
     call: &Call,
     mut object: Value,
+    form: Form,
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
@@ -81,18 +95,13 @@ pub(super) async fn create_owned(
 
     // A retry is rare, and text is much cheaper to make and free than a copy.
     let original = crate::api::body::to_bytes(&object);
-    let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
-    let generated = meta::name(&object).is_empty() && !prefix.is_empty();
+    let generated = name_prefix(&object).is_some();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
     let mut checked_revision = Some(call.api.data.cached().revision());
 
     loop {
-        if generated {
-            meta::set(&mut object, &["metadata", "name"], generate_name(&prefix));
-        }
-
         attempts -= 1;
-        match try_create_once(call, object, options, track).await {
+        match try_create_once(call, object, form, options, track).await {
             Err(status) if status.is_already_exists() && attempts > 0 => {}
             // The namespace may have just been created through another master.
             Err(status) if matches!(status.code, 403 | 404) => match checked_revision.take() {
@@ -106,6 +115,12 @@ pub(super) async fn create_owned(
     }
 }
 
+/// Returns the `generateName` of an object that has no name yet.
+fn name_prefix(object: &Value) -> Option<&str> {
+    let prefix = meta::text(object, &["metadata", "generateName"]);
+    (meta::name(object).is_empty() && !prefix.is_empty()).then_some(prefix)
+}
+
 fn generate_name(prefix: &str) -> String {
     let prefix_max = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
     let cut = prefix.char_indices().map(|(at, _)| at).find(|at| *at > prefix_max);
@@ -117,6 +132,7 @@ fn generate_name(prefix: &str) -> String {
 async fn try_create_once(
     call: &Call,
     mut object: Value,
+    form: Form,
     options: &WriteOptions,
     track: Track<'_>,
 ) -> Result<Written> {
@@ -128,6 +144,13 @@ async fn try_create_once(
     let mut admission =
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
+
+    // As upstream, mutating admission does not see a generated name, so its refusals of a controller's
+    // repeated attempts have the same text.
+    if let Some(name) = name_prefix(&object).map(generate_name) {
+        admission.set_name(&name);
+        meta::set(&mut object, &["metadata", "name"], name);
+    }
 
     // Upstream's storage makes this check, so its result is used only after admission, and a dry
     // run never reaches it.
@@ -163,20 +186,8 @@ async fn try_create_once(
             return Ok(Written::without_storing(result, true));
         }
 
-        let stored = convert::to_storage_version(call, attempt, &mut companions).await?;
-        let expires_at_ms = expiry_time_millis(call, &stored);
-        let change = Change {
-            key: &key,
-            expected: 0,
-            value: Some(&stored),
-            expires_at_ms,
-            term: call.request.term,
-            patient: false,
-            companions,
-        };
-
-        let quota = quota_write_for(call, &key, Some(&stored), None);
-        match quota.commit(&call.api.data, change).await? {
+        let mut stored = convert::to_storage_version(call, attempt, &mut companions).await?;
+        match commit_object(call, &key, None, &mut stored, form, companions).await? {
             Outcome::Stored(entry) => {
                 let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
                 call.record_change(&entry, None, Some(&value));
@@ -193,6 +204,47 @@ async fn try_create_once(
 
     let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
     Err(Status::conflict(&kind.gvr(), &name, reason))
+}
+
+/// The stored object that an update replaces.
+#[derive(Clone, Copy)]
+struct Replaced<'a> {
+    revision: u64,
+    object: &'a Value,
+}
+
+/// Commits a created or updated object, and charges it to the namespace's quotas.
+///
+/// `managedFields` repeat every key of the object. If it is too large for the store with them, they are
+/// removed, as upstream does. An apply fails instead, because it would lose track of the fields that it
+/// has to prune later.
+async fn commit_object(
+    call: &Call,
+    key: &Bytes,
+    replaced: Option<Replaced<'_>>,
+    stored: &mut Value,
+    form: Form,
+    companions: Vec<Companion>,
+) -> Result<Outcome> {
+    loop {
+        let change = Change {
+            key,
+            expected: replaced.map_or(0, |replaced| replaced.revision),
+            value: Some(&*stored),
+            expires_at_ms: expiry_time_millis(call, stored),
+            term: call.request.term,
+            patient: replaced.is_some() && call.kind.strategy.has_patient_updates(),
+            companions: companions.clone(),
+        };
+        let old = replaced.map(|replaced| replaced.object);
+        let quota = quota_write_for(call, key, Some(&*stored), old);
+        let outcome = quota.commit(&call.api.data, change).await;
+
+        let may_shrink = form != Form::Apply && outcome.as_ref().is_err_and(Status::is_too_large);
+        if !may_shrink || meta::remove(stored, &MANAGED_FIELDS).is_none() {
+            return outcome;
+        }
+    }
 }
 
 /// Removes the `resourceVersion` of a new object, and fails if it named a revision.
@@ -315,6 +367,16 @@ pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 
 /// Updates the object named in the request, and retries after a conflicting write.
 pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
+    update_from(call, Form::Object, rules, next).await
+}
+
+/// Like [`update`], for a request of any form.
+pub(super) async fn update_from(
+    call: &Call,
+    form: Form,
+    rules: &Rules<'_>,
+    next: Next<'_>,
+) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
     if call.attributes.subresource.is_empty() {
@@ -331,7 +393,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             if !rules.create {
                 return Err(Status::not_found(&call.kind.gvr(), name));
             }
-            match create_on_update(call, rules, next).await {
+            match create_on_update(call, form, rules, next).await {
                 Err(status) if status.is_already_exists() => {
                     entry = call.api.data.fresh().await?.get(&key);
                     continue;
@@ -340,9 +402,9 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             }
         };
 
-        let step = match plan_update(call, rules, next, &key, &current).await {
+        let step = match plan_update(call, form, rules, next, &key, &current).await {
             Ok(UpdatePlan::Store { new, old, companions }) => {
-                commit_update(call, &key, &current, new, &old, companions).await?
+                commit_update(call, form, &key, &current, new, &old, companions).await?
             }
             Ok(UpdatePlan::Remove { new, old }) => {
                 remove_finalized(call, &key, &current, new, &old).await?
@@ -369,26 +431,25 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
     Err(Status::stale(&call.kind.gvr(), name))
 }
 
-async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
+async fn create_on_update(
+    call: &Call,
+    form: Form,
+    rules: &Rules<'_>,
+    next: Next<'_>,
+) -> Result<Written> {
     let mut create = call.for_name(&call.attributes.name);
     "create".clone_into(&mut create.attributes.verb);
     crate::api::authorize::authorize(&call.api, &create.attributes).await?;
 
     let mut body = next(None)?;
-    if !meta::uid(&body).is_empty() {
-        let reason = format!(
-            "Precondition failed: UID in precondition: {}, UID in object meta: ",
-            meta::uid(&body)
-        );
-        return Err(Status::conflict(&call.kind.gvr(), &call.attributes.name, &reason));
-    }
+    preconditions::check_missing(call, form, &body)?;
 
     prepare::wipe_system_fields(&mut body);
     // As upstream, `resourceVersion` is a precondition only if the object exists.
     meta::remove(&mut body, &["metadata", "resourceVersion"]);
     prepare::check_name_and_namespace(call, &mut body)?;
 
-    let written = Box::pin(create_owned(&create, body, rules.options, rules.track)).await;
+    let written = Box::pin(create_owned(&create, body, form, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {
         call.warn(text);
     }
@@ -417,6 +478,7 @@ enum UpdateAttemptResult {
 /// Computes, admits and validates the new object, without writing anything.
 async fn plan_update(
     call: &Call,
+    form: Form,
     rules: &Rules<'_>,
     next: Next<'_>,
     key: &Bytes,
@@ -429,13 +491,14 @@ async fn plan_update(
     let old = Arc::new(convert::entry_to_object(call, entry).await?);
     let mut new = next(Some(&old))?;
     prepare::check_name_and_namespace(call, &mut new)?;
-    check_preconditions(call, &mut new, &old)?;
+    preconditions::check(call, form, &mut new, &old)?;
 
     let is_node_status = kind.gvk.group.is_empty()
         && kind.resource == "nodes"
         && call.attributes.subresource == "status";
     let sent_spec = new.get("spec").filter(|_| is_node_status).cloned();
     prepare::restore_protected_fields(call, &mut new, &old);
+    prepare::keep_reset_of_managers(&mut new);
     let mut normalized = None;
     prepare::defaults_of_changed(call, &mut new, &old, &mut normalized);
     dedup_owner_references(call, &mut new, "");
@@ -489,25 +552,17 @@ async fn plan_update(
 
 async fn commit_update(
     call: &Call,
+    form: Form,
     key: &Bytes,
     entry: &Arc<Entry>,
     new: Value,
     old: &Value,
     mut companions: Vec<Companion>,
 ) -> Result<UpdateAttemptResult> {
-    let stored = convert::to_storage_version(call, new, &mut companions).await?;
-    let change = Change {
-        key,
-        expected: entry.mod_revision,
-        value: Some(&stored),
-        expires_at_ms: expiry_time_millis(call, &stored),
-        term: call.request.term,
-        patient: call.kind.strategy.has_patient_updates(),
-        companions,
-    };
+    let mut stored = convert::to_storage_version(call, new, &mut companions).await?;
+    let replaced = Replaced { revision: entry.mod_revision, object: old };
 
-    let quota = quota_write_for(call, key, Some(&stored), Some(old));
-    Ok(match quota.commit(&call.api.data, change).await? {
+    Ok(match commit_object(call, key, Some(replaced), &mut stored, form, companions).await? {
         // A lost race for another key is retried with the same entry.
         Outcome::Stored(entry) => {
             let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
@@ -517,38 +572,6 @@ async fn commit_update(
         Outcome::Conflict(now) => UpdateAttemptResult::Conflict(now),
         Outcome::Taken | Outcome::Removed(_) => UpdateAttemptResult::Conflict(Some(entry.clone())),
     })
-}
-
-fn check_preconditions(call: &Call, new: &mut Value, old: &Value) -> Result<()> {
-    let kind = &call.kind;
-    let name = call.attributes.name.as_str();
-
-    let want = meta::uid(new);
-    let have = meta::uid(old);
-    if !want.is_empty() && want != have {
-        let reason =
-            format!("Precondition failed: UID in precondition: {want}, UID in object meta: {have}");
-        return Err(Status::conflict(&kind.gvr(), name, &reason));
-    }
-
-    let version = meta::resource_version(new).to_owned();
-    let current = meta::resource_version(old);
-    if matches!(version.as_str(), "" | "0") {
-        if !kind.strategy.allows_unconditional_update() {
-            let reason = "must be specified for an update";
-            let error = FieldError::invalid("metadata.resourceVersion", 0, reason);
-            return Err(Status::invalid(&kind.gvk.group, &kind.resource, name, &[error]));
-        }
-        meta::set(new, &["metadata", "resourceVersion"], current);
-    } else if version.parse::<u64>().is_err() {
-        let reason = format!("strconv.ParseUint: parsing {version:?}: invalid syntax");
-        let error = FieldError::invalid("metadata.resourceVersion", version, reason);
-        return Err(Status::invalid(&kind.gvk.group, &kind.gvk.kind, name, &[error]));
-    } else if version != current {
-        return Err(Status::stale(&kind.gvr(), name));
-    }
-
-    Ok(())
 }
 
 /// Removes a terminating object whose last finalizer was removed.

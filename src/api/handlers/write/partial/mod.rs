@@ -141,7 +141,7 @@ async fn plan_section(
     let entries = apply::track_detached(root, &old, &mut new, managed.decode(is_status)?, &writer);
 
     if is_status {
-        old["spec"] = spec_for_status(call, &stored)?;
+        old["spec"] = spec_for_status(call, &stored, &new["status"])?;
     }
     let old = Arc::new(old);
     let name = call.attributes.name.as_str();
@@ -171,14 +171,22 @@ async fn plan_section(
 }
 
 /// Returns the part of the spec that decides whether a status is allowed.
-fn spec_for_status(call: &Call, stored: &Excerpt<'_>) -> Option<Value> {
+fn spec_for_status(call: &Call, stored: &Excerpt<'_>, status: &Value) -> Option<Value> {
     if call.kind.resource != "pods" {
         return Some(Value::Object(Map::new()));
     }
     let spec = stored.spec()?;
     let always_restarts = spec.stored("restartPolicy").is_some_and(|text| text == b"\"Always\"");
-    spec.decode(&|key| {
-        matches!(key, "nodeName" | "restartPolicy") || (key == "containers" && !always_restarts)
+
+    let lists = ["containerStatuses", "initContainerStatuses"];
+    let mut containers = lists.into_iter().filter_map(|list| status[list].as_array()).flatten();
+    let has_devices = containers.any(|one| one.get("allocatedResourcesStatus").is_some());
+
+    spec.decode(&|key| match key {
+        "nodeName" | "os" | "restartPolicy" => true,
+        "containers" => has_devices || !always_restarts,
+        "initContainers" => has_devices,
+        _ => false,
     })
 }
 
@@ -239,8 +247,11 @@ async fn commit(call: &Call, entry: &Entry, encoded: Encoded) -> Result<Option<B
         patient: call.kind.strategy.has_patient_updates(),
         companions: Vec::new(),
     };
-    Ok(match call.api.data.commit_encoded(change, Some(encoded)).await? {
-        Outcome::Stored(entry) => Some(entry.value.clone()),
-        Outcome::Conflict(_) | Outcome::Taken | Outcome::Removed(_) => None,
-    })
+    match call.api.data.commit_encoded(change, Some(encoded)).await {
+        Ok(Outcome::Stored(entry)) => Ok(Some(entry.value.clone())),
+        Ok(Outcome::Conflict(_) | Outcome::Taken | Outcome::Removed(_)) => Ok(None),
+        // The general path may make the object fit.
+        Err(status) if status.is_too_large() => Ok(None),
+        Err(status) => Err(status),
+    }
 }
