@@ -47,7 +47,7 @@ pub struct FailureBackoff {
 }
 
 /// Returns the reason of the pod's DisruptionTarget condition if the pod is being evicted by a taint.
-pub fn eviction(pod: &CachedPod) -> Option<&str> {
+fn eviction(pod: &CachedPod) -> Option<&str> {
     let reason = pod.status.disruption_target.as_ref().map(|it| it.reason.as_str());
     reason.filter(|reason| *reason == "DeletionByTaintManager")
 }

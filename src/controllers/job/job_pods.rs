@@ -3,6 +3,9 @@
 //! The failure count of an index is passed from each pod to its replacement in an annotation, so it
 //! survives controller restarts.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
@@ -12,6 +15,7 @@ use crate::controllers::common::completion_indexes::INDEX;
 use crate::controllers::common::pods;
 use crate::object::well_known::finalizer::JOB_TRACKING;
 use crate::reconcile::{CachedPod, Object};
+use crate::stdx::sort::StableSort;
 
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -94,6 +98,20 @@ fn add_index_variable(container: &mut Container) {
         name: INDEX_VARIABLE.to_owned(),
         value_from: Some(source),
         ..EnvVar::default()
+    });
+}
+
+/// Sorts the pods that have done the least work to the front (upstream's `ActivePods`). Unlike a
+/// ReplicaSet, a Job compares exact times and ignores the deletion cost.
+pub(super) fn sort_by_progress(active: &mut [Arc<CachedPod>]) {
+    active.sort_stable_by_key(|pod| {
+        (
+            !pods::node_name(pod).is_empty(),
+            pods::phase(pod) == "Running",
+            pods::ready_since(pod).map(Reverse),
+            Reverse(pod.status.highest_restarts),
+            Reverse(pod.metadata.creation_timestamp.as_ref().map(|time| time.0)),
+        )
     });
 }
 

@@ -4,6 +4,7 @@
 //! success policies in `policy.rs`). This file reads the caches and applies
 //! the plan in a crash-safe order.
 
+mod backoff;
 mod job_pods;
 mod plan;
 mod policy;
@@ -12,16 +13,18 @@ mod queued;
 mod tests;
 mod track;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
+use parking_lot::Mutex;
 use serde_json::json;
 
-use super::common::controller_ref::{claim_objects, finalizers_patch_value, selector_of};
-use super::common::failure_backoff::{self, FailureBackoff};
+use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
 use super::common::pods;
 use super::common::workload::{LocalWorkload, WorkloadController};
+use crate::client::PatchKind;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::object::well_known::finalizer::JOB_TRACKING;
@@ -33,6 +36,7 @@ use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscr
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
+use backoff::RecentFailures;
 use plan::{JobEvent, Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
 
 pub(super) use plan::new_job_condition;
@@ -53,9 +57,8 @@ static TRACKED_BY_JOB: IndexBy<CachedPod> = IndexBy(|pod| {
 pub struct JobController {
     jobs: Informer<Job>,
     pods: Informer<CachedPod>,
-    /// The backoff for replacing evicted pods. The Job's regular backoff counts only failed pods that
-    /// still exist, so it misses evicted ones.
-    evictions: FailureBackoff,
+    /// The recent pod failures of each running Job that has some.
+    failures: Mutex<HashMap<ObjectKey, RecentFailures>>,
     clock: SharedClock,
 }
 
@@ -63,7 +66,7 @@ impl JobController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         let pods = informers.of::<CachedPod>();
         pods.add_index(&TRACKED_BY_JOB);
-        Self { jobs: informers.of(), pods, evictions: FailureBackoff::new(clock.clone()), clock }
+        Self { jobs: informers.of(), pods, failures: Mutex::default(), clock }
     }
 
     /// Returns the pods of the Job named by `key` that still have the tracking finalizer but will never
@@ -89,13 +92,12 @@ impl JobController {
     ) -> Result<()> {
         let job = workload.object();
 
-        let mut failure = Ok(());
-        if plan.uncounted_delete {
-            failure = remove_finalizers(pass, &plan.delete).await;
-        }
         // If deleting the pods fails, skip the Job status update, which assumes that they are gone. The
         // next reconcile counts them again.
-        failure.and(pods::delete(pass, job, &plan.delete).await)?;
+        if plan.uncounted_delete {
+            let released = remove_finalizers(pass, &std::mem::take(&mut plan.delete)).await;
+            released.result.and(pods::delete(pass, job, &released.pods).await)?;
+        }
 
         let planned = plan.create.len();
         let results = pods::create(pass, &self.pods, job, plan.create).await;
@@ -116,27 +118,45 @@ impl JobController {
             pass.event(job, kind, &reason, message);
         }
 
-        // Finalizers go last, so that a crash cannot lose a pod that the status has not recorded.
-        remove_finalizers(pass, &plan.release).await.and(create_error.map_or(Ok(()), Err))
+        // Finalizers go after the status, so that a crash cannot lose a pod that it has not recorded. So do
+        // the pods of a finishing Job, which would otherwise count as failed and could change the outcome.
+        let released = remove_finalizers(pass, &plan.release).await;
+        let deleted = pods::delete(pass, job, &plan.delete).await;
+        released.result.and(deleted).and(create_error.map_or(Ok(()), Err))
     }
 }
 
-/// Removes the tracking finalizer from pods.
-async fn remove_finalizers(pass: &Pass, pods: &[Arc<CachedPod>]) -> Result<()> {
-    let tracked = pods.iter().filter(|pod| has_tracking_finalizer(pod));
-    let changes = tracked.map(|pod| {
-        let finalizers = finalizers_patch_value(&**pod, JOB_TRACKING, false);
-        Change::merge_exact(&**pod, json!({"metadata": {"finalizers": finalizers}}))
-    });
+/// The outcome of [`remove_finalizers`].
+struct Released {
+    /// The pods that no longer have the tracking finalizer.
+    pods: Vec<Arc<CachedPod>>,
+    /// The first error.
+    result: Result<()>,
+}
 
-    let mut failure = Ok(());
-    for result in pass.apply_each(changes.collect()).await {
-        match result {
-            Err(status) if !status.is_not_found() => failure = failure.and(Err(status)),
-            _ => {}
+/// Removes the tracking finalizer from pods. The patch names only that finalizer and no version, so it also
+/// succeeds if a pod has changed since it was cached.
+async fn remove_finalizers(pass: &Pass, pods: &[Arc<CachedPod>]) -> Released {
+    let (tracked, untracked): (Vec<_>, Vec<_>) =
+        pods.iter().cloned().partition(|pod| has_tracking_finalizer(pod));
+    let changes = tracked.iter().map(|pod| {
+        let metadata =
+            json!({"uid": pod.uid(), "$deleteFromPrimitiveList/finalizers": [JOB_TRACKING]});
+        let body = json!({"metadata": metadata});
+        Change::Patch { target: pod.target(), kind: PatchKind::Strategic, body }
+    });
+    let responses = pass.apply_each(changes.collect()).await;
+
+    let mut released = Released { pods: untracked, result: Ok(()) };
+    for (pod, response) in tracked.into_iter().zip(responses) {
+        match response {
+            Err(status) if !status.is_not_found() => {
+                released.result = released.result.and(Err(status))
+            }
+            _ => released.pods.push(pod),
         }
     }
-    failure
+    released
 }
 
 impl WorkloadController for JobController {
@@ -159,7 +179,6 @@ impl WorkloadController for JobController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
         let jobs = handlers::enqueue_workload(&self.jobs, queue);
 
         let all = self.jobs.clone();
@@ -174,11 +193,12 @@ impl WorkloadController for JobController {
             keys.into_iter().for_each(|key| queue.add_batched(key));
         });
 
-        vec![evictions, jobs, pods]
+        vec![jobs, pods]
     }
 
     async fn clean_up(&self, key: &ObjectKey, pass: &Pass) -> Result<()> {
-        remove_finalizers(pass, &self.abandoned_pods(key, None)).await
+        self.failures.lock().remove(key);
+        remove_finalizers(pass, &self.abandoned_pods(key, None)).await.result
     }
 
     async fn reconcile(
@@ -193,8 +213,9 @@ impl WorkloadController for JobController {
             return Ok(Action::Await);
         }
 
-        remove_finalizers(pass, &self.abandoned_pods(key, Some(job))).await?;
+        remove_finalizers(pass, &self.abandoned_pods(key, Some(job))).await.result?;
         if is_finished(job) {
+            self.failures.lock().remove(key);
             return Ok(Action::Await);
         }
 
@@ -216,15 +237,13 @@ impl WorkloadController for JobController {
         pass.record_objects(candidates.len());
         let pods = claim_objects(pass, job, &selector, candidates, Some(JOB_TRACKING)).await?;
 
-        let mut plan = plan::plan(job, spec, &pods, self.clock.now());
-        let delay = self.evictions.wait(pass, job);
-        if delay.is_some() {
-            plan.status.active =
-                non_zero(plan.status.active.unwrap_or(0) - saturating_i32(plan.create.len()));
-            plan.create.clear();
+        let earlier = self.failures.lock().remove(key).unwrap_or_default();
+        let plan = plan::plan(job, spec, &pods, &earlier, self.clock.now());
+        if !plan.failures.is_empty() {
+            self.failures.lock().insert(key.clone(), plan.failures.clone());
         }
 
-        let requeue_after = plan.requeue_after.into_iter().chain(delay).min();
+        let requeue_after = plan.requeue_after;
         self.apply_plan(pass, workload, plan).await?;
         Ok(requeue_after.map_or(Action::Await, Action::After))
     }

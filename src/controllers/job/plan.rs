@@ -12,27 +12,23 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::backoff::{self, RecentFailures};
 use super::job_pods;
 use super::policy::{self, PolicyAction};
 use super::queued;
 use crate::controllers::common::completion_indexes::{CompletionIndexSet, pod_completion_index};
-use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
+use crate::controllers::common::pods::{is_active, is_terminal, phase};
 use crate::controllers::common::{BURST_PODS, duration, pod_budget};
 use crate::object::well_known::finalizer::JOB_TRACKING;
 use crate::reconcile::{CachedPod, EventType, Object};
-use crate::stdx::tasks::backoff::Backoff;
 
-/// The backoff before new pods are created after failures.
-const POD_BACKOFF: Backoff =
-    Backoff { base: Duration::from_secs(10), max: Duration::from_secs(600), jitter: 0.0 };
-
-/// The pod and Job status writes of one reconcile, in the order in which they are applied.
+/// The pod and Job status writes of one reconcile.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Pods to delete.
     pub delete: Vec<Arc<CachedPod>>,
-    /// Whether the pods in `delete` lose their tracking finalizer first, so that they do not count as
-    /// failed. Set if the Job keeps running.
+    /// Whether the Job keeps running. The pods in `delete` then lose their tracking finalizer first, so
+    /// that they do not count as failed. Otherwise they are deleted after the status has recorded the outcome.
     pub uncounted_delete: bool,
     /// Pods to create.
     pub create: Vec<Pod>,
@@ -46,6 +42,8 @@ pub struct Plan {
     pub release: Vec<Arc<CachedPod>>,
     /// The delay after which to requeue the Job, for `activeDeadlineSeconds` or a failure backoff.
     pub requeue_after: Option<Duration>,
+    /// The failures to pass to the next plan.
+    pub(super) failures: RecentFailures,
 }
 
 #[derive(Debug)]
@@ -98,9 +96,16 @@ pub fn has_tracking_finalizer(pod: &CachedPod) -> bool {
 }
 
 /// Plans the pod creations, pod deletions and status update of one Job reconcile, given all of the Job's
-/// pods.
-pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>], now: Timestamp) -> Plan {
+/// pods and the failures of the previous plan.
+pub(super) fn plan(
+    job: &Job,
+    spec: &JobSpec,
+    pods: &[Arc<CachedPod>],
+    earlier: &RecentFailures,
+    now: Timestamp,
+) -> Plan {
     let mut planner = Planner::new(job, spec, pods, now);
+    planner.collect_failures(earlier);
     planner.count_finished_pods();
     planner.decide_outcome();
     planner.compute_finished_indexes();
@@ -126,12 +131,15 @@ pub(super) struct JobOutcome {
 }
 
 impl JobOutcome {
-    fn of_condition(success: bool, condition: &JobCondition) -> Self {
-        Self {
-            success,
+    fn recorded_in(status: &JobStatus) -> Option<Self> {
+        let success = find(status, "SuccessCriteriaMet");
+        let condition = success.or_else(|| find(status, "FailureTarget"))?;
+
+        Some(Self {
+            success: success.is_some(),
             reason: condition.reason.clone().unwrap_or_default(),
             message: condition.message.clone().unwrap_or_default(),
-        }
+        })
     }
 }
 
@@ -159,6 +167,8 @@ pub(super) struct Planner<'a> {
     /// For each completion index that will be retried, the failed pod to replace.
     pub(super) replaced: BTreeMap<i32, Arc<CachedPod>>,
     pub(super) outcome: Option<JobOutcome>,
+    /// Whether the stored status already has the outcome. An outcome that it has recorded is final.
+    is_decided: bool,
 }
 
 impl<'a> Planner<'a> {
@@ -170,6 +180,7 @@ impl<'a> Planner<'a> {
         }
         queued::forget_admission(job, &mut status);
 
+        let outcome = JobOutcome::recorded_in(&status);
         let plan = Plan { status, ..Plan::default() };
         let active = pods.iter().filter(|pod| is_active(pod)).cloned().collect();
         let is_terminating = |pod: &&Arc<CachedPod>| pod.is_deleting() && !is_terminal(pod);
@@ -189,7 +200,8 @@ impl<'a> Planner<'a> {
             succeeded_indexes: CompletionIndexSet::default(),
             failed_indexes: None,
             replaced: BTreeMap::new(),
-            outcome: None,
+            is_decided: outcome.is_some(),
+            outcome,
         }
     }
 
@@ -215,7 +227,13 @@ impl<'a> Planner<'a> {
             || pod_completion_index(pod).is_some_and(|index| index < self.completions())
     }
 
+    /// Whether a pod has failed, or is terminating and counts as failed for that.
     pub(super) fn is_failed(&self, pod: &CachedPod) -> bool {
+        // The controller deletes the remaining pods of a finishing Job. That is no failure of theirs.
+        if self.is_decided && pod.is_deleting() {
+            return false;
+        }
+
         phase(pod) == "Failed"
             || (!self.only_replaces_failed() && pod.is_deleting() && phase(pod) != "Succeeded")
     }
@@ -224,6 +242,15 @@ impl<'a> Planner<'a> {
     fn only_replaces_failed(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
+    }
+
+    fn collect_failures(&mut self, earlier: &RecentFailures) {
+        // A terminating pod without the finalizer is either known already, or the controller has deleted
+        // it, for example to suspend the Job.
+        let failures = earlier.updated(self.job.uid(), self.pods, |pod| {
+            self.is_failed(pod) && (has_tracking_finalizer(pod) || !pod.is_deleting())
+        });
+        self.plan.failures = failures;
     }
 
     fn count_finished_pods(&mut self) {
@@ -255,14 +282,7 @@ impl<'a> Planner<'a> {
     }
 
     fn decide_outcome(&mut self) {
-        // An outcome that the status has recorded is final.
-        let status = &self.plan.status;
-        if let Some(condition) = find(status, "SuccessCriteriaMet") {
-            self.outcome = Some(JobOutcome::of_condition(true, condition));
-            return;
-        }
-        if let Some(condition) = find(status, "FailureTarget") {
-            self.outcome = Some(JobOutcome::of_condition(false, condition));
+        if self.is_decided {
             return;
         }
 
@@ -475,7 +495,7 @@ impl<'a> Planner<'a> {
         }
 
         if self.spec.backoff_limit_per_index.is_none() {
-            let wait = self.remaining_backoff();
+            let wait = self.plan.failures.remaining(self.now);
             if !wait.is_zero() {
                 self.requeue_within(wait);
                 return;
@@ -496,7 +516,7 @@ impl<'a> Planner<'a> {
     fn select_pods_to_delete(&self, minimum: usize) -> Vec<Arc<CachedPod>> {
         let mut left = self.active.clone();
         let mut surplus = Vec::new();
-        pods::rank_for_deletion(&mut left, &[], self.now);
+        job_pods::sort_by_progress(&mut left);
 
         if self.is_indexed() {
             let mut seen = BTreeSet::new();
@@ -522,24 +542,6 @@ impl<'a> Planner<'a> {
         surplus
     }
 
-    /// How long to wait before creating pods, based on the pod failures since the last pod succeeded.
-    fn remaining_backoff(&self) -> Duration {
-        let finished = |pod: &Arc<CachedPod>| job_pods::finished_at(pod);
-        let done = self.pods.iter().filter(|pod| phase(pod) == "Succeeded").map(finished).max();
-        let failures = self.pods.iter().filter(|pod| self.is_failed(pod)).map(finished);
-        let after: Vec<Timestamp> =
-            failures.filter(|at| done.is_none_or(|done| *at > done)).collect();
-
-        let Some(last) = after.iter().max() else { return Duration::ZERO };
-        self.backoff_left_after(*last, saturating_i32(after.len()))
-    }
-
-    fn backoff_left_after(&self, last: Timestamp, failures: i32) -> Duration {
-        let delay = POD_BACKOFF.exact(failures.unsigned_abs());
-        let left = (last + delay).duration_since(self.now);
-        Duration::try_from(left).unwrap_or(Duration::ZERO)
-    }
-
     fn create_indexed_pods(&mut self, missing: usize) {
         let mut taken = self.succeeded_indexes.clone();
         let occupies_index = |pod: &&Arc<CachedPod>| {
@@ -560,10 +562,8 @@ impl<'a> Planner<'a> {
         for index in taken.first_missing(missing, self.completions()) {
             let replaced = self.replaced.get(&index).map(|pod| &**pod);
             let wait = replaced.map_or(Duration::ZERO, |pod| {
-                self.backoff_left_after(
-                    job_pods::finished_at(pod),
-                    job_pods::failures(pod).total() + 1,
-                )
+                let failures = job_pods::failures(pod).total().unsigned_abs() + 1;
+                backoff::remaining_after(job_pods::finished_at(pod), failures, self.now)
             });
             if wait.is_zero() {
                 let pod = job_pods::pod(self.job, self.spec, Some(index), replaced);

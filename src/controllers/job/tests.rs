@@ -58,7 +58,7 @@ fn without_finalizers(pod: &Arc<CachedPod>) -> Arc<CachedPod> {
 }
 
 fn plan_job(job: &Job, pods: &[Arc<CachedPod>]) -> Plan {
-    plan(job, job.spec.as_ref().unwrap(), pods, now())
+    plan(job, job.spec.as_ref().unwrap(), pods, &RecentFailures::default(), now())
 }
 
 fn job_with_planned_status(job: &Job, plan: Plan) -> Job {
@@ -213,6 +213,7 @@ fn suspend_deletes_pods_and_resume_resets_the_start_time() {
         &job_with_planned_status(&resumed, second),
         resumed.spec.as_ref().unwrap(),
         &[],
+        &RecentFailures::default(),
         now() + Duration::from_secs(60),
     );
     assert_eq!(condition_reasons(&late.status).last(), Some(&("Failed", "DeadlineExceeded")));
@@ -227,6 +228,68 @@ fn huge_deadlines_and_grace_periods_do_not_overflow() {
     terminating.metadata.deletion_grace_period_seconds = Some(i64::MAX);
     let created = terminating.metadata.creation_timestamp.clone().unwrap();
     assert_eq!(job_pods::finished_at(&terminating), created.0);
+}
+
+/// Returns the pod as it is after a deletion at the test's current time.
+fn terminating(pod: &Arc<CachedPod>) -> Arc<CachedPod> {
+    let mut pod = (**pod).clone();
+    pod.metadata.deletion_timestamp = Some(now().into());
+    pod.status.ready = None;
+    Arc::new(pod)
+}
+
+#[test]
+fn the_delay_doubles_from_ten_seconds_to_ten_minutes_and_outlasts_deleted_pods() {
+    let running = job(json!({"parallelism": 1, "backoffLimit": 100}), json!({}));
+    let spec = running.spec.as_ref().unwrap();
+
+    let mut failures = RecentFailures::default();
+    for (number, seconds) in [10, 20, 40, 80, 160, 320, 600, 600, 600].into_iter().enumerate() {
+        let evicted = terminating(&pod(&format!("p{number}"), "Running", 50, None));
+        failures = plan(&running, spec, &[evicted], &failures, now()).failures;
+
+        let gone = plan(&running, spec, &[], &failures, now());
+        assert_eq!(
+            (gone.create.len(), gone.requeue_after),
+            (0, Some(Duration::from_secs(seconds)))
+        );
+    }
+
+    let mut succeeded = (*pod("done", "Succeeded", 59, None)).clone();
+    succeeded.status.containers_finished_at = Some(now());
+    assert_eq!(plan(&running, spec, &[Arc::new(succeeded)], &failures, now()).create.len(), 1);
+
+    let mut recreated = running.clone();
+    recreated.metadata.uid = Some("other".to_owned());
+    assert_eq!(plan(&recreated, spec, &[], &failures, now()).create.len(), 1);
+}
+
+#[test]
+fn a_resumed_job_does_not_back_off_for_the_pods_that_its_suspension_deleted() {
+    let deleted = without_finalizers(&terminating(&pod("a", "Running", 50, None)));
+    let resumed = plan_job(&job(json!({}), json!({})), &[deleted]);
+    assert_eq!((resumed.create.len(), resumed.status.terminating), (2, Some(1)));
+}
+
+#[test]
+fn a_lower_parallelism_deletes_the_newest_pod() {
+    let pods = [
+        pod("a", "Running", 20, None),
+        pod("b", "Running", 22, None),
+        pod("c", "Running", 21, None),
+    ];
+    assert_eq!(plan_job(&job(json!({}), json!({})), &pods).delete, [pods[1].clone()]);
+}
+
+#[test]
+fn one_reconcile_creates_deletes_and_records_at_most_500_pods() {
+    let large = job(json!({"completions": 2000, "parallelism": 2000}), json!({}));
+    let pods = |phase: &str| -> Vec<_> {
+        (0..600).map(|number| pod(&format!("p{number}"), phase, 50, None)).collect()
+    };
+    assert_eq!(plan_job(&large, &[]).create.len(), 500);
+    assert_eq!(plan_job(&large, &pods("Succeeded")).release.len(), 500);
+    assert_eq!(plan_job(&job(json!({}), json!({})), &pods("Running")).delete.len(), 500);
 }
 
 #[tokio::test(start_paused = true)]

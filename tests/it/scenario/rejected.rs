@@ -49,7 +49,10 @@ async fn pods_pinned_to_a_node_that_evicts_them_are_replaced_slowly() {
         world.add(kind, "w", workload(kind, "good")).await;
         let created = pods_created_in_ten_minutes(&mut world).await;
         assert!((5..=15).contains(&created), "{kind}: {created}");
-        world.assert_event("Back-off replacing pods");
+        // As upstream, a Job backs off without an event.
+        if kind != "Job" {
+            world.assert_event("Back-off replacing pods");
+        }
         world.tasks.shutdown().await;
     }
 }
