@@ -49,6 +49,8 @@ pub struct ReplicaStatus {
     fully_labeled: i32,
     ready: i32,
     available: i32,
+    /// The pods that are being deleted and may still run. ReplicationControllers have no such field.
+    terminating: Option<i32>,
     observed_generation: i64,
     conditions: Vec<Condition>,
 }
@@ -57,6 +59,8 @@ pub struct ReplicaStatus {
 pub trait ReplicatedWorkload: Object {
     /// The controller's name.
     const CONTROLLER: &'static str;
+    /// Whether the status has the field `terminatingReplicas`.
+    const COUNTS_TERMINATING: bool;
     /// Returns the workload's `spec.replicas`.
     fn replicas(&self) -> i32;
     /// Returns the workload's `spec.selector`. An empty selector matches no pods.
@@ -79,6 +83,7 @@ macro_rules! status_of {
             fully_labeled: status.fully_labeled_replicas.unwrap_or(0),
             ready: status.ready_replicas.unwrap_or(0),
             available: status.available_replicas.unwrap_or(0),
+            terminating: None,
             observed_generation: status.observed_generation.unwrap_or(0),
             conditions: status
                 .conditions
@@ -126,6 +131,7 @@ macro_rules! fill_status {
 
 impl ReplicatedWorkload for ReplicaSet {
     const CONTROLLER: &'static str = "replicaset";
+    const COUNTS_TERMINATING: bool = true;
 
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
@@ -146,16 +152,21 @@ impl ReplicatedWorkload for ReplicaSet {
     }
 
     fn counts(&self) -> ReplicaStatus {
-        status_of!(self.status.clone().unwrap_or_default())
+        let status = self.status.clone().unwrap_or_default();
+        let terminating = status.terminating_replicas;
+        ReplicaStatus { terminating, ..status_of!(status) }
     }
 
     fn with_counts(&self, counts: &ReplicaStatus) -> Self {
-        fill_status!(self, counts, ReplicaSetCondition)
+        let mut set = fill_status!(self, counts, ReplicaSetCondition);
+        set.status.get_or_insert_default().terminating_replicas = counts.terminating;
+        set
     }
 }
 
 impl ReplicatedWorkload for ReplicationController {
     const CONTROLLER: &'static str = "replication";
+    const COUNTS_TERMINATING: bool = false;
 
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
@@ -254,6 +265,21 @@ fn compute_status<T: ReplicatedWorkload>(
     counts.available = count_pods(active, |pod| available(pod) == Some(Duration::ZERO));
     counts.observed_generation = set.metadata().generation.unwrap_or(0);
     counts
+}
+
+/// Counts the set's pods that are being deleted and have not ended yet, if its status has a field for them.
+fn count_terminating<T: ReplicatedWorkload>(
+    set: &T,
+    selector: &Selector,
+    pods: &[Arc<CachedPod>],
+) -> Option<i32> {
+    let is_terminating = |pod: &CachedPod| {
+        pod.is_deleting()
+            && !pod.is_terminal()
+            && pod.controller().is_some_and(|owner| owner.uid == set.uid())
+            && selector.matches_labels(pod.metadata.labels.as_ref())
+    };
+    T::COUNTS_TERMINATING.then(|| count_pods(pods, is_terminating))
 }
 
 fn count_pods(pods: &[Arc<CachedPod>], predicate: impl Fn(&CachedPod) -> bool) -> i32 {
@@ -355,6 +381,7 @@ impl<T: ReplicatedWorkload> WorkloadController for ReplicasController<T> {
         let selector = set.selector();
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len());
+        let terminating = count_terminating(set, &selector, &candidates);
         candidates.retain(|pod| is_active(pod));
         let active = claim_objects(pass, set, &selector, candidates, None).await?;
 
@@ -366,7 +393,7 @@ impl<T: ReplicatedWorkload> WorkloadController for ReplicasController<T> {
 
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
-        let counts = compute_status(set, &active, failure, now);
+        let counts = ReplicaStatus { terminating, ..compute_status(set, &active, failure, now) };
         let written = set.counts();
 
         // Under load, the status waits one batch for the replacement of a lost pod. If that is ready by
@@ -435,7 +462,7 @@ mod tests {
         assert_eq!(plan(5, pods.clone(), &[], now), Plan::Create(2));
         assert_eq!(plan(3, pods.clone(), &[], now), Plan::Nothing);
         assert_eq!(plan(2, pods.clone(), &[], now), Plan::Delete(vec![pods[1].clone()]));
-        assert_eq!(plan(9_000, pods, &[], now), Plan::Create(BURST_PODS));
+        assert_eq!(plan(9_000, pods, &[], now), Plan::Create(500));
     }
 
     #[test]

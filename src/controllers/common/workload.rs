@@ -7,9 +7,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
 
-use crate::client::Target;
 use crate::object::federation::workload::{HUB_COPY, HubCopy, hub_view, record_view};
 use crate::object::status::Result;
 use crate::object::{Status, Value};
@@ -86,8 +84,8 @@ pub struct LocalWorkload<T> {
 }
 
 struct Propagated {
-    /// The whole workload, as this reconcile last read or wrote it.
-    stored: Mutex<Value>,
+    /// The whole workload, as this reconcile read it.
+    stored: Value,
     copy: HubCopy,
 }
 
@@ -102,7 +100,7 @@ impl<T: Object> LocalWorkload<T> {
         let Some(copy) = HubCopy::of(&stored).filter(HubCopy::is_decided) else { return Ok(None) };
         let view = T::from_value(hub_view(T::KIND, &stored, &copy)).map_err(Status::internal)?;
 
-        let propagated = Propagated { stored: Mutex::new(stored), copy };
+        let propagated = Propagated { stored, copy };
         Ok(Some(Self { object: Arc::new(view), propagated: Some(Box::new(propagated)) }))
     }
 
@@ -116,30 +114,19 @@ impl<T: Object> LocalWorkload<T> {
         self.propagated.as_ref().is_some_and(|propagated| !propagated.copy.runs())
     }
 
-    /// Stores the status of a changed [`Self::object`].
+    /// Stores the status and the annotations of a changed [`Self::object`].
     pub async fn update_status(&self, pass: &Pass, changed: &T) -> Result<()> {
-        self.update(pass, changed.target().sub("status"), changed).await.map(drop)
-    }
-
-    /// Stores a [`Self::object`] whose annotations have changed, and returns its new version.
-    pub async fn update_annotations(&self, pass: &Pass, changed: &T) -> Result<T> {
-        let written = self.update(pass, changed.target(), changed).await?;
-        T::from_value(written).map_err(Status::internal)
-    }
-
-    async fn update(&self, pass: &Pass, target: Target, changed: &T) -> Result<Value> {
+        let target = changed.target().sub("status");
         let Some(propagated) = &self.propagated else {
-            return pass.apply(Change::Update { target, object: changed.to_value() }).await;
+            return pass
+                .apply(Change::Update { target, object: changed.to_value() })
+                .await
+                .map(drop);
         };
 
         // The copy's status is an annotation. Writing it through `/status` leaves the generation alone.
-        let mut object = propagated.stored.lock().clone();
+        let mut object = propagated.stored.clone();
         record_view(&mut object, &changed.to_value());
-        let stored = pass.apply(Change::Update { target: target.sub("status"), object }).await?;
-
-        // A second update in this reconcile needs the new resourceVersion.
-        let view = hub_view(T::KIND, &stored, &propagated.copy);
-        *propagated.stored.lock() = stored;
-        Ok(view)
+        pass.apply(Change::Update { target, object }).await.map(drop)
     }
 }

@@ -88,19 +88,18 @@ impl DeploymentController {
             }
         }
 
+        if plan.revision.is_none() && plan.status.is_none() {
+            return Ok(());
+        }
+
+        // The revision is written with the status, because an ordinary update would start a new generation.
         let mut changed = deployment.clone();
         if let Some(revision) = plan.revision {
             let annotations = changed.metadata.annotations.get_or_insert_default();
             annotations.insert(REVISION.to_owned(), revision);
-            changed = workload.update_annotations(pass, &changed).await?;
         }
-
-        if let Some(status) = plan.status {
-            changed.status = Some(status);
-            workload.update_status(pass, &changed).await?;
-        }
-
-        Ok(())
+        changed.status = plan.status.or(changed.status);
+        workload.update_status(pass, &changed).await
     }
 
     /// Handles a failure to create a ReplicaSet. A hash collision increments `collisionCount`, which

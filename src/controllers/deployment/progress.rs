@@ -132,6 +132,7 @@ pub fn compute_status(
         ready_replicas: some(sum(&ready)),
         available_replicas: some(available),
         unavailable_replicas: some((sum(&size) - available).max(0)),
+        terminating_replicas: terminating_replicas(sets),
         ..base.clone()
     };
 
@@ -147,6 +148,17 @@ pub fn compute_status(
     let new = new_condition("Available", condition_status, reason, message, now);
     set_condition(&mut status.conditions, new);
     status
+}
+
+/// Adds up the terminating pods of the ReplicaSets. The sum is unknown while one of them still has a status
+/// from a release that did not count them. A ReplicaSet without any status is new, and has none.
+fn terminating_replicas(sets: &[&ReplicaSet]) -> Option<i32> {
+    let mut statuses = sets.iter().filter_map(|set| set.status.as_ref());
+    statuses.try_fold(0, |sum: i32, status| {
+        let is_new = status.observed_generation.unwrap_or(0) == 0;
+        let count = status.terminating_replicas.or(is_new.then_some(0))?;
+        Some(sum.saturating_add(count))
+    })
 }
 
 /// Whether all replicas are updated and available.

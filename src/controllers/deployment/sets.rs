@@ -223,6 +223,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn the_revision_history_drops_its_oldest_entries_beyond_2000_characters() {
+        let full: Vec<String> = (1000..1400).map(|revision: i32| revision.to_string()).collect();
+        let history = append_revision_history(&full.join(","), "1400");
+        assert_eq!(history.len(), 1999);
+        assert!(history.starts_with("1001,") && history.ends_with(",1400"));
+    }
+
+    #[test]
     fn template_comparison_ignores_zero_values() {
         let template = |spec| serde_json::from_value(json!({ "spec": spec })).unwrap();
         let plain = template(json!({}));

@@ -222,3 +222,27 @@ fn two_billion_replicas_and_their_surge_do_not_overflow() {
     let rollout = plan::plan(&new, &[test_replica_set(&old, 2_000_000_000, 0, 1)], false, now());
     assert_eq!(summarize_plan_steps(&rollout)[0], ("create", 147_483_647));
 }
+
+#[test]
+fn terminating_replicas_are_added_up_once_every_set_has_counted_them() {
+    let old = deployment(1, "one", json!({}));
+    let new = deployment(1, "two", json!({}));
+    let with = |of: &Deployment, revision: i64, status: Value| {
+        let mut set = (*test_replica_set(of, 1, 1, revision)).clone();
+        set.status = serde_json::from_value(status).unwrap();
+        Arc::new(set)
+    };
+    let counted = json!({"replicas": 1, "observedGeneration": 1, "terminatingReplicas": 2});
+
+    for (status, expected) in [
+        (counted.clone(), Some(4)),
+        (json!({"replicas": 0}), Some(2)),
+        (json!({"replicas": 1, "observedGeneration": 1}), None),
+    ] {
+        let sets = [with(&old, 1, counted.clone()), with(&new, 2, status)];
+        assert_eq!(
+            plan::plan(&new, &sets, false, now()).status.unwrap().terminating_replicas,
+            expected
+        );
+    }
+}

@@ -179,6 +179,12 @@ impl Copies<'_> {
         for &counter in common.iter().chain(more) {
             put_count(&mut status, counter, self.pods(counter));
         }
+
+        // Clients wait for this counter to be zero, so it is shown only if every copy reports it.
+        let terminating = Counter::TerminatingReplicas;
+        if !self.copies.is_empty() && self.all(|copy| terminating.get(&copy.status).is_some()) {
+            status[terminating.field()] = self.sum(terminating).into();
+        }
         status
     }
 

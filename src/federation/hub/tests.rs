@@ -63,6 +63,17 @@ fn a_rollout_is_done_only_when_every_cluster_is() {
 }
 
 #[test]
+fn terminating_replicas_are_added_up_if_every_cluster_counts_them() {
+    let sum = |counts: [Option<i64>; 2]| {
+        let copies = counts.map(|count| copy("a", 1, true, json!({"terminatingReplicas": count})));
+        combined("Deployment", &deployment(2), &copies)["terminatingReplicas"].as_i64()
+    };
+    assert_eq!(sum([Some(1), Some(2)]), Some(3));
+    assert_eq!(sum([Some(0), Some(0)]), Some(0));
+    assert_eq!(sum([Some(0), None]), None);
+}
+
+#[test]
 fn only_a_current_copy_fails_a_rollout() {
     let failed = json!({"conditions": [{"type": "Progressing", "status": "False",
         "reason": "ProgressDeadlineExceeded", "message": "timed out"}]});

@@ -13,8 +13,8 @@ use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, set
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::{warnings, workload};
 use crate::api::resources::validate;
-use crate::object::Value;
 use crate::object::status::FieldError;
+use crate::object::{Value, federation, meta};
 
 pub(in crate::api::resources) struct Deployment;
 
@@ -42,6 +42,24 @@ impl Strategy for Deployment {
 
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
         object["status"] = json!({});
+    }
+
+    /// Annotations are copied to the ReplicaSet, so changing one starts a new generation, as upstream. Those
+    /// of the federation do not, because it writes them in response to a new generation.
+    fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        let mut keys = meta::annotations(new)
+            .into_iter()
+            .chain(meta::annotations(old))
+            .flatten()
+            .map(|(key, _)| key);
+        let has_changed = keys.any(|key| {
+            let path = ["metadata", "annotations", key.as_str()];
+            !key.starts_with(federation::GROUP) && meta::at(new, &path) != meta::at(old, &path)
+        });
+
+        if has_changed {
+            meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);
+        }
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
@@ -149,7 +167,9 @@ fn validate_strategy(strategy: &Field, out: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
+    use crate::api::resources::testing::{
+        create_errors, prepared_for_create, prepared_for_update, update_errors,
+    };
 
     fn deployment_with_spec(spec: Value) -> Value {
         let mut all = json!({
@@ -174,6 +194,24 @@ mod tests {
         let template = &object["spec"]["template"]["spec"];
         assert_eq!(template["restartPolicy"], "Always");
         assert!(template.get("enableServiceLinks").is_none(), "only pods get it");
+    }
+
+    #[test]
+    fn a_changed_annotation_starts_a_new_generation() {
+        let mut old = deployment_with_spec(json!({}));
+        old["metadata"] = json!({"name": "d", "generation": 4, "annotations": {"a": "b"}});
+
+        for (annotations, generation) in [
+            (json!({"a": "b"}), 4),
+            (json!({"a": "c"}), 5),
+            (json!({}), 5),
+            (json!({"a": "b", "federation.clusterd.io/placement": "x"}), 4),
+        ] {
+            let mut new = old.clone();
+            new["metadata"]["annotations"] = annotations;
+            let new = prepared_for_update(&Deployment, "", new, &old);
+            assert_eq!(meta::generation(&new), generation, "{new}");
+        }
     }
 
     #[test]
