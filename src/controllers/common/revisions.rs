@@ -121,14 +121,14 @@ pub fn highest_revision_number(revisions: &[Arc<ControllerRevision>]) -> i64 {
 }
 
 /// Deletes the oldest ControllerRevisions beyond the history `limit`, except those still in use.
-/// `revisions` must not include the current one.
+/// `revisions` must not include the current one. A negative limit keeps them all.
 pub async fn truncate_history(
     pass: &Pass,
     revisions: &[Arc<ControllerRevision>],
     limit: i32,
     is_live: impl Fn(&ControllerRevision) -> bool,
 ) -> Result<()> {
-    let surplus = revisions.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+    let surplus = revisions.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
     let mut oldest: Vec<_> = revisions.iter().collect();
     oldest.sort_stable_by_key(|revision| revision.revision);
     oldest.retain(|revision| !is_live(revision));

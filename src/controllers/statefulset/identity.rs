@@ -110,7 +110,7 @@ pub fn has_identity(set: &StatefulSet, ordinal: i32, pod: &CachedPod) -> bool {
 pub fn new_pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i32) -> Pod {
     let mut pod = pods::from_template(&revisions::extract_pod_template(revision), set);
     let name = format!("{}-{ordinal}", set.name());
-    pod.metadata.generate_name = None;
+    // As upstream, the pod keeps its `generateName`, from which some programs read the workload's name.
     pod.metadata.name = Some(name.clone());
     set_identity(set, ordinal, &mut pod);
 
