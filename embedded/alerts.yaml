@@ -91,14 +91,20 @@ groups:
     annotations:
       summary: A Job has failed.
       description: Job {{ $labels.namespace }}/{{ $labels.job_name }} has failed. Deleting it ends this alert.
+  # A CronJob has no next time if no date matches its schedule, or if its time zone is unknown.
   - alert: CronJobNotRunning
-    expr: time() - max by (namespace, cronjob) (kube_cronjob_next_schedule_time) > 3600
+    expr: >-
+      time() - max by (namespace, cronjob) (kube_cronjob_next_schedule_time) > 3600
+      or (
+      max by (namespace, cronjob) (kube_cronjob_spec_suspend) == 0
+      unless max by (namespace, cronjob) (kube_cronjob_next_schedule_time)
+      )
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: A CronJob no longer starts its Jobs.
       description: >-
-        CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} is more than an hour late.
+        CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} is more than an hour late, or cannot be scheduled.
         See why with: clusterd ctl why -n {{ $labels.namespace }} cronjob/{{ $labels.cronjob }}
   # The first part has a window shorter than `for`, so that one burst of errors does not fire. It divides by the
   # current traffic, which often drops when a site fails. The second is for a site with few requests, all of which fail.

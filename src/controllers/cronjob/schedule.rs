@@ -64,10 +64,14 @@ impl ParseError {
     }
 }
 
-/// Missed runs cannot be counted, because two scheduled times are too close.
+/// Why a schedule that can be read gives no time for a run.
 #[derive(Debug, PartialEq, thiserror::Error)]
-#[error("time difference between two schedules is less than 1 second")]
-pub struct RunsTooClose;
+pub enum InvalidSchedule {
+    #[error("time difference between two schedules is less than 1 second")]
+    RunsTooClose,
+    #[error("no date matches it, so no Job will ever start; correct its day or month")]
+    NeverDue,
+}
 
 impl<'a> CronSchedule<'a> {
     pub fn parse(cron: &'a CronJob, cluster_zone: &str) -> Result<Self, ParseError> {
@@ -91,7 +95,7 @@ impl<'a> CronSchedule<'a> {
         &self,
         now: Timestamp,
         within_deadline: bool,
-    ) -> Result<MissedRuns, RunsTooClose> {
+    ) -> Result<MissedRuns, InvalidSchedule> {
         let status = self.cron.status.as_ref();
         let created = self.cron.metadata.creation_timestamp.as_ref();
         let last = status.and_then(|status| status.last_schedule_time.as_ref()).or(created);
@@ -101,10 +105,10 @@ impl<'a> CronSchedule<'a> {
             since = since.max(now - duration::from_seconds(seconds));
         }
 
-        let none = MissedRuns { since, latest: None, count: 0 };
-        let Some(first) = self.next_run_after(since).filter(|first| *first <= now) else {
-            return Ok(none);
-        };
+        let first = self.next_run_after(since).ok_or(InvalidSchedule::NeverDue)?;
+        if first > now {
+            return Ok(MissedRuns { since, latest: None, count: 0 });
+        }
         let Some(second) = self.next_run_after(first).filter(|second| *second <= now) else {
             return Ok(MissedRuns { since, latest: Some(first), count: 1 });
         };
@@ -112,7 +116,7 @@ impl<'a> CronSchedule<'a> {
         // Many runs may have been missed, so skip close to `now` instead of iterating over all of them.
         let between = second.duration_since(first).as_secs();
         if between < 1 {
-            return Err(RunsTooClose);
+            return Err(InvalidSchedule::RunsTooClose);
         }
         let count = now.duration_since(first).as_secs() / between + 1;
         let near = first + SignedDuration::from_secs((count - 2) * between);
@@ -128,7 +132,7 @@ impl<'a> CronSchedule<'a> {
     }
 
     /// Returns the run that should start now, if there is one.
-    pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<DueRun>, RunsTooClose> {
+    pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<DueRun>, InvalidSchedule> {
         let missed = self.missed_runs(now, true)?;
         Ok(missed.latest.map(|at| DueRun { at, too_many_missed: missed.count > MISSED_MAX }))
     }
@@ -186,6 +190,6 @@ mod tests {
         let schedule = Schedule::parse("*/5 * * * *").unwrap();
         let cron_schedule = CronSchedule { cron: &cron, schedule, zone: TimeZone::UTC };
         let wait = cron_schedule.wait("2026-01-01T01:01:00Z".parse().unwrap());
-        assert_eq!(wait, Some(Duration::from_secs(240) + DELTA));
+        assert_eq!(wait, Some(Duration::from_millis(240_100)));
     }
 }

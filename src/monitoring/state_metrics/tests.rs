@@ -113,6 +113,19 @@ fn nodes_and_quotas_have_a_series_for_each_condition_and_resource() {
 }
 
 #[test]
+fn a_cronjob_that_cannot_be_scheduled_has_no_next_run() {
+    for (schedule, zone) in [("0 3 31 4 *", "UTC"), ("0 3 * * *", "Europe/Atlantis")] {
+        let cron = json!({"metadata": {"namespace": "n", "name": "c"},
+            "spec": {"schedule": schedule, "timeZone": zone, "jobTemplate": {}},
+            "status": {"lastScheduleTime": "1970-01-01T01:00:00Z"}});
+        let text = render(&batch::CRON_JOBS, cron);
+
+        assert_lines(&text, &[r#"kube_cronjob_spec_suspend{namespace="n",cronjob="c"} 0"#]);
+        assert!(!text.contains("kube_cronjob_next_schedule_time{"), "{text}");
+    }
+}
+
+#[test]
 fn a_failed_job_and_a_cronjobs_next_run_are_reported() {
     let job = json!({"metadata": {"namespace": "n", "name": "j"}, "status": {"failed": 3,
         "conditions": [{"type": "Failed", "status": "True", "reason": "BackoffLimitExceeded"}]}});

@@ -343,6 +343,24 @@ async fn each_built_in_alert_fires_on_its_problem() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cronjob_without_a_next_run_raises_an_alert_unless_it_is_suspended() {
+    let series = [
+        r#"kube_cronjob_spec_suspend{namespace="n", cronjob="never"} 0x9"#,
+        r#"kube_cronjob_spec_suspend{namespace="n", cronjob="suspended"} 1x9"#,
+        r#"kube_cronjob_spec_suspend{namespace="n", cronjob="punctual"} 0x9"#,
+        r#"kube_cronjob_next_schedule_time{namespace="n", cronjob="punctual"} 60+60x9"#,
+    ];
+    let rules = Fixture::with_options(&series, RuleOptions::default());
+    rules.at(7 * 60).await;
+
+    let mut alerts = rules.alerts();
+    alerts.retain(|alert| alert["labels"]["alertname"] == "CronJobNotRunning");
+    assert_eq!(alerts.len(), 1, "{alerts:?}");
+    assert_eq!(alerts[0]["labels"]["cronjob"], "never");
+    assert_eq!(alerts[0]["state"], "firing");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_dashboard_rules_of_the_manual_find_the_workload_of_each_pod() {
     let rules = Fixture::start(&[
         r#"kube_pod_owner{namespace="n", pod="web-1-a", owner_kind="ReplicaSet", owner_name="web-1"} 1x9"#,
