@@ -19,6 +19,7 @@ good     1m    echo >>runs
 bad      1m    echo 'error: a write was lost'; echo cleaning up; exit 124
 lacking  1m    need_path NO_SUCH_TREE 'a tree'
 partial  1m    echo 'skipped one: no helm' >>"$CLUSTERD_TEST_SKIPS"
+reduced  1m    echo 'the reference is old' >>"$VERIFY_FALLBACK"
 empty    1m    prepare_build() { :; }; cargo() { echo 'test result: ok. 0 passed'; }; cargo_test --lib
 slow     0.5s  mkdir -p "$DEV_CLUSTER_DIR/stand-in"; sleep 60
 waiting  1m    [ ! -e started ] || exit 0; \
@@ -72,6 +73,10 @@ repeats_only_after_a_change() {
   verify good rebuild
   verify good
   [ "$(wc -l <runs)" = 4 ]
+
+  verify reduced
+  verify reduced
+  row reduced passed 'the reference is old'
 }
 
 resumes_after_a_signal() {
