@@ -73,6 +73,8 @@ mod token_cleaner;
 pub(crate) mod token_secrets;
 mod unused_tokens;
 mod volumes;
+#[cfg(test)]
+mod workload_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

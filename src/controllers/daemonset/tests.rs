@@ -126,7 +126,7 @@ fn failed_pods_are_replaced_with_backoff() {
     let mut case = PlannerFixture::new(json!({"maxUnavailable": 1}));
     let (nodes, pods) = ([node("n", "", "")], [pod("n", "p", "new", "Failed")]);
     let mut replaced = Vec::new();
-    for second in 0..40 {
+    for second in 0..3000 {
         let steps = case.plan(&nodes, &pods, second);
         if !steps.delete.is_empty() {
             replaced.push(second);
@@ -136,7 +136,7 @@ fn failed_pods_are_replaced_with_backoff() {
             assert!(steps.requeue_after.is_some());
         }
     }
-    assert_eq!(replaced, [0, 1, 3, 7, 15, 31]);
+    assert_eq!(replaced, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 1023, 1923, 2823]);
 }
 
 #[test]
