@@ -359,7 +359,7 @@ async fn round_trip_through_a_typed_client_keeps_the_template() {
     let created = client.create(&web, object, &options).await.unwrap();
     let mut back = created.clone();
     back["spec"]["template"]["spec"].as_object_mut().unwrap().remove("hostNetwork");
-    back["metadata"]["annotations"] = json!({"lock": "held"});
+    back["metadata"]["labels"] = json!({"lock": "held"});
     let changed = client.update(&web, back, &options).await.unwrap();
     assert_eq!(changed["spec"], created["spec"]);
     assert_eq!(changed["metadata"]["generation"], 1);
