@@ -30,7 +30,7 @@ const WRITES_PER_CLAIM_MAX: usize = 8;
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
-enum ClaimError {
+pub(super) enum ClaimError {
     #[error("claim {0} got deleted in the meantime")]
     Deleted(ObjectKey),
     #[error("the allocation of claim {0} changed in the meantime")]
@@ -81,26 +81,19 @@ fn reservation_patch(claim: &ResourceClaim, pod: &PodInfo) -> Value {
 }
 
 impl Scheduler {
-    /// Returns whether the assumed pod may be bound. If not, it is back in the queue.
+    /// Allocates and reserves the claims of an assumed pod, and waits until their devices are ready.
     pub(super) async fn bind_devices(
         &self,
         pod: &PodInfo,
         node: &str,
         choices: &[ClaimChoice],
-    ) -> bool {
+    ) -> Result<()> {
         let result = self.reserve_claims(pod, node, choices).await;
         let frees_devices = self.state.lock().devices.claims.forget(choices);
         if frees_devices {
             self.requeue_rejected_by(NAME);
         }
-
-        let Err(error) = result else { return true };
-        if self.is_assumed(pod) {
-            self.report_error(pod, format!("running PreBind plugin {NAME:?}: {error}")).await;
-        }
-        self.volumes.unreserve(pod);
-        self.forget_assumed(pod, false);
-        false
+        result
     }
 
     async fn reserve_claims(
@@ -153,7 +146,7 @@ impl Scheduler {
     ) -> Result<()> {
         let _turn = handle.writer.lock().await;
         let node = self.context.informers.of::<Node>().get("", node);
-        let node = node.filter(|_| self.is_assumed(pod)).ok_or(ClaimError::NotAssumed)?;
+        let node = node.filter(|_| self.is_preparing(pod)).ok_or(ClaimError::NotAssumed)?;
 
         for _ in 0..WRITES_PER_CLAIM_MAX {
             let claim = current(handle)?;
@@ -246,7 +239,7 @@ impl Scheduler {
         let timeout = self.profiles.of(pod).config.arguments.device_timeout;
         let mut is_reported = false;
 
-        while self.is_assumed(pod) {
+        while self.is_preparing(pod) {
             let mut pending = None;
             for handle in handles.iter_mut() {
                 let claim = current(handle)?;

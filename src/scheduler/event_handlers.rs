@@ -219,6 +219,13 @@ impl Scheduler {
             (_, node) => state.cluster.nominated.set(info.clone(), node),
         }
 
+        // The room that was reserved on the former nominated node is free for other pods.
+        if let Some(old) = old.as_deref()
+            && !["", info.nominated_node()].contains(&old.nominated_node())
+        {
+            self.requeue_after(&mut state, &ClusterEvent::Pod { old: Some(old), new: None });
+        }
+
         // A pod status update, such as the scheduler's own PodScheduled condition, does not trigger
         // another scheduling attempt.
         if old.is_none_or(|old| affects_pod_scheduling(&old, &info)) {

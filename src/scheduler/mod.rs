@@ -52,6 +52,7 @@ pub(crate) mod options;
 mod placement;
 pub mod plugins;
 pub mod pod;
+mod pre_bind;
 pub mod preemption;
 mod profile;
 pub mod queue;
@@ -60,6 +61,8 @@ pub mod run;
 mod sparse;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 mod verdict;
 mod volume_binding;
 mod volumes;

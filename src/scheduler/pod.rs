@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration};
 
 use super::affinity::Affinity;
 use crate::model::predicates::{self, Amounts, HostPort};
@@ -123,25 +123,33 @@ impl PodInfo {
     }
 }
 
-/// The pod's CPU and memory requests for scoring, with defaults for missing requests: the larger of the
-/// sum over its containers and its largest init container. Pod-level requests override this.
+/// The pod's CPU and memory requests for scoring, with defaults for missing requests.
 fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let Some(spec) = &pod.spec else { return (0, 0) };
+    let cpu = non_zero_request(spec, "cpu", SCORE_CPU_MILLIS);
+    (cpu, non_zero_request(spec, "memory", SCORE_MEMORY_BYTES))
+}
 
-    let mut cpu = 0;
-    let mut memory = 0;
-    for container in &spec.containers {
-        cpu += request_or(container, "cpu", SCORE_CPU_MILLIS);
-        memory += request_or(container, "memory", SCORE_MEMORY_BYTES);
-    }
+/// Like [`predicates::pod_requests`] for one resource, but a container without a request counts as `default`.
+fn non_zero_request(spec: &PodSpec, resource: &str, default: i64) -> i64 {
+    let mut running: i64 = 0;
+    let mut init_peak = 0;
     for container in spec.init_containers.iter().flatten() {
-        cpu = cpu.max(request_or(container, "cpu", SCORE_CPU_MILLIS));
-        memory = memory.max(request_or(container, "memory", SCORE_MEMORY_BYTES));
+        let total = running.saturating_add(request_or(container, resource, default));
+        init_peak = total.max(init_peak);
+        if container.restart_policy.as_deref() == Some("Always") {
+            running = total;
+        }
+    }
+    for container in &spec.containers {
+        running = running.saturating_add(request_or(container, resource, default));
     }
 
-    let pod_level =
-        predicates::amounts(spec.resources.as_ref().and_then(|all| all.requests.as_ref()));
-    (*pod_level.get("cpu").unwrap_or(&cpu), *pod_level.get("memory").unwrap_or(&memory))
+    let pod_level = spec.resources.as_ref().and_then(|all| all.requests.as_ref()?.get(resource));
+    let pod_level = pod_level.map(|quantity| predicates::amount(resource, quantity));
+    let overhead = spec.overhead.as_ref().and_then(|all| all.get(resource));
+    let overhead = overhead.map_or(0, |quantity| predicates::amount(resource, quantity));
+    pod_level.unwrap_or(running.max(init_peak)).saturating_add(overhead)
 }
 
 fn request_or(container: &Container, resource: &str, default: i64) -> i64 {

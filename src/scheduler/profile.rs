@@ -30,10 +30,15 @@ impl Profile {
         volumes: &Arc<VolumePluginState>,
         recorder: Recorder,
     ) -> Self {
-        let built_in = plugins::with_arguments(config.arguments.plugins.clone());
+        // The first filter that fails gives a node's reason, so the volumes have upstream's place.
+        let mut built_in = plugins::with_arguments(config.arguments.plugins.clone());
+        let spread = built_in.iter().position(|plugin| plugin.name() == "PodTopologySpread");
+        let later = built_in.split_off(spread.unwrap_or(built_in.len()));
+        built_in.extend(volumes.plugins(&config.arguments.volume_scores));
+        built_in.extend(later);
 
         let mut plugins: Vec<Box<dyn Plugin>> = Vec::new();
-        for plugin in built_in.into_iter().chain(volumes.plugins(&config.arguments.volume_scores)) {
+        for plugin in built_in {
             match config.changed_plugins.get(plugin.name()) {
                 Some(&usage) => plugins.push(Box::new(ChangedPlugin { plugin, usage })),
                 None => plugins.push(plugin),

@@ -392,6 +392,14 @@ mod tests {
     }
 
     #[test]
+    fn a_woken_pod_skips_its_backoff_while_no_other_is_active() {
+        let mut queue = Queue::default();
+        add_unschedulable(&mut queue, "a", &[EventKind::Node]);
+        queue.on_cluster_event(&[EventKind::Node], T0, |_, _| true);
+        assert_eq!(queue.pop(T0).unwrap().uid, "a");
+    }
+
+    #[test]
     fn a_failed_binding_waits_for_its_backoff() {
         let mut queue = Queue::default();
         queue.put(pod("a", 0), false);

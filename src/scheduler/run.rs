@@ -4,7 +4,7 @@
 //! Scheduling cycles are serial, because each depends on the previous one. Writes wait for the disk, so
 //! up to [`WRITES_MAX`] run concurrently and the store commits them in batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -69,6 +69,8 @@ pub(super) struct ClusterAndQueue {
     pub(super) queue: Queue,
     pub(super) gangs: Gangs,
     pub(super) devices: DeviceCache,
+    /// The uids of the assumed pods that wait for their volumes or devices.
+    pub(super) preparing: HashSet<String>,
 }
 
 pub(super) struct Scheduler {
@@ -360,15 +362,7 @@ impl Scheduler {
         }
 
         let bind = async move {
-            let has_devices = claims.is_empty() || self.bind_devices(&pod, &node, &claims).await;
-            let is_bound = match &volumes {
-                _ if !has_devices => false,
-                Some(volumes) => self.bind_with_volumes(pod, volumes).await,
-                None => {
-                    let _permit = self.volumes.writes.acquire().await;
-                    self.bind(pod, node).await
-                }
-            };
+            let is_bound = self.prepare_and_bind(pod, node, &claims, volumes.as_deref()).await;
             attempt.record_binding(is_bound, self.context.clock.monotonic());
         };
         PostCycleAction::Wait(Box::pin(bind.instrument(span)))

@@ -1,4 +1,4 @@
-//! Starts the binding or provisioning of a pod's claims, and binds the pod once they are bound.
+//! Starts the binding or provisioning of a pod's claims, and waits until they are bound.
 //!
 //! The pod stays assumed on the node meanwhile. If a provisioner gives up by removing the selected node
 //! from a claim, the pod is rescheduled.
@@ -28,34 +28,12 @@ use crate::reconcile::{EventType, Object, ObjectKey};
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 impl Scheduler {
-    /// Binds the claims of an assumed pod, then the pod. Returns whether the pod is bound.
-    pub(super) async fn bind_with_volumes(
+    /// Starts the binding of an assumed pod's PVCs, and waits until all of them are bound.
+    pub(super) async fn bind_claims(
         &self,
-        pod: Arc<PodInfo>,
+        pod: &PodInfo,
         reservation: &Reservation,
-    ) -> bool {
-        let bound = self.bind_claims(&pod, reservation).await;
-        self.volumes.unreserve(&pod);
-        let Err(error) = bound else {
-            let _permit = self.volumes.writes.acquire().await;
-            return self.bind(pod, reservation.node.clone()).await;
-        };
-
-        if self.is_assumed(&pod) {
-            let message = format!("running PreBind plugin {BINDING:?}: binding volumes: {error}");
-            self.event(&pod, EventType::Warning, "FailedScheduling", message);
-        }
-
-        self.forget_assumed(&pod, false);
-        self.requeue_rejected_by(BINDING);
-        false
-    }
-
-    pub(super) fn is_assumed(&self, pod: &PodInfo) -> bool {
-        self.state.lock().cluster.table.is_assumed(&pod.uid)
-    }
-
-    async fn bind_claims(&self, pod: &PodInfo, reservation: &Reservation) -> Result<(), BindError> {
+    ) -> Result<(), BindError> {
         let node = &reservation.node;
         let mut written = Vec::new();
         for choice in &reservation.choices {
@@ -64,7 +42,7 @@ impl Scheduler {
 
         let start = self.context.clock.monotonic();
         let mut reported = false;
-        while self.is_assumed(pod) {
+        while self.is_preparing(pod) {
             let Some(claim) = self.volumes.find_unbound_claim(pod, reservation, &written)? else {
                 return Ok(());
             };

@@ -20,7 +20,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Gvr, time};
 use crate::reconcile::Object;
 use crate::reconcile::change::reference_to;
-use crate::reconcile::errors::log_failure;
+use crate::reconcile::errors::{is_transient, log_failure};
 use crate::reconcile::recorder::EventType;
 use crate::stdx::budget::MIB;
 use crate::stdx::encoding::excerpt::first_bytes;
@@ -54,6 +54,11 @@ impl StatusWrites {
 
 fn pod_api_target(pod: &PodInfo) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), &pod.key.0, &pod.key.1)
+}
+
+fn find_condition<'a>(pod: &'a PodInfo, kind: &str) -> Option<&'a PodCondition> {
+    let conditions = pod.pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == kind)
 }
 
 fn truncate_message(message: &str) -> String {
@@ -110,7 +115,15 @@ impl Scheduler {
 
         let target = pod_api_target(pod).sub("binding");
         let created = self.context.client.create(&target, body, &WriteOptions::default()).await;
-        created.inspect_err(|status| self.handle_bind_failure(pod, node, status)).is_ok()
+        let Err(status) = created else { return true };
+
+        // A refusal, such as a webhook's, lasts, and nothing else would say why the pod is pending.
+        if !is_transient(&status) {
+            let message = format!("running Bind plugin \"DefaultBinder\": {}", status.message);
+            Box::pin(self.report_error(pod, message)).await;
+        }
+        self.handle_bind_failure(pod, node, &status);
+        false
     }
 
     fn handle_bind_failure(&self, pod: &PodInfo, node: &str, status: &Status) {
@@ -170,19 +183,17 @@ impl Scheduler {
 
     /// Reports a failure that more nodes would not cure, so that autoscalers add none.
     pub(super) async fn report_error(&self, pod: &PodInfo, message: String) {
-        self.report(pod, "SchedulerError", &message, &Nomination::Keep).await;
+        self.report(pod, "SchedulerError", &message, &Nomination::Nowhere).await;
     }
 
     async fn report(&self, pod: &PodInfo, reason: &str, message: &str, nominate: &Nomination) {
         self.event(pod, EventType::Warning, "FailedScheduling", truncate_message(message));
 
-        let status = pod.pod.status.as_ref();
-        let conditions = status.and_then(|status| status.conditions.as_ref());
-        let is_current = |condition: &PodCondition| {
-            condition.type_ == "PodScheduled"
-                && condition.reason.as_deref() == Some(reason)
+        let is_current = find_condition(pod, "PodScheduled").is_some_and(|condition| {
+            condition.reason.as_deref() == Some(reason)
                 && condition.message.as_deref() == Some(message)
-        };
+                && condition.observed_generation == pod.pod.metadata.generation
+        });
 
         let nominated = match nominate {
             Nomination::Keep => None,
@@ -190,7 +201,7 @@ impl Scheduler {
             Nomination::Nowhere => Some(""),
         };
         let nominated = nominated.filter(|node| *node != pod.nominated_node());
-        if nominated.is_none() && conditions.into_iter().flatten().any(is_current) {
+        if nominated.is_none() && is_current {
             return;
         }
 
@@ -218,13 +229,18 @@ impl Scheduler {
         reason: &str,
         message: &str,
     ) -> Value {
+        // A new message is no transition, so the time still says how long the pod has been pending.
+        let unchanged = find_condition(pod, kind).filter(|present| present.status == status);
+        let since = unchanged.and_then(|present| present.last_transition_time.as_ref());
+        let since = since.map_or_else(|| self.context.clock.now(), |since| since.0);
+
         let mut condition = json!({
             "type": kind,
             "status": status,
             "reason": reason,
             "message": message,
             "lastProbeTime": null,
-            "lastTransitionTime": time::seconds(self.context.clock.now()),
+            "lastTransitionTime": time::seconds(since),
         });
         if let Some(generation) = pod.pod.metadata.generation {
             condition["observedGeneration"] = json!(generation);
@@ -241,7 +257,7 @@ impl Scheduler {
         self.context.client.patch(&target, PatchKind::Strategic, body, &options).await
     }
 
-    fn log_patch_error(&self, pod: &PodInfo, written: Result<Value>) {
+    pub(super) fn log_patch_error(&self, pod: &PodInfo, written: Result<Value>) {
         if let Err(status) = written
             && !status.is_not_found()
         {
@@ -250,13 +266,22 @@ impl Scheduler {
         }
     }
 
-    /// Gracefully deletes a preemption victim. Returns false on failure.
+    /// Gracefully deletes a preemption victim, or requeues one that still waits for its volumes or devices.
+    /// Returns false on failure.
     async fn preempt(&self, victim: &PodInfo, preemptor: &PodInfo, node: &str) -> bool {
         if victim.terminating {
             return true;
         }
 
         let profile = self.profiles.of(preemptor);
+        let regarding = reference_to(&*victim.pod);
+        let preempted = format!("Preempted by pod {} on node {node}", preemptor.uid);
+        if self.cancel_preparation(victim) {
+            let message = format!("{preempted} before it was bound");
+            profile.recorder.event(&regarding, EventType::Normal, "Preempted", message);
+            return true;
+        }
+
         let scheduler = profile.config.name;
         let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
         let reason = "PreemptionByScheduler";
@@ -272,9 +297,7 @@ impl Scheduler {
 
         match deleted {
             Ok(_) => {
-                let message = format!("Preempted by pod {} on node {node}", preemptor.uid);
-                let regarding = reference_to(&*victim.pod);
-                profile.recorder.event(&regarding, EventType::Normal, "Preempted", message);
+                profile.recorder.event(&regarding, EventType::Normal, "Preempted", preempted);
                 true
             }
             Err(status) if status.is_not_found() => true,

@@ -323,6 +323,7 @@ pub(super) fn bind_pod_to_node(
     }
 
     meta::set(pod, &["spec", "nodeName"], node);
+    meta::remove(pod, &["status", "nominatedNodeName"]);
     let conditions = meta::at_mut(pod, &["status", "conditions"]);
     if let Some(conditions) = conditions {
         let mut list: Vec<Value> = conditions.as_array().cloned().unwrap_or_default();

@@ -56,9 +56,9 @@ impl VolumePluginState {
             Box::new(VolumePlugin { name, prepare, volumes: self.clone(), scores: scores.clone() })
         };
         [
-            plugin(BINDING, needs::pre_filter),
             plugin("VolumeRestrictions", limits::read_write_once_pod),
             plugin(LIMITS, limits::pre_filter_volume_limits),
+            plugin(BINDING, needs::pre_filter),
         ]
     }
 
