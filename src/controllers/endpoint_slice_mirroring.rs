@@ -346,4 +346,14 @@ mod tests {
             [Change::Create { .. }, Change::Delete { .. }]
         ));
     }
+
+    #[test]
+    fn a_thousand_addresses_of_a_subset_are_mirrored() {
+        let addresses: Vec<Value> =
+            (0..1001).map(|at| json!({"ip": format!("10.0.{}.{}", at / 250, at % 250)})).collect();
+        let desired = desired_slices(&endpoints(json!([{"addresses": addresses}])));
+
+        let mirrored = desired.slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
+        assert_eq!((mirrored.count(), desired.surplus), (1000, 1));
+    }
 }

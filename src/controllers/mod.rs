@@ -33,6 +33,8 @@ mod compat;
 mod context;
 mod cronjob;
 mod daemonset;
+#[cfg(test)]
+mod default_tests;
 mod deployment;
 mod device_claims;
 mod discovery;
@@ -166,7 +168,11 @@ fn controller_entries(
             service_account::default_account_controller(informers),
         ),
         entry("root-ca-cert-publisher", "", service_account::root_ca(informers, root_ca)),
-        entry(COLLECTOR, "", GarbageCollector::new(collector, kinds(), tasks)),
+        entry(
+            COLLECTOR,
+            "garbage-collector-controller",
+            GarbageCollector::new(collector, kinds(), tasks),
+        ),
         entry(
             "resourcequota-controller",
             "",

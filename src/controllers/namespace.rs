@@ -34,6 +34,7 @@ const FINALIZERS_SECONDS: i64 = 15;
 const GRACE_SECONDS: i64 = 5;
 /// The page size when listing the objects in a terminating namespace.
 const PAGE_OBJECTS: u64 = 500;
+const METHOD_NOT_ALLOWED: u16 = 405;
 
 /// Each namespace deletion condition type, with the reason and message used when it is False (no
 /// problem).
@@ -259,23 +260,32 @@ fn waits_only_for_its_node(pod: &CachedPod) -> bool {
 /// Deletes all objects of a resource in a namespace. Returns those that remain.
 async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value>> {
     let target = Target::all(gvr, namespace);
-    if list(pass, &target).await?.is_empty() {
+    let objects = list(pass, &target).await?;
+    if objects.is_empty() {
         return Ok(Vec::new());
     }
 
     let options =
         DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
     match pass.client().delete_collection(&target, &options, &ListOptions::default()).await {
-        Err(status) if !status.is_not_found() => Err(status),
-        _ => list(pass, &target).await,
+        // An aggregated API need not support the deletion of a collection.
+        Err(status) if status.is_not_found() || status.code == METHOD_NOT_ALLOWED => {
+            for object in &objects {
+                let target = Target::object(gvr, namespace, meta::name(object));
+                pass.apply(Change::Delete { target, options: options.clone() }).await?;
+            }
+        }
+        Err(status) => return Err(status),
+        Ok(_) => {}
     }
+    list(pass, &target).await
 }
 
-/// Decodes only the metadata that [`RemainingContent`] reads, since a namespace may hold many objects.
+/// Decodes only the metadata that the deletion needs, since a namespace may hold many objects.
 fn deletion_metadata(object: &[u8]) -> Result<Value> {
     let metadata = raw_json::member(object, "metadata");
     let mut kept = serde_json::json!({});
-    for field in ["namespace", "deletionTimestamp", "finalizers"] {
+    for field in ["name", "namespace", "deletionTimestamp", "finalizers"] {
         if let Some(text) = raw_json::member(metadata.unwrap_or_default(), field) {
             kept["metadata"][field] = serde_json::from_slice(text).map_err(Status::internal)?;
         }

@@ -87,9 +87,20 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_have_the_default_values() {
+    fn the_flags_have_upstreams_default_values() {
         let parsed = ControllerOptions::from_arg_matches(&command().get_matches_from(["server"]));
-        assert_eq!(parsed.unwrap(), ControllerOptions::default());
+        let parsed = parsed.unwrap();
+        assert_eq!(parsed, ControllerOptions::default());
+
+        let durations = [
+            parsed.horizontal_pod_autoscaler_sync_period,
+            parsed.horizontal_pod_autoscaler_downscale_stabilization,
+            parsed.horizontal_pod_autoscaler_cpu_initialization_period,
+            parsed.horizontal_pod_autoscaler_initial_readiness_delay,
+            parsed.legacy_service_account_token_clean_up_period,
+        ];
+        assert_eq!(durations.map(|time| time.as_secs()), [15, 300, 300, 30, 365 * 24 * 3600]);
+        assert_eq!(parsed.horizontal_pod_autoscaler_tolerance.to_string(), "0.1");
     }
 
     #[test]

@@ -142,10 +142,11 @@ impl PodGc {
         let pod = &removal.pod;
         if !is_terminal(pod) {
             let conditions = removal.disruption.map(|message| {
-                vec![pods::disruption_target_condition("DeletionByPodGC", message, now)]
+                vec![pods::disruption_target_condition(pod, "DeletionByPodGC", message, now)]
             });
             let body = json!({"metadata": {"uid": pod.uid()},
-                "status": {"phase": "Failed", "conditions": conditions.unwrap_or_default()}});
+                "status": {"phase": "Failed", "observedGeneration": pod.metadata.generation,
+                    "conditions": conditions.unwrap_or_default()}});
             let target = pod.target().sub("status");
             let change = Change::Patch { target, kind: PatchKind::Strategic, body };
             match pass.apply(change).await {
@@ -242,5 +243,14 @@ mod tests {
         assert_eq!(names, ["lost", "never-placed", "stuck", "a"]);
         assert_eq!(removals[0].disruption, Some("PodGC: node no longer exists"));
         assert_eq!(removals[1].disruption, None);
+    }
+
+    #[test]
+    fn terminated_pods_are_kept_up_to_the_threshold() {
+        let none = BTreeSet::new();
+        for (count, removed) in [(12_500, 0), (12_501, 1)] {
+            let pods = vec![pod("a", "n", "Succeeded", false); count];
+            assert_eq!(plan(&pods, &none, &none, TERMINATED_PODS_MAX).len(), removed);
+        }
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Once a resource is in `status.hard`, the API server updates `status.used` in the same transaction as
 //! each write (`api::quota`). Usage is recalculated shortly after `status.hard` is set, to catch objects
-//! created just before that, and a periodic resync repairs any drift.
+//! created just before that, and a periodic resync repairs any drift. The resync also frees the quota of
+//! pods that are stuck terminating, because no write marks that moment.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,14 +21,14 @@ use super::{Kinds, ServedKind};
 use crate::client::{ListOptions, Target};
 use crate::object::device_quota::is_extended_request;
 use crate::object::quantity::Quantity;
-use crate::object::quota::{Amounts, consumes_quota_resource, in_scope, usage};
+use crate::object::quota::{Amounts, consumes_quota_resource, in_scope, is_overdue, usage_at};
 use crate::object::status::Result;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// How often quota usage is fully recalculated (upstream's `ResourceQuotaSyncPeriod`).
@@ -52,6 +53,7 @@ struct Count {
 pub struct ResourceQuotaController {
     quotas: Informer<ResourceQuota>,
     claims: Informer<ResourceClaim>,
+    pods: Informer<CachedPod>,
     kinds: Kinds,
     clock: SharedClock,
     /// In memory only, so a restart causes one extra calculation.
@@ -76,6 +78,7 @@ impl ResourceQuotaController {
         Self {
             quotas: informers.of(),
             claims: informers.of(),
+            pods: informers.of(),
             kinds,
             clock,
             counted: Mutex::default(),
@@ -83,12 +86,12 @@ impl ResourceQuotaController {
         }
     }
 
-    fn has_recent_usage_count(&self, key: &ObjectKey, quota: &ResourceQuota) -> bool {
+    /// Returns how long the last count stays valid, or `None` if the quota must be counted now.
+    fn time_until_next_count(&self, key: &ObjectKey, quota: &ResourceQuota) -> Option<Duration> {
         let counted = self.counted.lock();
-        let now = self.clock.monotonic();
-        counted.get(key).is_some_and(|Count { uid, hard, at }| {
-            uid == quota.uid() && *hard == hard_limits(quota) && now.saturating_sub(*at) < PERIOD
-        })
+        let Count { uid, hard, at } = counted.get(key)?;
+        let left = (*at + PERIOD).saturating_sub(self.clock.monotonic());
+        (uid == quota.uid() && *hard == hard_limits(quota) && !left.is_zero()).then_some(left)
     }
 
     /// Returns the current usage of each limited resource, and whether the count is complete. A resource
@@ -140,7 +143,7 @@ impl ResourceQuotaController {
                     continue;
                 }
 
-                let amounts = usage(group, resource, &object);
+                let amounts = usage_at(group, resource, &object, self.clock.now());
                 extended.observe(&gvr, &object, &amounts);
                 for (name, amount) in amounts {
                     if let Some(sum) = used.get_mut(&name) {
@@ -170,6 +173,30 @@ impl ResourceQuotaController {
             }
         })
     }
+
+    /// Counts again after an overdue pod has ended. The API server frees nothing for such a pod, because it
+    /// cannot tell whether the last count has already left the pod out.
+    fn watch_overdue_pods(&self, queue: Queue<ObjectKey>) -> Subscription {
+        let quotas = self.quotas.clone();
+        let outdated = self.outdated.clone();
+        let clock = self.clock.clone();
+
+        self.pods.subscribe_to_changes(move |event| {
+            let Some(pod) = event.old.filter(|pod| pod.is_deleting() && !pod.is_terminal()) else {
+                return;
+            };
+
+            let deadline = pod.metadata.deletion_timestamp.as_ref().map(|time| time.0);
+            let grace = pod.metadata.deletion_grace_period_seconds;
+            let has_ended = event.new.is_none_or(|new| new.is_terminal() || new.uid() != pod.uid());
+            if has_ended && is_overdue(deadline, grace, clock.now()) {
+                for quota in quotas.list(pod.namespace()) {
+                    outdated.lock().insert(quota.key());
+                    queue.add_after(quota.key(), SECOND_COUNT_DELAY);
+                }
+            }
+        })
+    }
 }
 
 #[async_trait]
@@ -192,6 +219,7 @@ impl Controller for ResourceQuotaController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let on_claim = self.watch_claims(queue.clone());
+        let on_pod = self.watch_overdue_pods(queue.clone());
 
         let queue = queue.clone();
         let on_quota = self.quotas.subscribe(move |event| {
@@ -202,7 +230,7 @@ impl Controller for ResourceQuotaController {
             }
         });
 
-        vec![on_claim, on_quota]
+        vec![on_claim, on_pod, on_quota]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
@@ -216,8 +244,8 @@ impl Controller for ResourceQuotaController {
         };
 
         let limits_current = has_current_limits(&quota);
-        if limits_current && self.has_recent_usage_count(key, &quota) {
-            return Ok(Action::Await);
+        if limits_current && let Some(left) = self.time_until_next_count(key, &quota) {
+            return Ok(Action::After(left));
         }
 
         let before = quota.status.as_ref().and_then(|status| status.used.as_ref());

@@ -194,8 +194,12 @@ impl Controller for TaintEviction {
         let message = format!("Marking for deletion Pod {key}");
         pass.event(&*pod, EventType::Normal, "TaintManagerEviction", message);
         let why = "Taint manager: deleting due to NoExecute taint";
-        let condition =
-            pods::disruption_target_condition("DeletionByTaintManager", why, self.clock.now());
+        let condition = pods::disruption_target_condition(
+            &pod,
+            "DeletionByTaintManager",
+            why,
+            self.clock.now(),
+        );
         match pass.apply(pods::set_conditions_patch(&pod, &[condition])).await {
             Err(status) if !status.is_not_found() => return Err(status),
             _ => {}

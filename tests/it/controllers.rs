@@ -168,3 +168,84 @@ async fn evictions_are_limited_by_the_disruption_budget() {
     tasks.shutdown().await;
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_pod_that_is_stuck_terminating_is_freed_from_its_quota_once() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
+    let server = Server::start().await;
+    for name in ["stuck", "running"] {
+        let pod = json!({"metadata": {"name": name},
+            "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(server.post(PODS, pod).await.code, 201);
+    }
+    let stuck = format!("{PODS}/stuck");
+    assert_eq!(server.delete(&stuck, json!({"gracePeriodSeconds": 1})).await.code, 200);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    let tasks = Tasks::new();
+    start(&server, &tasks);
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "2"}}});
+    assert_eq!(server.post(QUOTAS, quota).await.code, 201);
+    let path = format!("{QUOTAS}/q");
+    let counted = until(&server, &path, |quota| quota["status"]["used"].is_object()).await;
+    assert_eq!(counted["status"]["used"]["pods"], "1");
+
+    // Without the controller, nothing can hide a mistake of the API server.
+    tasks.shutdown().await;
+    assert_eq!(server.delete(&stuck, json!({"gracePeriodSeconds": 0})).await.code, 200);
+    assert_eq!(server.get(&path).await.value["status"]["used"]["pods"], "1");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn label_keys_narrow_an_affinity_and_a_binding_ends_a_nomination() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let server = Server::start().await;
+    let term = json!({"topologyKey": "zone", "labelSelector": {},
+        "matchLabelKeys": ["hash"], "mismatchLabelKeys": ["tenant"]});
+    let affinity =
+        json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let pod = json!({"metadata": {"name": "p", "labels": {"hash": "1", "tenant": "a"}},
+        "spec": {"affinity": affinity, "containers": [{"name": "c", "image": "i"}]}});
+
+    let created = server.post(PODS, pod).await.value;
+    let terms = &created["spec"]["affinity"]["podAntiAffinity"];
+    assert_eq!(
+        terms["requiredDuringSchedulingIgnoredDuringExecution"][0]["labelSelector"],
+        json!({"matchExpressions": [{"key": "hash", "operator": "In", "values": ["1"]},
+            {"key": "tenant", "operator": "NotIn", "values": ["a"]}]})
+    );
+
+    let status = format!("{PODS}/p/status");
+    let nomination = json!({"status": {"nominatedNodeName": "n"}});
+    assert_eq!(server.patch(&status, MERGE, nomination.clone()).await.code, 200);
+    let binding = json!({"metadata": {"name": "p"}, "target": {"name": "n"}});
+    assert_eq!(server.post(&format!("{PODS}/p/binding"), binding).await.code, 201);
+    assert!(server.get(&status).await.value["status"]["nominatedNodeName"].is_null());
+    assert_eq!(server.patch(&status, MERGE, nomination).await.code, 422);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_failed_expansion_can_be_lowered_but_not_to_the_present_size() {
+    const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let server = Server::start().await;
+    let class = json!({"metadata": {"name": "growing"}, "provisioner": "example.com/d",
+        "allowVolumeExpansion": true});
+    assert_eq!(server.post("/apis/storage.k8s.io/v1/storageclasses", class).await.code, 201);
+    let claim = json!({"metadata": {"name": "c"}, "spec": {"storageClassName": "growing",
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "9Gi"}}}});
+    assert_eq!(server.post(CLAIMS, claim).await.code, 201);
+
+    let path = format!("{CLAIMS}/c");
+    let failed = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"},
+        "allocatedResources": {"storage": "9Gi"},
+        "allocatedResourceStatuses": {"storage": "ControllerResizeInfeasible"}}});
+    assert_eq!(server.patch(&format!("{path}/status"), MERGE, failed).await.code, 200);
+    for (size, code) in [("2Gi", 200), ("1Gi", 422)] {
+        let lowered = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        assert_eq!(server.patch(&path, MERGE, lowered).await.code, code, "{size}");
+    }
+    server.stop().await;
+}

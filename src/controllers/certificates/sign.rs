@@ -194,3 +194,18 @@ mod tests {
         assert_eq!(certificate_lifetime(Some(3600)), Duration::from_secs(3600));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_lasts_a_year_unless_less_is_requested() {
+        let year = 365 * 24 * 3600;
+        for (requested, expected) in
+            [(None, year), (Some(i32::MAX), year), (Some(3600), 3600), (Some(1), 600)]
+        {
+            assert_eq!(certificate_lifetime(requested).as_secs(), expected);
+        }
+    }
+}

@@ -68,9 +68,14 @@ pub fn set_conditions_patch(pod: &CachedPod, conditions: &[Value]) -> Change {
 }
 
 /// Builds a DisruptionTarget condition.
-pub fn disruption_target_condition(reason: &str, message: &str, now: Timestamp) -> Value {
+pub fn disruption_target_condition(
+    pod: &CachedPod,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> Value {
     json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
-        "lastTransitionTime": time::seconds(now)})
+        "lastTransitionTime": time::seconds(now), "observedGeneration": pod.metadata.generation})
 }
 
 /// Whether the pod is Succeeded or Failed.

@@ -131,6 +131,7 @@ impl DeviceTaintEviction {
 
     async fn evict(&self, pass: &Pass, pod: &CachedPod) -> Result<()> {
         let condition = pods::disruption_target_condition(
+            pod,
             "DeletionByDeviceTaintManager",
             "Device Taint manager: deleting due to NoExecute taint",
             self.clock.now(),

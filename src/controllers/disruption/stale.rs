@@ -88,7 +88,8 @@ impl Controller for StaleDisruptionController {
         }
 
         let condition = json!({"type": "DisruptionTarget", "status": "False", "reason": null,
-            "message": null, "lastTransitionTime": time::seconds(now)});
+            "message": null, "lastTransitionTime": time::seconds(now),
+            "observedGeneration": pod.metadata.generation});
         match pass.apply(pods::set_conditions_patch(&pod, &[condition])).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(Action::Await),

@@ -23,7 +23,7 @@ use crate::object::Status;
 use crate::object::well_known::{ENDPOINT_SLICE_CONTROLLER, annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::errors::is_namespace_terminating;
+use crate::reconcile::errors::{is_namespace_terminating, is_transient};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, Encoded, EventType, Object, ObjectKey};
@@ -502,7 +502,8 @@ impl Controller for EndpointSliceController {
         pass.record_objects(pods.len());
         let service = service_pods::within_budget_or_warn(pass, service, &pods);
 
-        let present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
+        let mut present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
+        present.retain(|slice| !slice.is_deleting());
         let zone_of = |name: &str| {
             self.nodes.get("", name).map(|node| node.label(label::ZONE).map(str::to_owned))
         };
@@ -524,6 +525,12 @@ impl Controller for EndpointSliceController {
             pass.record_objects(self.nodes.len());
             match self.updates.apply(pass, change).await {
                 Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
+                Err(status) if !is_transient(&status) => {
+                    let text =
+                        format!("Error updating Endpoint Slices for Service {key}: {status}");
+                    pass.event(&*service, EventType::Warning, "FailedToUpdateEndpointSlices", text);
+                    return Err(status);
+                }
                 other => other?,
             };
         }

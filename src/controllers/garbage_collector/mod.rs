@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
+use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -29,7 +30,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{Change, ObjectKey};
+use crate::reconcile::{Change, EventType, ObjectKey};
 use crate::stdx::tasks::Tasks;
 use graph::{Graph, Identity, Node, Uid};
 use monitors::{Monitors, gvr_without_version, is_custom_or_aggregated};
@@ -254,6 +255,37 @@ impl GarbageCollector {
         Ok(owners)
     }
 
+    /// Returns a warning for each owner that is in another namespace than the object. Such an owner counts
+    /// as missing, and nothing else would tell why the object is deleted at once.
+    fn invalid_namespace_events(&self, object: &Value) -> Vec<Change> {
+        let namespace = meta::namespace(object);
+        let graph = self.shared.graph.lock();
+
+        let mut events = Vec::new();
+        for reference in meta::owners(object) {
+            let [api_version, kind, name, uid] =
+                ["apiVersion", "kind", "name", "uid"].map(|field| meta::text(reference, &[field]));
+            let Some(Identity::Observed { namespace: actual, .. }) =
+                graph.get(uid).map(|owner| owner.identity)
+            else {
+                continue;
+            };
+
+            if !actual.is_empty() && *actual != *namespace {
+                events.push(Change::Event {
+                    regarding: reference_to_value(object),
+                    kind: EventType::Warning,
+                    reason: "OwnerRefInvalidNamespace".to_owned(),
+                    message: format!(
+                        "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, \
+                         uid: {uid}] does not exist in namespace {namespace:?}"
+                    ),
+                });
+            }
+        }
+        events
+    }
+
     /// Removes a graph node whose object does not exist.
     fn remove_node(&self, uid: &str) -> Result<()> {
         let uids = self.shared.graph.lock().remove(uid);
@@ -289,6 +321,7 @@ impl GarbageCollector {
             return Ok(());
         }
 
+        pass.apply_all(self.invalid_namespace_events(&object)).await?;
         let owners = self.classify_owners(pass, &object).await?;
         if !owners.solid.is_empty() {
             let removed: Vec<String> = owners.dangling.into_iter().chain(owners.waiting).collect();
@@ -354,6 +387,18 @@ impl GarbageCollector {
             Err(status) if status.is_not_found() => Ok(()),
             Err(status) => Err(status),
         }
+    }
+}
+
+fn reference_to_value(object: &Value) -> ObjectReference {
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    ObjectReference {
+        api_version: text(meta::text(object, &["apiVersion"])),
+        kind: text(meta::text(object, &["kind"])),
+        namespace: text(meta::namespace(object)),
+        name: text(meta::name(object)),
+        uid: text(meta::uid(object)),
+        ..ObjectReference::default()
     }
 }
 

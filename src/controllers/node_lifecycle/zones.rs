@@ -36,8 +36,8 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 pub type ZoneKey = (String, String);
 
 pub fn zone_of(node: &Node) -> ZoneKey {
-    let value = |key| node.label(key).unwrap_or("").to_owned();
-    (value(label::REGION), value(label::ZONE))
+    let value = |beta, key| node.label(beta).or(node.label(key)).unwrap_or("").to_owned();
+    (value(label::BETA_REGION, label::REGION), value(label::BETA_ZONE, label::ZONE))
 }
 
 /// Whether a node counts towards its zone's health.
@@ -175,6 +175,8 @@ mod tests {
         assert_eq!(evicted_nodes(4, 6), 0, "small and partially disrupted");
         assert_eq!(evicted_nodes(40, 60), 6, "large and partially disrupted");
         assert_eq!(evicted_nodes(1, 2), 60, "two unready nodes are below the minimum");
+        assert_eq!([evicted_nodes(46, 54), evicted_nodes(45, 55)], [60, 6], "55 % are unready");
+        assert_eq!([evicted_nodes(10, 40), evicted_nodes(10, 41)], [0, 6], "51 nodes are many");
     }
 
     #[test]

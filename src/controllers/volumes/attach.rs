@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
 
-use super::attach_requests::{self, VOLUMES_BY_UNIQUE_NAME, requests_for};
+use super::attach_requests::{self, AttachRequest, VOLUMES_BY_UNIQUE_NAME, requests_for};
 use super::{
-    ControllerDefinition, EventHandlers, ReconcilePlan, VolumeControllerState, normal_event,
-    warning_event,
+    ControllerDefinition, EventHandlers, NAMED_PODS_MAX, ReconcilePlan, VolumeControllerState,
+    normal_event, warning_event,
 };
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::node_name;
@@ -173,7 +173,8 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     let mut plan = ReconcilePlan::default();
     let mut wanted = BTreeSet::new();
     let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
-    for request in requests_for(state, &id) {
+    let requests = requests_for(state, &id);
+    for request in &requests {
         let node = node_name(&request.pod);
         let name = &request.name;
         wanted.insert(node.to_owned());
@@ -186,10 +187,8 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             plan.changes.push(create_attachment_change(&request.source, &id, node));
             None
         } else {
-            Some(format!(
-                "Multi-Attach error for volume {name:?} Volume is already exclusively \
-                 attached to one node and can't be attached to another"
-            ))
+            let holders = describe_holders(&request.pod, &requests, &occupied);
+            Some(format!("Multi-Attach error for volume {name:?} Volume is already {holders}"))
         };
         plan.changes.extend(
             failure.map(|failure| warning_event(&*request.pod, "FailedAttachVolume", &failure)),
@@ -205,6 +204,27 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         }
     }
     Some(plan)
+}
+
+/// Says which pods use a volume on the `occupied` nodes. It names only those of the waiting pod's namespace.
+fn describe_holders(
+    waiting: &CachedPod,
+    requests: &[AttachRequest],
+    occupied: &BTreeSet<String>,
+) -> String {
+    let pods = requests.iter().map(|request| &request.pod);
+    let (own, foreign): (Vec<_>, Vec<_>) = pods
+        .filter(|pod| occupied.contains(node_name(pod)))
+        .partition(|pod| pod.namespace() == waiting.namespace());
+    let names: Vec<&str> = own.iter().take(NAMED_PODS_MAX).map(|pod| pod.name()).collect();
+    let names = names.join(", ");
+
+    match (own.len(), foreign.len()) {
+        (0, 0) => "exclusively attached to one node and can't be attached to another".to_owned(),
+        (0, count) => format!("used by {count} pod(s) in different namespaces"),
+        (_, 0) => format!("used by pod(s) {names}"),
+        (_, count) => format!("used by pod(s) {names} and {count} pod(s) in different namespaces"),
+    }
 }
 
 fn create_attachment_change(source: &Value, id: &VolumeId, node: &str) -> Change {

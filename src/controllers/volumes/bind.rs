@@ -4,10 +4,12 @@
 //! win, and an interrupted binding is resumed from the PV's `claimRef`.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use super::{
-    ControllerDefinition, EventHandlers, PROVISIONER, ReconcilePlan, VolumeControllerState,
-    WritePrecondition, annotate, normal_event, object_keys, object_own_queue_key, warning_event,
+    ControllerDefinition, EventHandlers, NAMED_PODS_MAX, PROVISIONER, ReconcilePlan,
+    VolumeControllerState, WritePrecondition, annotate, normal_event, object_keys,
+    object_own_queue_key, warning_event,
 };
 use crate::client::Target;
 use crate::model::local_path;
@@ -17,9 +19,14 @@ use crate::model::storage::{
     waits_for_consumer, with_claim_ref,
 };
 use crate::object::csi_migration;
+use crate::object::quantity::Quantity;
 use crate::object::well_known::annotation;
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
+
+/// On a volume that has grown: the size of its file system until a node expands that too. A new PVC starts
+/// with this capacity, so that the expansion is finished.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "persistentvolume-controller",
@@ -41,6 +48,16 @@ fn register_event_handlers(on: &mut EventHandlers) {
         |state, _| object_keys(&state.claims.by_index(&BY_VOLUME, "")),
     );
     on.enqueue_on_object_change(|state| &state.volumes, affected_claims);
+    on.enqueue_on_event(|state| &state.pods, claims_of_refused_pod);
+}
+
+/// A new pod usually gets its node at once, so its PVCs hear of it only once the scheduler has updated it.
+fn claims_of_refused_pod(
+    _: &VolumeControllerState,
+    event: InformerEvent<'_, CachedPod>,
+) -> Vec<ObjectKey> {
+    let pod = event.new.filter(|pod| event.old.is_some() && pod.node_name.is_empty());
+    pod.map(|pod| pod.claim_keys().collect()).unwrap_or_default()
 }
 
 fn affected_claims(state: &VolumeControllerState, volume: &PersistentVolume) -> Vec<ObjectKey> {
@@ -92,10 +109,24 @@ fn bind_or_provision(
     };
 
     if delayed && claim.annotation(SELECTED_NODE).is_none() {
-        let message = "waiting for first consumer to be created before binding";
-        return Some(normal_event(claim, "WaitForFirstConsumer", message));
+        return Some(waiting_event(state, claim));
     }
     request_provisioning(claim, csi_migration::driver_for(&class.provisioner))
+}
+
+/// Says what a PVC without a selected node waits for: a pod that uses it, or a node for that pod.
+fn waiting_event(state: &VolumeControllerState, claim: &PersistentVolumeClaim) -> Change {
+    let pods = state.pods_referencing_claim(&claim.key());
+    let unscheduled = pods.iter().filter(|pod| pod.node_name.is_empty() && !pod.is_terminal());
+    let names: Vec<&str> = unscheduled.take(NAMED_PODS_MAX).map(|pod| pod.name()).collect();
+    if names.is_empty() {
+        let message = "waiting for first consumer to be created before binding";
+        return normal_event(claim, "WaitForFirstConsumer", message);
+    }
+
+    let noun = if names.len() == 1 { "pod" } else { "pods" };
+    let message = format!("waiting for {noun} {} to be scheduled", names.join(","));
+    normal_event(claim, "WaitForPodScheduled", &message)
 }
 
 /// Assigns the default StorageClass to a PVC that was created before a default existed.
@@ -234,6 +265,12 @@ fn next_binding_update(volume: &PersistentVolume, claim: &PersistentVolumeClaim)
     if claim.phase() != "Bound" {
         status.phase = Some("Bound".to_owned());
         status.capacity.clone_from(&spec.capacity);
+        if let Some(size) = volume.annotation(PRE_RESIZE_CAPACITY)
+            && Quantity::parse(size).is_ok()
+        {
+            let capacity = status.capacity.get_or_insert_default();
+            capacity.insert("storage".to_owned(), ApiQuantity(size.to_owned()));
+        }
         status.current_volume_attributes_class_name.clone_from(&spec.volume_attributes_class_name);
     }
     (bound.status != claim.status).then(|| Change::update_status(&bound))

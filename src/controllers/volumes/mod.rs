@@ -45,6 +45,8 @@ use crate::stdx::tasks::Tasks;
 
 /// The PVC annotation that names the provisioner that should create its volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// The most pods that one event names.
+const NAMED_PODS_MAX: usize = 10;
 /// The requeue delay after a [`WritePrecondition`] has found a stale cache.
 const STALE_RETRY: Duration = Duration::from_secs(1);
 

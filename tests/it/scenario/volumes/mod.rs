@@ -208,6 +208,7 @@ async fn an_external_provisioner_gets_a_node_with_topology_and_capacity_and_may_
     world.add("CSIStorageCapacity", "room", capacity_object).await;
     world.run("advance 15s").await;
     assert!(selected(&world) == "y" && world.node_of("p").is_null());
+    assert_eq!(world.field("pods", "p", "/status/nominatedNodeName"), "y");
     world.assert_event("external provisioner 'd'");
     world.assert_event("WaitingForVolume");
     world.command("patch storageclasses late", &zone("a")).await;
@@ -280,7 +281,8 @@ async fn a_volume_moves_only_when_unmounted_or_its_node_has_failed() {
     world.consumer("second", "c", "y").await;
     // Events at the same virtual instant get the same name, so trigger this one again.
     world.command("patch pods second", "metadata: {labels: {a: b}}").await;
-    world.assert_event("Multi-Attach error");
+    world
+        .assert_event("Multi-Attach error for volume \"v\" Volume is already used by pod(s) first");
     world.run("delete pods first; advance 7m").await;
     assert_eq!(world.attached_to(), ["x"]);
     world.command("status nodes x", "status: {volumesInUse: null}").await;
@@ -409,4 +411,37 @@ async fn new_volumes_go_to_the_node_with_the_most_free_storage() {
         world.consumer(name, name, "").await;
         assert_eq!(world.field(CLAIMS, name, "/metadata/annotations")[SELECTED], "y");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_claim_names_the_pods_that_have_no_node() {
+    let mut world = world().await;
+    world.claim("c", json!({"storageClassName": "late"})).await;
+    world.assert_event("waiting for first consumer");
+
+    world.consumer("p", "c", "nowhere").await;
+    world.assert_event("waiting for pod p to be scheduled");
+    world.consumer("q", "c", "nowhere").await;
+    world.assert_event("waiting for pods p,q to be scheduled");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_claim_starts_with_the_size_before_an_unfinished_expansion() {
+    let mut world = world().await;
+    world.volume("v", "5Gi", json!({})).await;
+    let annotations = json!({"volume.alpha.kubernetes.io/pre-resize-capacity": "3Gi"});
+    world.add("PersistentVolume", "v", json!({"metadata": {"annotations": annotations}})).await;
+
+    world.claim("c", json!({"volumeName": "v"})).await;
+    assert_eq!(world.field(CLAIMS, "c", "/status/capacity/storage"), "3Gi");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_class_of_the_host_path_provisioner_gets_no_volume() {
+    let mut world = world().await;
+    world.add("StorageClass", "host", json!({"provisioner": "kubernetes.io/host-path"})).await;
+    world.claim("c", json!({"storageClassName": "host"})).await;
+
+    world.assert_event("no volume plugin matched name: kubernetes.io/host-path");
+    assert!(world.server.all(&gvr(VOLUMES)).is_empty());
 }
