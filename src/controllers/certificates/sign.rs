@@ -189,15 +189,7 @@ mod tests {
             let validation = validate(signer, request, usages).map(|validation| validation.is_ok());
             assert_eq!(validation, valid, "{signer} {request:?} {usages:?}");
         }
-        assert_eq!(certificate_lifetime(Some(60)), LIFETIME_MIN);
-        assert_eq!(certificate_lifetime(Some(i32::MAX)), LIFETIME_MAX);
-        assert_eq!(certificate_lifetime(Some(3600)), Duration::from_secs(3600));
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
 
     #[test]
     fn a_certificate_lasts_a_year_unless_less_is_requested() {
