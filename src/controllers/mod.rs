@@ -158,6 +158,7 @@ fn controller_entries(
     let root_ca = context.root_ca.clone();
 
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
+    let collector = GarbageCollector::new(collector, kinds(), tasks);
 
     let mut all = api_server_controllers(context, tasks);
     all.extend([
@@ -168,11 +169,7 @@ fn controller_entries(
             service_account::default_account_controller(informers),
         ),
         entry("root-ca-cert-publisher", "", service_account::root_ca(informers, root_ca)),
-        entry(
-            COLLECTOR,
-            "garbage-collector-controller",
-            GarbageCollector::new(collector, kinds(), tasks),
-        ),
+        entry(COLLECTOR, "garbage-collector-controller", collector),
         entry(
             "resourcequota-controller",
             "",
