@@ -9,6 +9,7 @@
 //! | `confidential` | the output of a program that had access to Secrets |
 //! | `descriptors`, `systemd` | passing descriptors; notifications and the descriptor store |
 //! | `sudo` | the advice for a command that needs root |
+//! | `sysctl` | the kernel's settings, and when those of the whole machine may be changed |
 
 pub(crate) mod confidential;
 pub(crate) mod confined;
@@ -19,4 +20,5 @@ pub(crate) mod mounts;
 pub(crate) mod program;
 pub(crate) mod selinux;
 pub(crate) mod sudo;
+pub(crate) mod sysctl;
 pub(crate) mod systemd;
