@@ -2,6 +2,7 @@
 
 pub(crate) mod exit_code;
 pub(crate) mod log_output;
+pub(crate) mod watchdog;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

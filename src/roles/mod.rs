@@ -166,7 +166,7 @@ fn run_service(merged: Option<&Merged>, role: impl Future<Output = anyhow::Resul
 
     process::raise_descriptor_limit();
     process::lower_oom_score();
-    run(process::extend_start_timeout_during(role), 0)
+    run(process::watchdog::notify_during(Box::pin(process::extend_start_timeout_during(role))), 0)
 }
 
 /// Runs a subcommand on a Tokio runtime with `threads` worker threads (0: one per CPU, at least two).
