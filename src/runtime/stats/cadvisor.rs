@@ -46,6 +46,36 @@ const CONTAINER_METRICS: &[ContainerMetric] = &[
     ("oom_events_total", "Number of processes killed for lack of memory", |_, details| {
         Some(details.oom_kills? as f64)
     }),
+    (
+        "pressure_cpu_waiting_seconds_total",
+        "Time in which some tasks waited for the CPU",
+        |_, details| Some(details.pressures.cpu?.some.seconds()),
+    ),
+    (
+        "pressure_cpu_stalled_seconds_total",
+        "Time in which all tasks waited for the CPU",
+        |_, details| Some(details.pressures.cpu?.full.seconds()),
+    ),
+    (
+        "pressure_memory_waiting_seconds_total",
+        "Time in which some tasks waited for memory",
+        |_, details| Some(details.pressures.memory?.some.seconds()),
+    ),
+    (
+        "pressure_memory_stalled_seconds_total",
+        "Time in which all tasks waited for memory",
+        |_, details| Some(details.pressures.memory?.full.seconds()),
+    ),
+    (
+        "pressure_io_waiting_seconds_total",
+        "Time in which some tasks waited for I/O",
+        |_, details| Some(details.pressures.io?.some.seconds()),
+    ),
+    (
+        "pressure_io_stalled_seconds_total",
+        "Time in which all tasks waited for I/O",
+        |_, details| Some(details.pressures.io?.full.seconds()),
+    ),
     ("processes", "Number of processes in the container", |one, _| Some(one.usage.pids as f64)),
     ("spec_memory_limit_bytes", "Memory limit, 0 for none", |one, _| {
         Some(one.memory_limit.unwrap_or(0) as f64)
@@ -160,4 +190,44 @@ fn network_families(sample: &Sample) -> [ScrapeTimeFamily; NETWORK_METRICS.len()
         }
         family
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::stats::pressure::tests::cgroup_under_pressure;
+
+    #[test]
+    fn containers_have_the_pressure_series_that_their_cgroup_measures() {
+        let container = ContainerStats {
+            pod: Default::default(),
+            container: "main".to_owned(),
+            id: "c1".to_owned(),
+            image: String::new(),
+            started: Default::default(),
+            memory_limit: None,
+            usage: Default::default(),
+            interfaces: Vec::new(),
+        };
+        let sample = Sample {
+            at: Default::default(),
+            moment: Default::default(),
+            machine: Default::default(),
+            containers: vec![container],
+        };
+        let dir = cgroup_under_pressure();
+        let cgroups = HashMap::from([("c1".to_owned(), DetailCgroups::V2(dir.path().to_owned()))]);
+        let page = render(&sample, &cgroups, &Machine::default());
+
+        for (name, expected) in [
+            ("cpu_waiting", Some("2.5")),
+            ("io_waiting", Some("2.5")),
+            ("io_stalled", Some("0.5")),
+            ("memory_waiting", None),
+        ] {
+            let series = format!("container_pressure_{name}_seconds_total{{");
+            let line = page.lines().find(|line| line.starts_with(&series));
+            assert_eq!(line.and_then(|line| line.split(' ').nth(1)), expected, "{page}");
+        }
+    }
 }

@@ -1,10 +1,11 @@
 //! Reads the cgroup counters that only `/metrics/cadvisor` reports: CPU throttling, page cache, swap, OOM
-//! kills and disk I/O. A counter is missing if the kernel or the cgroup does not provide it.
+//! kills, disk I/O and pressure. A counter is missing if the kernel or the cgroup does not provide it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use super::cgroup::{Cgroups, read_key_values, read_number};
+use super::pressure::Pressures;
 use crate::runtime::host_paths::CGROUP_ROOT;
 use crate::runtime::optional_io::or_log;
 
@@ -45,6 +46,7 @@ pub(super) struct Details {
     pub(super) oom_kills: Option<u64>,
     /// By device number, such as "8:0".
     pub(super) io: BTreeMap<String, DeviceIo>,
+    pub(super) pressures: Pressures,
 }
 
 impl DetailCgroups {
@@ -76,6 +78,7 @@ impl DetailCgroups {
                     swap: stat.get("total_swap").copied(),
                     oom_kills: read_key(&memory.join("memory.oom_control"), "oom_kill"),
                     io: blkio.as_deref().map(read_v1_io).unwrap_or_default(),
+                    pressures: Pressures::default(),
                 }
             }
             Self::V2(all) => Details {
@@ -84,6 +87,7 @@ impl DetailCgroups {
                 swap: read_number(&all.join("memory.swap.current")),
                 oom_kills: read_key(&all.join("memory.events"), "oom_kill"),
                 io: read_v2_io(all),
+                pressures: Pressures::of_directory(all),
             },
         }
     }
@@ -209,6 +213,7 @@ mod tests {
             swap: Some(5),
             oom_kills: Some(2),
             io: [("8:0".to_owned(), io)].into(),
+            pressures: Pressures::default(),
         };
         let dir = || v1.path().to_owned();
         let cgroups = DetailCgroups::V1 { cpu: Some(dir()), memory: dir(), blkio: Some(dir()) };

@@ -16,6 +16,7 @@ pub mod machine;
 pub mod metrics;
 pub(crate) mod node_exporter;
 pub(super) mod operations;
+mod pressure;
 mod probe_counts;
 pub mod sample;
 pub(super) mod sockets;
@@ -29,6 +30,7 @@ use serde_json::{Value, json};
 use self::history::{ContainerStats, SampleWithCpuRates};
 use self::interface::Interface;
 use self::machine::Disk;
+use self::pressure::Pressures;
 use super::SharedKubelet;
 use super::engine::Usage;
 use crate::model::new_volume::STORAGE_DISK_FIELD;
@@ -119,11 +121,30 @@ pub(super) async fn build_summary(kubelet: &SharedKubelet, brief: bool) -> Value
         for (entry, containers) in entries.iter_mut().zip(pods.values()) {
             volumes::add_to_summary(entry, &measured);
             kubelet.ephemeral_usage.add_to_summary(entry, containers, &filesystems);
+            add_pod_pressure(kubelet, entry, containers, &now);
         }
     }
 
     json!({"node": node_stats_json(kubelet, &rated, brief, &now), "pods": entries,
         "window": rated.window.as_secs_f64()})
+}
+
+/// Adds the pressure of a pod and of its containers, which `entry` lists in the order of `containers`.
+fn add_pod_pressure(
+    kubelet: &SharedKubelet,
+    entry: &mut Value,
+    containers: &[&ContainerStats],
+    now: &str,
+) {
+    let of_pod = containers.first().and_then(|one| kubelet.cgroups.pod_cgroup(&one.pod));
+    Pressures::of_cgroups(of_pod.as_ref()).add_to_summary(entry, now);
+
+    let listed = entry["containers"].as_array_mut().into_iter().flatten();
+    for (entry, one) in listed.zip(containers) {
+        let process = kubelet.stats.processes.lock().get(&one.id).cloned();
+        let cgroups = process.and_then(|process| process.groups);
+        Pressures::of_cgroups(cgroups.as_ref()).add_to_summary(entry, now);
+    }
 }
 
 fn pod_stats_json(
@@ -184,6 +205,7 @@ fn node_stats_json(
         return node;
     }
 
+    Pressures::of_host().add_to_summary(&mut node, now);
     if let Some(network) = network_stats_json(&machine::own_interfaces(), now) {
         node["network"] = network;
     }
