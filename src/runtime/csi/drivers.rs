@@ -69,6 +69,11 @@ impl Drivers {
         self.changed.subscribe()
     }
 
+    /// Asks the drivers with a `nodeAllocatableUpdatePeriodSeconds` for their volume limit now.
+    pub fn refresh_volume_limits(&self) {
+        self.changed.send_replace(());
+    }
+
     /// Returns the registered drivers by name. If a driver has several sockets, the newest is used.
     pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
         self.registered.lock().values().map(|one| (one.name.clone(), one.clone())).collect()

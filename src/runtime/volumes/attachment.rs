@@ -13,12 +13,24 @@ use crate::reconcile::Object;
 use crate::runtime::Kubelet;
 use crate::runtime::csi::node_status;
 
+/// The gRPC status code that an attacher records when a node is full.
+const RESOURCE_EXHAUSTED: i32 = 8;
+
 /// The error for a volume whose VolumeAttachment is not attached yet.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "VolumeAttachment {0} is not attached yet: check the pod's events and the driver's attacher"
 )]
 pub(crate) struct NotAttachedError(String);
+
+/// The attacher has reported that the node has no room for another volume.
+#[derive(Debug, thiserror::Error)]
+#[error("VolumeAttachment {name} failed: {message}")]
+pub(crate) struct NodeIsFullError {
+    name: String,
+    message: String,
+    pub(super) driver: String,
+}
 
 /// Lists an attached volume in the Node's `volumesInUse`. Returns the attachment's metadata.
 pub(in crate::runtime) async fn take(
@@ -56,7 +68,13 @@ pub(in crate::runtime) async fn read(
     if status.attached {
         return Ok(status.attachment_metadata.unwrap_or_default());
     }
-    match status.attach_error.and_then(|error| error.message) {
+
+    let error = status.attach_error.unwrap_or_default();
+    match error.message {
+        message if error.error_code == Some(RESOURCE_EXHAUSTED) => {
+            let message = message.unwrap_or_default();
+            bail!(NodeIsFullError { name, message, driver: found.spec.attacher })
+        }
         Some(message) => bail!("VolumeAttachment {name} failed: {message}"),
         None => bail!(NotAttachedError(name)),
     }

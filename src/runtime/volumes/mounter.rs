@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures::FutureExt;
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::attachment::NotAttachedError;
+use super::attachment::{NodeIsFullError, NotAttachedError};
 use super::copies::{live, space};
 use super::local_path::Volume;
 use super::presence::Location;
@@ -24,12 +25,16 @@ use super::{
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
+use crate::runtime::worker::registry::Termination;
+use crate::runtime::worker::status::REJECTED;
 use crate::runtime::{Kubelet, SharedKubelet, csi};
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::retry::Retry;
 
 /// How long to wait for a volume to be attached before reporting a failure.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a pod waits for another volume to be detached from a full node (as upstream).
+const FULL_NODE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a driver with `requiresRepublish` is called (upstream's pod sync period).
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -44,6 +49,8 @@ struct Mounter {
     /// When to call NodePublishVolume again for a CSI driver with `requiresRepublish`, by volume name.
     republish: BTreeMap<String, Instant>,
     started: Instant,
+    /// Whether the pod has been failed because the node is full.
+    is_rejected: bool,
     /// The backoff of failed syncs.
     sync_retry: Retry,
     /// The backoff of failed updates of the volumes' records.
@@ -85,6 +92,7 @@ pub(super) async fn run(
         mounted: Volumes::new(),
         republish: BTreeMap::new(),
         started: Instant::now(),
+        is_rejected: false,
         sync_retry: Retry::new(RETRY),
         record_retry: Retry::new(RETRY),
     };
@@ -132,6 +140,9 @@ impl Mounter {
                 }
                 Err(error) => {
                     self.record_mount_failure("FailedMount", "SetUp", volume, &error);
+                    if let Some(full) = error.downcast_ref::<NodeIsFullError>() {
+                        self.reject_if_node_stays_full(full).await;
+                    }
                     failed = true;
                 }
             }
@@ -143,6 +154,34 @@ impl Mounter {
         }
 
         delays.into_iter().chain(self.sync_retry.delay_if(failed)).min()
+    }
+
+    /// Fails the pod, so that its controller replaces it on another node. As upstream, this applies only to a
+    /// driver that can correct the node's volume limit. Otherwise the scheduler would choose this node again.
+    async fn reject_if_node_stays_full(&mut self, error: &NodeIsFullError) {
+        const REASON: &str = "VolumeAttachmentLimitExceeded";
+
+        if self.is_rejected || self.started.elapsed() < FULL_NODE_TIMEOUT {
+            return;
+        }
+        let spec = csi::registry::csi_driver_spec(&self.kubelet, &error.driver).await;
+        if !spec.is_ok_and(|spec| spec.node_allocatable_update_period_seconds.is_some()) {
+            return;
+        }
+
+        self.is_rejected = true;
+        self.kubelet.volumes.drivers.refresh_volume_limits();
+
+        let message = format!("Node has reached its volume attachment limit: {error}");
+        self.kubelet.pod_event(&self.model, EventType::Warning, REASON, message.clone());
+        let termination = Termination {
+            reason: REASON.to_owned(),
+            message: format!("{REJECTED}{message}"),
+            disruption_reason: None,
+            grace_seconds: None,
+        };
+        // The first poll makes the request. Waiting would never end, because the teardown waits for this task.
+        self.kubelet.workers.terminate_pod(self.model.pod.uid(), termination).now_or_never();
     }
 
     /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume, and

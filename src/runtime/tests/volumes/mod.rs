@@ -8,6 +8,7 @@ use crate::runtime::engine::Mount;
 use crate::runtime::stats;
 
 mod copies;
+mod driver_options;
 mod legacy;
 mod lineage;
 mod missing_data;
