@@ -139,7 +139,8 @@ pub fn container_cgroup_settings(
 }
 
 fn oom_score(model: &PodModel, unit: &PodContainer, memory: i64) -> i64 {
-    if model.spec().priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY) {
+    // As upstream, `system-cluster-critical` gives no protection, because such a pod can run elsewhere.
+    if model.spec().priority_class_name.as_deref() == Some("system-node-critical") {
         return GUARANTEED_OOM_SCORE;
     }
     match qos(model) {
@@ -215,5 +216,17 @@ mod tests {
         let machine = Machine { memory: 1 << 30, oom_floor: -1000, ..Machine::default() };
         let found = container_cgroup_settings(&model, &model.units[0], &machine);
         assert_eq!((found.cpu_quota, found.memory, found.oom_score_adj), (100_000, 1 << 30, 750));
+    }
+
+    #[test]
+    fn only_node_critical_pods_are_spared_by_the_oom_killer() {
+        for (class, priority, expected) in [
+            ("system-node-critical", 2_000_001_000, -997),
+            ("system-cluster-critical", 2_000_000_000, 1000),
+        ] {
+            let model = pod_model_from_spec(json!({"containers": [{"name": "a"}],
+                "priorityClassName": class, "priority": priority}));
+            assert_eq!(oom_score(&model, &model.units[0], 1 << 30), expected, "{class}");
+        }
     }
 }
