@@ -552,6 +552,12 @@ mod tests {
     }
 
     #[test]
+    fn docker_keeps_five_log_files_of_ten_megabytes() {
+        let options = log_config(&ContainerOptions::default()).config.unwrap();
+        assert_eq!([&options["max-file"], &options["max-size"]], ["5", "10m"]);
+    }
+
+    #[test]
     fn an_update_removes_the_cpu_quota_and_moves_the_swap_limit() {
         let body = container_update_body(&Resources { memory: 1 << 30, ..Resources::default() });
         assert_eq!((body.cpu_quota, body.memory_swap), (Some(-1), Some(1 << 30)));

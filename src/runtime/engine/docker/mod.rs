@@ -40,8 +40,8 @@ use pull_progress::Pulls;
 
 /// From 1.53, inspecting a signed image verifies its signature, which can wait for the internet.
 const API_VERSION_MAX: ClientVersion = ClientVersion { major_version: 1, minor_version: 52 };
-/// Timeout of ordinary requests.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of ordinary requests (upstream's `runtimeRequestTimeout`).
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the response headers of an image pull or load.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Added to the grace period to get the timeout of a stop request.
@@ -504,5 +504,23 @@ impl ContainerEngine for DockerEngine {
                 error => Err(error),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn docker_gets_two_minutes_to_answer() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let _silent = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let engine = DockerEngine::new(&format!("unix://{}", socket.display())).unwrap();
+
+        let started = tokio::time::Instant::now();
+        let error = engine.client().await.map(drop).unwrap_err();
+        assert!(error.to_string().contains("timed out"), "{error}");
+        assert_eq!(started.elapsed().as_secs(), 120);
     }
 }
