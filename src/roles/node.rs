@@ -152,6 +152,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
 
     node.enable_graceful_shutdown();
+    node.manage_kernel_settings();
     node.show_host_fitness();
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());

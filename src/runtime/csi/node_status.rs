@@ -17,7 +17,9 @@ use crate::runtime::{Host, Kubelet};
 use crate::stdx::sort::StableSort;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
-const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+/// On a Node: the attach/detach controller attaches its volumes, and not the kubelet.
+pub(in crate::runtime) const CONTROLLER_ATTACHES: &str =
+    "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
 pub(in crate::runtime) async fn sync(kubelet: &Kubelet) -> Result<()> {
@@ -132,7 +134,7 @@ async fn update_csi_node_driver(
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     let topology = driver.and_then(|driver| driver.info.topology.clone()).unwrap_or_default();
     let metadata = json!({"metadata": {"labels": topology.segments,
-        "annotations": {NODE_IDS: ids, CONTROLLER_ATTACHES: "true"}}});
+        "annotations": {NODE_IDS: ids}}});
     client.patch(&node.target(), PatchKind::Merge, metadata, &options).await?;
 
     client.patch(&target, PatchKind::Merge, patch(&entries), &options).await?;

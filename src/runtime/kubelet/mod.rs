@@ -236,6 +236,11 @@ impl Node {
         super::shutdown::start(&self.kubelet);
     }
 
+    /// Keeps the host's kernel settings as workloads expect them.
+    pub(crate) fn manage_kernel_settings(&self) {
+        node::kernel_settings::start(&self.kubelet.tasks);
+    }
+
     /// Shows the checks of the whole process on the Node, and not only the kubelet's own.
     pub(crate) fn show_host_fitness(&self) {
         self.kubelet.fitness.get_or_init(|| HostFitness::of_process().clone());

@@ -14,6 +14,8 @@ use crate::stdx::sort::StableSort;
 
 /// Maximum number of images in the Node's status (as upstream).
 const IMAGES_MAX: usize = 50;
+/// Maximum number of names of one image in the Node's status (as upstream).
+const NAMES_MAX: usize = 5;
 /// How long an image that no pod uses can be added or removed unnoticed.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -55,8 +57,27 @@ fn image_list(mut images: Vec<Image>) -> Value {
     };
     images.sort_stable_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     let shown = images.iter().filter_map(|image| {
-        let names = [named(&image.digests), named(&image.tags)].concat();
+        let mut names = [named(&image.digests), named(&image.tags)].concat();
+        names.truncate(NAMES_MAX);
         (!names.is_empty()).then(|| json!({"names": names, "sizeBytes": image.size}))
     });
     shown.take(IMAGES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fifty_largest_images_are_listed_with_five_names_each() {
+        let images = (1..=60).map(|size| {
+            let tags = (0..9).map(|tag| format!("app-{size}:{tag}")).collect();
+            Image { size, tags, ..Image::default() }
+        });
+
+        let list = image_list(images.collect());
+        assert_eq!(list.as_array().unwrap().len(), 50);
+        assert_eq!(list[0]["sizeBytes"], 60);
+        assert_eq!(list[0]["names"].as_array().unwrap().len(), 5);
+    }
 }

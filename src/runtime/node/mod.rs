@@ -11,6 +11,7 @@ mod comeback;
 mod conditions;
 pub(in crate::runtime) mod cri_logs;
 mod image_status;
+pub(super) mod kernel_settings;
 pub(crate) mod log_links;
 pub(super) mod resources;
 
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 
 use self::image_status::ImageStatus;
 use self::resources::{ResourceList, resource_list};
+use super::csi::node_status::CONTROLLER_ATTACHES;
 use super::engine::EngineFeatures;
 use super::optional_io::or_log;
 use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
@@ -248,6 +250,7 @@ impl StatusUpdater {
 
         let mut written = None::<Duration>;
         let mut is_cached = false;
+        let mut is_cordoned = node["spec"]["unschedulable"] == true;
         let mut findings = self.kubelet.fitness().subscribe();
         loop {
             let status = self.build_node_status(&node).await;
@@ -262,6 +265,12 @@ impl StatusUpdater {
                 }
                 node = self.write_node_status(&node, status).await?;
                 written = Some(now);
+            }
+
+            if is_cordoned != (node["spec"]["unschedulable"] == true) {
+                is_cordoned = !is_cordoned;
+                let reason = if is_cordoned { "NodeNotSchedulable" } else { "NodeSchedulable" };
+                self.record_status_event(reason);
             }
 
             tokio::select! {
@@ -299,7 +308,8 @@ impl StatusUpdater {
         let kubelet = &self.kubelet;
         let target = Target::object(&nodes_gvr(), "", &kubelet.config.name);
         let labels = labels(&kubelet.config);
-        let annotations = &kubelet.config.annotations;
+        let mut annotations = kubelet.config.annotations.clone();
+        annotations.insert(CONTROLLER_ATTACHES.to_owned(), "true".to_owned());
         let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
         match kubelet.client.patch(&target, PatchKind::Merge, patch, &write_options()).await {
             Err(status) if status.is_not_found() => {}
@@ -360,13 +370,20 @@ impl StatusUpdater {
 
         checks::record_events(&self.kubelet, node, &written);
         for reason in changes {
-            let message = format!("Node {} status is now: {reason}", self.kubelet.config.name);
-            self.kubelet.record_node_event(EventType::Normal, reason, &message);
+            self.record_status_event(reason);
+        }
+        if let Some(message) = describe_reboot(node, &written) {
+            self.kubelet.record_node_event(EventType::Warning, "Rebooted", &message);
         }
         if let Some(message) = addresses::describe_move(node, &written) {
             self.kubelet.record_node_event(EventType::Warning, "NodeAddressChanged", &message);
         }
         Ok(written)
+    }
+
+    fn record_status_event(&self, reason: &str) {
+        let message = format!("Node {} status is now: {reason}", self.kubelet.config.name);
+        self.kubelet.record_node_event(EventType::Normal, reason, &message);
     }
 
     async fn build_node_status(&self, node: &Value) -> Value {
@@ -416,6 +433,16 @@ impl StatusUpdater {
     }
 }
 
+/// Returns the message of the `Rebooted` event, if the Node had the id of another boot.
+fn describe_reboot(old: &Value, new: &Value) -> Option<String> {
+    let path = ["status", "nodeInfo", "bootID"];
+    let before = meta::text(old, &path);
+    let now = meta::text(new, &path);
+
+    let is_rebooted = !before.is_empty() && before != now;
+    is_rebooted.then(|| format!("Node {} has been rebooted, boot id: {now}", meta::name(new)))
+}
+
 /// Returns the `status.allocatable` patch for extended resources, which API clients add to
 /// `status.capacity`. Each is fully allocatable; one that is no longer in the capacity is deleted with
 /// `null`.
@@ -448,9 +475,11 @@ fn status_changed(old: &Value, new: &Value) -> bool {
             .as_object()
             .is_some_and(|list| list.iter().any(|(name, text)| old[field].get(name) != Some(text))),
         // The API drops this field until cluster version 2. The periodic report then brings it.
-        "nodeInfo" => value.as_object().into_iter().flatten().any(|(name, text)| {
-            name != "runningInUserNamespace" && old[field].get(name) != Some(text)
-        }),
+        "nodeInfo" => value
+            .as_object()
+            .into_iter()
+            .flatten()
+            .any(|(name, text)| name != "runningInUserNamespace" && old[field][name] != *text),
         _ => old.get(field) != Some(value),
     })
 }
@@ -475,17 +504,20 @@ fn node_info(host: &Host) -> Value {
     let machine_id = read_trimmed_file("/etc/machine-id");
     let uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     let name = rustix::system::uname();
+    let swap = read_meminfo_field("SwapTotal").filter(|bytes| *bytes > 0);
     json!({
         "architecture": labels(&host.config)[label::ARCH],
         "bootID": boot_id(),
         "containerRuntimeVersion": format!("docker://{}", engine.version),
         "kernelVersion": name.release().to_string_lossy(),
-        "kubeProxyVersion": host.config.version,
+        // Deprecated. The empty value replaces what an earlier release has reported.
+        "kubeProxyVersion": "",
         "kubeletVersion": host.config.version,
         "machineID": machine_id,
         "operatingSystem": "linux",
         "osImage": engine.os_image,
         "runningInUserNamespace": is_in_user_namespace(),
+        "swap": swap.map(|capacity| json!({"capacity": capacity})),
         "systemUUID": if uuid.is_empty() { machine_id.clone() } else { uuid },
     })
 }
