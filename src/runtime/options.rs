@@ -1,8 +1,10 @@
 //! The kubelet's flags, which servers and agents share.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
+use serde_json::{Value, json};
 
 use super::cgroups::CgroupOptions;
 use super::eviction::EvictionOptions;
@@ -11,6 +13,8 @@ use super::node::addresses::ExternalAddresses;
 use super::pod::shims::ShimGrouping;
 use super::shutdown::ShutdownOptions;
 use super::static_pods::ManifestUrlOptions;
+use super::worker::plan::RESTART_DELAY_MAX;
+use crate::stdx::encoding::duration;
 
 /// The default maximum number of pods on a node (as upstream).
 const DEFAULT_MAX_PODS: u16 = 110;
@@ -26,6 +30,10 @@ pub(crate) struct KubeletOptions {
     #[arg(long, value_name = "NUMBER", default_value_t = DEFAULT_MAX_PODS)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub max_pods: u16,
+    /// Longest delay before a crashed container restarts, from 1s to 5m
+    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    #[arg(value_parser = parse_restart_period)]
+    pub max_container_restart_period: Duration,
     /// Directory or file with static pod manifests [default: pod-manifests in the data directory]
     #[arg(long, value_name = "PATH")]
     pub pod_manifest_path: Option<PathBuf>,
@@ -65,6 +73,7 @@ impl Default for KubeletOptions {
         Self {
             external: ExternalAddresses::default(),
             max_pods: DEFAULT_MAX_PODS,
+            max_container_restart_period: RESTART_DELAY_MAX,
             pod_manifest_path: None,
             manifest_url: ManifestUrlOptions::default(),
             resolv_conf: None,
@@ -92,6 +101,54 @@ impl KubeletOptions {
         self.eviction.validate()?;
         self.shutdown.validate()
     }
+}
+
+/// Returns the fields of a KubeletConfiguration that no flag changes, with the values that a node always has.
+/// `--kubelet-config` accepts them, and `/configz` reports them.
+pub(crate) fn fixed_settings() -> Value {
+    json!({
+        "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true}},
+        "authorization": {"mode": "Webhook"},
+        "cgroupsPerQOS": true,
+        "configMapAndSecretChangeDetectionStrategy": "Watch",
+        "containerLogMaxFiles": 5,
+        "cpuCFSQuota": true,
+        "cpuCFSQuotaPeriod": "100ms",
+        "cpuManagerPolicy": "none",
+        "enableControllerAttachDetach": true,
+        "enableDebuggingHandlers": true,
+        "enableProfilingHandler": false,
+        "enableSystemLogHandler": true,
+        "enableSystemLogQuery": false,
+        "enforceNodeAllocatable": ["pods"],
+        "failCgroupV1": false,
+        "failSwapOn": false,
+        "healthzPort": 0,
+        "imagePullCredentialsVerificationPolicy": "NeverVerifyPreloadedImages",
+        "localStorageCapacityIsolation": true,
+        "memoryManagerPolicy": "None",
+        "mergeDefaultEvictionSettings": false,
+        "nodeLeaseDurationSeconds": 40,
+        "nodeStatusMaxImages": 50,
+        "nodeStatusReportFrequency": "5m0s",
+        "nodeStatusUpdateFrequency": "10s",
+        "protectKernelDefaults": false,
+        "readOnlyPort": 0,
+        "registerNode": true,
+        "rotateCertificates": true,
+        "runtimeRequestTimeout": "2m0s",
+        "seccompDefault": false,
+        "serializeImagePulls": false,
+        "topologyManagerPolicy": "none",
+    })
+}
+
+fn parse_restart_period(text: &str) -> Result<Duration, String> {
+    let period = duration::parse_flag(text)?;
+    if !(Duration::from_secs(1)..=RESTART_DELAY_MAX).contains(&period) {
+        return Err("use a duration from 1s to 5m".to_owned());
+    }
+    Ok(period)
 }
 
 /// Parses `--resolv-conf`, accepting the empty path, which clap's own parser refuses.
@@ -122,6 +179,8 @@ pub(super) mod tests {
     fn bad_values_are_refused_with_the_cause() {
         for (flags, cause) in [
             ("--max-pods 0", "0 is not in 1.."),
+            ("--max-container-restart-period 0", "from 1s to 5m"),
+            ("--max-container-restart-period 6m", "from 1s to 5m"),
             ("--node-external-ip a.test", "node-external-dns"),
             ("--node-external-ip 127.0.0.1", "other machines"),
             ("--node-external-dns 192.0.2.1", "node-external-ip"),

@@ -280,6 +280,11 @@ fn a_kubelet_configuration_sets_what_flags_and_keys_leave_open() {
 maxPods: 200
 failSwapOn: false
 syncFrequency: 0s
+serializeImagePulls: false
+nodeStatusReportFrequency: 5m
+authentication: {anonymous: {enabled: false}, webhook: {cacheTTL: 0s, enabled: true}, x509: {}}
+memorySwap: {}
+crashLoopBackOff: {maxContainerRestartPeriod: 30s}
 resolvConf: ''
 evictionHard: {memory.available: 1Gi, nodefs.available: 3%}
 systemReserved: {cpu: 1, memory: 1Gi}
@@ -290,6 +295,7 @@ shutdownGracePeriodByPodPriority:
     let key = kubelet_file_key(&dir, fields);
     let flags = [
         "--max-pods=200",
+        "--max-container-restart-period=30s",
         "--resolv-conf=",
         "--system-reserved=cpu=1,memory=1Gi",
         "--shutdown-grace-period-by-pod-priority=0=9s,5=3s",
@@ -315,6 +321,10 @@ fn a_kubelet_configuration_has_no_field_without_effect() {
         ("maxPod: 1", "did you mean maxPods?"),
         ("maxPods: many", "maxPods (max-pods)"),
         ("cpuManagerPolicy: static", "cpuManagerPolicy: not supported"),
+        ("seccompDefault: true", "it is always false"),
+        ("authentication: {anonymous: {enabled: true}}", "authentication: not supported"),
+        ("authentication: {webhook: {cacheTTL: 2m}}", "authentication: not supported"),
+        ("crashLoopBackOff: {maxPeriod: 1m}", "crashLoopBackOff"),
         ("---\nkind: Pod", "must hold one KubeletConfiguration"),
     ] {
         let error = refusal("server", &kubelet_file_key(&dir, fields));

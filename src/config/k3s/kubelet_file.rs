@@ -7,16 +7,19 @@ use crate::config::flags::{self, Flags};
 use crate::config::merge::Merged;
 use crate::object::Value;
 use crate::object::schema::decode;
+use crate::runtime::options::fixed_settings;
+use crate::stdx::encoding::duration;
 use crate::stdx::encoding::text::{self, closest_name};
 
 const FLAG: &str = "kubelet-config";
 const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 
 /// The fields, each with the flag that it sets.
-const FIELDS: [(&str, &str); 27] = [
+const FIELDS: [(&str, &str); 28] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls"),
     ("clusterDNS", "cluster-dns"),
     ("clusterDomain", "cluster-domain"),
+    ("crashLoopBackOff", "max-container-restart-period"),
     ("evictionHard", "eviction-hard"),
     ("evictionMaxPodGracePeriod", "eviction-max-pod-grace-period"),
     ("evictionMinimumReclaim", "eviction-minimum-reclaim"),
@@ -41,17 +44,6 @@ const FIELDS: [(&str, &str); 27] = [
     ("staticPodURL", "manifest-url"),
     ("systemReserved", "system-reserved"),
     ("volumePluginDir", "volume-plugin-dir"),
-];
-
-/// Fields with the value that clusterd always has.
-const SATISFIED: [(&str, &str); 7] = [
-    ("apiVersion", API_VERSION),
-    ("kind", "KubeletConfiguration"),
-    ("cpuManagerPolicy", "none"),
-    ("failSwapOn", "false"),
-    ("memoryManagerPolicy", "None"),
-    ("readOnlyPort", "0"),
-    ("topologyManagerPolicy", "none"),
 ];
 
 #[derive(Debug, thiserror::Error)]
@@ -79,8 +71,12 @@ pub(super) fn apply(flags: &Flags, merged: &mut Merged) {
         Err(error) => return merged.refuse(&entry(FLAG), error),
     };
 
+    let fixed = fixed_settings();
     for (field, value) in document.as_object().into_iter().flatten() {
-        if is_unset(field, value) || SATISFIED.contains(&(field.as_str(), &scalar(value))) {
+        if matches!(field.as_str(), "apiVersion" | "kind")
+            || is_unset(field, value)
+            || is_satisfied(value, &fixed[field])
+        {
             continue;
         }
 
@@ -91,6 +87,9 @@ pub(super) fn apply(flags: &Flags, merged: &mut Merged) {
                 merged.set(flag, flag_values(field, value), &entry, flags);
             }
             Some(_) => merged.refuse(&entry, "remove it: agents get it from the servers"),
+            None if !fixed[field].is_null() => {
+                merged.refuse(&entry, format!("not supported: it is always {}", fixed[field]));
+            }
             None => match closest_name(field, FIELDS.iter().map(|(known, _)| *known)) {
                 Some(name) => merged.refuse(&entry, format!("not supported: did you mean {name}?")),
                 None => merged.refuse(&entry, "not supported: remove it"),
@@ -118,7 +117,25 @@ fn read(path: &Path) -> Result<Value, FileError> {
 
 /// Generated files have `0s` for each duration that is not set. Only for a shutdown does it mean "off".
 fn is_unset(field: &str, value: &Value) -> bool {
-    value.is_null() || (value == "0s" && field != "shutdownGracePeriod")
+    match value {
+        // In these maps, an empty list and a grace period of `0s` have a meaning.
+        Value::Object(members) if !field.starts_with("eviction") => {
+            members.iter().all(|(name, member)| is_unset(name, member))
+        }
+        _ => value.is_null() || (value == "0s" && field != "shutdownGracePeriod"),
+    }
+}
+
+/// Returns whether a field asks only for what a node always does.
+fn is_satisfied(value: &Value, fixed: &Value) -> bool {
+    if let Some(members) = value.as_object().filter(|_| fixed.is_object()) {
+        let mut stated = members.iter().filter(|(name, member)| !is_unset(name, member));
+        return stated.all(|(name, member)| is_satisfied(member, &fixed[name]));
+    }
+
+    let period = value.as_str().and_then(duration::parse);
+    let is_same_period = period.is_some() && period == fixed.as_str().and_then(duration::parse);
+    !fixed.is_null() && (is_same_period || scalar(value) == scalar(fixed))
 }
 
 fn scalar(value: &Value) -> String {
@@ -132,6 +149,14 @@ fn scalar(value: &Value) -> String {
 fn flag_values(field: &str, value: &Value) -> Vec<String> {
     match value {
         Value::Array(items) => items.iter().map(|item| list_item(field, item)).collect(),
+        Value::Object(members) if field == "crashLoopBackOff" => {
+            // Any other member is passed on by name, so that the flag refuses it.
+            let flag_value = |(name, member): (&String, &Value)| match name.as_str() {
+                "maxContainerRestartPeriod" => scalar(member),
+                _ => name.clone(),
+            };
+            members.iter().map(flag_value).collect()
+        }
         Value::Object(pairs) => {
             let sign = if matches!(field, "evictionHard" | "evictionSoft") { '<' } else { '=' };
             let pairs: Vec<String> =

@@ -193,6 +193,15 @@ impl EvictionOptions {
         all
     }
 
+    /// Returns the hard thresholds as a KubeletConfiguration has them, by signal.
+    pub fn describe_hard_thresholds(&self) -> BTreeMap<&'static str, String> {
+        let described = self.eviction_hard.iter().map(|(signal, amount)| match amount {
+            Amount::Units(units) => (signal.name(), Quantity::from_bytes(*units).to_string()),
+            Amount::Percent(percent) => (signal.name(), format!("{percent}%")),
+        });
+        described.collect()
+    }
+
     /// Returns a signal's hard eviction threshold as an absolute amount, or 0 if it has none.
     pub fn hard_threshold(&self, signal: Signal, capacity: i64) -> i64 {
         self.eviction_hard.get(&signal).map_or(0, |amount| amount.resolve(capacity))

@@ -8,6 +8,7 @@
 //! trailing slash, whereas warp compares raw segments and accepts one. Logs, exec, attach and port-forward
 //! also need the original request for their upgrade, which `interfaces::service_routes` does not carry.
 
+mod configz;
 pub mod listener;
 pub mod logs;
 mod node_logs;
@@ -109,6 +110,9 @@ pub(super) async fn route(
         ["hookOutput", namespace, pod] => {
             let pod = find_pod(host, namespace, pod)?;
             Ok(text_response("text/plain", host.stats.hooks.reveal(&pod)))
+        }
+        ["configz"] => {
+            Ok(text_response("application/json", configz::describe(kubelet).to_string()))
         }
         ["pods"] => Ok(list_pods(host)),
         ["runningpods"] | ["runningpods", ""] => running_pods::list(kubelet).await,

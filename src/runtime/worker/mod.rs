@@ -519,7 +519,9 @@ impl Worker {
             }
             Step::Start { name, attempt, restarts } => {
                 tracing::debug!(container = name, attempt, "starting container");
-                if let Some(restarts) = restarts {
+                if let Some(mut restarts) = restarts {
+                    let delay_max = self.kubelet.options.max_container_restart_period;
+                    restarts.delay = restarts.delay.min(delay_max);
                     self.restarts.insert(name.clone(), restarts);
                 }
                 self.start_container(&name, attempt);
