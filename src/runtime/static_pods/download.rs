@@ -165,4 +165,10 @@ mod tests {
             assert!(error.contains(cause) && !error.contains("hidden"), "{error}");
         }
     }
+
+    #[test]
+    fn the_url_is_read_every_twenty_seconds_by_default() {
+        let options = crate::runtime::options::tests::parse_flags("").unwrap().manifest_url;
+        assert_eq!(options.interval(), Duration::from_secs(20));
+    }
 }

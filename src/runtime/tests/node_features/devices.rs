@@ -299,6 +299,22 @@ async fn the_pod_resources_api_tells_which_container_has_which_device() {
     host.tasks.shutdown().await;
 }
 
+#[tokio::test]
+async fn the_pod_resources_api_leaves_out_pods_that_have_ended() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    fixture.start_pod("web", |_| {}).await;
+    fixture.start_pod("job", |spec| spec["restartPolicy"] = json!("Never")).await;
+
+    fixture.engine.exit(&fixture.container_of("job").unwrap(), 0);
+    fixture.wait_for_pod("job", |pod| pod_phase(pod) == "Succeeded").await;
+    fixture.wait_until(|_| host.workers.active_pods().len() == 1).await;
+
+    let list: resources::PodList = call_pod_resources(&fixture, "List", &()).await.unwrap();
+    assert!(matches!(&list.pods[..], [only] if only.name == "web"));
+    host.tasks.shutdown().await;
+}
+
 fn cdi_access(name: &str) -> DeviceAccess {
     let cdi_devices = vec![CdiDevice { name: format!("{RESOURCE}={name}") }];
     DeviceAccess { cdi_devices, ..Default::default() }
