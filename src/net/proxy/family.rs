@@ -10,6 +10,7 @@ use super::localhost;
 use super::merged::{Delta, Table};
 use super::nftables::KernelTable;
 use super::planner::{self, Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
+use super::serving::ServingEndpoints;
 use super::unanswered::PendingRemovals;
 use crate::interfaces::node::IpPortMapping;
 use crate::net::DNS_SERVER_PORT;
@@ -42,6 +43,8 @@ pub(super) struct FamilyProxy {
     /// deleted yet.
     pending_conntrack: BTreeSet<Frontend>,
     pending_removals: PendingRemovals,
+    /// Empty in IPVS mode, in which a removed endpoint loses its UDP flows at once.
+    serving: ServingEndpoints,
     /// Whether nftables supports the `socket` expression. `None` until probed.
     socket_match_supported: Option<bool>,
 }
@@ -64,6 +67,7 @@ impl FamilyProxy {
             pending: Delta::new(),
             pending_conntrack: BTreeSet::new(),
             pending_removals: PendingRemovals::default(),
+            serving: ServingEndpoints::default(),
             socket_match_supported: None,
         }
     }
@@ -115,6 +119,9 @@ impl FamilyProxy {
             }
             None => Elements::new(),
         };
+        if self.ipvs.is_none() {
+            self.pending_conntrack.extend(self.serving.set(key, state, &wanted, family));
+        }
         self.table.set(key.clone(), wanted, &mut self.pending);
 
         // A resync finds its own changes. At startup, these would be a second copy of the table.
@@ -194,8 +201,10 @@ impl FamilyProxy {
             return Ok(());
         }
 
+        let local = local_addresses(family)?;
+        let is_served = self.serving.matcher();
         let flushed =
-            flows::flush(family, &self.pending_conntrack, &self.table, &local_addresses(family)?)?;
+            flows::flush(family, &self.pending_conntrack, &self.table, &local, &is_served)?;
         if flushed > 0 {
             tracing::debug!(flushed, "deleted stale UDP conntrack entries");
         }

@@ -84,16 +84,18 @@ pub(super) fn is_stale(
     !has_endpoint(0) && !has_endpoint(LOCAL_SLOTS)
 }
 
-/// Scans the conntrack table and deletes stale entries. Returns how many were deleted.
+/// Scans the conntrack table and deletes the stale entries that are not spared. Returns how many were deleted.
 pub(crate) fn flush(
     family: Family,
     frontends: &BTreeSet<Frontend>,
     table: &Table,
     local: &BTreeSet<IpAddr>,
+    is_spared: &dyn Fn(&Flow) -> bool,
 ) -> Result<usize> {
     delete_matching(family, |original, reply| {
-        flow_of(original, reply, Protocol::Udp)
-            .is_some_and(|flow| is_stale(&flow, Protocol::Udp, frontends, table, local))
+        flow_of(original, reply, Protocol::Udp).is_some_and(|flow| {
+            is_stale(&flow, Protocol::Udp, frontends, table, local) && !is_spared(&flow)
+        })
     })
 }
 

@@ -37,7 +37,7 @@ pub use crate::net::config::ClusterCidrs;
 pub use crate::net::conntrack::SERVICE_MARK;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
-const LAYOUT_VERSION: u32 = 5;
+const LAYOUT_VERSION: u32 = 6;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
@@ -220,6 +220,7 @@ pub(super) fn replace_table(transaction: &mut Transaction, layout: &Layout) {
     add_masquerade_chain(transaction, layout);
     add_prerouting_guard(transaction, layout);
     add_filter_chains(transaction, layout);
+    add_invalid_packet_rule(transaction, layout);
 
     if let Some(placeholder) = layout.ipvs_placeholder {
         ipvs::rules::add_chains(transaction, layout, placeholder);
@@ -475,10 +476,32 @@ fn add_filter_chains(transaction: &mut Transaction, layout: &Layout) {
     if layout.ipvs_placeholder.is_some() {
         ipvs::rules::add_accept_rule(transaction, "guard-input");
     }
+    // Only new connections are refused. One of the host's own may have got the port as its source port.
     transaction.add_rule("guard-input", |rule| {
-        match_node_address(rule, layout);
+        match_node_address(rule.is_new_connection(), layout);
         key.load_port(rule);
         rule.member("refused-nodeports", key.protocol).reject();
+    });
+    // An external IP or a load balancer's IP may be an address of this host.
+    transaction.add_rule("guard-input", |rule| {
+        key.load_frontend(rule.is_new_connection());
+        rule.member("refused", key.address).reject();
+    });
+}
+
+/// Drops the TCP segments of pods that conntrack finds invalid, such as one far outside the window.
+///
+/// Such a segment would be forwarded without NAT. A Service's client would answer it with a reset that ends
+/// the real connection, and one for the internet would leave the host with the pod's address.
+fn add_invalid_packet_rule(transaction: &mut Transaction, layout: &Layout) {
+    // With these, conntrack may see only one direction of a healthy connection.
+    if layout.has_cni || layout.has_other_proxy || layout.ipvs_placeholder.is_some() {
+        return;
+    }
+
+    transaction.add_rule("guard-forward", |rule| {
+        rule.is_invalid().has_protocol(libc::IPPROTO_TCP as u8).source_address(register(0));
+        rule.in_cidr(register(0), layout.cluster, true).verdict(Verdict::Drop);
     });
 }
 

@@ -3,7 +3,8 @@
 //!
 //! `family` runs these steps for each of the cluster's IP families: `planner` computes the elements of one
 //! Service, `merged` merges them, `nftables` applies diffs, and `flows` and `unanswered` delete stale
-//! conntrack entries. In IPVS mode, `ipvs` moves the endpoints from the merged elements to IPVS.
+//! conntrack entries, except those that `serving` spares. In IPVS mode, `ipvs` moves the endpoints from the
+//! merged elements to IPVS.
 //!
 //! `layout` defines the static rules, `affinity` adds session affinity, and `health` serves load balancer
 //! health checks.
@@ -22,6 +23,7 @@ pub(crate) mod metrics;
 mod nftables;
 pub(crate) mod planner;
 mod registers;
+mod serving;
 pub(crate) mod status;
 mod topology;
 mod unanswered;

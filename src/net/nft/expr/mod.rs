@@ -197,13 +197,8 @@ impl<'a> Expr<'a> {
 
     /// Matches packets of a connection that has seen a reply, and ICMP errors about a connection.
     pub(crate) fn is_established_or_related(&mut self) -> &mut Self {
-        const STATE: u32 = 0;
         const ESTABLISHED_OR_RELATED: u32 = 0b110;
-        self.push_expression("ct", |data| {
-            data.be32(2, STATE).be32(1, 1);
-        })
-        .mask(1, &ESTABLISHED_OR_RELATED.to_ne_bytes())
-        .compare(1, 1, &[0; 4])
+        self.has_connection_state(ESTABLISHED_OR_RELATED)
     }
 
     /// Matches if the route to the source does not use the input interface (`fib saddr . iif oif missing`).

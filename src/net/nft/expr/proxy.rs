@@ -21,6 +21,25 @@ impl Expr<'_> {
         self.compare(1, if set { NOT_EQUAL } else { EQUAL }, &[0; 4])
     }
 
+    /// Matches packets of a connection that has not seen a reply yet.
+    pub(crate) fn is_new_connection(&mut self) -> &mut Self {
+        const NEW: u32 = 1 << 3;
+        self.has_connection_state(NEW)
+    }
+
+    /// Matches packets that conntrack assigns to no connection, and that therefore bypass NAT.
+    pub(crate) fn is_invalid(&mut self) -> &mut Self {
+        const INVALID: u32 = 1;
+        self.has_connection_state(INVALID)
+    }
+
+    /// Matches if the packet's conntrack state is one of these bits.
+    pub(super) fn has_connection_state(&mut self, states: u32) -> &mut Self {
+        const STATE: u32 = 0;
+        self.load_connection_property(STATE).mask(1, &states.to_ne_bytes());
+        self.compare(1, NOT_EQUAL, &[0; 4])
+    }
+
     /// Matches packets from the side that opened the connection.
     pub(crate) fn is_original_direction(&mut self) -> &mut Self {
         const DIRECTION: u32 = 1;

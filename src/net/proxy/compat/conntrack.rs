@@ -49,7 +49,7 @@ pub fn flush(
     let frontends = frontends.iter().copied().map(Frontend::widen).collect();
     let local = local.iter().copied().map(IpAddr::V4).collect();
 
-    flows::flush(Family::V4, &frontends, &table.merged, &local)
+    flows::flush(Family::V4, &frontends, &table.merged, &local, &|_| false)
 }
 
 // Former names, kept for compatibility.

@@ -1,6 +1,6 @@
 //! Selects the endpoints of a Service port by readiness, topology hints and traffic policy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
@@ -10,7 +10,7 @@ use super::{
     FrontendEndpoints, NodeInfo, Protocol, ServiceState, is_external_traffic_local, parse_address,
 };
 use crate::net::proxy::topology::{Hints, Preference};
-use crate::stdx::net::ip::HasFamily;
+use crate::stdx::net::ip::{Family, HasFamily};
 
 /// The endpoints of one Service port, sorted.
 #[derive(Debug, Default)]
@@ -80,6 +80,17 @@ fn find_candidates(
     }
 
     found
+}
+
+/// Returns the endpoints of a Service port that are ready, or terminating and still serving, wherever they are.
+pub(crate) fn serving_endpoints(
+    state: &ServiceState,
+    port: &ServicePort,
+    protocol: Protocol,
+    family: Family,
+) -> BTreeSet<SocketAddr> {
+    let any_node = NodeInfo { name: String::new(), dns: family.unspecified() };
+    find_candidates(state, port, protocol, &any_node, None).into_keys().collect()
 }
 
 /// Returns the port on which a slice's endpoints serve a Service port.

@@ -7,6 +7,7 @@
 mod backends;
 mod keys;
 
+pub(crate) use backends::serving_endpoints;
 pub(crate) use keys::{
     dispatch_key, endpoint_bytes, frontend_key, frontend_key_bytes, frontend_of,
 };
@@ -435,7 +436,9 @@ pub(super) fn health_check(
     family: Family,
 ) -> Option<(u16, usize)> {
     let spec = state.service.spec.as_ref()?;
-    let applies = spec.type_.as_deref() == Some("LoadBalancer") && is_external_traffic_local(spec);
+    let applies = spec.type_.as_deref() == Some("LoadBalancer")
+        && is_external_traffic_local(spec)
+        && state.service.label(OTHER_PROXY_LABEL).is_none();
     let port = spec.health_check_node_port.filter(|_| applies)?;
 
     let endpoints = state.proxied_slices(family).flat_map(|slice| slice.endpoints.iter().flatten());

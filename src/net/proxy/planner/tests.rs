@@ -365,3 +365,16 @@ fn a_host_ip_limits_a_host_port_to_its_family() {
     assert_eq!(ipv4, ["0.0.0.0:1 node-1", "0.0.0.0:2 node-1"]);
     assert_eq!(ipv6, ["[fd00:7::1]:4 pick-1", "[::]:1 node-1", "[::]:3 node-1"]);
 }
+
+#[test]
+fn the_health_check_port_of_a_foreign_service_is_left_to_its_proxy() {
+    let spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local",
+        "healthCheckNodePort": 31000});
+    let service = test_service(service_spec_with_overrides(spec));
+    let mut state = ServiceState { service, slices: Vec::new() };
+    assert_eq!(health_check(&state, "here", Family::V4), Some((31000, 0)));
+
+    Arc::make_mut(&mut state.service).metadata.labels =
+        Some([(OTHER_PROXY_LABEL.to_owned(), "other".to_owned())].into());
+    assert_eq!(health_check(&state, "here", Family::V4), None);
+}
