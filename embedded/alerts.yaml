@@ -230,6 +230,17 @@ groups:
     annotations:
       summary: A node is running out of memory.
       description: Node {{ $labels.node }} uses {{ $value | humanizePercentage }} of its memory.
+  # It does not wait, because a host whose table is full cannot open the connection that delivers the alert.
+  - alert: NodeHighNumberConntrackEntriesUsed
+    expr: >-
+      max by (node) (node_nf_conntrack_entries{namespace=""} / (node_nf_conntrack_entries_limit{namespace=""} > 0)) > 0.75
+    keep_firing_for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A host's connection tracking table is nearly full.
+      description: >-
+        Node {{ $labels.node }} uses {{ $value | humanizePercentage }} of the table, and drops new connections once it is full.
+        Raise conntrack-min on that host, and run: sudo clusterd reload
   - alert: KubeAPIErrorsHigh
     expr: >-
       sum by (node) (rate(apiserver_request_total{namespace="", code=~"5.."}[5m]))

@@ -16,6 +16,7 @@ pub(crate) const NODE_SERVICE: &str = "risks";
 pub(crate) enum Risk {
     VolumePoolNotMounted,
     DiskFilling,
+    ConntrackTableFilling,
     SnapshotFailing,
     VolumeBackupFailing,
     StandbyFailing,

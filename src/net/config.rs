@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
+use super::options::{CniOptions, ConntrackOptions, IpvsScheduler, PodNetworkBackend};
 use crate::client::SharedClient;
 use crate::stdx::net::cidr::Cidr;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
@@ -38,6 +38,7 @@ pub(crate) struct NetworkConfig {
     pub(crate) cni: CniOptions,
     /// The directory for the records of CNI attachments, such as `DATA/cni`.
     pub(crate) cni_directory: PathBuf,
+    pub(crate) conntrack: ConntrackOptions,
     /// False if another program implements Services.
     pub(crate) has_proxy: bool,
     /// False if the DNS address is the address of an ordinary Service.

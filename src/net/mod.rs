@@ -8,6 +8,7 @@
 //! | `policy` | NetworkPolicies of this node's pods; `controllers::network_policy` resolves their peers |
 //! | `floating` | the election of floating addresses |
 //! | `upkeep`, `fitness`, `firewall` | repairs of the host, probes, and the reading of others' rules |
+//! | `conntrack_table` | the size and the timeouts of the kernel's connection tracking table |
 //! | `rehearsal` | the confinement of a rehearsed restore |
 //! | [`nft`], [`netlink`], `conntrack` | the kernel's protocols |
 //! | [`options`], `compat` | flags; released items and former names |
@@ -65,6 +66,7 @@ pub(crate) mod cni;
 mod compat;
 mod config;
 mod conntrack;
+pub(crate) mod conntrack_table;
 pub mod dns;
 mod external_address;
 pub(crate) mod firewall;
@@ -155,6 +157,7 @@ impl Network {
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
         let repairs = Repairs::start(&config, tasks, clock.clone());
+        conntrack_table::start(config.conntrack, repairs.clone(), tasks);
         fitness::start(&config, &pods, repairs.clone(), subnet_tx.subscribe(), informers, tasks);
         rehearsal::start(&config, informers, tasks).await?;
 

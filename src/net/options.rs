@@ -20,6 +20,33 @@ pub(crate) struct NetworkOptions {
     pub(crate) floating_address_hook: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) cni: CniOptions,
+    #[command(flatten)]
+    pub(crate) conntrack: ConntrackOptions,
+}
+
+/// Protects against a mistyped size, whose hash table the kernel would allocate at once.
+const CONNTRACK_ENTRIES_MAX: i64 = 1 << 26;
+
+/// The flags of the kernel's connection tracking table, under kube-proxy's names.
+#[derive(Args, Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct ConntrackOptions {
+    /// Raise the host's limit of tracked connections to this number for each CPU core. 0 leaves the
+    /// limit alone [default: 32768]
+    #[arg(long, value_name = "NUMBER")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=CONNTRACK_ENTRIES_MAX))]
+    pub(crate) conntrack_max_per_core: Option<u32>,
+    /// Raise the host's limit of tracked connections to at least this number [default: 131072]
+    #[arg(long, value_name = "NUMBER")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=CONNTRACK_ENTRIES_MAX))]
+    pub(crate) conntrack_min: Option<u32>,
+    /// Time for which the host tracks an idle TCP connection. 0 leaves it alone [default: 24h, unless
+    /// the host has its own value]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
+    pub(crate) conntrack_tcp_timeout_established: Option<Duration>,
+    /// Time for which the host tracks an idle, half-closed TCP connection. 0 leaves it alone [default:
+    /// 1h, unless the host has its own value]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
+    pub(crate) conntrack_tcp_timeout_close_wait: Option<Duration>,
 }
 
 fn parse_program(text: &str) -> Result<PathBuf, &'static str> {

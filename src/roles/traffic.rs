@@ -11,7 +11,7 @@ use crate::cluster_settings::ClusterSettings;
 use crate::config::{ServerOptions, disable};
 use crate::ingress::options::IngressOptions;
 use crate::net::floating::{Candidate, Hook};
-use crate::net::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
+use crate::net::options::{CniOptions, ConntrackOptions, IpvsScheduler, PodNetworkBackend};
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::DualStack;
@@ -36,6 +36,7 @@ pub(super) struct TrafficOptions {
     /// The scheduler, if the Service proxy uses IPVS.
     pub ipvs: Option<IpvsScheduler>,
     pub cni: CniOptions,
+    pub conntrack: ConntrackOptions,
     pub floating_hook: Option<PathBuf>,
     /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
@@ -68,6 +69,7 @@ impl TrafficOptions {
             resolv_conf: options.kubelet.resolv_conf.clone(),
             ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
             cni: options.network.cni.clone(),
+            conntrack: options.network.conntrack,
             floating_hook: options.network.floating_address_hook.clone(),
             disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
             ingress: options.ingress.clone(),
@@ -162,6 +164,7 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         pod_network: cluster.pod_network,
         cni: options.cni.clone(),
         cni_directory: options.data_dir.join(net::cni::DIRECTORY),
+        conntrack: options.conntrack,
         has_proxy: cluster.has_proxy,
         has_dns: cluster.has_dns,
         is_rehearsal: cluster.is_rehearsal,

@@ -1,5 +1,6 @@
 //! `clusterd check`: verifies the host's prerequisites and lists what clusterd has created on it.
 
+mod conntrack;
 mod docker;
 mod kernel;
 mod report;
@@ -25,6 +26,7 @@ use crate::net::options::PodNetworkBackend;
 use crate::net::{self, firewall};
 use crate::process::exit_code::EXIT_FAILURE;
 use crate::stdx::net::sockets;
+use crate::stdx::os::sysctl::Sysctls;
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
@@ -148,6 +150,7 @@ async fn check_node(options: &HostOptions, is_running: bool) -> Vec<CheckResult>
     for family in options.cluster_cidr.families().iter() {
         results.push(requirement("forwarding", kernel.check_forwarding(family, is_running)));
     }
+    results.extend(conntrack::check(Sysctls::of_host(), options.network.conntrack));
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
     results.extend(check_kernel_modules(options));
     results.extend(options.ipvs_scheduler().map(|it| requirement("IPVS", check_ipvs(it))));

@@ -9,9 +9,12 @@ use rustix::process::{Resource, getrlimit};
 
 use super::kernel::Kernel;
 use super::report::{CheckResult, recommendation};
-use super::{check_default_route, check_firewall, check_open_files, check_options, docker};
+use super::{
+    check_default_route, check_firewall, check_open_files, check_options, conntrack, docker,
+};
 use crate::commands::configuration::RoleOptions;
 use crate::model::risk::{Observation, Risk};
+use crate::stdx::os::sysctl::Sysctls;
 
 pub(crate) async fn examine_docker(role: &RoleOptions) -> Vec<Observation> {
     let host = match role {
@@ -27,6 +30,7 @@ pub(crate) fn examine_kernel(role: &RoleOptions) -> anyhow::Result<Vec<Observati
     let options = check_options(role)?;
     let open_files = check_open_files(getrlimit(Resource::Nofile).maximum);
     let mut results = vec![recommendation("open files", open_files)];
+    results.extend(conntrack::check(Sysctls::of_host(), options.host.network.conntrack));
 
     if !options.disable_agent {
         let kernel = Kernel { root: Path::new("/") };
@@ -45,6 +49,7 @@ fn observations(results: &[CheckResult]) -> Vec<Observation> {
         let risk = match result.what {
             docker::RESTARTS => Risk::NoLiveRestore,
             docker::IMAGE_DISK => Risk::DiskFilling,
+            conntrack::TABLE => Risk::ConntrackTableFilling,
             _ => Risk::HostCheckWarns,
         };
         Some(risk.seen(format!("{}: {}", result.what, result.problem()?)))

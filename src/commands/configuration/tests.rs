@@ -199,6 +199,10 @@ fn network_settings_are_read_from_flags_and_k3s_keys() {
     let flags = server_flags("kube-proxy-arg: [proxy-mode=ipvs, ipvs-scheduler=lc]", &[]);
     let scheduler = flags.proxy_mode.ipvs_scheduler(&flags.network);
     assert_eq!(scheduler, Some(crate::net::options::IpvsScheduler::Lc));
+    let file = "kube-proxy-arg: [conntrack-max-per-core=0, conntrack-tcp-timeout-established=0s]";
+    let conntrack = server_flags(file, &[]).network.conntrack;
+    assert_eq!(conntrack.conntrack_max_per_core, Some(0));
+    assert_eq!(conntrack.conntrack_tcp_timeout_established, Some(std::time::Duration::ZERO));
     let flags = server_flags("disable: [servicelb]\ndisable-network-policy: true", &[]);
     let disabled = format!("{:?}", flags.disable);
     assert!(disabled.contains("servicelb") && disabled.contains("network-policy"), "{disabled}");

@@ -56,7 +56,14 @@ const TRANSLATED: [&str; 12] = [
 ];
 
 /// Upstream flags in `kube-proxy-arg` that clusterd has under the same name.
-const PROXY_ARGUMENTS: [&str; 2] = ["proxy-mode", "ipvs-scheduler"];
+const PROXY_ARGUMENTS: [&str; 6] = [
+    "proxy-mode",
+    "ipvs-scheduler",
+    "conntrack-max-per-core",
+    "conntrack-min",
+    "conntrack-tcp-timeout-established",
+    "conntrack-tcp-timeout-close-wait",
+];
 
 /// Upstream kubelet flags in `kubelet-arg` that map to clusterd's own server or agent flags.
 const KUBELET_ARGUMENTS: [(&str, &str); 10] = [
@@ -283,7 +290,7 @@ fn translate_proxy_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merge
         } else if let Some(advice) = advice::for_argument(name) {
             merged.refuse(entry, format!("{name} is not supported: {advice}"));
         } else {
-            let known = PROXY_ARGUMENTS.join(" and ");
+            let known = PROXY_ARGUMENTS.join(", ");
             merged.refuse(entry, format!("{name} is not supported: only {known} are"));
         }
     }

@@ -29,6 +29,15 @@ pub(super) const ALL: &[Wording] = &[
         command: "sudo docker system df",
     },
     Wording {
+        risk: Risk::ConntrackTableFilling,
+        summary: "The connection table is nearly full",
+        advice: "A host drops new connections while its connection tracking table is full. The \
+                 next command doubles the limit on that host until a reboot. To keep the new \
+                 limit, set conntrack-min to it.",
+        command: "sudo sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(cat \
+                  /proc/sys/net/netfilter/nf_conntrack_max)))",
+    },
+    Wording {
         risk: Risk::SnapshotFailing,
         summary: "Snapshots fail or are outdated",
         advice: "Check snapshot-dir and snapshot-schedule. A failed snapshot is retried by \

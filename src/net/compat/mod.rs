@@ -131,6 +131,7 @@ impl Config {
             node_ips: None,
             cni: CniOptions::default(),
             cni_directory: self.directory.join(super::cni::DIRECTORY),
+            conntrack: super::options::ConntrackOptions::default(),
             has_proxy: true,
             has_dns: true,
             directory: self.directory,

@@ -7,9 +7,11 @@ use rand::seq::SliceRandom as _;
 
 use crate::model::fitness::Fault;
 use crate::net::config::NetworkConfig;
+use crate::net::conntrack_table::Usage;
 use crate::net::firewall::{self, Requirements};
 use crate::net::podnet::attached::AttachedPods;
 use crate::net::podnet::hairpin::Hairpin;
+use crate::stdx::os::sysctl::Sysctls;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 const PODS_MAX: usize = 4;
@@ -25,6 +27,8 @@ pub(super) struct ForwardingCheck {
     /// the rules are known to block pods.
     counts_losses: bool,
     losses: u32,
+    /// Whether the connection tracking table was full at one of these losses.
+    was_table_full: bool,
     rounds_until_search: u32,
 }
 
@@ -44,6 +48,7 @@ impl ForwardingCheck {
 
         let is_lost = self.counts_losses && working.is_none() && !unused.is_empty();
         self.losses = if is_lost { self.losses.saturating_add(1) } else { 0 };
+        self.was_table_full = is_lost && (self.was_table_full || is_table_full().await);
         self.rounds_until_search = match working.is_some() || is_lost {
             true => 0,
             false => self.rounds_until_search.saturating_sub(1),
@@ -72,11 +77,26 @@ impl ForwardingCheck {
     }
 
     pub(super) fn fault(&self) -> Option<Fault> {
+        if self.losses < LOSSES_FOR_FAULT {
+            return None;
+        }
+
+        if self.was_table_full {
+            let message = "this host drops new connections, because its connection tracking table \
+                           is full: raise the sysctl net.netfilter.nf_conntrack_max on it";
+            return Some(Fault { reason: "ConntrackTableFull", message: message.to_owned() });
+        }
+
         let message = "this host does not forward the packets of its pods: run `clusterd check` \
                        on it to find the firewall rule that drops them";
-        let fault = || Fault { reason: "PacketsNotForwarded", message: message.to_owned() };
-        (self.losses >= LOSSES_FOR_FAULT).then(fault)
+        Some(Fault { reason: "PacketsNotForwarded", message: message.to_owned() })
     }
+}
+
+async fn is_table_full() -> bool {
+    // `clusterd check` reports a table that cannot be read.
+    let usage = spawn_blocking(|| Usage::read(Sysctls::of_host())).await;
+    matches!(usage, Ok(Ok(Some(usage))) if usage.is_full())
 }
 
 async fn firewall_blocks_pods(config: &NetworkConfig) -> bool {

@@ -135,6 +135,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
         resolv_conf: options.kubelet.resolv_conf.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
         cni: options.network.cni.clone(),
+        conntrack: options.network.conntrack,
         floating_hook: options.network.floating_address_hook.clone(),
         disable_network_policy: false,
         ingress: options.ingress.clone(),

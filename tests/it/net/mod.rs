@@ -13,6 +13,7 @@ pub mod lan;
 pub mod namespace;
 pub mod podnet;
 pub mod proxy;
+mod proxy_defaults;
 pub mod proxy_ipv6;
 mod repairs;
 mod router_advertisements;

@@ -45,3 +45,15 @@ async fn restarts_raise_no_alert_and_mute_none() {
     let failing = r#"clusterd_background_job_failing{node="a", name="image-gc"} 1x16 stale _ 1 1"#;
     assert!(firing_minutes(&[failing]).await.ends_with(&[17, 18, 19, 20]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_conntrack_alert_ends_when_the_table_empties() {
+    let series = [
+        r#"node_nf_conntrack_entries{node="a"} 10x4 900x4 10x10"#,
+        r#"node_nf_conntrack_entries_limit{node="a"} 1000x20"#,
+    ];
+
+    let minutes = firing_minutes(&series).await;
+    assert!(minutes.contains(&6) && minutes.contains(&9), "{minutes:?}");
+    assert!(minutes.iter().all(|minute| (5..=12).contains(minute)), "{minutes:?}");
+}

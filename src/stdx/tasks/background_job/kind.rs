@@ -26,6 +26,7 @@ impl JobKind {
     pub(crate) const KEY_ROTATION: Self = Self::new("key-rotation", "KeyRotationFailed");
     pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
     pub(crate) const MANIFEST_URL: Self = Self::new("manifest-url", "ManifestDownloadFailed");
+    pub(crate) const CONNTRACK: Self = Self::new("conntrack", "ConntrackSettingFailed");
     pub(crate) const HOST_NETWORK: Self = Self::new("host-network", "HostNetworkRepairFailed");
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
