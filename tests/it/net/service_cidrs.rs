@@ -98,3 +98,25 @@ fn a_deleted_range_stays_while_a_service_uses_it() {
     });
     assert_eq!(master.json("get service b")["spec"]["clusterIP"], "10.45.0.5");
 }
+
+#[test]
+fn only_the_subresource_writes_the_status_of_a_range() {
+    let Some(lan) = masters::Lan::start(1) else { return };
+    let master = &lan.masters[0];
+    let condition = json!({"type": "Forged", "status": "True", "reason": "Test", "message": "",
+        "lastTransitionTime": "2030-01-01T00:00:00Z"});
+    let mut range = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
+        "metadata": {"name": "added"}, "spec": {"cidrs": ["10.44.0.0/24"]},
+        "status": {"conditions": [condition]}});
+
+    for (step, verb) in [("first", "create"), ("second", "apply --server-side")] {
+        range["metadata"]["labels"] = json!({step: "done"});
+        let path = master.path("range.json");
+        std::fs::write(&path, range.to_string()).unwrap();
+        master.must(&format!("ctl {verb} -f {}", path.display()));
+
+        let stored = master.json("get servicecidr added");
+        assert_eq!(stored["metadata"]["labels"][step], "done");
+        assert!(!stored.to_string().contains("Forged"), "{stored}");
+    }
+}

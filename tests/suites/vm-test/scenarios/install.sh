@@ -22,6 +22,7 @@ scenario() {
   eventually "the service restarts after SIGKILL" ctl get --raw /readyz
   expect "pods keep running" "$(running_containers)" "$containers"
   expect "the limit of open files" "$(awk '/open files/ { print ($4 >= 524288) }' "/proc/$(service_pid)/limits")" 1
+  expect "the OOM score" "$(cat "/proc/$(service_pid)/oom_score_adj")" -999
   expect "the service shares the host's mounts" "$(readlink "/proc/$(service_pid)/ns/mnt")" "$(readlink /proc/1/ns/mnt)"
   expect "systemd has no complaint" "$(systemd-analyze verify --man=no clusterd.service 2>&1 | grep clusterd)" ''
 

@@ -27,6 +27,7 @@ scenario() {
   sample_answers
   pod_reaches_sample_by_name
   expect "the host reaches the API" "$(curl -sSk --max-time 20 https://10.43.0.1/readyz)" ok
+  expect "the sysctls of IPVS" "$(cat /proc/sys/net/ipv4/vs/{conntrack,expire_nodest_conn,expire_quiescent_template})" $'1\n1\n1'
   expect "pods keep running" "$(running_containers)" "$containers"
   expect_open_network
   clusterd check | tee check.out
