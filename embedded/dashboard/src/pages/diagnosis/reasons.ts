@@ -214,6 +214,7 @@ const REASONS: Titles = {
   VolumeReleased: "存储卷仍属于已删除的声明",
 
   // Risks
+  ConntrackTableFilling: "连接跟踪表即将占满",
   CronJobsInUtc: "定时任务按 UTC 运行",
   DiskFilling: "磁盘即将写满",
   HostCertificateExpiring: "证书续期失败",
