@@ -370,3 +370,17 @@ fn what_keeps_pods_from_nodes_is_stated() {
     let needs = placement::volume(&all, &all.all(Kind::POD)[0], &entry);
     assert_eq!(needs.unwrap(), "Volume disk of claim data needs a node with zone Exists.");
 }
+
+#[test]
+fn a_cron_job_whose_schedule_cannot_be_used_misses_its_runs() {
+    let cron_job = object("CronJob", "backup", json!({}));
+
+    for reason in ["InvalidSchedule", "UnparseableSchedule", "UnknownTimeZone"] {
+        let fields = json!({"reason": reason, "message": "no run", "lastTimestamp": ago(10),
+            "involvedObject": {"uid": "backup"}});
+        let inventory = inventory(&[cron_job.clone(), object("Event", "event", fields)]);
+
+        let remark = workloads::remark(&inventory, &inventory.all(Kind::CRON_JOB)[0]);
+        assert_eq!(remark.unwrap().reason, "ScheduleMissed", "{reason}");
+    }
+}

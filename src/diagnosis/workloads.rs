@@ -406,11 +406,11 @@ fn missed_runs(inventory: &Inventory, cron_job: &Item) -> Option<Finding> {
     }
 
     let event = inventory.warnings(cron_job).into_iter().find(|event| {
-        matches!(event.text("/reason"), "MissSchedule" | "InvalidSchedule")
-            && last_seen(event) > last_run
+        let reasons = ["MissSchedule", "InvalidSchedule", "UnparseableSchedule", "UnknownTimeZone"];
+        reasons.contains(&event.text("/reason")) && last_seen(event) > last_run
     })?;
     let finding = Finding::degraded("ScheduleMissed", "A scheduled run has not started.")
         .evidence(event.text("/message"))
-        .advice("Check the schedule and startingDeadlineSeconds.");
+        .advice("Check the schedule, its timeZone and startingDeadlineSeconds.");
     Some(finding)
 }
