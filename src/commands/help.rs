@@ -106,7 +106,7 @@ const SUBJECTS: &[Subject] = &[
     },
     Subject {
         heading: "Resources and eviction",
-        prefixes: "max-pods pod-max- system-reserved kube-reserved eviction-",
+        prefixes: "max-pods max-container- pod-max- system-reserved kube-reserved eviction-",
     },
     Subject { heading: "Static pods", prefixes: "pod-manifest- manifest-url http-check-" },
     Subject { heading: "Scheduling and autoscaling", prefixes: "scheduler- horizontal-" },

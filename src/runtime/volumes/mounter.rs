@@ -180,7 +180,7 @@ impl Mounter {
             disruption_reason: None,
             grace_seconds: None,
         };
-        // The first poll makes the request. Waiting would never end, because the teardown waits for this task.
+        // The first poll makes the request. The teardown waits for this task, so waiting would deadlock.
         self.kubelet.workers.terminate_pod(self.model.pod.uid(), termination).now_or_never();
     }
 

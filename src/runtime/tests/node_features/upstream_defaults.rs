@@ -11,7 +11,9 @@ impl Fixture {
     }
 
     fn spec_of(&self, name: &str) -> ContainerSpec {
-        self.engine.containers()[&self.container_of(name).unwrap()].0.clone()
+        let id = self.container_of(name).unwrap();
+        let mut all = self.engine.containers().into_values();
+        all.find(|(_, container)| container.id == id).unwrap().0
     }
 }
 
