@@ -16,12 +16,11 @@ use crate::api::objects::SharedObjects;
 use crate::client::User;
 use crate::object::device_quota::GROUP;
 use crate::object::status::{FieldError, Result, Status};
+use crate::object::well_known::user_extra;
 use crate::object::{Value, meta};
 
 /// "true" on a namespace whose claims may use devices that are allocated to others.
 const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
-/// The node of the pod that a service account token is bound to.
-const NODE_NAME_EXTRA: &str = "authentication.kubernetes.io/node-name";
 
 pub(super) struct DeviceClaimAccess {
     pub(super) objects: SharedObjects,
@@ -56,7 +55,9 @@ fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
 
 /// Whether the user is a pod on the one node that an allocation is for.
 fn runs_on_allocated_node(user: &User, allocation: &Value) -> bool {
-    let Some([node]) = user.extra.get(NODE_NAME_EXTRA).map(Vec::as_slice) else { return false };
+    let Some([node]) = user.extra.get(user_extra::NODE_NAME).map(Vec::as_slice) else {
+        return false;
+    };
     let by_name = json!({"key": "metadata.name", "operator": "In", "values": [node]});
 
     user.name.starts_with("system:serviceaccount:")

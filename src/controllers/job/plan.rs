@@ -28,7 +28,8 @@ pub struct Plan {
     /// Pods to delete.
     pub delete: Vec<Arc<CachedPod>>,
     /// Whether the Job keeps running. The pods in `delete` then lose their tracking finalizer first, so
-    /// that they do not count as failed. Otherwise they are deleted after the status has recorded the outcome.
+    /// that they do not count as failed. Otherwise they are deleted after the status has recorded the
+    /// outcome.
     pub uncounted_delete: bool,
     /// Pods to create.
     pub create: Vec<Pod>,

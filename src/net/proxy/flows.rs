@@ -84,7 +84,8 @@ pub(super) fn is_stale(
     !has_endpoint(0) && !has_endpoint(LOCAL_SLOTS)
 }
 
-/// Scans the conntrack table and deletes the stale entries that are not spared. Returns how many were deleted.
+/// Scans the conntrack table and deletes the stale entries that are not spared. Returns how many were
+/// deleted.
 pub(crate) fn flush(
     family: Family,
     frontends: &BTreeSet<Frontend>,

@@ -137,7 +137,8 @@ impl Schema {
     }
 
     /// Removes undeclared fields and returns their paths. Also removes nulls that are not allowed, and
-    /// turns whole floats into integers. The root's `apiVersion`, `kind` and `metadata` are left to the caller.
+    /// turns whole floats into integers. The root's `apiVersion`, `kind` and `metadata` are left to the
+    /// caller.
     pub(crate) fn prune(&self, object: &mut Value) -> Vec<String> {
         numbers::canonicalize(object);
 

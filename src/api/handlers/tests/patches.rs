@@ -1,4 +1,5 @@
-//! Tests of mistaken patches, of edited `managedFields`, of generated names, and of objects near the size limit.
+//! Tests of mistaken patches, of edited `managedFields`, of generated names, and of objects near the size
+//! limit.
 
 use super::server::{APPLY, JSON, JSON_PATCH, MERGE, STRATEGIC, TextServer, managers};
 use super::*;

@@ -82,7 +82,8 @@ fn find_candidates(
     found
 }
 
-/// Returns the endpoints of a Service port that are ready, or terminating and still serving, wherever they are.
+/// Returns the endpoints of a Service port that are ready, or terminating and still serving, wherever they
+/// are.
 pub(crate) fn serving_endpoints(
     state: &ServiceState,
     port: &ServicePort,
