@@ -80,7 +80,7 @@ fn decode_json_patch(bytes: &[u8]) -> Result<Decoded> {
             .map(move |name| format!("unknown field {:?}", format!("[{index}].{name}")))
     });
 
-    let findings = unknown.chain(duplicates.unwrap_or_default()).take(FINDINGS_MAX);
+    let findings = duplicates.unwrap_or_default().into_iter().chain(unknown).take(FINDINGS_MAX);
     let warnings = findings.map(|text| format!("json patch {text}")).collect();
     Ok(Decoded { value, warnings })
 }

@@ -63,8 +63,21 @@ impl Constraints {
     }
 
     pub(super) fn check(&self, value: &Value, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+        // As upstream, only the first violation of `maxLength`, `minLength` and `pattern` is reported.
+        let mut has_string_error = false;
         for constraint in &self.0 {
+            let is_for_strings = matches!(
+                constraint,
+                Constraint::MaxSize(LengthUnit::Characters, _)
+                    | Constraint::MinSize(LengthUnit::Characters, _)
+                    | Constraint::Pattern(..)
+            );
+            if is_for_strings && has_string_error {
+                continue;
+            }
+
             let error = constraint.check(value, path, errors);
+            has_string_error |= is_for_strings && error.is_some();
             errors.extend(error);
         }
     }
@@ -223,10 +236,15 @@ impl Constraint {
                 check(schema).is_empty().then(|| "not validate the schema (not)".to_owned())
             }
             Self::AllOf(all) => {
-                let before = errors.len();
-                all.iter()
-                    .for_each(|schema| validate::validate_value(schema, value, None, path, errors));
-                (errors.len() > before).then(|| "validate all the schemas (allOf)".to_owned())
+                let mut failed = 0_usize;
+                for schema in all {
+                    let before = errors.len();
+                    validate::validate_value(schema, value, None, path, errors);
+                    failed += usize::from(errors.len() > before);
+                }
+
+                let remark = if failed == all.len() { ". None validated" } else { "" };
+                (failed > 0).then(|| format!("validate all the schemas (allOf){remark}"))
             }
             Self::AnyOf(all) => {
                 let nearest = all.iter().map(check).min_by_key(Vec::len);

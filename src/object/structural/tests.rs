@@ -83,6 +83,7 @@ fn each_constraint_accepts_and_rejects() {
         [{"additionalProperties": false}, {}, {"a": 1}, "spec.a in body is a forbidden property"],
         [{"anyOf": [{"minimum": 5}, {"maximum": 1}]}, 0, 3, "(anyOf)"],
         [{"allOf": [{"minimum": 1}, {"maximum": 5}]}, 3, 0, "(allOf)"],
+        [{"allOf": [{"minimum": 1}]}, 3, 0, "(allOf). None validated"],
         [{"oneOf": [{"minimum": 1}, {"minimum": 5}]}, 3, 6, "Found 2 valid alternatives"],
         [{"not": {"enum": [1]}}, 2, 1, "(not)"],
         [{"items": {}, "x-kubernetes-list-type": "set"}, [1, 2], [1, 1], "spec[1]: Duplicate"],
@@ -94,6 +95,10 @@ fn each_constraint_accepts_and_rejects() {
         let found = validation_errors(&case[0], case[2].clone(), None).join("\n");
         assert!(found.contains(case[3].as_str().unwrap()), "{case}: {found}");
     }
+
+    let text = json!({"minLength": 3, "pattern": "^a"});
+    let expected = r#"spec: Invalid value: "b": spec in body should be at least 3 chars long"#;
+    assert_eq!(validation_errors(&text, json!("b"), None), [expected]);
 }
 
 #[test]

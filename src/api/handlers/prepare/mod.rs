@@ -302,6 +302,7 @@ fn metadata_closed_to_status(kind: &Kind) -> &'static [&'static str] {
         "ownerReferences",
         "generateName",
         "deletionTimestamp",
+        "deletionGracePeriodSeconds",
     ];
     match kind.gvk.kind.as_str() {
         _ if !is_builtin(kind) => ALL,

@@ -194,7 +194,6 @@ async fn every_subresource_writes_only_its_own_fields() {
             patch["metadata"] = parse_yaml(
                 "{labels: {a: b}, annotations: {a: b}, finalizers: [a.b/c], generation: 9,
                 ownerReferences: [{apiVersion: v1, kind: Pod, name: a, uid: a}],
-                deletionTimestamp: '2020-01-01T00:00:00Z', deletionGracePeriodSeconds: 1,
                 creationTimestamp: '2020-01-01T00:00:00Z'}",
             );
             let (before, after) = patch_in_isolation(&server, &target, subresource, patch).await;
