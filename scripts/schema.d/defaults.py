@@ -20,7 +20,7 @@ GATE_LIST = "test/compatibility_lifecycle/reference/versioned_feature_list.yaml"
 FIRST_RELEASE = (1, 31)
 
 SUBJECT = re.compile(r"(gate|flag|setting|admission|controller|plugin|sysctl) ([^\s=]+)(=.*)?")
-SECTION = re.compile(r"docs/[\w/-]+\.md#[\w-]+")
+SECTION = re.compile(r"docs/[\w./-]+\.md#[\w-]+")
 GATE_DEFAULT = re.compile(r'default: (true|false)\n(?:.*\n)*? +version: "(\d+)\.(\d+)"')
 
 
