@@ -199,19 +199,16 @@ async fn a_stream_needs_the_verb_create_also_as_a_websocket() {
 
 #[tokio::test]
 async fn names_are_relaxed_and_addresses_are_strict() {
-    let server = Server::start().await;
+    let master = Master::start().await;
 
     let mut relaxed = pod("relaxed");
     relaxed["spec"]["dnsConfig"] = json!({"searches": [".", "_sip._tcp.example.com"]});
     relaxed["spec"]["containers"][0]["env"] = json!([{"name": "1 odd:name!", "value": "a"}]);
-    let created = server.post(&format!("{CORE}/pods"), relaxed).await;
-    assert_eq!(created.code, 201, "{}", created.text);
+    master.must("POST", &format!("{CORE}/pods"), relaxed).await;
 
     let services = format!("{CORE}/services");
     let external = json!({"type": "ExternalName", "externalName": "example.com"});
-    let created =
-        server.post(&services, json!({"metadata": {"name": "7up"}, "spec": external})).await;
-    assert_eq!(created.code, 201, "{}", created.text);
+    master.must("POST", &services, json!({"metadata": {"name": "7up"}, "spec": external})).await;
 
     for (field, value, error) in [
         ("externalIPs", "192.168.001.1", "leading 0s"),
@@ -220,9 +217,8 @@ async fn names_are_relaxed_and_addresses_are_strict() {
     ] {
         let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}], field: [value]});
         let service = json!({"metadata": {"name": "strict"}, "spec": spec});
-        assert_fails(&server.post(&services, service).await, 422, error);
+        assert_fails(&master.send("POST", &services, service).await, 422, error);
     }
-    server.stop().await;
 }
 
 #[tokio::test]
