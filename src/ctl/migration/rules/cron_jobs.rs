@@ -14,7 +14,7 @@ use crate::object::{Value, meta, time, time_zone};
 const STEP: &str = "Set spec.timeZone to the zone of the old master, or check that the new cluster has \
                     that zone: see docs/reference/cronjobs.md.";
 
-/// Returns a finding unless the CronJob keeps its times in a cluster of this host's zone or of UTC.
+/// Returns a finding if the CronJob's times depend on the cluster's zone.
 pub(super) fn check(cron_job: &Value, host_zone: &TimeZone) -> Option<Finding> {
     let schedule = Schedule::parse(meta::text(cron_job, &["spec", "schedule"])).ok()?;
     if !meta::text(cron_job, &["spec", "timeZone"]).is_empty() || !schedule.depends_on_time_zone() {
@@ -40,7 +40,10 @@ pub(super) fn check(cron_job: &Value, host_zone: &TimeZone) -> Option<Finding> {
              zone, such as UTC"
         )
     } else {
-        return None;
+        // This host may be the old master, which says nothing about the zone of the new one.
+        let reason = "it has no timeZone and runs in UTC, so its runs shift if the new cluster's first \
+                      master has another zone";
+        return Some(NotChecked.because(reason, STEP));
     };
     Some(NeedsStep.because(reason, STEP))
 }
@@ -72,8 +75,16 @@ mod tests {
 
         let here = finding(&nightly, three_in_tokyo, "Asia/Tokyo").unwrap();
         assert!(here.reason.contains("runs in Asia/Tokyo"), "{here:?}");
+    }
 
-        assert_eq!(finding(&nightly, "2030-01-01T03:00:00Z", "UTC"), None);
+    #[test]
+    fn a_job_that_ran_in_utc_or_never_depends_on_the_new_masters_zone() {
+        let nightly = json!({"schedule": "0 3 * * *"});
+
+        let in_utc = finding(&nightly, "2030-01-01T03:00:00Z", "UTC").unwrap();
+        assert_eq!(in_utc.verdict, NotChecked);
+        assert!(in_utc.reason.contains("runs in UTC"), "{in_utc:?}");
+
         assert_eq!(finding(&nightly, "", "UTC").unwrap().verdict, NotChecked);
     }
 
