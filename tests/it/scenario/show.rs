@@ -116,9 +116,11 @@ fn name(object: &Value) -> String {
         let prefix = meta::name(object).rsplit_once('-').map_or("", |(prefix, _)| prefix);
         return format!("{namespace}{prefix}-*");
     }
+    // A StatefulSet's pods have a `generateName` too, but their names are not generated.
+    let is_generated = object["metadata"]["ownerReferences"][0]["kind"] != "StatefulSet";
     match meta::text(object, &["metadata", "generateName"]) {
-        "" => format!("{namespace}{}", meta::name(object)),
-        prefix => format!("{namespace}{prefix}*"),
+        prefix if is_generated && !prefix.is_empty() => format!("{namespace}{prefix}*"),
+        _ => format!("{namespace}{}", meta::name(object)),
     }
 }
 
