@@ -95,9 +95,8 @@ def main() -> None:
 
     obstacle = obstacle_to_controllers()
     require(not (obstacle and workloads and sys.argv[1:]), f"cannot compare the controllers: {obstacle}")
-    release = release_of("kube-apiserver")
-    known = Known("known.txt") if release == REFERENCE else Known("known.txt", "known-1.34.txt")
-    print(f"==> The reference is Kubernetes {release}")
+    known = Known()
+    print(f"==> The reference is Kubernetes {release_of('kube-apiserver')}")
     run("ip", "link", "set", "lo", "up")
 
     failures = 0

@@ -26,10 +26,10 @@ def differences(path: str, ours: Json, theirs: Json) -> Iterator[str]:
 
 
 class Known:
-    """The accepted differences, which are regular expressions in files of this folder."""
+    """The accepted differences, which are regular expressions in known.txt."""
 
-    def __init__(self, *files: str) -> None:
-        lines = [line for name in files for line in Path(__file__).with_name(name).read_text().splitlines()]
+    def __init__(self) -> None:
+        lines = Path(__file__).with_name("known.txt").read_text().splitlines()
         self.patterns = [re.compile(line) for line in lines if line and not line.startswith(("#", WORDS))]
         self.words = [re.compile(line.removeprefix(WORDS)) for line in lines if line.startswith(WORDS)]
 
