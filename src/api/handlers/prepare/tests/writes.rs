@@ -107,6 +107,10 @@ fn writable_fields(
 ) -> (&'static [&'static str], &'static [&'static str]) {
     const ALL: &[&str] = &["annotations", "finalizers", "labels", "ownerReferences"];
     match (subresource, kind) {
+        // A changed annotation starts a new generation of a Deployment.
+        ("", "Deployment") => {
+            (&["spec"], &["annotations", "finalizers", "generation", "labels", "ownerReferences"])
+        }
         ("", _) => (&["spec"], ALL),
         ("status", "Pod") => (&["status"], &["annotations", "finalizers", "labels"]),
         ("status", "Deployment") => {
@@ -199,6 +203,7 @@ async fn every_subresource_writes_only_its_own_fields() {
             let (before, after) = patch_in_isolation(&server, &target, subresource, patch).await;
             assert_eq!(after["spec"], before["spec"], "{case:?}");
             assert_eq!(after["status"], before["status"], "{case:?}");
+            assert_ne!(after["metadata"]["generation"], 9, "{case:?}");
             let names = after["metadata"].as_object().unwrap().keys();
             let changed = names.filter(|name| {
                 *name != "resourceVersion" && after["metadata"][name] != before["metadata"][name]
