@@ -125,12 +125,17 @@ check_a_full_table() {
   hold_connections 600
   change_setting max 500
 
+  # The health check's probe passes for as long as it has an entry. The kernel evicts that entry from a table
+  # that is crowded, but not from one this small, so it has to expire.
+  change_setting udp_timeout 1
+
   eventually "the health check names the full table" shows 'connection tracking table is full' log
   sleep 30
   expect "conntrack-max-per-core: 0 leaves the limit alone" "$(setting max)" 500
   expect "new connections are dropped" "$(sample_answers 2>/dev/null || echo dropped)" dropped
 
   systemctl stop connections
+  change_setting udp_timeout 30
   empty_table
   eventually "the sample answers again" sample_answers
   eventually "the health check passes again" lacks ForwardingUnavailable ctl get nodes -o json
