@@ -173,4 +173,22 @@ pub mod tests {
         request.old = Some(Arc::new(old));
         request
     }
+
+    #[tokio::test]
+    async fn a_refused_pod_is_named_by_its_generate_name() {
+        let objects = Arc::new(crate::api::objects::MemoryObjects::default());
+        let plugins: [&dyn Plugin; 3] = [
+            &priority::Priority::new(objects.clone()),
+            &runtime_class::RuntimeClass::new(objects.clone()),
+            &service_account::ServiceAccount::new(objects),
+        ];
+        let pod = serde_json::json!({"metadata": {"generateName": "web-"}, "spec": {
+            "priorityClassName": "x", "runtimeClassName": "x", "serviceAccountName": "x"}});
+
+        for plugin in plugins {
+            let mut request = request("pods", "", "shop", pod.clone());
+            let message = plugin.admit(&mut request).await.unwrap_err().message;
+            assert!(message.starts_with("pods \"web-\" is forbidden: "), "{message}");
+        }
+    }
 }

@@ -15,6 +15,23 @@ pub(super) struct Priority {
     objects: SharedObjects,
 }
 
+/// Why a new pod is refused.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("no PriorityClass with name {0} was found")]
+    UnknownClass(String),
+    #[error(
+        "the integer value of priority ({given}) must not be provided in pod spec; \
+         priority admission controller computed {computed} from the given PriorityClass name"
+    )]
+    OtherPriority { given: i64, computed: i64 },
+    #[error(
+        "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
+         priority admission controller computed {computed} from the given PriorityClass name"
+    )]
+    OtherPolicy { given: String, computed: String },
+}
+
 impl Priority {
     pub(super) fn new(objects: SharedObjects) -> Self {
         Self { objects }
@@ -28,15 +45,13 @@ impl Priority {
             .min_by_key(|class| class.get("value").and_then(Value::as_i64))
     }
 
-    fn admit_new_pod(&self, request: &Request, pod: &mut Value) -> Result<()> {
+    fn admit_new_pod(&self, pod: &mut Value) -> std::result::Result<(), Refusal> {
         let name = meta::text(pod, &["spec", "priorityClassName"]).to_owned();
         let class = if name.is_empty() {
             self.default_class()
         } else {
             let class = self.objects.get("priorityclasses", GROUP, "", &name);
-            Some(class.ok_or_else(|| {
-                request.forbidden(format!("no PriorityClass with name {name} was found"))
-            })?)
+            Some(class.ok_or(Refusal::UnknownClass(name))?)
         };
 
         let value = class.as_ref().and_then(|class| class.get("value")).and_then(Value::as_i64);
@@ -49,18 +64,15 @@ impl Priority {
         if let Some(given) = meta::at(pod, &["spec", "priority"]).and_then(Value::as_i64)
             && given != value
         {
-            return Err(request.forbidden(format!(
-                "the integer value of priority ({given}) must not be provided in pod spec; \
-                 priority admission controller computed {value} from the given PriorityClass name"
-            )));
+            return Err(Refusal::OtherPriority { given, computed: value });
         }
         if let Some(given) = pod["spec"]["preemptionPolicy"].as_str()
             && given != policy
         {
-            return Err(request.forbidden(format!(
-                "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
-                 priority admission controller computed {policy} from the given PriorityClass name"
-            )));
+            return Err(Refusal::OtherPolicy {
+                given: given.to_owned(),
+                computed: policy.to_owned(),
+            });
         }
 
         if let Some(class) = &class {
@@ -83,25 +95,24 @@ impl Plugin for Priority {
             return Ok(());
         }
 
-        let Some(mut pod) = request.object.take() else { return Ok(()) };
+        let Some(pod) = &mut request.object else { return Ok(()) };
         let result = match request.operation {
-            Operation::Create => self.admit_new_pod(request, &mut pod),
+            Operation::Create => self.admit_new_pod(pod),
             Operation::Update => {
                 for field in ["priority", "preemptionPolicy"] {
                     let path = ["spec", field];
                     let old = request.old.as_deref().and_then(|old| meta::at(old, &path));
                     if let Some(old) = old
-                        && meta::at(&pod, &path).is_none()
+                        && meta::at(pod, &path).is_none()
                     {
-                        meta::set(&mut pod, &path, old.clone());
+                        meta::set(pod, &path, old.clone());
                     }
                 }
                 Ok(())
             }
             _ => Ok(()),
         };
-        request.object = Some(pod);
-        result
+        result.map_err(|refusal| request.forbidden(refusal.to_string()))
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {

@@ -16,6 +16,18 @@ pub(super) struct RuntimeClass {
 
 const MISMATCH: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 
+/// Why a class cannot be applied to a new pod.
+#[derive(Debug, thiserror::Error)]
+enum Conflict {
+    #[error("{MISMATCH}")]
+    Overhead,
+    #[error(
+        "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {of_class}; \
+         pod.spec.nodeSelector[{key}] = {of_pod}"
+    )]
+    NodeSelector { key: String, of_class: String, of_pod: String },
+}
+
 impl RuntimeClass {
     pub(super) fn new(objects: SharedObjects) -> Self {
         Self { objects }
@@ -31,44 +43,42 @@ impl RuntimeClass {
             request.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"))
         })
     }
+}
 
-    fn apply_class(&self, request: &Request, pod: &mut Value) -> Result<()> {
-        let Some(class) = self.get_pod_runtime_class(request, pod)? else { return Ok(()) };
-
-        if let Some(overhead) = overhead(&class) {
-            let pod_value =
-                meta::at(pod, &["spec", "overhead"]).filter(|pod_value| !is_empty(pod_value));
-            if pod_value.is_some_and(|pod_value| pod_value != overhead) {
-                return Err(request.forbidden(MISMATCH));
-            }
-            meta::set(pod, &["spec", "overhead"], overhead.clone());
+/// Gives a pod the overhead, node selector and tolerations of its class.
+fn apply_class(class: &Value, pod: &mut Value) -> std::result::Result<(), Conflict> {
+    if let Some(overhead) = overhead(class) {
+        let pod_value =
+            meta::at(pod, &["spec", "overhead"]).filter(|pod_value| !is_empty(pod_value));
+        if pod_value.is_some_and(|pod_value| pod_value != overhead) {
+            return Err(Conflict::Overhead);
         }
-
-        let selector = meta::at(&class, &["scheduling", "nodeSelector"]);
-        for (key, value) in selector.and_then(Value::as_object).into_iter().flatten() {
-            let path = ["spec", "nodeSelector", key];
-            match meta::at(pod, &path) {
-                Some(pod_value) if pod_value != value => {
-                    let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
-                    return Err(request.forbidden(format!(
-                        "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; \
-                         pod.spec.nodeSelector[{key}] = {}",
-                        text(value),
-                        text(pod_value)
-                    )));
-                }
-                _ => meta::set(pod, &path, value.clone()),
-            }
-        }
-
-        for toleration in list_at_path(&class, &["scheduling", "tolerations"]) {
-            if !list_at_path(pod, &["spec", "tolerations"]).contains(toleration) {
-                append_at_path(pod, &["spec", "tolerations"], toleration.clone());
-            }
-        }
-
-        Ok(())
+        meta::set(pod, &["spec", "overhead"], overhead.clone());
     }
+
+    let selector = meta::at(class, &["scheduling", "nodeSelector"]);
+    for (key, value) in selector.and_then(Value::as_object).into_iter().flatten() {
+        let path = ["spec", "nodeSelector", key];
+        match meta::at(pod, &path) {
+            Some(pod_value) if pod_value != value => {
+                let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
+                return Err(Conflict::NodeSelector {
+                    key: key.clone(),
+                    of_class: text(value),
+                    of_pod: text(pod_value),
+                });
+            }
+            _ => meta::set(pod, &path, value.clone()),
+        }
+    }
+
+    for toleration in list_at_path(class, &["scheduling", "tolerations"]) {
+        if !list_at_path(pod, &["spec", "tolerations"]).contains(toleration) {
+            append_at_path(pod, &["spec", "tolerations"], toleration.clone());
+        }
+    }
+
+    Ok(())
 }
 
 fn is_empty(value: &Value) -> bool {
@@ -91,10 +101,11 @@ impl Plugin for RuntimeClass {
         if !request.is("", "pods") || request.operation != Operation::Create {
             return Ok(());
         }
-        let Some(mut pod) = request.object.take() else { return Ok(()) };
-        let result = self.apply_class(request, &mut pod);
-        request.object = Some(pod);
-        result
+        let Some(pod) = &request.object else { return Ok(()) };
+        let Some(class) = self.get_pod_runtime_class(request, pod)? else { return Ok(()) };
+
+        let result = request.object.as_mut().map_or(Ok(()), |pod| apply_class(&class, pod));
+        result.map_err(|conflict| request.forbidden(conflict.to_string()))
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {

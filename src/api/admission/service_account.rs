@@ -115,10 +115,16 @@ impl Plugin for ServiceAccount {
         if !request.is("", "pods") || request.operation != Operation::Create {
             return Ok(());
         }
-        let Some(mut pod) = request.object.take() else { return Ok(()) };
-        let result = self.mutate_pod(request, &mut pod).await;
-        request.object = Some(pod);
-        result
+        let Some(pod) = &request.object else { return Ok(()) };
+        if is_mirror_pod(pod) {
+            return Ok(());
+        }
+
+        let account = self.get_service_account(request, account_name(pod)).await?;
+        if let Some(pod) = &mut request.object {
+            apply_account(&account, pod);
+        }
+        Ok(())
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
@@ -155,40 +161,35 @@ impl Plugin for ServiceAccount {
     }
 }
 
-impl ServiceAccount {
-    async fn mutate_pod(&self, request: &Request, pod: &mut Value) -> Result<()> {
-        if is_mirror_pod(pod) {
-            return Ok(());
-        }
+/// Returns the name of the service account that a new pod asks for, or the default.
+fn account_name(pod: &Value) -> &str {
+    let names =
+        ["serviceAccountName", "serviceAccount"].map(|field| meta::text(pod, &["spec", field]));
+    names.into_iter().find(|name| !name.is_empty()).unwrap_or(DEFAULT)
+}
 
-        let text = |field: &str| meta::text(pod, &["spec", field]).to_owned();
-        let name = [text("serviceAccountName"), text("serviceAccount"), DEFAULT.to_owned()]
-            .into_iter()
-            .find(|name| !name.is_empty())
-            .unwrap_or_default();
-        meta::set(pod, &["spec", "serviceAccountName"], name.as_str());
-        // Keep the deprecated `spec.serviceAccount` equal to `spec.serviceAccountName`.
-        meta::set(pod, &["spec", "serviceAccount"], name.as_str());
+/// Gives a new pod the name, token and pull secrets of its service account.
+fn apply_account(account: &Value, pod: &mut Value) {
+    meta::set(pod, &["spec", "serviceAccountName"], meta::name(account));
+    // Keep the deprecated `spec.serviceAccount` equal to `spec.serviceAccountName`.
+    meta::set(pod, &["spec", "serviceAccount"], meta::name(account));
 
-        let account = self.get_service_account(request, &name).await?;
-        let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])
-            .or_else(|| account.get("automountServiceAccountToken"))
-            .and_then(Value::as_bool)
-            .unwrap_or(true);
-        if automount {
-            mount_token(pod);
-        }
+    let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])
+        .or_else(|| account.get("automountServiceAccountToken"))
+        .and_then(Value::as_bool)
+        .unwrap_or(true);
+    if automount {
+        mount_token(pod);
+    }
 
-        if list_at_path(pod, &["spec", "imagePullSecrets"]).is_empty() {
-            let secrets: Vec<Value> = list_at_path(&account, &["imagePullSecrets"])
-                .iter()
-                .map(|secret| json!({"name": meta::text(secret, &["name"])}))
-                .collect();
-            if !secrets.is_empty() {
-                meta::set(pod, &["spec", "imagePullSecrets"], secrets);
-            }
+    if list_at_path(pod, &["spec", "imagePullSecrets"]).is_empty() {
+        let secrets: Vec<Value> = list_at_path(account, &["imagePullSecrets"])
+            .iter()
+            .map(|secret| json!({"name": meta::text(secret, &["name"])}))
+            .collect();
+        if !secrets.is_empty() {
+            meta::set(pod, &["spec", "imagePullSecrets"], secrets);
         }
-        Ok(())
     }
 }
 
