@@ -29,7 +29,7 @@ use super::pod::config_cache::{ConfigCache, ConfigMapsAndSecrets, SourceKind};
 use super::pod::container_spec::{ContainerInputs, build_container};
 use super::pod::env::{self, DownwardNodeInfo, Snapshot};
 use super::pod::env_files::EnvFiles;
-use super::pod::etc_files::build_resolv_conf;
+use super::pod::etc_files::pod_resolver;
 use super::pod::model::{PodContainer, PodModel};
 use super::pod::security::{self, Identity};
 use super::server::streaming::{forward, netns};
@@ -196,7 +196,7 @@ pub fn resolv_conf(
     cluster_domain: &str,
     host: &str,
 ) -> String {
-    build_resolv_conf(model, cluster_dns.as_slice(), cluster_domain, host)
+    pod_resolver(model, cluster_dns.as_slice(), cluster_domain, host).into_resolv_conf()
 }
 
 /// Resolves a downward API `fieldRef`.

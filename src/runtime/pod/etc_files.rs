@@ -17,6 +17,10 @@ pub use crate::runtime::compat::resolv_conf;
 const HOSTNAME_MAX: usize = 63;
 /// Maximum number of search domains.
 const SEARCHES_MAX: usize = 32;
+/// Maximum length of a search domain. glibc 2.28 aborts the program on a longer one.
+const DOMAIN_BYTES_MAX: usize = 253;
+/// Maximum length of all search domains, with the spaces between them.
+const SEARCH_LINE_BYTES_MAX: usize = 2048;
 /// Maximum number of name servers.
 const SERVERS_MAX: usize = 3;
 
@@ -143,11 +147,41 @@ impl Resolver {
         }
     }
 
-    fn into_resolv_conf(mut self) -> String {
+    /// Removes duplicates, and the entries beyond the limits of the C library. Returns a warning for each limit
+    /// that was exceeded, in the kubelet's words.
+    pub(in crate::runtime) fn fit_limits(&mut self) -> Vec<String> {
         dedup(&mut self.servers);
         dedup(&mut self.searches);
-        self.servers.truncate(SERVERS_MAX);
+        let mut warnings = Vec::new();
+
+        if self.servers.len() > SERVERS_MAX {
+            self.servers.truncate(SERVERS_MAX);
+            warnings.push(format!(
+                "Nameserver limits were exceeded, some nameservers have been omitted, the applied \
+                 nameserver line is: {}",
+                self.servers.join(" ")
+            ));
+        }
+
+        let wanted = self.searches.len();
         self.searches.truncate(SEARCHES_MAX);
+        self.searches.retain(|domain| domain.len() <= DOMAIN_BYTES_MAX);
+        while self.searches.join(" ").len() > SEARCH_LINE_BYTES_MAX {
+            self.searches.pop();
+        }
+        if self.searches.len() < wanted {
+            warnings.push(format!(
+                "Search Line limits were exceeded, some search paths have been omitted, the \
+                 applied search line is: {}",
+                self.searches.join(" ")
+            ));
+        }
+        warnings
+    }
+
+    /// Returns the text of the resolv.conf, within the limits of the C library.
+    pub(in crate::runtime) fn into_resolv_conf(mut self) -> String {
+        self.fit_limits();
 
         let mut text = String::new();
         if !self.searches.is_empty() {
@@ -174,13 +208,13 @@ fn dedup(list: &mut Vec<String>) {
     list.retain(|item| seen.insert(item.clone()));
 }
 
-/// Generates a pod's `/etc/resolv.conf`. `host` is the content of the node's resolv.conf.
-pub(in crate::runtime) fn build_resolv_conf(
+/// Returns the resolver that a pod asks for. `host` is the content of the node's resolv.conf.
+pub(in crate::runtime) fn pod_resolver(
     model: &PodModel,
     cluster_dns: &[IpAddr],
     cluster_domain: &str,
     host: &str,
-) -> String {
+) -> Resolver {
     let spec = model.spec();
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let uses_cluster_dns = match policy {
@@ -209,7 +243,7 @@ pub(in crate::runtime) fn build_resolv_conf(
     if let Some(config) = &spec.dns_config {
         resolver.merge_dns_config(config);
     }
-    resolver.into_resolv_conf()
+    resolver
 }
 
 #[cfg(test)]
@@ -271,5 +305,21 @@ mod tests {
             let resolver = Resolver::parse(&format!("nameserver {server}"));
             assert!(!resolver.is_reachable_from(&pod), "{server}");
         }
+    }
+
+    #[test]
+    fn entries_beyond_the_limits_are_omitted_with_a_warning() {
+        assert!(Resolver::parse(&HOST.repeat(4)).fit_limits().is_empty());
+
+        let mut resolver = Resolver {
+            servers: (1..=4).map(|host| format!("192.0.2.{host}")).collect(),
+            searches: (240..=254).rev().map(|length| "a".repeat(length)).collect(),
+            options: Vec::new(),
+        };
+        let warnings = resolver.fit_limits();
+
+        assert!(warnings[0].ends_with("nameserver line is: 192.0.2.1 192.0.2.2 192.0.2.3"));
+        assert!(warnings[1].starts_with("Search Line limits were exceeded"));
+        assert!(resolver.searches.iter().map(String::len).eq((246..=253).rev()));
     }
 }

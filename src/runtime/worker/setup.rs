@@ -377,8 +377,11 @@ async fn write_pod_network_files(
 
     let resolver = read_host_resolv_conf(kubelet, model, addresses).await?;
     let servers = kubelet.families.name_servers(addresses);
-    let resolver = etc_files::build_resolv_conf(model, &servers, domain, &resolver);
-    tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
+    let mut resolver = etc_files::pod_resolver(model, &servers, domain, &resolver);
+    for warning in resolver.fit_limits() {
+        kubelet.pod_event(model, EventType::Warning, "DNSConfigForming", warning);
+    }
+    tokio::fs::write(pod_dir.join("resolv.conf"), resolver.into_resolv_conf()).await
 }
 
 async fn read_host_file(path: PathBuf) -> std::io::Result<String> {
