@@ -23,8 +23,11 @@ struct Resize<'a> {
 
 impl<'a> Resize<'a> {
     fn of(request: &'a Request) -> Option<Self> {
-        let pod = request.object.as_ref().filter(|_| request.is_sub("", "pods", "resize"))?;
-        let spec = &pod["spec"];
+        if !request.is_sub("", "pods", "resize") {
+            return None;
+        }
+
+        let spec = &request.object.as_ref()?["spec"];
         let old_spec = &request.old.as_deref()?["spec"];
         let node_name = meta::text(spec, &["nodeName"]);
         (!node_name.is_empty() && spec != old_spec).then_some(Self { spec, old_spec, node_name })

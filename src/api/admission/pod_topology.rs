@@ -37,7 +37,11 @@ impl Plugin for PodTopologyLabels {
 
 /// Returns the node that a new pod or a Binding names.
 fn assigned_node(request: &Request) -> Option<&str> {
-    let object = request.object.as_ref().filter(|_| request.operation == Operation::Create)?;
+    if request.operation != Operation::Create {
+        return None;
+    }
+
+    let object = request.object.as_ref()?;
     let name = if request.is("", "pods") {
         meta::text(object, &["spec", "nodeName"])
     } else if request.is_sub("", "pods", "binding") && object["target"]["kind"] == "Node" {

@@ -243,12 +243,13 @@ impl EstablishedSpec {
 
     /// Drops the fields that the object's own version does not declare, and returns their paths.
     pub(crate) fn prune(&self, object: &mut Value) -> Vec<String> {
-        let schema = self.schema(meta::text(object, &["apiVersion"]));
-        let Some(schema) = schema.filter(|_| !self.preserves_unknown_fields) else {
-            numbers::canonicalize(object);
-            return Vec::new();
-        };
-        schema.prune(object)
+        match self.schema(meta::text(object, &["apiVersion"])) {
+            Some(schema) if !self.preserves_unknown_fields => schema.prune(object),
+            _ => {
+                numbers::canonicalize(object);
+                Vec::new()
+            }
+        }
     }
 
     /// Applies the schema defaults of the object's `apiVersion`.

@@ -128,7 +128,9 @@ fn is_unset(field: &str, value: &Value) -> bool {
 
 /// Returns whether a field asks only for what a node always does.
 fn is_satisfied(value: &Value, fixed: &Value) -> bool {
-    if let Some(members) = value.as_object().filter(|_| fixed.is_object()) {
+    if let Some(members) = value.as_object()
+        && fixed.is_object()
+    {
         let mut stated = members.iter().filter(|(name, member)| !is_unset(name, member));
         return stated.all(|(name, member)| is_satisfied(member, &fixed[name]));
     }

@@ -33,8 +33,10 @@ async fn reconcile_forever() -> anyhow::Result<()> {
         let errors = spawn_blocking(|| reconcile(Sysctls::of_host(), Path::new("/etc"))).await?;
 
         let was_failing = std::mem::replace(&mut has_failed, !errors.is_empty());
-        for error in errors.into_iter().filter(|_| !was_failing) {
-            tracing::warn!("{:#}; set it in /etc/sysctl.d", anyhow::Error::new(error));
+        if !was_failing {
+            for error in errors {
+                tracing::warn!("{:#}; set it in /etc/sysctl.d", anyhow::Error::new(error));
+            }
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -110,8 +110,9 @@ fn validate_transitions(
         }
 
         let code = terminated["exitCode"].as_i64().unwrap_or(0);
-        let container = specs.get(name).filter(|_| containers != "ephemeralContainers");
-        if !container.is_some_and(|container| restarts(container, spec, code)) {
+        let may_restart = containers != "ephemeralContainers"
+            && specs.get(name).is_some_and(|container| restarts(container, spec, code));
+        if !may_restart {
             let detail = "may not be transitioned to non-terminated state";
             out.push(statuses.list_item(at).get("state").forbidden(detail));
         }
