@@ -190,7 +190,8 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
     Ok(format!("{}, with its data of {}", done(&switch.target), time::seconds(copied)))
 }
 
-/// A script may fail over a pod's claims one after the other.
+/// Whether an earlier failover has already taken all these volumes to a working node. A script may request
+/// a failover for each PVC of a pod, and only the first request has anything to do.
 async fn has_failed_over_as_set(run: &Run, volumes: &[LocalVolume]) -> Result<bool> {
     let state = &run.state;
     let has_left_data =
@@ -200,7 +201,7 @@ async fn has_failed_over_as_set(run: &Run, volumes: &[LocalVolume]) -> Result<bo
     }
 
     let planner = survey::fresh(state, volumes).await?;
-    Ok(planner.check_loss(&survey::facts_of_all(state, volumes)).is_err())
+    Ok(planner.has_all_data(&survey::facts_of_all(state, volumes)))
 }
 
 async fn promote_standbys(switch: &Switch<'_>, token: &str) -> Result<()> {
@@ -210,7 +211,7 @@ async fn promote_standbys(switch: &Switch<'_>, token: &str) -> Result<()> {
 
     // A node whose disk hangs would never answer.
     if !run.spec().force {
-        survey::fresh(state, volumes).await?.check_loss(&facts)?;
+        survey::fresh(state, volumes).await?.check_failover_needed(&facts)?;
         Placement::of(state, volumes).for_standby().check(target)?;
     }
 

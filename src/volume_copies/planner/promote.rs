@@ -369,11 +369,16 @@ impl Planner {
         Ok(partners)
     }
 
+    /// Whether every volume of a pod has its data, so that none needs a failover.
+    pub fn has_all_data(&self, unit: &[Volume]) -> bool {
+        unit.iter().all(|volume| !self.lacks_data(volume))
+    }
+
     /// Fails if a failover would give up data that is all there.
-    pub fn check_loss(&self, unit: &[Volume]) -> Result<()> {
-        match unit.first().filter(|_| unit.iter().all(|volume| !self.lacks_data(volume))) {
-            Some(volume) => Err(Refusal::NodeWorks(volume.node.clone())),
-            None => Ok(()),
+    pub fn check_failover_needed(&self, unit: &[Volume]) -> Result<()> {
+        match unit.first() {
+            Some(volume) if self.has_all_data(unit) => Err(Refusal::NodeWorks(volume.node.clone())),
+            _ => Ok(()),
         }
     }
 

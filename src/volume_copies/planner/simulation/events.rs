@@ -9,6 +9,15 @@ use crate::model::volume_copies::{KeepReason, KeptCopy};
 use crate::volume_copies::planner::copy::Place;
 use crate::volume_copies::planner::facts::{NodeState, Volume};
 
+/// What release 0.2.0 does with each PVC during a rollback.
+#[derive(Clone, Copy)]
+enum OldAction {
+    Backup,
+    StandbyCopy,
+    Failover,
+    Restore,
+}
+
 impl World {
     pub fn run_pod(&mut self) -> Option<()> {
         self.mounted()?;
@@ -210,7 +219,12 @@ impl World {
 
         self.runs_old_release = true;
         for _ in 0..3 {
-            let action = self.random.random_range(0..7);
+            let action = match self.random.random_range(0..7_u32) {
+                0 | 1 => OldAction::Backup,
+                2..=4 => OldAction::StandbyCopy,
+                5 => OldAction::Failover,
+                _ => OldAction::Restore,
+            };
             let first = self.volumes().swap_remove(0);
             let usual = first.standby_node.filter(|node| self.is_up(node));
             let Some(node) = usual.or_else(|| self.any_node_except(&first.node)) else { break };
@@ -226,21 +240,21 @@ impl World {
         self.change_leader()
     }
 
-    fn act_as_old_release(&mut self, action: u32, volume: &Volume, node: &str) -> Option<()> {
+    fn act_as_old_release(&mut self, action: OldAction, volume: &Volume, node: &str) -> Option<()> {
         let live = self.planner.live_data(volume).filter(|live| live.node != node)?.clone();
         match action {
-            0 | 1 => self.store_backup(&live),
-            2..=4 => {
+            OldAction::Backup => self.store_backup(&live),
+            OldAction::StandbyCopy => {
                 self.replicate(&[live], node);
                 self.record_standby(&volume.claim, node);
             }
-            5 => {
+            OldAction::Failover => {
                 let standby = self.take(volume, &Place::Standby, node)?;
                 self.promote(volume, node, self.data(&standby), KeepReason::SetAside);
                 self.commit(&volume.claim, node, KeepReason::SetAside);
                 self.accept(&volume.claim, 0, true);
             }
-            _ => {
+            OldAction::Restore => {
                 let backup =
                     self.reachable().find(|it| it.is_backup() && it.origin.claim == volume.claim);
                 self.promote(volume, &live.node, self.data(backup?), KeepReason::Replaced);

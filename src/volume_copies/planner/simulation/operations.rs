@@ -205,7 +205,7 @@ impl World {
         let target = volumes.first()?.standby_node.clone().filter(|node| self.is_up(node))?;
         let is_forced = self.one_in(4);
         if !is_forced {
-            self.planner.check_loss(&volumes).ok()?;
+            self.planner.check_failover_needed(&volumes).ok()?;
             assert!(self.mounted().is_none(), "a failover gives up data that is all there");
         }
 
