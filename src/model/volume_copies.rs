@@ -28,6 +28,9 @@ pub(crate) const LINEAGE: &str = "volume.clusterd.io/lineage";
 /// The annotation of a PersistentVolume that comes from a snapshot, until the leader has found that no copy
 /// is newer than the data on its node. No container starts on the volume meanwhile.
 pub(crate) const UNVERIFIED: &str = "volume.clusterd.io/unverified";
+/// The PersistentVolume annotation with which an administrator gives up the other branches of the volume's
+/// history. Its value is the current generation's ID, so that it does not apply to a later fork.
+pub(crate) const DISCARD_BRANCHES: &str = "volume.clusterd.io/discard-branches";
 
 /// Describes a local-path volume that has or had a claim.
 pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
@@ -99,14 +102,19 @@ pub(crate) enum Request {
     /// A `Promote` of all these volumes, or of none. All displaced data gets the same time.
     PromoteSet { members: Vec<Promotion>, token: String },
     /// Stores `volume`, with its lineage, as the description of the live data. Fails if the data is missing,
-    /// or if its generation's ID is neither `former` nor the new one.
-    Describe { volume: Origin, former: Option<String> },
+    /// or if its generation's ID is neither `former` nor the new one. With `former_sequence`, it also
+    /// fails if the stored sequence number is another, so that a number never goes back.
+    Describe { volume: Origin, former: Option<String>, former_sequence: Option<u64> },
     /// Removes the time limit of a kept copy.
     Preserve { id: String },
     /// Results in the bytes that a copy of the data would need: of `copy`, or else of the live data.
     Measure { volume: Origin, copy: Option<Candidate> },
     /// Results in the bytes that copies may still take without evicting a pod or pushing out a kept copy.
     Room,
+
+    // Nodes of release 0.3.0 do not know the following request.
+    /// Erases retained data, if it exists. It first waits for any restore that is reading the data.
+    Discard { id: String },
 }
 
 /// One volume of a [`Request::PromoteSet`].
@@ -209,7 +217,7 @@ pub(crate) struct Inventory {
     pub kept: Vec<KeptCopy>,
     /// The volumes that have a [`Slot::Replica`], complete or not.
     pub replicas: Vec<Origin>,
-    /// The digest leaves out the times in these two lists, since they keep changing.
+    /// The digest leaves out the times and sequence numbers in these two lists, since they keep changing.
     pub standbys: Vec<StandbyCopy>,
     pub directories: Vec<Directory>,
     /// False on a node of release 0.2.0, which has neither list.

@@ -19,6 +19,8 @@ pub(crate) const BACKED_UP: &str = "BackedUp";
 pub(crate) const STANDBY_READY: &str = "StandbyReady";
 /// The claim's condition while another copy is, or may be, newer than the data on its node.
 pub(crate) const DATA_CURRENT: &str = "DataCurrent";
+/// The reason of [`DATA_CURRENT`] while the volume has copies on another branch of its history.
+pub(crate) const HISTORY_FORKED: &str = "VolumeHistoryForked";
 /// The condition of a pod's claims while one of them has [`RESTORED_ALONE`].
 pub(crate) const SAME_POINT_IN_TIME: &str = "SamePointInTime";
 /// The claim annotation with the time of the data that it got without the other claims of its pods.
@@ -113,6 +115,9 @@ pub(crate) struct BackupSpec {
     /// Several such copies are a fork.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub newest: bool,
+    /// Whether the copy is on another branch of a forked history than the volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub other_branch: bool,
 }
 
 /// Which cluster made a copy.

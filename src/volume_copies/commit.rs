@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::error::{Error, Result, Unfit};
 use super::state::State;
-use super::volume::{FORMER_NODES, LocalVolume, STANDBY, Standby, former_nodes_value};
+use super::volume::{FORMER_NODES, LocalVolume, STANDBY, former_nodes_value};
 use crate::client::{DeleteOptions, ListOptions, Target};
 use crate::model::local_path::NODE_ATTRIBUTE;
 use crate::model::storage::{affinity_for_node, pod_uses_claim};
@@ -88,9 +88,11 @@ impl Decision {
 
         // After a restore, the standby has the data that was just replaced.
         let standby = current.standby().filter(|standby| standby.node != self.node);
-        let standby = standby.map(|Standby { node, time }| {
-            let time = time.filter(|_| self.reason == KeepReason::Moved);
-            json!(Standby { node, time }).to_string()
+        let standby = standby.map(|mut standby| {
+            if self.reason != KeepReason::Moved {
+                standby.time = None;
+            }
+            json!(standby).to_string()
         });
 
         let mut patch = json!({"metadata": {"annotations": {

@@ -3,19 +3,24 @@
 //! A generation begins only once the volume is on its data, so an abandoned operation leaves nothing that
 //! looks newer than the volume. The node's record is written first, so a crash between the two writes makes
 //! no data look outdated. All callers have the claim's [`Lane::Lineage`].
+//!
+//! Only the node's record has the sequence number, so numbering a copy costs no write to the API.
 
 use serde_json::json;
 
 use super::error::{Error, Result};
 use super::lanes::Lane;
 use super::planner::Planner;
+use super::planner::copy::DataCopy;
 use super::planner::live::{Arrival, Verdict};
 use super::state::State;
 use super::survey;
 use super::unit::{Unit, names_except};
 use super::volume::LocalVolume;
 use crate::model::storage::is_ephemeral;
-use crate::model::volume_copies::{LINEAGE, Request, UNVERIFIED, recorded_lineage};
+use crate::model::volume_copies::{
+    DISCARD_BRANCHES, LINEAGE, Request, UNVERIFIED, recorded_lineage,
+};
 use crate::model::volume_operations::is_held;
 use crate::reconcile::Object;
 use crate::stdx::ids;
@@ -44,11 +49,17 @@ pub(super) fn is_described(state: &State, planner: &Planner, volume: &LocalVolum
         return false;
     };
 
-    live.lineage() == Some(recorded) && live.origin == description(state, volume, recorded.clone())
+    let stored = live.origin.unnumbered();
+    stored.lineage.as_deref() == Some(recorded)
+        && stored == description(state, volume, recorded.clone())
 }
 
-/// Like [`verify`], for the volumes of one copy, whose lanes it takes.
-pub(super) async fn verify_all(state: &State, volumes: &[LocalVolume]) -> Result<Vec<Origin>> {
+/// Like [`begin_copy`], for the volumes of one job in `lane`. It takes their lineage lanes.
+pub(super) async fn begin_copies(
+    state: &State,
+    volumes: &[LocalVolume],
+    lane: Lane,
+) -> Result<Vec<Origin>> {
     let mut origins = Vec::new();
     for volume in volumes {
         if is_held(&volume.object) {
@@ -56,9 +67,10 @@ pub(super) async fn verify_all(state: &State, volumes: &[LocalVolume]) -> Result
         }
 
         let _lane = state.lanes.enter(&volume.claim.key(), Lane::Lineage).await;
-        let mut origin = verify(state, volume).await?;
+        let mut origin = begin_copy(state, volume).await?;
         if let Some(lineage) = &mut origin.lineage {
             lineage.companions = names_except(volumes, &origin.claim);
+            lineage.overlaps = state.lanes.begin_copy(&volume.claim.key(), lane, lineage.sequence);
         }
         origins.push(origin);
     }
@@ -66,8 +78,8 @@ pub(super) async fn verify_all(state: &State, volumes: &[LocalVolume]) -> Result
     Ok(origins)
 }
 
-/// Fails unless the live data is fit to be copied, and returns its description.
-pub(super) async fn verify(state: &State, volume: &LocalVolume) -> Result<Origin> {
+/// Fails unless the live data is fit to be copied, and returns the description of its next copy.
+pub(super) async fn begin_copy(state: &State, volume: &LocalVolume) -> Result<Origin> {
     let volume = volume.refresh(&state.client).await?;
     if !state.is_node_up(volume.node()) {
         return Err(Error::node_down(volume.node()));
@@ -81,22 +93,36 @@ pub(super) async fn verify(state: &State, volume: &LocalVolume) -> Result<Origin
     settle(state, &survey::cached(state, volumes), &volume).await
 }
 
-/// Lets the volume go on with the data on its node, if the planner allows that.
+/// Lets the volume go on with the data on its node, if the planner allows that. The data gets the next
+/// sequence number.
 pub(super) async fn settle(
     state: &State,
     planner: &Planner,
     volume: &LocalVolume,
 ) -> Result<Origin> {
     let facts = survey::facts(state, volume);
-    let lineage = match planner.judge(&facts) {
+    let mut lineage = match planner.judge(&facts) {
         Verdict::Missing => {
             return Err(Error::DataMissing { claim: facts.claim, node: facts.node });
         }
         Verdict::Outdated => return Err(Error::NotCurrent(facts.claim)),
         Verdict::NeedsGeneration => planner.next_lineage(&facts, Arrival::Found, new_id()),
-        Verdict::Current => facts.recorded.clone().unwrap_or_default(),
+        Verdict::Current => Lineage {
+            sequence: Some(planner.next_sequence(&facts)),
+            branches: planner.branches(&facts),
+            ..facts.recorded.clone().unwrap_or_default()
+        },
     };
+
+    let discarded_in = volume.object.annotation(DISCARD_BRANCHES);
+    if discarded_in == Some(&lineage.generation.id) {
+        lineage.branches.iter_mut().for_each(|branch| branch.is_discarded = true);
+    }
+
     let origin = store(state, planner, volume, lineage).await?;
+    if discarded_in.is_some() {
+        volume.annotate_current(&state.client, json!({DISCARD_BRANCHES: null})).await?;
+    }
 
     let is_new =
         facts.recorded.is_none() && origin.lineage.is_some() && !is_ephemeral(&volume.claim);
@@ -140,12 +166,23 @@ async fn store(
         return Ok(volume.origin.clone());
     }
 
-    let origin = description(state, volume, lineage);
+    let mut origin = description(state, volume, lineage);
     let live = planner.live_data(&survey::facts(state, volume));
-    if live.is_none_or(|live| live.origin != origin) {
-        let former = live.and_then(|live| live.generation()).map(|it| it.id.clone());
-        state.nodes.run(node, &Request::Describe { volume: origin.clone(), former }).await?;
-        survey::ask(state, node, std::slice::from_ref(volume)).await?;
+    let request = Request::Describe {
+        volume: origin.clone(),
+        former: live.and_then(DataCopy::generation).map(|generation| generation.id.clone()),
+        former_sequence: live.and_then(|live| live.origin.sequence()),
+    };
+    state.nodes.run(node, &request).await?;
+
+    // A node of release 0.3.0 stores neither the number nor the branches, so no copy may have them.
+    let answer = survey::ask(state, node, std::slice::from_ref(volume)).await?.pop();
+    let stored = answer.and_then(|answer| answer.directory?.origin.lineage);
+    if let Some(lineage) = &mut origin.lineage
+        && stored.is_some_and(|stored| stored.sequence.is_none())
+    {
+        lineage.sequence = None;
+        lineage.branches.clear();
     }
 
     record(state, volume, origin.lineage.as_deref()).await?;
@@ -158,14 +195,15 @@ pub(super) async fn record(
     volume: &LocalVolume,
     lineage: Option<&Lineage>,
 ) -> Result<()> {
-    if recorded_lineage(&volume.object).as_ref() == lineage && !volume.is_unverified() {
+    let lineage = lineage.map(Lineage::unnumbered);
+    if recorded_lineage(&volume.object) == lineage && !volume.is_unverified() {
         return Ok(());
     }
 
-    let generation = lineage.map(|lineage| lineage.generation.number);
+    let generation = lineage.as_ref().map(|lineage| lineage.generation.number);
     let claim = volume.claim.key();
     tracing::info!(%claim, node = volume.node(), generation, "recording a volume's lineage");
 
-    let text = lineage.map(serde_json::to_string).transpose()?;
+    let text = lineage.as_ref().map(serde_json::to_string).transpose()?;
     volume.annotate_current(&state.client, json!({LINEAGE: text, UNVERIFIED: null})).await
 }

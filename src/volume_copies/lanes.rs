@@ -65,6 +65,8 @@ struct LaneState {
     lock: Arc<tokio::sync::Mutex<()>>,
     background: CancellationToken,
     history: History,
+    /// The sequence number of the copy that the lane's job is making.
+    copy: Option<u64>,
 }
 
 #[derive(Default)]
@@ -77,11 +79,14 @@ pub(super) struct Lanes {
 pub(super) struct LaneGuard {
     lanes: Arc<Lanes>,
     claim: ObjectKey,
+    lane: Lane,
     lock: Option<OwnedMutexGuard<()>>,
 }
 
 impl Drop for LaneGuard {
     fn drop(&mut self) {
+        self.lanes.with(&self.claim, self.lane, |state| state.copy = None);
+
         // The reconcile must find the lane free.
         self.lock.take();
         self.lanes.wake(&self.claim, Duration::ZERO);
@@ -107,14 +112,24 @@ impl Lanes {
         self.with(claim, lane, |state| state.history = History::default());
     }
 
+    /// Notes that the job in `lane` makes the copy `sequence`. Returns the number of a copy that another
+    /// lane is making.
+    pub fn begin_copy(&self, claim: &ObjectKey, lane: Lane, sequence: Option<u64>) -> Option<u64> {
+        let mut claims = self.claims.lock();
+        let lanes = claims.get_mut(claim)?;
+
+        lanes[lane as usize].copy = sequence;
+        lanes.iter().filter_map(|state| state.copy).find(|other| Some(*other) != sequence)
+    }
+
     pub fn try_enter(self: &Arc<Self>, claim: &ObjectKey, lane: Lane) -> Option<LaneGuard> {
         let lock = self.with(claim, lane, |state| state.lock.clone()).try_lock_owned().ok()?;
-        Some(LaneGuard { lanes: self.clone(), claim: claim.clone(), lock: Some(lock) })
+        Some(LaneGuard { lanes: self.clone(), claim: claim.clone(), lane, lock: Some(lock) })
     }
 
     pub async fn enter(self: &Arc<Self>, claim: &ObjectKey, lane: Lane) -> LaneGuard {
         let lock = self.with(claim, lane, |state| state.lock.clone()).lock_owned().await;
-        LaneGuard { lanes: self.clone(), claim: claim.clone(), lock: Some(lock) }
+        LaneGuard { lanes: self.clone(), claim: claim.clone(), lane, lock: Some(lock) }
     }
 
     /// Takes all lanes of some claims, which are in the order of their names.
@@ -192,7 +207,12 @@ impl Lanes {
 
         let guards = job.claims.iter().zip(locks).map(|(claim, lock)| {
             all.entry(claim.clone()).or_default()[job.lane as usize].background = stop.clone();
-            LaneGuard { lanes: self.clone(), claim: claim.clone(), lock: Some(lock) }
+            LaneGuard {
+                lanes: self.clone(),
+                claim: claim.clone(),
+                lane: job.lane,
+                lock: Some(lock),
+            }
         });
         Some(guards.collect())
     }

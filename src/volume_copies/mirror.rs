@@ -2,7 +2,7 @@
 //!
 //! While a namespace does not exist, its objects are in [`ORPHANS_NAMESPACE`].
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
+use super::planner::branches::{Side, listed_by_latest, side_of};
 use super::planner::copy::{DataCopy, Place, newest};
 use super::planner::facts::ownership;
 use super::state::State;
@@ -61,14 +62,29 @@ impl MirrorController {
         }
 
         let identity = (self.state.identity)();
-        copies.retain(|copy| !self.is_live(copy));
-        let newest = newest_ids(&copies, &identity);
+        let mut specs = HashMap::new();
+        for mut copies in by_volume(&copies, &identity) {
+            let branches = listed_by_latest(&copies);
+            copies.retain(|copy| !self.is_live(copy));
 
-        let specs = copies.iter().map(|copy| {
-            let newest = newest.contains(&copy.id);
-            (copy.name(), BackupSpec { newest, ..spec_of(copy, namespace, &identity) })
-        });
-        specs.collect()
+            let mut lasting = copies.clone();
+            lasting.retain(|copy| {
+                copy.place != Place::Standby && side_of(&branches, copy) != Side::Discarded
+            });
+            let (running, other): (Vec<_>, Vec<_>) =
+                lasting.into_iter().partition(|copy| side_of(&branches, copy) == Side::Running);
+            let newest = [newest(&running), newest(&other)].concat();
+
+            for copy in copies {
+                let spec = BackupSpec {
+                    newest: newest.contains(&copy),
+                    other_branch: side_of(&branches, copy) != Side::Running,
+                    ..spec_of(copy, namespace, &identity)
+                };
+                specs.insert(copy.name(), spec);
+            }
+        }
+        specs
     }
 
     fn plan(&self, namespace: &str) -> Vec<Change> {
@@ -122,15 +138,16 @@ impl MirrorController {
     }
 }
 
-fn newest_ids<'a>(copies: &'a [DataCopy], identity: &Identity) -> HashSet<&'a String> {
+/// Groups the copies that can be compared with each other.
+fn by_volume<'a>(copies: &'a [DataCopy], identity: &Identity) -> Vec<Vec<&'a DataCopy>> {
     let mut by_volume = HashMap::<_, Vec<_>>::new();
-    for copy in copies.iter().filter(|copy| copy.place != Place::Standby) {
+    for copy in copies {
         // An unrelated cluster's backups are compared only with each other.
         let is_foreign = ownership(identity, &copy.origin) == Ownership::Foreign;
         by_volume.entry((&copy.origin.handle, is_foreign)).or_default().push(copy);
     }
 
-    by_volume.values().flat_map(|copies| newest(copies)).map(|copy| &copy.id).collect()
+    by_volume.into_values().collect()
 }
 
 /// Clients of release 0.2.0 fail on a type that they do not know, so every copy has one of theirs.

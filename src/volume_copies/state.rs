@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::calls::Nodes;
 use super::catalog::Catalog;
-use super::error::Result;
+use super::error::{Error, Result};
 use super::lanes::Lanes;
 use super::planner::erase::lifetime;
 use super::settings::BackupSettings;
@@ -60,6 +60,12 @@ impl State {
         let mut all = self.caches.caches_to_sync();
         all.push(Arc::new(self.operations.clone()));
         all
+    }
+
+    /// Whether this leader is still reading the repository for the first time.
+    pub fn is_listing(&self) -> bool {
+        self.backups.is_some()
+            && matches!(self.catalog.check_listed(), Err(Error::CatalogIncomplete))
     }
 
     pub fn cached_volume(&self, claim: &ObjectKey) -> Option<LocalVolume> {

@@ -47,6 +47,7 @@ pub(super) fn facts(state: &State, volume: &LocalVolume) -> Volume {
         is_opted_out: volume.is_opted_out(),
         has_pods: !state.pods_of(&volume.claim.key()).is_empty(),
         standby_node: volume.standby().filter(|it| it.time.is_some()).map(|it| it.node),
+        standby_sequence: volume.standby().and_then(|standby| standby.sequence),
         former_nodes: volume.former_nodes().into_keys().collect(),
     }
 }
@@ -71,7 +72,7 @@ pub(super) fn planner(
 ) -> Planner {
     // The node runs release 0.2.0, or has not answered this leader.
     for volume in volumes {
-        if let Some(Standby { node, time: Some(time) }) = volume.standby()
+        if let Some(Standby { node, time: Some(time), .. }) = volume.standby()
             && !state.catalog.knows_lineage(&node)
         {
             copies.push(DataCopy::standby(
@@ -200,8 +201,6 @@ pub(super) fn check_complete(state: &State) -> Result<()> {
     let is_reading = nodes.iter().any(|node| {
         is_up(node) && state.catalog.lags_behind(node) && !state.catalog.is_failing(node.name())
     });
-    let is_listing = state.backups.is_some()
-        && matches!(state.catalog.check_listed(), Err(Error::CatalogIncomplete));
 
-    if is_reading || is_listing { Err(Error::CatalogIncomplete) } else { Ok(()) }
+    if is_reading || state.is_listing() { Err(Error::CatalogIncomplete) } else { Ok(()) }
 }

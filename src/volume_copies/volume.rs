@@ -35,11 +35,14 @@ const TRANSIENT_PREFIXES: [&str; 5] = [
     "kubectl.kubernetes.io/",
 ];
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Standby {
     pub node: String,
     /// The copy has all writes from before this time, by the leader's clock. `None` until it is complete.
     pub time: Option<Timestamp>,
+    /// The copy's sequence number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
 }
 
 /// The other nodes that may have data in the volume's live directory, which is to be retired.

@@ -164,6 +164,19 @@ pub(crate) struct Origin {
     pub lineage: Option<Box<Lineage>>,
 }
 
+impl Origin {
+    /// Returns the sequence number in the lineage, if there is one.
+    pub(crate) fn sequence(&self) -> Option<u64> {
+        self.lineage.as_ref()?.sequence
+    }
+
+    /// Returns the origin without the fields that change with every copy.
+    pub(crate) fn unnumbered(&self) -> Self {
+        let lineage = self.lineage.as_ref().map(|lineage| Box::new(lineage.unnumbered()));
+        Self { lineage, ..self.clone() }
+    }
+}
+
 /// A complete backup: a restic snapshot of one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]

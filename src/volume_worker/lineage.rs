@@ -1,9 +1,12 @@
 //! Where a copy's data stands in its volume's history. It is stored with the data.
 //!
 //! A *generation* lasts for as long as pods write to one directory under one cluster. A restore, a move, a
-//! failover, an accepted empty volume and a restored cluster each begin a new one. Copies of one generation
-//! are ordered by one node's clock. Generations are ordered without any clock, because each names those that
-//! it supersedes. If neither of two names the other, the history has forked.
+//! failover, an accepted empty volume and a restored cluster each begin a new one. Each generation names the
+//! generations that it supersedes. If neither of two names the other, the history has forked.
+//!
+//! Within a generation, copies are ordered by a *sequence number*. The volume's node stores each number beside
+//! the live data before the copy begins. So a copy with a higher number than the live data's proves that the
+//! node's disk has been set back, and belongs to another [`Branch`].
 
 use std::collections::BTreeMap;
 
@@ -20,6 +23,51 @@ pub(crate) struct Lineage {
     /// that is or was live, the other claims of its pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<String>,
+    /// The copy's sequence number. For data that is or was live, the number of the last copy that was begun.
+    /// It is `None` if release 0.3.0 wrote the lineage, and in a PersistentVolume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
+    /// The number of a copy that was still being made when this one began. Either may have the later data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overlaps: Option<u64>,
+    /// The parts of the volume's history that this data does not descend from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub branches: Vec<Branch>,
+}
+
+/// The copies of one generation that a volume has lost touch with, as by the rollback of a virtual machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Branch {
+    /// The generation's ID.
+    pub generation: String,
+    /// The last sequence number that both branches share. `None` if they share no copy of this generation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<u64>,
+    /// Whether an administrator has given these copies up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_discarded: bool,
+}
+
+impl Branch {
+    pub(crate) fn contains(&self, lineage: &Lineage) -> bool {
+        lineage.generation.id == self.generation
+            && (self.after.is_none() || lineage.sequence > self.after)
+    }
+}
+
+impl Lineage {
+    /// Returns the lineage without the fields that change with every copy.
+    pub(crate) fn unnumbered(&self) -> Self {
+        Self { sequence: None, overlaps: None, ..self.clone() }
+    }
+
+    /// Whether this is of the same generation as `other`, and has a higher sequence number.
+    pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
+        self.generation.id == other.generation.id
+            && other.sequence.is_some()
+            && self.sequence > other.sequence
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

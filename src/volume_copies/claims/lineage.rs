@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use super::plan::{Health, Plan};
-use crate::model::volume_copies::Request;
+use crate::model::volume_copies::{DISCARD_BRANCHES, Request};
 use crate::model::volume_operations::{
-    DATA_CURRENT, OperationKind, OperationSpec, Ownership, RESTORED_ALONE, SAME_POINT_IN_TIME,
-    is_held,
+    DATA_CURRENT, HISTORY_FORKED, OperationKind, OperationSpec, Ownership, RESTORED_ALONE,
+    SAME_POINT_IN_TIME, is_held,
 };
 use crate::reconcile::{Object, ObjectKey};
 use crate::volume_copies::error::Result;
 use crate::volume_copies::lanes::Lane;
-use crate::volume_copies::planner::copy::Place;
+use crate::volume_copies::planner::branches::Side;
+use crate::volume_copies::planner::copy::{Place, newest};
 use crate::volume_copies::planner::facts::{NodeState, Volume};
 use crate::volume_copies::planner::live::Verdict;
 use crate::volume_copies::state::State;
@@ -43,12 +44,17 @@ pub(super) fn plan(plan: &mut Plan) {
     let is_needed = !is_surveyed
         || endangered.iter().any(|copy| state.catalog.knows_lineage(&copy.node))
         || (!is_blocked && !has_successor && needs_review(plan, &facts));
-    if is_needed && reviewed.is_none_or(|last| plan.has_passed(REPEAT_INTERVAL, last)) {
+    if is_needed
+        && reviewed.is_none_or(|last| plan.has_passed(REPEAT_INTERVAL, last))
+        && !plan.awaits_listing()
+    {
         plan.start_alone(Lane::Lineage);
     }
 
     match health(plan, &facts) {
         Some(health) => plan.set_condition(DATA_CURRENT, &health, None),
+        // A new leader may not have seen the other branch yet.
+        None if state.is_listing() => {}
         None => _ = plan.remove_condition(DATA_CURRENT),
     }
 }
@@ -69,7 +75,11 @@ fn needs_review(plan: &Plan, facts: &Volume) -> bool {
         Verdict::NeedsGeneration => {
             facts.has_held_data && plan.state.catalog.knows_lineage(&facts.node)
         }
-        Verdict::Current => !generations::is_described(plan.state, planner, plan.volume),
+        Verdict::Current => {
+            plan.volume.object.annotation(DISCARD_BRANCHES).is_some()
+                || !planner.to_discard(facts).is_empty()
+                || !generations::is_described(plan.state, planner, plan.volume)
+        }
     }
 }
 
@@ -107,11 +117,21 @@ fn health(plan: &Plan, facts: &Volume) -> Option<Health> {
         ));
     }
 
+    if let Some(other) = newest(&planner.copies_on(Side::Other, facts)).first() {
+        let namespace = &plan.volume.origin.namespace;
+        let message = format!(
+            "the volume's host, disk or masters were set back, so its data may lack writes that are in {other}. \
+             Both branches are kept. `clusterd ctl volume restore {claim} -n {namespace}` lets you choose one, \
+             and `clusterd ctl volume discard-branch {claim} -n {namespace}` keeps only the running one"
+        );
+        return Some(Health::Bad { reason: HISTORY_FORKED, message });
+    }
+
     let rival = planner.rivals(facts).into_iter().find(|copy| copy.place == Place::Directory);
     let rival = rival.filter(|_| verdict == Verdict::Current)?;
     let message =
         format!("pods have also written to {rival}: restore that with --to to look at it");
-    Some(Health::Bad { reason: "VolumeHistoryForked", message })
+    Some(Health::Bad { reason: HISTORY_FORKED, message })
 }
 
 fn plan_same_time(plan: &mut Plan) {
@@ -161,10 +181,16 @@ pub(super) async fn review(state: &State, claim: &ObjectKey) -> Result<()> {
 
     for copy in planner.to_preserve(&facts) {
         if state.catalog.knows_lineage(&copy.node) {
-            tracing::info!(%claim, %copy, "keeping the newest copy of a volume that lacks its data");
+            tracing::info!(%claim, %copy, "removing the time limit of retained data");
             state.nodes.run(&copy.node, &Request::Preserve { id: copy.id.clone() }).await?;
             survey::read_inventory(state, &copy.node).await?;
         }
+    }
+
+    for copy in planner.to_discard(&facts) {
+        tracing::info!(%claim, %copy, "erasing retained data of a discarded branch");
+        state.nodes.run(&copy.node, &Request::Discard { id: copy.id.clone() }).await?;
+        survey::read_inventory(state, &copy.node).await?;
     }
 
     if awaited_node(state, &volume).is_some() || planner.successor(&facts).is_some() {

@@ -20,6 +20,8 @@ use crate::volume_copies::volume::LocalVolume;
 
 /// The time after which an automatic operation that has not helped is requested again.
 pub(super) const OPERATION_RETRY: Duration = Duration::from_secs(30);
+/// A repository that hangs delays the other work of a new leader at most this long.
+const LISTING_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The state of a claim's backups, its standby copy or its data.
 pub(super) enum Health {
@@ -80,6 +82,18 @@ impl<'a> Plan<'a> {
         }
 
         end <= self.now
+    }
+
+    /// Whether a new leader should first read the repository. After a rollback, the next sequence numbers may
+    /// be those of backups on the other branch.
+    pub fn awaits_listing(&mut self) -> bool {
+        let left = LISTING_PATIENCE.saturating_sub(self.state.started.elapsed());
+        let is_waiting = self.state.is_listing() && !left.is_zero();
+        if is_waiting {
+            self.requeue_within(left);
+        }
+
+        is_waiting
     }
 
     pub fn warn(&mut self, reason: &str, message: &str) {

@@ -113,7 +113,7 @@ fn plan_copy(plan: &mut Plan, interval: Duration, copied: Option<Timestamp>) -> 
 
     // The cache may not show the last copy yet.
     let last = copied.max(history.succeeded_at).filter(|last| *last <= plan.now);
-    if last.is_none_or(|last| plan.has_passed(pause, last)) {
+    if last.is_none_or(|last| plan.has_passed(pause, last)) && !plan.awaits_listing() {
         let claims = members.iter().map(|member| member.claim.key()).collect();
         plan.jobs.push(LaneJob { lane: Lane::Standby, claims });
     }
@@ -124,7 +124,7 @@ fn plan_copy(plan: &mut Plan, interval: Duration, copied: Option<Timestamp>) -> 
     if let Err(error) = following {
         return Health::Bad { reason: "StandbyUnusable", message: error.to_string() };
     }
-    let Some(Standby { node, time: Some(copied) }) = plan.volume.standby() else {
+    let Some(Standby { node, time: Some(copied), .. }) = plan.volume.standby() else {
         return Health::Waiting("the first copy is being made");
     };
 
@@ -185,11 +185,11 @@ fn request_failover(plan: &mut Plan) {
 pub(super) async fn update(state: &State, claims: &[ObjectKey]) -> Result<()> {
     let volumes = LocalVolume::fetch_all(&state.client, claims).await?;
     let node = choose_node(state, &volumes)?;
-    let origins = generations::verify_all(state, &volumes).await?;
+    let origins = generations::begin_copies(state, &volumes, Lane::Standby).await?;
 
     // A first copy that is interrupted then goes on where it stopped.
     for volume in volumes.iter().filter(|volume| volume.standby().is_none()) {
-        record(state, volume, Standby { node: node.clone(), time: None }).await?;
+        record(state, volume, Standby { node: node.clone(), ..Standby::default() }).await?;
     }
 
     let first = &volumes[0].origin;
@@ -201,10 +201,13 @@ pub(super) async fn update(state: &State, claims: &[ObjectKey]) -> Result<()> {
         replicas::copy(state, &batch, &node, false, &|_| ()).await?;
         survey::ask(state, &node, &volumes).await?;
 
-        for volume in
-            volumes.iter().filter(|it| batch.iter().any(|sent| sent.handle == it.origin.handle))
-        {
-            record(state, volume, Standby { node: node.clone(), time: Some(started) }).await?;
+        for volume in &volumes {
+            let Some(sent) = batch.iter().find(|sent| sent.handle == volume.origin.handle) else {
+                continue;
+            };
+            let standby =
+                Standby { node: node.clone(), time: Some(started), sequence: sent.sequence() };
+            record(state, volume, standby).await?;
         }
     }
 
@@ -220,7 +223,9 @@ fn choose_node(state: &State, volumes: &[LocalVolume]) -> Result<String> {
 
     let standby =
         volumes.iter().filter_map(LocalVolume::standby).find(|it| it.node != first.node());
-    let Some(Standby { node, time }) = standby else { return placement.choose(first.node(), None) };
+    let Some(Standby { node, time, .. }) = standby else {
+        return placement.choose(first.node(), None);
+    };
 
     if state.is_node_up(&node) {
         // A copy that the pods cannot follow is still better than none.

@@ -80,7 +80,7 @@ async fn adopt_or_copy(switch: &Switch<'_>) -> Result<()> {
 
     let mut origins = Vec::new();
     for volume in volumes {
-        origins.push(generations::verify(state, volume).await?);
+        origins.push(generations::begin_copy(state, volume).await?);
     }
     let planner = survey::cached(state, volumes);
     copy_and_promote(switch, &origins).await?;
@@ -180,7 +180,7 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
         return Ok(done(node));
     }
 
-    let Some(Standby { node, time: Some(copied) }) = volumes[0].standby() else {
+    let Some(Standby { node, time: Some(copied), .. }) = volumes[0].standby() else {
         return Err(Refusal::NoStandby(claims[0].clone()).into());
     };
 

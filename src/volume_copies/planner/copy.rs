@@ -156,6 +156,11 @@ impl DataCopy {
         self.was_live() && shows_node && other.node != self.node && is_later
     }
 
+    /// Whether this is of the same generation as `other`, and has a higher sequence number.
+    pub fn is_ahead_of(&self, other: &Self) -> bool {
+        self.lineage().zip(other.lineage()).is_some_and(|(ours, theirs)| ours.is_ahead_of(theirs))
+    }
+
     /// Whether this is known to be a later state of the same volume.
     pub fn is_newer_than(&self, other: &Self) -> bool {
         let Some((ours, theirs)) = self.lineage().zip(other.lineage()) else {
@@ -163,8 +168,13 @@ impl DataCopy {
         };
 
         if ours.generation.id == theirs.generation.id {
-            let is_later = (self.time, &self.id) > (other.time, &other.id);
-            return !other.was_live() && (self.was_live() || is_later);
+            return match self.was_live() {
+                _ if other.was_live() => false,
+                // Live data has the writes of all its copies, unless its disk was set back.
+                true => !theirs.is_ahead_of(ours),
+                false if are_ordered_by_number(ours, theirs) => ours.sequence > theirs.sequence,
+                false => (self.time, &self.id) > (other.time, &other.id),
+            };
         }
 
         // A restored cluster supersedes its original only up to the restore.
@@ -200,6 +210,13 @@ impl DataCopy {
 
         were_live_together && self.time.duration_since(other.time).abs() <= spread
     }
+}
+
+/// Whether the sequence numbers of two copies tell which has the later data. They do not if release 0.3.0
+/// made one of them, or if a backup and a standby copy were being made at once.
+fn are_ordered_by_number(one: &Lineage, other: &Lineage) -> bool {
+    let Some((first, second)) = one.sequence.zip(other.sequence) else { return false };
+    first != second && one.overlaps != Some(second) && other.overlaps != Some(first)
 }
 
 /// Returns those copies of one volume than which none is newer. Several are a fork.

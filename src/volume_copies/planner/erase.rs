@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
+use super::branches::{Side, listed_by_latest, side_of};
 use super::copy::{DataCopy, Place, newest};
 use super::facts::{NodeState, Planner, Volume};
 use super::live::Verdict;
@@ -36,7 +37,7 @@ pub(super) fn continues(generation: &Generation, standby: &DataCopy) -> bool {
     };
 
     let is_base = generation.base.as_ref().is_some_and(|base| {
-        base.generation == its.id && base.time.is_none_or(|time| standby.time <= time)
+        base.generation == its.id && base.time.is_none_or(|time| standby.time == time)
     });
     generation.id == its.id || is_base
 }
@@ -52,8 +53,14 @@ impl Planner {
             return false;
         }
 
+        let all: Vec<_> = others().collect();
+        if side_of(&listed_by_latest(&all), standby) == Side::Other {
+            return false;
+        }
+
         others().any(|other| match &other.place {
             _ if !other.is_reachable => false,
+            Place::Directory if standby.is_ahead_of(other) => false,
             Place::Directory => other.generation().is_some_and(|it| continues(it, standby)),
             Place::Kept { reason: KeepReason::Replaced | KeepReason::SetAside, .. }
             | Place::Repository { .. } => {
@@ -112,10 +119,15 @@ impl Planner {
         }
     }
 
-    /// Returns the kept copies that must lose their time limit, because a loss has made them the newest.
+    /// Returns the kept copies that must lose their time limit, because they are on another branch, or because
+    /// a loss has made them the newest.
     pub fn to_preserve(&self, volume: &Volume) -> Vec<&DataCopy> {
+        let mut on_other_branch = self.copies_on(Side::Other, volume);
+        on_other_branch.retain(|copy| {
+            copy.is_reachable && matches!(copy.place, Place::Kept { expires: Some(_), .. })
+        });
         if !self.lacks_data(volume) {
-            return Vec::new();
+            return on_other_branch;
         }
 
         // A node that is down may never return.
@@ -129,7 +141,7 @@ impl Planner {
         found.retain(
             |copy| matches!(copy.place, Place::Kept { expires: Some(at), .. } if is_due(at)),
         );
-        found
+        [found, on_other_branch].concat()
     }
 
     /// Returns the backups to remove. `deleted` has the handle of every volume that does not exist, and since
@@ -155,7 +167,20 @@ impl Planner {
                     }
                 }
                 Some(_) => {}
-                None => thinned.extend(self.thin_out(retention, &backups)),
+                None => {
+                    // Only backups are asked, so a discarded branch goes once the running one has a new backup.
+                    let branches = listed_by_latest(&backups);
+                    let on = |side| -> Vec<_> {
+                        backups
+                            .iter()
+                            .copied()
+                            .filter(|backup| side_of(&branches, backup) == side)
+                            .collect()
+                    };
+
+                    abandoned.extend(on(Side::Discarded));
+                    thinned.extend(self.thin_out(retention, &on(Side::Running)));
+                }
             }
         }
 
@@ -180,7 +205,7 @@ impl Planner {
         copy.is_backup() && is_ours && !self.identity.is_rehearsal
     }
 
-    /// The rules go by clocks, so the newest backup and the newest complete set stay whatever they say.
+    /// Applies the retention rules. The newest backup and the newest complete set stay whatever they say.
     fn thin_out<'a>(&self, retention: &Retention, backups: &[&'a DataCopy]) -> Vec<&'a DataCopy> {
         let mut expired = retention.expired(backups.to_vec(), self.now);
         if expired.is_empty() {

@@ -33,6 +33,8 @@ pub struct Volume {
     pub has_pods: bool,
     /// The node on which a standby copy has been completed.
     pub standby_node: Option<String>,
+    /// That standby's sequence number. It reveals a rewound disk even while the standby's node is down.
+    pub standby_sequence: Option<u64>,
     /// The nodes that it has left, whose data is still to be retired.
     pub former_nodes: Vec<String>,
 }

@@ -42,7 +42,8 @@ impl Planner {
 
         // A restored cluster begins a generation, so that whatever its original does later shows as a fork.
         let is_own = live.lineage().is_some_and(|lineage| lineage.cluster == self.identity.id);
-        match is_own && live.generation() == volume.generation() {
+        let has_forked = !self.unlisted_branches(volume).is_empty();
+        match is_own && live.generation() == volume.generation() && !has_forked {
             true => Verdict::Current,
             false => Verdict::NeedsGeneration,
         }
@@ -67,7 +68,9 @@ impl Planner {
 
         let mut rivals = self.copies_of(volume);
         rivals.retain(|copy| match copy.generation() {
-            Some(its) => !is_in_history(ours, its),
+            Some(its) => {
+                !is_in_history(ours, its) || live.is_some_and(|live| copy.is_ahead_of(live))
+            }
             None if !volume.is_unverified => false,
             None => is_unexplained(volume, copy) || live.is_some_and(|it| it.was_left_before(copy)),
         });
@@ -110,7 +113,8 @@ impl Planner {
 
         let copies = self.copies_of(volume);
         let known = copies.iter().filter_map(|copy| copy.lineage()).chain(&volume.recorded);
-        let highest = known.max_by_key(|lineage| lineage.generation.number).cloned();
+        let highest =
+            known.max_by_key(|lineage| (lineage.generation.number, lineage.sequence)).cloned();
         highest.or_else(|| Some(self.next_lineage(volume, Arrival::Found, new_id)))
     }
 
@@ -124,7 +128,10 @@ impl Planner {
 
         // Only data that has always been there is of generation 1.
         let number = if matches!(arrival, Arrival::Found) { 1 } else { 2 };
-        let base = source.and_then(base_of);
+
+        // Rewound data is not the end of its generation, so it stands for none of that generation's standbys.
+        let is_rewound = source.is_some_and(|source| is_rewound(source, volume, &copies));
+        let base = if is_rewound { None } else { source.and_then(base_of) };
         let mut next = Generation { id, number, since: self.now, base, ..Generation::default() };
         for known in copies.iter().filter_map(|copy| copy.generation()).chain(volume.generation()) {
             supersede(&mut next, known);
@@ -138,7 +145,14 @@ impl Planner {
             Arrival::Restored(source) if !is_own(source) => self.handles_of_namesakes(volume),
             _ => before.map(|it| it.earlier_volumes.clone()).unwrap_or_default(),
         };
-        Lineage { cluster: self.identity.id.clone(), generation: next, companions: Vec::new() }
+
+        Lineage {
+            cluster: self.identity.id.clone(),
+            generation: next,
+            sequence: Some(self.next_sequence(volume)),
+            branches: self.next_branches(volume, arrival),
+            ..Lineage::default()
+        }
     }
 
     /// Returns the copies of other volumes that have had the claim's name, the latest first.
@@ -166,6 +180,13 @@ fn is_unexplained(volume: &Volume, copy: &DataCopy) -> bool {
     copy.place == Place::Directory
         && copy.node != volume.node
         && !volume.former_nodes.contains(&copy.node)
+}
+
+/// Whether this is or was live data whose disk has been set back to before one of its copies.
+fn is_rewound(data: &DataCopy, volume: &Volume, copies: &[&DataCopy]) -> bool {
+    let is_behind_standby =
+        data.origin.sequence().is_some_and(|own| volume.standby_sequence > Some(own));
+    data.was_live() && (is_behind_standby || copies.iter().any(|copy| copy.is_ahead_of(data)))
 }
 
 fn base_of(source: &DataCopy) -> Option<Base> {

@@ -12,9 +12,11 @@
 //! |---|---|
 //! | [`copy`], [`facts`] | What is there, and which of two copies is newer? |
 //! | [`live`] | May pods use the data on the volume's node? Which generation comes next? |
+//! | [`branches`] | Has the volume's history forked, and which copies are on the other branch? |
 //! | [`promote`] | Which copies does a restore, a failover or an adoption take, and do they fit? |
 //! | [`erase`], [`retention`] | What may be overwritten, for how long is the rest kept, and what expires? |
 
+pub(super) mod branches;
 pub(super) mod copy;
 pub(super) mod erase;
 pub(super) mod facts;

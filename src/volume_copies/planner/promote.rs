@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::branches::{Side, listed_by_latest, side_of, tips};
 use super::copy::{DataCopy, Place, newest};
 use super::erase::continues;
 use super::facts::{NodeState, Planner, Volume};
@@ -201,7 +202,44 @@ impl Planner {
             drop_earlier_volumes(&mut candidates, volume);
         }
 
-        only_newest(&candidates, volume)?.ok_or_else(|| Refusal::NoBackup(spec.claim.clone()))
+        let found = self.newest_unless_forked(candidates, volume)?;
+        found.ok_or_else(|| Refusal::NoBackup(spec.claim.clone()))
+    }
+
+    /// Returns the newest candidate, and asks if that candidate's volume has copies on another branch.
+    fn newest_unless_forked<'a>(
+        &'a self,
+        mut candidates: Vec<&'a DataCopy>,
+        volume: Option<&Volume>,
+    ) -> Result<Option<&'a DataCopy>> {
+        let mut branches = volume.map(|volume| self.branches(volume)).unwrap_or_default();
+        candidates.retain(|copy| side_of(&branches, copy) == Side::Running);
+        let running = only_newest(&candidates, volume)?;
+
+        if let Some(copy) = running {
+            // A volume that follows its own directory to another node stays on its branch.
+            if volume.is_some_and(|volume| self.successor(volume) == Some(copy)) {
+                return Ok(running);
+            }
+            if volume.is_none_or(|volume| volume.handle != copy.origin.handle) {
+                branches = listed_by_latest(&[copy]);
+            }
+        }
+
+        let others = tips(&branches, &Vec::from_iter(&self.copies));
+        if others.is_empty() {
+            return Ok(running);
+        }
+
+        let cause = match running {
+            Some(_) => {
+                "the volume's history has forked, and only the first of these copies is on the branch that \
+                 its pods used last"
+            }
+            None => "the volume's history has forked, and only the other branch has copies",
+        };
+        let choices = running.into_iter().chain(others.into_iter().rev());
+        Err(Refusal::Ambiguous { cause, choices: choices.take(CHOICES_MAX).cloned().collect() })
     }
 
     /// A snapshot may show a volume as waiting that has been filled and used since.

@@ -4,6 +4,7 @@
 //! wrong clock nor a long outage can therefore leave it without backups.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::str::FromStr;
 
 use jiff::Timestamp;
@@ -84,7 +85,8 @@ impl Retention {
         self.expires_deleted() && days >= self.deleted_days
     }
 
-    /// Returns those of one volume's backups that no rule keeps.
+    /// Returns those of one volume's backups that no rule keeps, in the order of their history or in that of
+    /// their times. The first order withstands a wrong clock, and the second covers backups without a number.
     pub(super) fn expired<'a>(
         &self,
         mut backups: Vec<&'a DataCopy>,
@@ -92,8 +94,23 @@ impl Retention {
     ) -> Vec<&'a DataCopy> {
         // Backups from a time when the clock was ahead must not use up the counts.
         backups.retain(|backup| backup.time <= now);
-        backups.sort_unstable_by_key(|backup| Reverse(backup.time));
+        let mut expired = self.expired_by_time(backups.clone());
 
+        backups.sort_unstable_by_key(|backup| Reverse((backup.origin.sequence(), backup.time)));
+        let by_history: HashSet<_> =
+            self.apply(backups).into_iter().map(|backup| &backup.id).collect();
+        expired.retain(|backup| by_history.contains(&backup.id));
+        expired
+    }
+
+    /// Returns the backups that no rule keeps in the order of their times. No release removes more than these.
+    pub(super) fn expired_by_time<'a>(&self, mut backups: Vec<&'a DataCopy>) -> Vec<&'a DataCopy> {
+        backups.sort_unstable_by_key(|backup| Reverse(backup.time));
+        self.apply(backups)
+    }
+
+    /// Returns the backups that no rule keeps, given the newest first.
+    fn apply<'a>(&self, backups: Vec<&'a DataCopy>) -> Vec<&'a DataCopy> {
         let (manual, scheduled): (Vec<_>, Vec<_>) = backups
             .into_iter()
             .partition(|it| matches!(it.place, Place::Repository { is_manual: true, .. }));

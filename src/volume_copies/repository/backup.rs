@@ -8,6 +8,7 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::volume_copies::calls::{OnProgress, Work};
 use crate::volume_copies::error::{Error, Result};
 use crate::volume_copies::generations;
+use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::state::State;
 use crate::volume_copies::unit::Unit;
 use crate::volume_copies::volume::LocalVolume;
@@ -39,7 +40,7 @@ pub(in crate::volume_copies) async fn back_up(
     }
 
     let volumes = LocalVolume::fetch_all(&state.client, claims).await?;
-    let origins = generations::verify_all(state, &volumes).await?;
+    let origins = generations::begin_copies(state, &volumes, Lane::Backup).await?;
     let Some(Origin { node, namespace, .. }) = origins.first() else { return Ok(Vec::new()) };
 
     let work = Box::pin(run(state, node, &origins, is_manual, on_progress));
@@ -88,8 +89,11 @@ fn reusable(state: &State, volumes: &[Origin]) -> Option<Vec<Backup>> {
     let mut found = Vec::<Backup>::new();
     for volume in volumes {
         let mut backups = state.catalog.backups_of(volume);
-        backups.retain(|backup| backup.origin == *volume && !backup.is_manual);
-        let newest = backups.into_iter().max_by_key(|backup| backup.time)?;
+        backups.retain(|backup| {
+            backup.origin.unnumbered() == volume.unnumbered() && !backup.is_manual
+        });
+        let newest =
+            backups.into_iter().max_by_key(|backup| (backup.origin.sequence(), backup.time))?;
 
         let is_recent = now.duration_since(newest.time).abs() < IDLE_INTERVAL;
         if !is_recent || found.iter().any(|other| other.time != newest.time) {

@@ -1,6 +1,7 @@
 //! The real controllers in simulated time.
 
 mod cluster;
+mod forks;
 mod interruptions;
 mod nodes;
 mod snapshots;

@@ -62,6 +62,8 @@ pub struct Disk {
     incoming: BTreeMap<String, Data>,
     kept: Vec<(KeptCopy, u64)>,
     pub knows_lineage: bool,
+    /// Whether it stores a lineage as release 0.3.0 does.
+    pub drops_numbers: bool,
     pub is_down: bool,
     pub refuses_promotion: bool,
     /// Whether its Node needs a new digest of the inventory.
@@ -218,15 +220,22 @@ impl Disk {
                 return self.receive(volumes, Slot::Replica, received);
             }
             Request::PromoteSet { members, token } => self.promote(members, &token)?,
-            Request::Describe { volume, former } => {
+            Request::Describe { mut volume, former, .. } => {
+                if self.drops_numbers {
+                    volume = volume.unnumbered();
+                }
+
                 let data = self.live.get_mut(&volume.handle)?;
                 let id =
                     |origin: &Origin| origin.lineage.as_ref().map(|it| it.generation.id.clone());
                 if ![former, id(&volume)].contains(&id(&data.origin)) {
                     return None;
                 }
+                self.has_news |= data.origin.unnumbered() != volume.unnumbered();
                 data.origin = volume;
+                return Some(());
             }
+            Request::Discard { id } => self.kept.retain(|(copy, _)| copy.id != id),
             Request::Preserve { id } => {
                 self.kept.iter_mut().find(|it| it.0.id == id)?.0.expires = None
             }
@@ -248,7 +257,7 @@ impl Disk {
         for (index, origin) in volumes.into_iter().enumerate() {
             let data = Data { origin: origin.clone(), ..received.get(index)?.clone() };
             let old = self.slot(slot).insert(origin.handle.clone(), data);
-            self.has_news |= old.is_none_or(|old| old.origin != origin);
+            self.has_news |= old.is_none_or(|old| old.origin.unnumbered() != origin.unnumbered());
         }
 
         Some(())

@@ -70,7 +70,10 @@ fn find_unchanged(
 ) -> Option<Vec<Backup>> {
     let time = previous.first()?.time;
     let found = volumes.iter().zip(&baselines.volumes).map(|(volume, baseline)| {
-        let backup = previous.iter().find(|it| it.origin == volume.origin && it.time == time)?;
+        let origin = volume.origin.unnumbered();
+        let backup = previous
+            .iter()
+            .find(|backup| backup.origin.unnumbered() == origin && backup.time == time)?;
         (*backup.fingerprint.as_ref()? == fingerprint(baseline)?).then(|| backup.clone())
     });
     found.collect()

@@ -16,7 +16,7 @@ use crate::stdx::sort::StableSort;
 
 const HEADER: [&str; 9] =
     ["NAMESPACE", "ID", "CLAIM", "TYPE", "TIME", "AGE", "SIZE", "NODE", "EXPIRES"];
-const WIDE_HEADER: [&str; 4] = ["VOLUME", "GENERATION", "CLUSTER", "WITH"];
+const WIDE_HEADER: [&str; 5] = ["VOLUME", "GENERATION", "CLUSTER", "WITH", "NOTE"];
 
 #[derive(Args, Debug)]
 pub(super) struct List {
@@ -43,6 +43,11 @@ impl List {
             let has_foreign = backups.iter().any(|it| it.spec.ownership == Ownership::Foreign);
             if has_foreign && self.output != OutputFormat::Wide {
                 notice!("Some of these are another cluster's: see -o wide.");
+            }
+            if backups.iter().any(|backup| note(backup).is_some())
+                && self.output != OutputFormat::Wide
+            {
+                notice!("Some of these are damaged, or on another branch: see -o wide.");
             }
         } else if self.all_namespaces {
             notice!("No backups found.");
@@ -117,5 +122,11 @@ fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
         spec.generation.map_or_else(|| "<unknown>".to_owned(), |number| number.to_string()),
         format!("{:?}", spec.ownership),
         if spec.companions.is_empty() { "<none>".to_owned() } else { spec.companions.join(",") },
+        note(backup).unwrap_or("<none>").to_owned(),
     ]
+}
+
+/// Returns why a restore does not take this copy unless it is told to.
+fn note(backup: &VolumeBackup) -> Option<&'static str> {
+    backup.spec.other_branch.then_some("OtherBranch")
 }

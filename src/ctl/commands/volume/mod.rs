@@ -1,5 +1,6 @@
 //! `ctl volume`: backs up, restores and moves the data of local-path claims, and imports Docker volumes.
 
+mod decisions;
 mod list;
 mod password;
 mod questions;
@@ -59,6 +60,8 @@ enum Action {
         #[arg(long)]
         force: bool,
     },
+    /// After a rollback has forked a volume's history, erase the copies that are not on the running branch
+    DiscardBranch(decisions::DiscardBranch),
     /// Print the generated password of the backup repository
     Password,
 }
@@ -109,6 +112,7 @@ impl Action {
                 let spec = OperationSpec { force: *force, ..request.spec(OperationKind::Failover) };
                 request.flags.submit(operations, namespace, &spec).await
             }
+            Self::DiscardBranch(discard) => discard.run(operations.client, namespace).await,
             Self::Password => {
                 let password = password::read(operations.client).await?;
                 output::print(&format!("{password}\n"))?;

@@ -21,7 +21,7 @@ pub(super) fn can_ask() -> bool {
     !cfg!(test) && io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-async fn ask(question: &str) -> anyhow::Result<String> {
+pub(super) async fn ask(question: &str) -> anyhow::Result<String> {
     notice!("{question}");
 
     // After Ctrl-C, the runtime would wait for one of its own blocking threads.

@@ -16,7 +16,11 @@ fn of_generation(number: u64) -> Origin {
 }
 
 fn describe(number: u64, former: Option<&str>) -> Request {
-    Request::Describe { volume: of_generation(number), former: former.map(str::to_owned) }
+    Request::Describe {
+        volume: of_generation(number),
+        former: former.map(str::to_owned),
+        former_sequence: None,
+    }
 }
 
 async fn live_origin(kubelet: &SharedKubelet) -> Value {

@@ -95,7 +95,23 @@ pub(super) fn write(store: &Store, volume: &Origin, former: Option<&str>) -> Res
     );
 
     store::write_record(&record_path(store, volume), &Record { origin: volume.clone(), data })?;
-    tracing::info!(volume = volume.handle, generation, "recorded the lineage of the volume's data");
+    if former != generation {
+        tracing::info!(
+            volume = volume.handle,
+            generation,
+            "recorded the lineage of the volume's data"
+        );
+    }
+    Ok(())
+}
+
+/// Fails if the leader expects another sequence number than the stored one.
+pub(super) fn ensure_sequence(store: &Store, volume: &Origin, expected: Option<u64>) -> Result<()> {
+    ensure!(
+        expected.is_none() || read(store, volume)?.and_then(|stored| stored.sequence()) == expected,
+        "another copy of the data in {} has begun since the leader looked: try again",
+        store.live_path(volume).display()
+    );
     Ok(())
 }
 

@@ -39,6 +39,10 @@ pub(super) fn digest(store: &Store) -> Result<Option<String>> {
     }
     for standby in &mut inventory.standbys {
         standby.time = Timestamp::UNIX_EPOCH;
+        standby.origin = standby.origin.unnumbered();
+    }
+    for directory in &mut inventory.directories {
+        directory.origin = directory.origin.unnumbered();
     }
 
     let mut digest = csi::sha256_hex(&[&serde_json::to_string(&inventory)?]);

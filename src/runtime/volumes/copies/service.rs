@@ -118,14 +118,17 @@ async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<By
         Request::PromoteSet { members, token } => {
             to_json(replacement::promote(kubelet, call, members, token).await)
         }
-        Request::Describe { volume, former } => {
-            let written =
-                store.with_lock(move |store| description::write(store, &volume, former.as_deref()));
+        Request::Describe { volume, former, former_sequence } => {
+            let written = store.with_lock(move |store| {
+                description::ensure_sequence(store, &volume, former_sequence)?;
+                description::write(store, &volume, former.as_deref())
+            });
             to_json(written.await)
         }
         Request::Preserve { id } => {
             to_json(store.with_lock(move |store| store.preserve(&id)).await)
         }
+        Request::Discard { id } => to_json(slots::discard(kubelet, call, &id).await),
         Request::Retire(keep) => to_json(live::retire(kubelet, call, keep).await),
         Request::RetireReplica(keep) => to_json(slots::retire_replica(kubelet, call, keep).await),
     }
@@ -167,6 +170,7 @@ fn named_copies(request: &Request) -> Vec<&String> {
     match request {
         Request::SendKept { id }
         | Request::Preserve { id }
+        | Request::Discard { id }
         | Request::Promote { from: Candidate::Kept(id), .. }
         | Request::Measure { copy: Some(Candidate::Kept(id)), .. }
         | Request::Restore { id, .. } => vec![id],
@@ -188,7 +192,8 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         Request::Inventory
         | Request::Room
         | Request::SendKept { .. }
-        | Request::Preserve { .. } => None,
+        | Request::Preserve { .. }
+        | Request::Discard { .. } => None,
         Request::Inspect { volume }
         | Request::Backup { volume, .. }
         | Request::Restore { volume, .. }

@@ -260,3 +260,12 @@ pub(super) async fn retire_replica(kubelet: &Kubelet, call: &Call, keep: Keep) -
     });
     retired.await
 }
+
+/// Erases the retained data with this ID.
+pub(super) async fn discard(kubelet: &Kubelet, call: &Call, id: &str) -> Result<()> {
+    let store = &kubelet.volumes.copies;
+    let dir = store.kept_dir(id);
+    let _reserved = reserve(kubelet, call, dir.clone()).await?;
+
+    store.with_lock(move |store| store.discard(&dir)).await
+}

@@ -92,7 +92,7 @@ impl World {
         }
 
         let volume = &mut self.claim(&volume.claim).volume;
-        volume.recorded = lineage;
+        volume.recorded = lineage.as_ref().map(Lineage::unnumbered);
         volume.is_unverified = false;
     }
 
@@ -159,6 +159,10 @@ impl World {
                 return None;
             }
             self.settle(volume)?;
+
+            let sequence = self.planner.next_sequence(volume);
+            let id = self.planner.live_data(volume)?.id.clone();
+            self.copy_mut(&id).origin.lineage.as_mut()?.sequence = Some(sequence);
 
             let mut live = self.planner.live_data(volume)?.clone();
             let claims = volumes.iter().map(|other| other.claim.clone());
