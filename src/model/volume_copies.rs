@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use super::storage::{ClaimOrVolume, capacity, claim_key, csi_source};
 use crate::reconcile::Object;
-use crate::volume_worker::job::{Backup, Origin, Repository};
+use crate::volume_worker::job::{BackupOptions, Origin, Repository};
 use crate::volume_worker::lineage::Lineage;
 
 pub(crate) const NODE_SERVICE: &str = "volumes";
@@ -31,6 +31,9 @@ pub(crate) const UNVERIFIED: &str = "volume.clusterd.io/unverified";
 /// The PersistentVolume annotation with which an administrator gives up the other branches of the volume's
 /// history. Its value is the current generation's ID, so that it does not apply to a later fork.
 pub(crate) const DISCARD_BRANCHES: &str = "volume.clusterd.io/discard-branches";
+/// The PersistentVolume annotation that lists the backups which the repository should hold. Removing it
+/// acknowledges the loss of those that are missing.
+pub(crate) const EXPECTED_BACKUPS: &str = "volume.clusterd.io/expected-backups";
 
 /// Describes a local-path volume that has or had a claim.
 pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
@@ -69,7 +72,13 @@ pub(crate) enum Request {
     /// missing.
     Backup { volume: Origin, repository: Repository, is_manual: bool },
     /// Fills [`Slot::Incoming`] from the backup `id`.
-    Restore { volume: Origin, repository: Repository, id: String },
+    Restore {
+        volume: Origin,
+        repository: Repository,
+        id: String,
+        #[serde(default)]
+        allow_damaged: bool,
+    },
     /// Sends the live data to a `Receive`, and results in a `Copied`. Fails if the data is missing. With
     /// `is_final`, it first waits a little until no pod has the volume mounted, and fails if one still has.
     Send { volume: Origin, is_final: bool },
@@ -90,8 +99,8 @@ pub(crate) enum Request {
     BackupSet {
         volumes: Vec<Origin>,
         repository: Repository,
-        is_manual: bool,
-        previous: Vec<Backup>,
+        #[serde(flatten)]
+        options: BackupOptions,
     },
     /// A `Send` of several volumes in one pause.
     SendSet { volumes: Vec<Origin>, is_final: bool },

@@ -15,6 +15,8 @@ use crate::reconcile::{Object, custom_kind};
 pub(crate) const BACKUP_SCHEDULE: &str = "backup.clusterd.io/schedule";
 /// The claim's condition about its backups. `lastProbeTime` is the time of the newest.
 pub(crate) const BACKED_UP: &str = "BackedUp";
+/// The PVC's condition while the repository lacks a backup that retention has not removed.
+pub(crate) const BACKUPS_PRESENT: &str = "BackupsPresent";
 /// The claim's condition about its standby copy. `lastProbeTime` is the time of the copy's data.
 pub(crate) const STANDBY_READY: &str = "StandbyReady";
 /// The claim's condition while another copy is, or may be, newer than the data on its node.
@@ -118,6 +120,9 @@ pub(crate) struct BackupSpec {
     /// Whether the copy is on another branch of a forked history than the volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub other_branch: bool,
+    /// Whether `restic repair` has cut lost data out of this backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub damaged: bool,
 }
 
 /// Which cluster made a copy.
@@ -186,6 +191,9 @@ pub(crate) struct OperationSpec {
     /// For a failover: do not ask the volume's node. For a restore: do not trust the estimate of its size.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
+    /// For a restore: take a backup even if it has lost a part of its files.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_damaged: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

@@ -3,7 +3,7 @@
 //! Every restore looks its source up here, by namespace. That is what keeps a namespace from the data of
 //! others.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
@@ -67,8 +67,13 @@ impl Catalog {
         }
     }
 
-    pub fn begin_listing(&self) {
-        self.repository.lock().recent.clear();
+    /// Returns the full IDs of the backups that are known so far.
+    pub fn begin_listing(&self) -> HashSet<String> {
+        let mut listing = self.repository.lock();
+        listing.recent.clear();
+
+        let backups = listing.backups.values().flat_map(HashMap::values).flatten();
+        backups.map(|backup| backup.id.clone()).collect()
     }
 
     pub fn fail_listing(&self, error: &Error) {
@@ -164,6 +169,18 @@ impl Catalog {
         let backups =
             listing.backups.get(namespace).into_iter().flat_map(HashMap::values).flatten();
         copies.extend(backups.filter(|backup| is_wanted(&backup.origin)).map(DataCopy::backup));
+        copies
+    }
+
+    /// Returns a volume's copies in its namespace, and its backups under any namespace.
+    pub fn copies_with_handle(&self, volume: &Origin) -> Vec<DataCopy> {
+        let mut copies = self.copies(&volume.namespace, &|origin| origin.handle == volume.handle);
+
+        let listing = self.repository.lock();
+        let others =
+            listing.backups.iter().filter(|(namespace, _)| **namespace != volume.namespace);
+        let backups = others.filter_map(|(_, volumes)| volumes.get(&volume.handle)).flatten();
+        copies.extend(backups.map(DataCopy::backup));
         copies
     }
 

@@ -22,6 +22,9 @@ use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+/// Each attempt downloads a whole backup, which can cost money.
+const READ_BACK_RETRY: Backoff =
+    Backoff::new(Duration::from_secs(30), Duration::from_secs(6 * 3600));
 /// A job that did not get to run, as for lack of a node, has cost nothing and paused no pod.
 const START_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(20));
 /// A node's restart interrupts its jobs, so such an error is reported only once it has come this often.
@@ -239,7 +242,11 @@ impl History {
             return;
         };
 
-        let backoff = if matches!(error, Error::Job { .. }) { RETRY } else { START_RETRY };
+        let backoff = match error {
+            Error::StillDamaged(_) => READ_BACK_RETRY,
+            Error::Job { .. } => RETRY,
+            _ => START_RETRY,
+        };
         self.failures += 1;
         self.retry_at = Some(Instant::now() + backoff.delay(self.failures));
 

@@ -31,6 +31,8 @@ use crate::stdx::tasks::Tasks;
 
 /// Collects the events of the controller's own writes, and lets a client see its deletion.
 const EVENT_DELAY: Duration = Duration::from_secs(2);
+/// How often a new leader looks whether it has listed the repository.
+const LISTING_POLL: Duration = Duration::from_secs(10);
 
 pub(super) struct MirrorController {
     state: Arc<State>,
@@ -163,6 +165,7 @@ fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec 
         namespace: Some(origin.namespace.clone()).filter(|own| own != namespace),
         cluster: copy.lineage().map(|lineage| lineage.cluster.clone()),
         ownership: ownership(identity, origin),
+        damaged: copy.is_damaged(),
         generation: copy.generation().map(|generation| generation.number),
         companions: if has_set { copy.companions().to_vec() } else { Vec::new() },
         ..BackupSpec::default()
@@ -251,9 +254,17 @@ impl Controller for MirrorController {
             return Ok(Action::Await);
         }
 
+        // A listing notifies only the namespaces that have backups, and this one may have lost all of them.
+        let is_unlisted =
+            self.state.backups.is_some() && self.state.catalog.check_listed().is_err();
+        let action = match is_unlisted && !self.backups.list(&key.name).is_empty() {
+            true => Action::After(LISTING_POLL),
+            false => Action::Await,
+        };
+
         // The cache may not have the objects of the last pass yet.
         let results = pass.apply_each(self.plan(&key.name)).await;
         let mut errors = results.into_iter().filter_map(Result::err);
-        errors.find(|status| !status.is_already_exists()).map_or(Ok(Action::Await), Err)
+        errors.find(|status| !status.is_already_exists()).map_or(Ok(action), Err)
     }
 }

@@ -56,6 +56,7 @@
 //! | [`claims`] | background work and automatic failover, with the claims' conditions |
 //! | [`operations`] | carries out VolumeOperations |
 //! | [`repository`] | makes, lists, verifies and prunes backups |
+//! | [`damage`] | knows which volumes have a sound backup in a damaged repository |
 //! | [`inventory`], [`survey`], [`records`] | learn the nodes' copies, and whose they are |
 //! | [`catalog`], [`mirror`] | hold all copies, and show them as VolumeBackups |
 //! | [`mod@unit`], [`placement`], [`space`] | which claims go together, to which node, and whether they fit |
@@ -82,6 +83,7 @@ mod calls;
 mod catalog;
 mod claims;
 mod commit;
+mod damage;
 mod error;
 mod generations;
 mod inventory;
@@ -157,6 +159,7 @@ pub(crate) fn start(context: Context, tasks: &Tasks) {
         operations: watch_when_defined(informers.client(), tasks),
         nodes: calls::Nodes::new(directory),
         catalog: catalog::Catalog::default(),
+        damage: damage::Damage::default(),
         lanes: Arc::default(),
         repository_use: tokio::sync::RwLock::default(),
         tasks: tasks.clone(),

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::calls::Nodes;
 use super::catalog::Catalog;
+use super::damage::Damage;
 use super::error::{Error, Result};
 use super::lanes::Lanes;
 use super::planner::erase::lifetime;
@@ -49,6 +50,7 @@ pub(super) struct State {
     pub nodes: Nodes,
     pub space: Space,
     pub catalog: Catalog,
+    pub damage: Damage,
     pub lanes: Arc<Lanes>,
     pub backups: Option<BackupSettings>,
     /// Backups and restores share the repository. Removing backups needs it alone.

@@ -12,12 +12,13 @@ use super::catalog::NodeCopies;
 use super::error::{Error, Result};
 use super::planner::Planner;
 use super::planner::copy::{DataCopy, Place};
+use super::planner::expected::Expected;
 use super::planner::facts::{NodeState, Volume};
 use super::state::{State, is_up};
 use super::unit::names;
 use super::volume::{LocalVolume, Standby};
 use crate::model::volume_copies::{
-    Directory, Inventory, LiveData, StandbyCopy, origin_of, recorded_lineage,
+    Directory, EXPECTED_BACKUPS, Inventory, LiveData, StandbyCopy, origin_of, recorded_lineage,
 };
 use crate::model::volume_operations::{ORPHANS_NAMESPACE, RESTORE_FROM};
 use crate::reconcile::Object;
@@ -87,6 +88,18 @@ pub(super) fn planner(
         copy.is_reachable = copy.is_backup() || state.is_node_up(&copy.node);
     }
     Planner { identity: (state.identity)(), now: state.clock.now(), copies }
+}
+
+/// Returns the backups that the repository should hold of a volume, once it has been listed.
+pub(super) fn expected_backups(state: &State, volume: &LocalVolume) -> Option<Expected> {
+    let retention = &state.backups.as_ref()?.retention;
+    state.catalog.check_listed().ok()?;
+
+    // A planner from before this check could lack all backups. A volume may also have had another PVC's name.
+    let copies = state.catalog.copies_with_handle(&volume.origin);
+    let planner = planner(state, copies, &[]);
+    let stored = volume.object.annotation(EXPECTED_BACKUPS).unwrap_or_default();
+    Some(planner.expected(&facts(state, volume), stored, retention))
 }
 
 /// Asks every node that is up and may have data of these volumes.

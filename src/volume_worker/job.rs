@@ -16,11 +16,11 @@ pub(crate) const SNAPSHOT: &str = "snapshot";
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Job {
-    /// Stores one point in time of some volumes. Results in a [`Backup`] of each, all with the same time. If
-    /// every volume is provably as its backup in `previous` has it, those are the result.
-    Backup { repository: Repository, volumes: Vec<Member>, is_manual: bool, previous: Vec<Backup> },
+    /// Stores one point in time of some volumes. Results in a [`Backup`] of each, all with the same time.
+    Backup { repository: Repository, volumes: Vec<Member>, options: BackupOptions },
     /// Creates the directory `target` from a backup, and syncs it. After a failure, `target` is incomplete.
-    Restore { repository: Repository, id: String, target: PathBuf },
+    /// Without `allow_damaged`, it fails unless the files are all that was backed up.
+    Restore { repository: Repository, id: String, target: PathBuf, allow_damaged: bool },
     /// Sends one point in time of some directories to a `Receive` job, with which it exchanges data frames.
     /// Results in a [`Copied`].
     Send { sources: Vec<Source> },
@@ -40,8 +40,22 @@ pub(crate) enum Job {
     /// another's lock was in the way.
     Forget { repository: Repository, owner: Owner, ids: Vec<String>, prune: bool },
     /// Checks the repository's structure, and reads one of `parts` parts of its data, counted from 1. Backups
-    /// may run meanwhile.
+    /// may run meanwhile. Results in a description of the damage, if there is any, and fails if it cannot tell.
     Check { repository: Repository, part: u32, parts: u32 },
+    /// Makes the repository's index list only the data that exists, so that backups store lost data again. No
+    /// other job of this cluster may use the repository meanwhile.
+    RebuildIndex { repository: Repository, cluster: String },
+}
+
+/// How a backup is made.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct BackupOptions {
+    pub is_manual: bool,
+    /// If every volume is provably as its backup in this list has it, those backups are the result.
+    pub previous: Vec<Backup>,
+    /// Read every file again, and accept the backup only if all of it can be read from the repository.
+    #[serde(default)]
+    pub read_back: bool,
 }
 
 /// The first frame that a worker reads.
@@ -192,6 +206,12 @@ pub(crate) struct Backup {
     pub disk_bytes: Option<u64>,
     /// Identifies the state of the volume, if nothing was writing to it.
     pub fingerprint: Option<String>,
+    /// Whether `restic repair` has cut lost data out of it.
+    #[serde(default)]
+    pub is_damaged: bool,
+    /// Whether the job that made it has read it back. The repository does not store this.
+    #[serde(default)]
+    pub was_read_back: bool,
 }
 
 /// A complete copy on another node.

@@ -44,11 +44,11 @@ fn serve(output: &Output) -> anyhow::Result<Frame> {
 
 fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
     let done = match job {
-        Job::Backup { repository, volumes, is_manual, previous } => {
-            Frame::done(&restic::backup(&repository, &volumes, is_manual, &previous, output)?)
+        Job::Backup { repository, volumes, options } => {
+            Frame::done(&restic::backup(&repository, &volumes, &options, output)?)
         }
-        Job::Restore { repository, id, target } => {
-            Frame::done(&restic::restore(&repository, &id, &target, output)?)
+        Job::Restore { repository, id, target, allow_damaged } => {
+            Frame::done(&restic::restore(&repository, &id, &target, allow_damaged, output)?)
         }
         Job::Seed { repository } => Frame::done(&restic::seed(&repository.password)?),
         Job::List { repository } => Frame::done(&restic::list(&repository)?),
@@ -57,6 +57,9 @@ fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
         }
         Job::Check { repository, part, parts } => {
             Frame::done(&restic::check(&repository, part, parts)?)
+        }
+        Job::RebuildIndex { repository, cluster } => {
+            Frame::done(&restic::rebuild_index(&repository, &cluster)?)
         }
         Job::Send { sources } => {
             let sent = transfer::send(&sources, &mut input, &mut output.clone(), &mut |progress| {

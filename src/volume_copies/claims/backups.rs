@@ -14,7 +14,7 @@ use crate::reconcile::{Change, Object, ObjectKey};
 use crate::volume_copies::error::Error;
 use crate::volume_copies::lanes::{Lane, LaneJob};
 use crate::volume_copies::planner::copy::DataCopy;
-use crate::volume_copies::repository::backed_up_with;
+use crate::volume_copies::repository::{backed_up_with, has_lost_newest};
 use crate::volume_copies::settings::{BackupSchedule, time_between};
 use crate::volume_copies::state::State;
 use crate::volume_copies::volume::is_opted_out;
@@ -91,7 +91,10 @@ fn is_own_backup(plan: &Plan, copy: &DataCopy) -> bool {
         Ownership::Foreign => false,
     };
 
-    is_own && copy.is_backup() && copy.origin.handle == plan.volume.origin.handle
+    is_own
+        && copy.is_backup()
+        && !copy.is_damaged()
+        && copy.origin.handle == plan.volume.origin.handle
 }
 
 fn report_unusable_repository(plan: &mut Plan, error: &Error) {
@@ -117,17 +120,33 @@ fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
     let due = schedule.next(last).filter(|_| volume.has_held_data());
 
     let may_start = !is_held(&volume.object) && !volume.is_unverified();
-    if due.is_some_and(|due| plan.has_passed(Duration::ZERO, due)) && may_start {
+    let loss = loss(plan);
+    if due.is_some_and(|due| loss.is_some() || plan.has_passed(Duration::ZERO, due)) && may_start {
         plan.jobs.push(LaneJob { lane: Lane::Backup, claims: backed_up_with(plan.unit, volume) });
     }
 
     let error = history.error.or(plan.unit.check_size().err().map(|error| error.to_string()));
     let failure = error.map(|message| Health::Bad { reason: "BackupFailed", message });
     let by_age = due.map(|due| health_by_age(plan, schedule, due, newest.is_some()));
-    match failure.or(problem).or(by_age) {
+    match failure.or(loss).or(problem).or(by_age) {
         Some(health) => plan.set_condition(BACKED_UP, &health, newest),
         None => _ = plan.remove_condition(BACKED_UP),
     }
+}
+
+/// Returns why the newest backup does not count, whatever its age. The next one is then due at once.
+fn loss(plan: &Plan) -> Option<Health> {
+    let volume = plan.volume;
+    if volume.has_held_data() && plan.state.damage.doubt_about(&volume.origin).is_some() {
+        let message =
+            "the repository is damaged, and no backup of this PVC has been read back since";
+        return Some(Health::Bad { reason: "RepositoryDamaged", message: message.to_owned() });
+    }
+
+    has_lost_newest(plan.state, &volume.origin).then(|| Health::Bad {
+        reason: "BackupLost",
+        message: "the repository has lost the newest backup of this PVC".to_owned(),
+    })
 }
 
 fn health_by_age(

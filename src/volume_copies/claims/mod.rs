@@ -3,6 +3,7 @@
 mod backups;
 mod clean_up;
 mod lineage;
+mod missing_backups;
 mod plan;
 mod standby;
 mod stranded;
@@ -128,6 +129,7 @@ impl Controller for ClaimController {
         clean_up::plan(&mut plan);
         stranded::plan(&mut plan);
         plan_first_restore(&mut plan);
+        missing_backups::plan(&mut plan);
 
         for job in &plan.jobs {
             let work = run_job(state.clone(), key.clone(), job.clone()).boxed();

@@ -145,7 +145,31 @@ fn decide<'a>(
     if facts.is_empty() {
         check_deletion_known(run, false)?;
     }
+
+    if let Ok(Some(plan)) = &planned
+        && spec.backup.is_none()
+    {
+        check_no_newer_is_lost(state, plan, volumes)?;
+    }
     Ok(planned?)
+}
+
+/// Asks before a restore takes an older backup only because the newest has disappeared.
+fn check_no_newer_is_lost(
+    state: &State,
+    plan: &RestorePlan<'_>,
+    volumes: &[LocalVolume],
+) -> Result<()> {
+    let volume = volumes.iter().find(|volume| volume.origin.handle == plan.source.origin.handle);
+    let expected = volume.and_then(|volume| survey::expected_backups(state, volume));
+
+    if plan.source.is_backup()
+        && expected.is_some_and(|expected| expected.missing_newest().is_some())
+    {
+        let cause = "the repository has lost the newest backup, so only older data is left";
+        return Err(Refusal::Ambiguous { cause, choices: vec![plan.source.clone()] }.into());
+    }
+    Ok(())
 }
 
 /// Just after a deletion, the claim's last data is not a kept copy yet.

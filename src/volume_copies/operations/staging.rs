@@ -94,7 +94,12 @@ pub(super) async fn stage(
         Place::Repository { full_id, .. } => {
             let _shared = state.repository_use.read().await;
             let repository = repository::access(state).await?;
-            let request = Request::Restore { volume, repository, id: full_id.clone() };
+            let request = Request::Restore {
+                volume,
+                repository,
+                id: full_id.clone(),
+                allow_damaged: run.spec().allow_damaged,
+            };
 
             state.nodes.call::<IgnoredAny>(target, &request, &|it| run.set_progress(it)).await?;
             return Ok(Candidate::Slot(Slot::Incoming));

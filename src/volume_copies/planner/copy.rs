@@ -44,6 +44,7 @@ pub enum Place {
     Repository {
         full_id: String,
         is_manual: bool,
+        is_damaged: bool,
         bytes: u64,
         disk_bytes: u64,
     },
@@ -58,6 +59,7 @@ impl DataCopy {
         let place = Place::Repository {
             full_id: backup.id.clone(),
             is_manual: backup.is_manual,
+            is_damaged: backup.is_damaged,
             bytes: backup.bytes,
             disk_bytes: backup.disk_bytes.unwrap_or(backup.bytes),
         };
@@ -106,6 +108,11 @@ impl DataCopy {
 
     pub fn is_backup(&self) -> bool {
         self.backup_id().is_some()
+    }
+
+    /// Whether this is a backup that lacks a part of what was backed up.
+    pub fn is_damaged(&self) -> bool {
+        matches!(self.place, Place::Repository { is_damaged: true, .. })
     }
 
     pub fn keep_reason(&self) -> Option<KeepReason> {

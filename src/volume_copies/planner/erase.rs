@@ -59,7 +59,7 @@ impl Planner {
         }
 
         others().any(|other| match &other.place {
-            _ if !other.is_reachable => false,
+            _ if !other.is_reachable || other.is_damaged() => false,
             Place::Directory if standby.is_ahead_of(other) => false,
             Place::Directory => other.generation().is_some_and(|it| continues(it, standby)),
             Place::Kept { reason: KeepReason::Replaced | KeepReason::SetAside, .. }
@@ -132,7 +132,7 @@ impl Planner {
 
         // A node that is down may never return.
         let mut reachable = self.copies_of(volume);
-        reachable.retain(|copy| copy.is_reachable);
+        reachable.retain(|copy| copy.is_reachable && !copy.is_damaged());
 
         let is_due = |expires: Timestamp| {
             volume.node_state != NodeState::Down || expires.duration_since(self.now) < EXPIRY_MARGIN
@@ -212,9 +212,15 @@ impl Planner {
             return expired;
         }
 
-        let mut complete = backups.to_vec();
+        // A damaged backup expires in its time, but takes the place of no sound one.
+        let mut sound = backups.to_vec();
+        sound.retain(|backup| !backup.is_damaged());
+        expired.retain(|backup| backup.is_damaged());
+        expired.extend(retention.expired(sound.clone(), self.now));
+
+        let mut complete = sound.clone();
         complete.retain(|it| !it.companions().is_empty() && self.is_complete(it));
-        let needed = [newest(backups), newest(&complete)].concat();
+        let needed = [newest(&sound), newest(&complete)].concat();
         expired.retain(|backup| needed.iter().all(|it| it.id != backup.id));
         expired
     }

@@ -15,10 +15,12 @@
 //! | [`branches`] | Has the volume's history forked, and which copies are on the other branch? |
 //! | [`promote`] | Which copies does a restore, a failover or an adoption take, and do they fit? |
 //! | [`erase`], [`retention`] | What may be overwritten, for how long is the rest kept, and what expires? |
+//! | [`expected`] | Which backups should the repository hold, and which of them has it lost? |
 
 pub(super) mod branches;
 pub(super) mod copy;
 pub(super) mod erase;
+pub(super) mod expected;
 pub(super) mod facts;
 pub(super) mod live;
 pub(super) mod promote;

@@ -26,6 +26,12 @@ pub enum Refusal {
     #[error("{cause}. Choose one with --backup ID:{}", list(.choices))]
     Ambiguous { cause: &'static str, choices: Vec<DataCopy> },
 
+    #[error(
+        "{0} has lost a part of its files, which `restic repair` has cut out: name an earlier backup with \
+         --backup ID, or get what is left with --backup and --allow-damaged"
+    )]
+    Damaged(Box<DataCopy>),
+
     #[error("the node of copy {0} is down: wait for it, or name another copy with --backup ID")]
     Unreachable(Box<DataCopy>),
 
@@ -159,6 +165,13 @@ impl Planner {
             if let Some(volume) = down.filter(|_| spec.node.is_none() && !plan.adopts) {
                 return Err(Refusal::NodeDown(volume.node.clone()));
             }
+        }
+
+        let damaged = plan.partners.iter().copied().chain([source]).find(|copy| copy.is_damaged());
+        if let Some(copy) = damaged
+            && !spec.allow_damaged
+        {
+            return Err(Refusal::Damaged(Box::new(copy.clone())));
         }
 
         let unreachable = plan.partners.iter().copied().chain([source]).find(|it| !it.is_reachable);

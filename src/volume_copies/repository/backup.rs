@@ -7,12 +7,12 @@ use crate::model::volume_copies::Request;
 use crate::reconcile::{Object, ObjectKey};
 use crate::volume_copies::calls::{OnProgress, Work};
 use crate::volume_copies::error::{Error, Result};
-use crate::volume_copies::generations;
 use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::state::State;
 use crate::volume_copies::unit::Unit;
 use crate::volume_copies::volume::LocalVolume;
-use crate::volume_worker::job::{Backup, Origin};
+use crate::volume_copies::{generations, survey};
+use crate::volume_worker::job::{Backup, BackupOptions, Origin};
 
 /// An unchanged volume gets a new backup this often, which shows that its node can still make one.
 const IDLE_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
@@ -43,8 +43,15 @@ pub(in crate::volume_copies) async fn back_up(
     let origins = generations::begin_copies(state, &volumes, Lane::Backup).await?;
     let Some(Origin { node, namespace, .. }) = origins.first() else { return Ok(Vec::new()) };
 
-    let work = Box::pin(run(state, node, &origins, is_manual, on_progress));
-    let mut backups = state.nodes.in_turn(node, Work::Backup, namespace, work).await?;
+    let doubt = origins.iter().find_map(|origin| state.damage.doubt_about(origin));
+    let options = BackupOptions { is_manual, read_back: doubt.is_some(), previous: Vec::new() };
+    let work = Box::pin(run(state, node, &origins, options, on_progress));
+    let mut backups = match state.nodes.in_turn(node, Work::Backup, namespace, work).await {
+        Err(error @ Error::Job { .. }) if doubt.is_some() => {
+            Err(Error::StillDamaged(Box::new(error)))
+        }
+        result => result,
+    }?;
 
     // Whose data it is, the leader knows better than the node.
     for (backup, origin) in backups.iter_mut().zip(&origins) {
@@ -53,6 +60,13 @@ pub(in crate::volume_copies) async fn back_up(
     }
     backups.truncate(origins.len());
     state.catalog.add(&backups);
+
+    if let Some(discovery) = doubt {
+        if !backups.iter().all(|backup| backup.was_read_back) {
+            return Err(Error::StillDamaged(Box::new(Error::CannotReadBack(node.clone()))));
+        }
+        state.damage.prove(&origins, discovery);
+    }
     Ok(backups)
 }
 
@@ -60,23 +74,27 @@ async fn run(
     state: &State,
     node: &str,
     volumes: &[Origin],
-    is_manual: bool,
+    mut options: BackupOptions,
     on_progress: OnProgress<'_>,
 ) -> Result<Vec<Backup>> {
     let _shared = state.repository_use.read().await;
     let repository = access(state).await?;
 
     if state.catalog.knows_lineage(node) {
-        let previous = reusable(state, volumes).filter(|_| !is_manual).unwrap_or_default();
-        let request =
-            Request::BackupSet { volumes: volumes.to_vec(), repository, is_manual, previous };
+        if !options.is_manual && !options.read_back {
+            options.previous = reusable(state, volumes).unwrap_or_default();
+        }
+        let request = Request::BackupSet { volumes: volumes.to_vec(), repository, options };
         return state.nodes.call(node, &request, on_progress).await;
     }
 
     let mut backups = Vec::new();
     for volume in volumes {
-        let request =
-            Request::Backup { volume: volume.clone(), repository: repository.clone(), is_manual };
+        let request = Request::Backup {
+            volume: volume.clone(),
+            repository: repository.clone(),
+            is_manual: options.is_manual,
+        };
         backups.push(state.nodes.call(node, &request, on_progress).await?);
     }
     Ok(backups)
@@ -96,11 +114,22 @@ fn reusable(state: &State, volumes: &[Origin]) -> Option<Vec<Backup>> {
             backups.into_iter().max_by_key(|backup| (backup.origin.sequence(), backup.time))?;
 
         let is_recent = now.duration_since(newest.time).abs() < IDLE_INTERVAL;
-        if !is_recent || found.iter().any(|other| other.time != newest.time) {
+        if !is_recent
+            || newest.is_damaged
+            || has_lost_newest(state, volume)
+            || found.iter().any(|other| other.time != newest.time)
+        {
             return None;
         }
         found.push(newest);
     }
 
     Some(found)
+}
+
+/// Whether the repository has lost the volume's newest backup. Only a new backup ends that state.
+pub(in crate::volume_copies) fn has_lost_newest(state: &State, volume: &Origin) -> bool {
+    let volume = state.cached_volume(&ObjectKey::new(&volume.namespace, &volume.claim));
+    let expected = volume.and_then(|volume| survey::expected_backups(state, &volume));
+    expected.is_some_and(|expected| expected.missing_newest().is_some())
 }

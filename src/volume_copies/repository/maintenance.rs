@@ -3,8 +3,10 @@
 //! A backup expires in two steps. It leaves the catalog at once. restic removes it as soon as
 //! no job uses the repository, so nothing ever queues behind a slow backup.
 //!
-//! A rehearsal only lists. A restored cluster does not prune until it has taken over, because a prune would
-//! lock its original out for long.
+//! In a damaged repository, nothing expires and nothing is pruned. Only its index is rebuilt.
+//!
+//! A rehearsal only lists. A restored cluster neither prunes nor rebuilds the index until it has taken over,
+//! because that would lock its original out for long.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::volume_copies::calls::run_here;
-use crate::volume_copies::error::{Error, Result};
+use crate::volume_copies::error::Result;
+use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::settings::{BackupSettings, time_between};
 use crate::volume_copies::state::State;
 use crate::volume_copies::volume::fetch_optional;
@@ -43,6 +46,8 @@ const PARTS: u32 = 7;
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Freeing space rewrites data, so it is done less often than backups are removed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// For how long the index waits for running jobs. After that, it is rebuilt at the next verification.
+const REBUILD_PATIENCE: Duration = Duration::from_secs(120);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(120));
 
@@ -66,6 +71,9 @@ struct Record {
     verified_at: Timestamp,
     passed_verifications: u32,
     verification_error: Option<String>,
+    /// When a scheduled verification last found damage, unless a later one has passed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    damaged_at: Option<Timestamp>,
     pruned_at: Timestamp,
 }
 
@@ -78,6 +86,8 @@ struct Maintenance {
     expired: HashSet<String>,
     /// When no expired backup was last waiting for its removal.
     tidy_at: Instant,
+    /// The record's `damaged_at` as the other controllers know it.
+    announced_damage: Option<Timestamp>,
 }
 
 pub(in crate::volume_copies) fn start(state: Arc<State>, tasks: &Tasks) {
@@ -91,6 +101,7 @@ pub(in crate::volume_copies) fn start(state: Arc<State>, tasks: &Tasks) {
             verification: BackgroundJob::new(JobKind::VOLUME_VERIFICATION),
             expired: HashSet::new(),
             tidy_at: Instant::now(),
+            announced_damage: None,
         };
         maintenance.run()
     });
@@ -153,7 +164,7 @@ impl Maintenance {
     }
 
     /// Lists the repository, after creating it if the cluster has never used it.
-    async fn open(&self, repository: &Repository) -> Result<Record> {
+    async fn open(&mut self, repository: &Repository) -> Result<Record> {
         let location = match &repository.location {
             Location::Directory(path) => path.display().to_string(),
             Location::S3(bucket) => bucket.url.clone(),
@@ -168,6 +179,7 @@ impl Maintenance {
             self.save(&record).await?;
         }
 
+        self.announce_damage(&record);
         self.list(repository).await?;
         Ok(record)
     }
@@ -186,10 +198,17 @@ impl Maintenance {
         Ok(record)
     }
 
-    async fn list(&self, repository: &Repository) -> Result<()> {
-        self.state.catalog.begin_listing();
+    async fn list(&mut self, repository: &Repository) -> Result<()> {
+        let mut vanished = self.state.catalog.begin_listing();
         let backups = run_here(&Job::List { repository: repository.clone() }).await?;
         let mut backups: Vec<Backup> = serde_json::from_slice(&backups)?;
+
+        // Backups have expired because others exist. If one of those is gone, the planner must decide again.
+        backups.iter().for_each(|backup| _ = vanished.remove(&backup.id));
+        if !vanished.is_empty() {
+            self.expired.clear();
+        }
+
         backups.retain(|backup| !self.expired.contains(&backup.id));
         self.state.catalog.finish_listing(backups);
 
@@ -218,15 +237,84 @@ impl Maintenance {
 
     /// Checks the next part of the data. A part that fails stays the next, so the alert lasts until its
     /// repair.
-    async fn verify(&self, repository: &Repository, record: &mut Record) -> Result<()> {
+    async fn verify(&mut self, repository: &Repository, record: &mut Record) -> Result<()> {
         let part = record.passed_verifications % PARTS + 1;
         let result =
             run_here(&Job::Check { repository: repository.clone(), part, parts: PARTS }).await;
+        let result = result.and_then(|json| Ok(serde_json::from_slice::<Option<String>>(&json)?));
+        let has_found_damage = matches!(result, Ok(Some(_)));
 
-        record.verified_at = self.state.clock.now();
-        record.passed_verifications += u32::from(result.is_ok());
-        record.verification_error = result.err().as_ref().map(Error::to_string);
-        self.save(record).await
+        let now = self.state.clock.now();
+        record.verified_at = now;
+        record.verification_error = result.unwrap_or_else(|error| Some(error.to_string()));
+        if record.verification_error.is_none() {
+            record.passed_verifications += 1;
+            record.damaged_at = None;
+        } else if has_found_damage
+            && record.damaged_at.is_none_or(|last| self.is_due_since(last, now))
+        {
+            record.damaged_at = Some(now);
+        }
+        self.save(record).await?;
+
+        if let Some(damage) = &record.verification_error
+            && has_found_damage
+        {
+            self.verification.failed(damage);
+            self.rebuild_index(record).await?;
+        }
+        self.announce_damage(record);
+        self.wake_claims();
+        Ok(())
+    }
+
+    /// Whether the schedule has had a verification since `last`. Known damage can hide new damage, so each such
+    /// verification has all volumes read back again. The hourly repetitions do not, because downloads cost money.
+    fn is_due_since(&self, last: Timestamp, now: Timestamp) -> bool {
+        last > now || self.settings.verify_schedule.next(last).is_some_and(|due| due <= now)
+    }
+
+    fn announce_damage(&mut self, record: &Record) {
+        if std::mem::replace(&mut self.announced_damage, record.damaged_at) == record.damaged_at {
+            return;
+        }
+
+        match record.damaged_at {
+            Some(_) => self.state.damage.discover(),
+            None => {
+                self.state.damage.clear();
+
+                // Backups that failed for the damage need not wait for their long backoff.
+                for claim in self.state.caches.claims.keys() {
+                    self.state.lanes.clear_history(&claim, Lane::Backup);
+                }
+            }
+        }
+    }
+
+    /// Lets the next backups store lost data again. If it cannot, those fail when they are read back.
+    async fn rebuild_index(&mut self, record: &Record) -> Result<()> {
+        let state = self.state.clone();
+        let identity = (state.identity)();
+        if identity.is_copy() {
+            return Ok(());
+        }
+
+        // The announcement starts backups, which must wait for the new index.
+        let exclusive = wait_until_idle(&state, Instant::now() + REBUILD_PATIENCE).await;
+        self.announce_damage(record);
+        self.wake_claims();
+
+        if exclusive.is_some() {
+            let job = Job::RebuildIndex { repository: access(&state).await?, cluster: identity.id };
+            match run_here(&job).await {
+                Ok(_) => tracing::info!("rebuilt the index of the damaged backup repository"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to rebuild the backup repository's index")
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn expire(&mut self, repository: &Repository) -> Result<()> {
@@ -241,7 +329,7 @@ impl Maintenance {
     }
 
     /// Returns false if the repository was not idle before `deadline`, or if another cluster was using it.
-    async fn remove_expired(&self, record: &mut Record, deadline: Instant) -> Result<bool> {
+    async fn remove_expired(&mut self, record: &mut Record, deadline: Instant) -> Result<bool> {
         let identity = (self.state.identity)();
         let is_copy = !identity.ancestors.is_empty() && !identity.has_taken_over;
 
@@ -252,10 +340,16 @@ impl Maintenance {
             return Ok(true);
         }
 
-        let Some(exclusive) = self.wait_until_idle(deadline).await else { return Ok(false) };
+        let state = self.state.clone();
+        let Some(exclusive) = wait_until_idle(&state, deadline).await else { return Ok(false) };
+
+        // The wait may have been long, so the backups that are to stay are looked for again.
+        let repository = access(&state).await?;
+        self.list(&repository).await?;
+
         let predecessors = if is_copy { Vec::new() } else { identity.ancestors };
         let job = Job::Forget {
-            repository: access(&self.state).await?,
+            repository,
             owner: Owner { cluster: identity.id, predecessors },
             ids: self.expired.iter().cloned().collect(),
             prune,
@@ -274,17 +368,6 @@ impl Maintenance {
             self.save(record).await?;
         }
         Ok(true)
-    }
-
-    /// It polls, because new backups and restores would queue behind a waiting writer.
-    async fn wait_until_idle(&self, deadline: Instant) -> Option<RwLockWriteGuard<'_, ()>> {
-        loop {
-            let exclusive = self.state.repository_use.try_write().ok();
-            if exclusive.is_some() || Instant::now() >= deadline {
-                return exclusive;
-            }
-            sleep(IDLE_CHECK_INTERVAL).await;
-        }
     }
 
     async fn load(&self) -> Result<Option<Record>> {
@@ -308,5 +391,16 @@ impl Maintenance {
         let options = WriteOptions { field_manager, force: true, ..WriteOptions::default() };
         self.state.client.patch(&target, PatchKind::Apply, map, &options).await?;
         Ok(())
+    }
+}
+
+/// It polls, because new backups and restores would queue behind a waiting writer.
+async fn wait_until_idle(state: &State, deadline: Instant) -> Option<RwLockWriteGuard<'_, ()>> {
+    loop {
+        let exclusive = state.repository_use.try_write().ok();
+        if exclusive.is_some() || Instant::now() >= deadline {
+            return exclusive;
+        }
+        sleep(IDLE_CHECK_INTERVAL).await;
     }
 }

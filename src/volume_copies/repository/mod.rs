@@ -7,7 +7,7 @@ mod maintenance;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
-pub(super) use self::backup::{back_up, backed_up_with};
+pub(super) use self::backup::{back_up, backed_up_with, has_lost_newest};
 pub(super) use self::maintenance::start;
 use super::error::{Error, Result};
 use super::settings::RepositoryAccess;

@@ -25,7 +25,7 @@ use super::{link_targets, live_mount, locks, view};
 use crate::stdx::ids;
 use crate::volume_worker::capture::{Baseline, Baselines, Capture};
 use crate::volume_worker::channel::Output;
-use crate::volume_worker::job::{Backup, Member, Progress, Repository};
+use crate::volume_worker::job::{Backup, BackupOptions, Member, Progress, Repository};
 use crate::volume_worker::transfer;
 use crate::volume_worker::tree::{At, Listing, Root, Size};
 
@@ -40,14 +40,13 @@ const EXCLUSIONS_MAX: usize = 100;
 pub(crate) fn backup(
     repository: &Repository,
     volumes: &[Member],
-    is_manual: bool,
-    previous: &[Backup],
+    options: &BackupOptions,
     output: &Output,
 ) -> Result<Vec<Backup>> {
     let sources: Vec<_> = volumes.iter().map(|volume| volume.source.clone()).collect();
     let baselines = Baselines::take(&sources)?;
 
-    if let Some(backups) = find_unchanged(volumes, &baselines, previous) {
+    if let Some(backups) = find_unchanged(volumes, &baselines, &options.previous) {
         drop(baselines);
         output.report(Progress { paused_millis: Some(0), ..Progress::default() })?;
         return Ok(backups);
@@ -57,7 +56,7 @@ pub(crate) fn backup(
         check_holes(volume, baseline.size())?;
     }
 
-    let mut job = BackupJob::new(repository, volumes, is_manual, output)?;
+    let mut job = BackupJob::new(repository, volumes, options, output)?;
     let live = job.read_live(&baselines)?;
     job.finish(baselines, live)
 }
@@ -104,7 +103,7 @@ fn contents(pass: Pass, listing: &Listing, size: Size) -> Contents {
     Contents { pass, bytes: file_bytes(listing), disk_bytes: size.disk_bytes, fingerprint: None }
 }
 
-fn file_bytes(listing: &Listing) -> u64 {
+pub(super) fn file_bytes(listing: &Listing) -> u64 {
     let files = listing.entries().iter().filter(|entry| entry.owns_data());
     files.map(|entry| entry.metadata.size).fold(0, u64::saturating_add)
 }
@@ -114,6 +113,7 @@ pub(super) struct BackupJob<'a> {
     restic: Restic<'a>,
     volumes: &'a [Member],
     labels: Vec<Label>,
+    read_back: bool,
     output: &'a Output,
     progress: Progress,
 }
@@ -134,15 +134,25 @@ impl<'a> BackupJob<'a> {
     pub(super) fn new(
         repository: &'a Repository,
         volumes: &'a [Member],
-        is_manual: bool,
+        options: &BackupOptions,
         output: &'a Output,
     ) -> Result<Self> {
         let lineage = volumes.iter().find_map(|volume| volume.origin.lineage.as_ref());
-        let restic = Restic::for_cluster(repository, lineage.map_or("", |it| &it.cluster))?;
+        let mut restic = Restic::for_cluster(repository, lineage.map_or("", |it| &it.cluster))?;
+        if options.read_back {
+            restic.bypass_cache();
+        }
 
-        let labels = volumes.iter().map(|it| Label::new(&it.origin, is_manual));
+        let labels = volumes.iter().map(|it| Label::new(&it.origin, options.is_manual));
         let labels = labels.collect::<Result<_>>()?;
-        Ok(Self { restic, volumes, labels, output, progress: Progress::default() })
+        Ok(Self {
+            restic,
+            volumes,
+            labels,
+            read_back: options.read_back,
+            output,
+            progress: Progress::default(),
+        })
     }
 
     /// Returns `None` for a volume that this host cannot read safely while it changes.
@@ -152,7 +162,11 @@ impl<'a> BackupJob<'a> {
         self.output.report(self.progress)?;
 
         let volumes = self.volumes;
-        let earlier = snapshots::load_volumes(&self.restic, volumes)?;
+        let earlier = match self.read_back {
+            // An earlier snapshot may refer to lost data, so none is used as a parent.
+            true => Vec::new(),
+            false => snapshots::load_volumes(&self.restic, volumes)?,
+        };
 
         let mut live = Vec::new();
         for (number, baseline) in baselines.volumes.iter().enumerate() {
@@ -209,6 +223,11 @@ impl<'a> BackupJob<'a> {
                 live => self.read_view(number, capture, point.time, live)?,
             });
         }
+
+        if self.read_back {
+            let result = ids.iter().try_for_each(|id| self.restic.read_back(id));
+            result.map_err(|error| Error::NotReadBack(Box::new(error)))?;
+        }
         self.accept(&ids, point.time)
     }
 
@@ -221,8 +240,11 @@ impl<'a> BackupJob<'a> {
         let snapshots = snapshots::load_volumes(&self.restic, self.volumes)?;
         let mut backups = Vec::new();
         for (label, volume) in self.labels.iter().zip(self.volumes) {
-            backups
-                .push(Backup { origin: volume.origin.clone(), ..label.find_backup(&snapshots)? });
+            backups.push(Backup {
+                origin: volume.origin.clone(),
+                was_read_back: self.read_back,
+                ..label.find_backup(&snapshots)?
+            });
         }
 
         self.output.report(Progress { done_bytes: self.progress.total_bytes, ..self.progress })?;

@@ -34,6 +34,13 @@ pub(crate) enum Error {
     NotRead(String),
     #[error("restic could not read the new snapshot back; try again, and check the repository")]
     NotCompared,
+    #[error("the new backup cannot be read back, so it does not count: {0}")]
+    NotReadBack(Box<Error>),
+    #[error(
+        "the backup has lost a part of its files, so nothing was replaced; restore another backup, or pass \
+         --allow-damaged to get what is left"
+    )]
+    Incomplete,
     #[error(
         "the sparse files of claim {claim:?} have {} GiB of holes, which restic would have to read, and \
          the limit for its amount of data is {} GiB; shrink those files, or turn its backups off",

@@ -10,6 +10,8 @@ use super::program::Restic;
 use super::snapshots::{self, Snapshot};
 use crate::volume_worker::job::{Backup, Owner, Repository};
 
+/// The version of restic that has renamed `rebuild-index`.
+const REPAIR_SINCE: u32 = 16;
 /// Keeps a command line well below the kernel's limit.
 const IDS_PER_COMMAND: usize = 1000;
 /// A provisional snapshot of release 0.2.0 may belong to another cluster's running backup.
@@ -71,10 +73,28 @@ fn run_locked(restic: &Restic<'_>, arguments: &[&str]) -> Result<()> {
     locks::run(restic, &mut restic.command(arguments), &mut |_| Ok(()))
 }
 
-pub(crate) fn check(repository: &Repository, part: u32, parts: u32) -> Result<()> {
+/// It removes no data and changes no snapshot, so it can be repeated after lost files are put back.
+pub(crate) fn rebuild_index(repository: &Repository, cluster: &str) -> Result<()> {
+    let mut restic = Restic::for_cluster(repository, cluster)?;
+    restic.bypass_cache();
+
+    match restic.minor_version >= REPAIR_SINCE {
+        true => run_locked(&restic, &["repair", "index"]),
+        false => run_locked(&restic, &["rebuild-index"]),
+    }
+}
+
+/// Returns a description of the damage, if there is any. It fails if the repository cannot be examined.
+pub(crate) fn check(repository: &Repository, part: u32, parts: u32) -> Result<Option<String>> {
     let restic = Restic::new(repository)?;
 
     // Its lock would be exclusive. The packs of a running backup only show as unused, which is no error.
     let subset = format!("--read-data-subset={part}/{parts}");
-    restic.run(&mut restic.command(&["check", "--no-lock", &subset]), &mut |_| Ok(()))
+    match restic.run(&mut restic.command(&["check", "--no-lock", &subset]), &mut |_| Ok(())) {
+        // restic has many words for damage, so a failure without another known cause counts as damage.
+        Err(error) if error.is(Cause::Damaged) || error.is(Cause::Other) => {
+            Ok(Some(error.to_string()))
+        }
+        result => result.map(|()| None),
+    }
 }

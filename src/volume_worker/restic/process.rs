@@ -25,7 +25,7 @@ const FAILURES_MAX: usize = 6;
 const RETRY_SIGN: &str = " returned error, retrying after ";
 /// Go's runtime reads and writes a little even while the program waits.
 const ACTIVITY_BYTES_MIN: u64 = 64 << 10;
-/// `restic backup` has saved a snapshot that lacks some files.
+/// `restic backup` has saved a snapshot that lacks some files. Other commands use the code for other faults.
 const EXIT_UNREAD_FILES: i32 = 3;
 
 const LINES_KEPT: usize = 64;
@@ -77,7 +77,10 @@ pub(super) fn run(
 
     match process.child.wait()? {
         status if status.success() => Ok(()),
-        status => Err(complaints.explain_exit(status)),
+        status => {
+            let is_backup = command.get_args().next().is_some_and(|name| name == "backup");
+            Err(complaints.explain_exit(status, is_backup))
+        }
     }
 }
 
@@ -317,9 +320,9 @@ impl Complaints<'_> {
         Err(Error::Restic { cause, message: self.quote(&format!("{request}: {without_delay}")) })
     }
 
-    fn explain_exit(mut self, status: ExitStatus) -> Error {
+    fn explain_exit(mut self, status: ExitStatus, is_backup: bool) -> Error {
         let cause = match status.code() {
-            Some(EXIT_UNREAD_FILES) => Cause::UnreadFiles,
+            Some(EXIT_UNREAD_FILES) if is_backup => Cause::UnreadFiles,
             _ => Cause::of(&self.lines.make_contiguous().join("\n")),
         };
 

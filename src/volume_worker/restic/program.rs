@@ -81,6 +81,25 @@ impl<'a> Restic<'a> {
         self.command_on(&self.holder.name, PROGRAM, arguments)
     }
 
+    /// Makes later commands see only what the repository holds. The cache may have files that it has lost.
+    pub(super) fn bypass_cache(&mut self) {
+        self.cache = None;
+    }
+
+    /// Reads all data of a snapshot from the repository. restic compares each piece with its hash.
+    pub(super) fn read_back(&self, id: &str) -> Result<()> {
+        // `dump` passes over a directory that it cannot load, and `stats` does not.
+        self.run(&mut self.command(&["stats", "--no-lock", "--mode=raw-data", id]), &mut |_| {
+            Ok(())
+        })?;
+
+        let without_output =
+            ["-c", r#"exec "$0" "$@" >/dev/null"#, PROGRAM, "dump", "--no-lock", id, "/"];
+        self.run(&mut self.command_on(&self.holder.name, "/bin/sh", &without_output), &mut |_| {
+            Ok(())
+        })
+    }
+
     /// Removes the locks with this host name, and those that restic itself takes for abandoned.
     ///
     /// restic cannot remove a named lock. But it removes those of its own host whose processes it does not

@@ -2,12 +2,16 @@
 //!
 //! A backup that cannot fit is refused before anything is written. restic is stopped if the disk nears its
 //! reserve all the same, because pods write too, or because the size was not known.
+//!
+//! restic compares each restored file with its hashes, and the files together must have the size that was
+//! recorded at the backup.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use super::backup::file_bytes;
 use super::error::{Cause, Error, Result};
 use super::link_targets;
 use super::process::Event;
@@ -27,11 +31,15 @@ pub(crate) fn restore(
     repository: &Repository,
     id: &str,
     target: &Path,
+    allow_damaged: bool,
     output: &Output,
 ) -> Result<()> {
     let restic = Restic::new(repository)?;
     let found = snapshots::load(&restic)?.into_iter().find(|snapshot| snapshot.id == id);
     let backup = found.and_then(|it| it.backup()).ok_or(Error::NoSuchBackup(id.to_owned()))?;
+    if backup.is_damaged && !allow_damaged {
+        return Err(Error::Incomplete);
+    }
 
     DirBuilder::new().recursive(true).mode(0o700).create(target).at("create", target)?;
     if target.read_dir().at("list", target)?.next().is_some() {
@@ -54,6 +62,9 @@ pub(crate) fn restore(
     link_targets::apply(&unpacked, &volume)?;
 
     let listing = walk(&volume, None)?.listing;
+    if file_bytes(&listing) < backup.bytes && !allow_damaged {
+        return Err(Error::Incomplete);
+    }
     if restic.minor_version < SPARSE_SINCE {
         make_sparse(&volume, &listing)?;
     }
@@ -89,7 +100,7 @@ fn unpack(
     space::require(disk, expected, 1)?;
     deadline::allow([Size { disk_bytes: expected.max(backup.bytes), ..Size::default() }]);
 
-    let mut command = restic.command(&["restore", "--no-lock", "--json", &backup.id]);
+    let mut command = restic.command(&["restore", "--no-lock", "--json", "--verify", &backup.id]);
     command.arg("--target").arg(directory);
     command.args((restic.minor_version >= SPARSE_SINCE).then_some("--sparse"));
 

@@ -19,7 +19,7 @@ use crate::volume_worker::capture::Baselines;
 use crate::volume_worker::channel::Output;
 use crate::volume_worker::creation;
 use crate::volume_worker::job::{
-    Backup, Location, Member, Origin, Owner, Repository, Seed, Source,
+    Backup, BackupOptions, Location, Member, Origin, Owner, Repository, Seed, Source,
 };
 use crate::volume_worker::lineage::Lineage;
 use crate::volume_worker::tree::testing::Disk;
@@ -110,11 +110,22 @@ impl Fixture {
     }
 
     fn backup(&self) -> Result<Backup> {
-        Ok(backup(&self.repository, &[self.member()], true, &[], &self.output)?.remove(0))
+        Ok(backup(
+            &self.repository,
+            &[self.member()],
+            &BackupOptions { is_manual: true, ..BackupOptions::default() },
+            &self.output,
+        )?
+        .remove(0))
+    }
+
+    fn backup_with_read_back(&self) -> Result<Backup> {
+        let options = BackupOptions { read_back: true, ..BackupOptions::default() };
+        Ok(backup(&self.repository, &[self.member()], &options, &self.output)?.remove(0))
     }
 
     fn job<'a>(&'a self, volumes: &'a [Member]) -> BackupJob<'a> {
-        BackupJob::new(&self.repository, volumes, false, &self.output).unwrap()
+        BackupJob::new(&self.repository, volumes, &BackupOptions::default(), &self.output).unwrap()
     }
 
     /// Runs one script before the live pass, and one after it.
@@ -155,7 +166,7 @@ impl Fixture {
 
     fn restore(&self, backup: &Backup) -> Result<PathBuf> {
         let target = self.new_path();
-        restore(&self.repository, &backup.id, &target, &self.output).map(|()| target)
+        restore(&self.repository, &backup.id, &target, false, &self.output).map(|()| target)
     }
 
     fn assert_restores(&self, backup: &Backup) -> PathBuf {
@@ -167,6 +178,10 @@ impl Fixture {
     fn count(&self, part: &str) -> usize {
         self.directory.path().join("repository").join(part).read_dir().unwrap().count()
     }
+}
+
+fn after(previous: &[Backup]) -> BackupOptions {
+    BackupOptions { previous: previous.to_vec(), ..BackupOptions::default() }
 }
 
 fn lineage(cluster: &str) -> Option<Box<Lineage>> {
@@ -291,7 +306,7 @@ fn forgetting_passes_a_dead_lock_and_keeps_parents_and_foreign_snapshots() {
     let ids = [empty.id.clone(), "gone".to_owned()];
     assert!(!fixture.forget(&ids));
     assert_eq!(fixture.count("locks"), 1);
-    check(&fixture.repository, 1, 1).unwrap();
+    assert_eq!(check(&fixture.repository, 1, 1).unwrap(), None);
 
     assert!(other.wait().unwrap().success());
     assert!(fixture.forget(&ids));
@@ -353,18 +368,18 @@ fn only_volumes_that_are_all_unchanged_need_no_repository() {
     let Fixture { repository, output, .. } = &fixture;
     fixture.shell("mkdir data log; echo 1 >log/f; touch -d @1000 log/f");
     let volumes = fixture.two_members();
-    let previous = backup(repository, &volumes, false, &[], output).unwrap();
+    let previous = backup(repository, &volumes, &after(&[]), output).unwrap();
 
     fixture.shell("rm ../repository/config");
-    assert_eq!(backup(repository, &volumes, false, &previous, output).unwrap(), previous);
-    assert_fails(backup(repository, &volumes, false, &previous[..1], output), Cause::Missing);
+    assert_eq!(backup(repository, &volumes, &after(&previous), output).unwrap(), previous);
+    assert_fails(backup(repository, &volumes, &after(&previous[..1]), output), Cause::Missing);
 
     let mut relabelled = volumes.clone();
     relabelled[0].origin.labels.clear();
-    assert_fails(backup(repository, &relabelled, false, &previous, output), Cause::Missing);
+    assert_fails(backup(repository, &relabelled, &after(&previous), output), Cause::Missing);
 
     fixture.shell("echo 2 >log/f; touch -d @1000 log/f");
-    assert_fails(backup(repository, &volumes, false, &previous, output), Cause::Missing);
+    assert_fails(backup(repository, &volumes, &after(&previous), output), Cause::Missing);
 }
 
 #[test]
@@ -389,11 +404,11 @@ fn a_disk_within_its_reserve_is_backed_up_but_not_restored_to() {
 
     let target = disk.path.join("target");
     disk.fill_except(17 << 20);
-    let error = restore(&fixture.repository, &id, &target, &fixture.output).unwrap_err();
+    let error = restore(&fixture.repository, &id, &target, false, &fixture.output).unwrap_err();
     assert!(error.to_string().contains("must stay free"), "{error}");
 
     disk.fill_except(19 << 20);
-    restore(&fixture.repository, &id, &target, &fixture.output).unwrap();
+    restore(&fixture.repository, &id, &target, false, &fixture.output).unwrap();
 }
 
 #[test]
@@ -415,6 +430,45 @@ fn a_damaged_pack_fails_the_check_and_the_restore() {
         "pack=$(find ../repository/data -type f -size +100k)
          dd if=/dev/zero of=$pack seek=9 count=1 conv=notrunc status=none",
     );
-    assert_fails(check(&fixture.repository, 1, 1), Cause::Damaged);
+    assert!(check(&fixture.repository, 1, 1).unwrap().unwrap().contains("is damaged"));
     assert_fails(fixture.restore(&backup), Cause::Damaged);
+
+    // The index still lists the damaged data, so a new backup refers to it too.
+    rebuild_index(&fixture.repository, "own").unwrap();
+    assert!(matches!(fixture.backup_with_read_back(), Err(Error::NotReadBack(_))));
+    assert_eq!(list(&fixture.repository).unwrap(), [backup]);
+}
+
+#[test]
+fn lost_data_is_stored_again_once_the_index_is_rebuilt() {
+    for lost in ["data -type f -size +100k", "data -type f -size -100k", "index -type f"] {
+        let Some(fixture) = Fixture::new() else { return };
+        fixture.shell(ODD_FILES);
+        fixture.shell("head -c 300000 /dev/urandom >a/random");
+        fixture.backup().unwrap();
+
+        fixture.shell(&format!("find ../repository/{lost} -delete"));
+        rebuild_index(&fixture.repository, "own").unwrap();
+
+        let backup = fixture.backup_with_read_back().unwrap();
+        assert!(backup.was_read_back);
+        fixture.assert_restores(&backup);
+    }
+}
+
+#[test]
+fn a_repaired_or_shortened_backup_is_restored_only_on_request() {
+    for tags in [&["--add=repaired"][..], &["--remove=bytes=4", "--add=bytes=5"]] {
+        let Some(fixture) = Fixture::new() else { return };
+        fixture.shell("echo one >file");
+        let id = fixture.backup().unwrap().id;
+
+        let restic = Restic::new(&fixture.repository).unwrap();
+        assert!(restic.command(&["tag", &id]).args(tags).output().unwrap().status.success());
+        let changed = list(&fixture.repository).unwrap().remove(0);
+
+        assert!(matches!(fixture.restore(&changed), Err(Error::Incomplete)), "{tags:?}");
+        restore(&fixture.repository, &changed.id, &fixture.new_path(), true, &fixture.output)
+            .unwrap();
+    }
 }

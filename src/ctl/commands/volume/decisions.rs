@@ -1,7 +1,7 @@
 //! The commands with which an administrator gives up copies of a volume.
 //!
 //! Each changes an annotation of the PersistentVolume, on which the leader acts. The users of a namespace
-//! cannot do that, so they cannot destroy backups.
+//! cannot do that, so they cannot destroy backups or hide their loss.
 
 use clap::Args;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -13,7 +13,8 @@ use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::output;
 use crate::ctl::volumes::objects;
 use crate::model::storage::{claim_uid, volume_name};
-use crate::model::volume_copies::{DISCARD_BRANCHES, recorded_lineage};
+use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};
+use crate::model::volume_operations::{BACKUPS_PRESENT, claim_condition};
 use crate::object::Value;
 use crate::reconcile::{Object, ObjectKey};
 
@@ -61,6 +62,28 @@ impl DiscardBranch {
             "{key}: the cluster will erase the other branch's retained data, and its backups once the \
              running branch has a new backup\n"
         ))?;
+        Ok(0)
+    }
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Acknowledge {
+    /// Name of the PersistentVolumeClaim
+    #[arg(value_parser = parse_claim)]
+    claim: String,
+}
+
+impl Acknowledge {
+    pub(super) async fn run(&self, client: &dyn Client, namespace: &str) -> anyhow::Result<i32> {
+        let key = ObjectKey::new(namespace, &self.claim);
+        let BoundClaim { claim, volume } = BoundClaim::read(client, &key).await?;
+        if claim_condition(&claim, BACKUPS_PRESENT).is_none() {
+            output::print(&format!("{key}: no backup is reported as missing\n"))?;
+            return Ok(0);
+        }
+
+        annotate(client, &volume, json!({EXPECTED_BACKUPS: null})).await?;
+        output::print(&format!("{key}: the missing backups are no longer expected\n"))?;
         Ok(0)
     }
 }

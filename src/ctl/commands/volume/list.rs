@@ -128,5 +128,10 @@ fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
 
 /// Returns why a restore does not take this copy unless it is told to.
 fn note(backup: &VolumeBackup) -> Option<&'static str> {
-    backup.spec.other_branch.then_some("OtherBranch")
+    match (backup.spec.other_branch, backup.spec.damaged) {
+        (true, true) => Some("OtherBranch,Damaged"),
+        (true, false) => Some("OtherBranch"),
+        (false, true) => Some("Damaged"),
+        (false, false) => None,
+    }
 }

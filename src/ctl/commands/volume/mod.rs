@@ -62,6 +62,8 @@ enum Action {
     },
     /// After a rollback has forked a volume's history, erase the copies that are not on the running branch
     DiscardBranch(decisions::DiscardBranch),
+    /// Stop reporting the backups of a PVC that are missing from the repository
+    Acknowledge(decisions::Acknowledge),
     /// Print the generated password of the backup repository
     Password,
 }
@@ -113,6 +115,7 @@ impl Action {
                 request.flags.submit(operations, namespace, &spec).await
             }
             Self::DiscardBranch(discard) => discard.run(operations.client, namespace).await,
+            Self::Acknowledge(acknowledge) => acknowledge.run(operations.client, namespace).await,
             Self::Password => {
                 let password = password::read(operations.client).await?;
                 output::print(&format!("{password}\n"))?;

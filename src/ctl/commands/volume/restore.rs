@@ -40,6 +40,9 @@ pub(super) struct Restore {
     /// Start even if the copy seems too large for the disk; it still stops before that is full
     #[arg(long)]
     force: bool,
+    /// Restore the named backup even if it has lost a part of its files, as after `restic repair`
+    #[arg(long, requires = "backup")]
+    allow_damaged: bool,
     #[command(flatten)]
     flags: RequestFlags,
 }
@@ -138,6 +141,7 @@ impl Restore {
             backup: self.backup.clone(),
             only_if_missing: self.missing,
             force: self.force,
+            allow_damaged: self.allow_damaged,
             ..self.destination.spec(OperationKind::Restore, claim)
         }
     }

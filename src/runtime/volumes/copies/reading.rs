@@ -16,14 +16,14 @@ use crate::runtime::pod::placement::Placement;
 use crate::runtime::volumes::local_path::Volume;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Kubelet, cgroups, labels};
-use crate::volume_worker::job::{Backup, Job, Member, Origin, Repository, Source};
+use crate::volume_worker::job::{BackupOptions, Job, Member, Origin, Repository, Source};
 
 /// The running containers of the volumes' pods, by pod uid.
 type RunningPods = BTreeMap<String, Vec<Container>>;
 
 /// Where the data goes.
 pub(super) enum Purpose {
-    Backup { repository: Repository, is_manual: bool, previous: Vec<Backup> },
+    Backup { repository: Repository, options: BackupOptions },
     Send,
 }
 
@@ -115,12 +115,12 @@ async fn run_job(
     *reader.cgroups.lock() = freezers;
 
     let reserve = space::reserve(kubelet)?;
-    let Purpose::Backup { repository, is_manual, previous } = purpose else {
+    let Purpose::Backup { repository, options } = purpose else {
         return call.run(&Job::Send { sources }, reserve).await;
     };
     let members = sources.into_iter().zip(volumes.to_vec());
     let volumes = members.map(|(source, origin)| Member { source, origin }).collect();
-    let job = Job::Backup { repository, volumes, is_manual, previous };
+    let job = Job::Backup { repository, volumes, options };
 
     let mut hooks = Hooks::default();
     let prepared = hooks.run_pre_hooks(kubelet, call, &reader.handles, &pods).await;

@@ -19,7 +19,7 @@ use crate::model::volume_copies::{Candidate, Keep, Promotion, Request, SERVICE_P
 use crate::object::Status;
 use crate::runtime::{Kubelet, SharedKubelet};
 use crate::volume_worker::frames::{self, Frame, Frames};
-use crate::volume_worker::job::{Backup, Origin};
+use crate::volume_worker::job::{Backup, BackupOptions, Origin};
 
 pub(in crate::runtime) struct VolumeService(pub SharedKubelet);
 
@@ -85,13 +85,14 @@ async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<By
         }),
 
         Request::Backup { volume, repository, is_manual } => {
-            let purpose = Purpose::Backup { repository, is_manual, previous: Vec::new() };
+            let options = BackupOptions { is_manual, ..BackupOptions::default() };
+            let purpose = Purpose::Backup { repository, options };
             let json = reading::read(kubelet, call, &[volume], purpose).await?;
             let [backup]: [Backup; 1] = serde_json::from_slice(&json)?;
             to_json(Ok(backup))
         }
-        Request::BackupSet { volumes, repository, is_manual, previous } => {
-            let purpose = Purpose::Backup { repository, is_manual, previous };
+        Request::BackupSet { volumes, repository, options } => {
+            let purpose = Purpose::Backup { repository, options };
             reading::read(kubelet, call, &volumes, purpose).await
         }
         Request::Send { volume, is_final } => send(kubelet, call, &[volume], is_final).await,
@@ -102,8 +103,8 @@ async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<By
             slots::send(kubelet, call, dir, Some(time)).await
         }
 
-        Request::Restore { volume, repository, id } => {
-            slots::restore(kubelet, call, &volume, repository, id).await
+        Request::Restore { volume, repository, id, allow_damaged } => {
+            slots::restore(kubelet, call, &volume, repository, id, allow_damaged).await
         }
         Request::Receive { volume, slot } => match slot {
             Slot::Incoming => slots::receive_incoming(kubelet, call, &volume).await,
@@ -174,7 +175,9 @@ fn named_copies(request: &Request) -> Vec<&String> {
         | Request::Promote { from: Candidate::Kept(id), .. }
         | Request::Measure { copy: Some(Candidate::Kept(id)), .. }
         | Request::Restore { id, .. } => vec![id],
-        Request::BackupSet { previous, .. } => previous.iter().map(|backup| &backup.id).collect(),
+        Request::BackupSet { options, .. } => {
+            options.previous.iter().map(|backup| &backup.id).collect()
+        }
         Request::PromoteSet { members, .. } => {
             let kept = members.iter().filter_map(|member| match &member.from {
                 Candidate::Kept(id) => Some(id),

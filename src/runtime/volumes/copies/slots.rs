@@ -100,11 +100,13 @@ pub(super) async fn restore(
     origin: &Origin,
     repository: Repository,
     id: String,
+    allow_damaged: bool,
 ) -> Result<Bytes> {
     fill_incoming(kubelet, call, origin, |work| Job::Restore {
         repository,
         id,
         target: work.join(DATA),
+        allow_damaged,
     })
     .await
 }

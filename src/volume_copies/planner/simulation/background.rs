@@ -196,8 +196,13 @@ impl World {
 
     pub fn store_backup(&mut self, live: &DataCopy) {
         let is_manual = self.write_count.is_multiple_of(5);
-        let place =
-            Place::Repository { full_id: String::new(), is_manual, bytes: 1, disk_bytes: 1 };
+        let place = Place::Repository {
+            full_id: String::new(),
+            is_manual,
+            is_damaged: false,
+            bytes: 1,
+            disk_bytes: 1,
+        };
         self.store(live.origin.clone(), place, &live.node, self.data(live));
     }
 
