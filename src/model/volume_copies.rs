@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use super::storage::{ClaimOrVolume, capacity, claim_key, csi_source};
 use crate::reconcile::Object;
-use crate::volume_worker::job::{BackupOptions, Origin, Repository};
+use crate::volume_worker::job::{BackupOptions, Comparison, Origin, Repository};
 use crate::volume_worker::lineage::Lineage;
 
 pub(crate) const NODE_SERVICE: &str = "volumes";
@@ -85,7 +85,12 @@ pub(crate) enum Request {
     /// Sends a kept copy to a `Receive`, which may be on the same node.
     SendKept { id: String },
     /// Updates a slot, and results in a `Copied`.
-    Receive { volume: Origin, slot: Slot },
+    Receive {
+        volume: Origin,
+        slot: Slot,
+        #[serde(default)]
+        comparison: Comparison,
+    },
     /// Makes a complete copy the live data of `volume`, and keeps any earlier live data as `displaced` says.
     /// If there is live data, it waits for pods as a final `Send` does. Repeating a `token` changes nothing.
     Promote { volume: Origin, from: Candidate, token: String, displaced: Keep },
@@ -105,7 +110,11 @@ pub(crate) enum Request {
     /// A `Send` of several volumes in one pause.
     SendSet { volumes: Vec<Origin>, is_final: bool },
     /// Updates the [`Slot::Replica`] of all volumes of a `SendSet`, or of none.
-    ReceiveSet { volumes: Vec<Origin> },
+    ReceiveSet {
+        volumes: Vec<Origin>,
+        #[serde(default)]
+        comparison: Comparison,
+    },
     /// Sends the [`Slot::Replica`] to a `Receive`, and fails unless it has the data of `time`.
     SendReplica { volume: Origin, time: Timestamp },
     /// A `Promote` of all these volumes, or of none. All displaced data gets the same time.

@@ -7,7 +7,7 @@ use super::state::State;
 use super::survey;
 use super::volume::LocalVolume;
 use crate::model::volume_copies::{KeepReason, Request, Slot};
-use crate::volume_worker::job::Origin;
+use crate::volume_worker::job::{Comparison, Origin};
 
 /// Sets aside the standby copies on `node` that must not be overwritten with these volumes' live data.
 pub(super) async fn protect(state: &State, volumes: &[LocalVolume], node: &str) -> Result<()> {
@@ -59,23 +59,39 @@ pub(super) fn batches(state: &State, volumes: &[Origin], target: &str) -> Vec<Ve
     batches.map(<[Origin]>::to_vec).collect()
 }
 
+/// How one update of a replica is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Round {
+    /// Both nodes read all data, so that damage in the replica is repaired.
+    Thorough,
+    Changes,
+    /// The last changes of a move, after the pods have stopped.
+    Final,
+}
+
 /// Updates the replicas of one batch.
 pub(super) async fn copy(
     state: &State,
     batch: &[Origin],
     target: &str,
-    is_final: bool,
+    round: Round,
     on_progress: OnProgress<'_>,
 ) -> Result<()> {
+    let is_final = round == Round::Final;
+    let comparison = match round {
+        Round::Thorough => Comparison::AllData,
+        Round::Changes | Round::Final => Comparison::ChangedFiles,
+    };
+
     let [send, receive] = match batch {
         [] => return Ok(()),
         [volume] => [
             Request::Send { volume: volume.clone(), is_final },
-            Request::Receive { volume: volume.clone(), slot: Slot::Replica },
+            Request::Receive { volume: volume.clone(), slot: Slot::Replica, comparison },
         ],
         _ => [
             Request::SendSet { volumes: batch.to_vec(), is_final },
-            Request::ReceiveSet { volumes: batch.to_vec() },
+            Request::ReceiveSet { volumes: batch.to_vec(), comparison },
         ],
     };
 

@@ -43,6 +43,9 @@ pub(super) struct Standby {
     /// The copy's sequence number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
+    /// When the period began at whose end all of the copy's data is compared with the volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compared: Option<Timestamp>,
 }
 
 /// The other nodes that may have data in the volume's live directory, which is to be retired.

@@ -87,6 +87,18 @@ pub(crate) struct Destination {
     pub directory: PathBuf,
     /// It is committed together with the data.
     pub lineage: Option<Lineage>,
+    pub comparison: Comparison,
+}
+
+/// Which files of a replica an update compares with their source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Comparison {
+    /// The files whose size, time or other metadata has changed on either side.
+    #[default]
+    ChangedFiles,
+    /// Every block, which also finds the damage that a disk has done.
+    AllData,
 }
 
 /// What a complete replica holds.

@@ -16,6 +16,7 @@ use crate::volume_copies::error::{Error, Result};
 use crate::volume_copies::lanes::{Lane, LaneJob};
 use crate::volume_copies::placement::Placement;
 use crate::volume_copies::planner::promote::Refusal;
+use crate::volume_copies::replicas::Round;
 use crate::volume_copies::settings::time_between;
 use crate::volume_copies::state::{State, is_out_of_service};
 use crate::volume_copies::volume::{LocalVolume, STANDBY, Standby};
@@ -30,6 +31,8 @@ const DETECTION_TIME: Duration = Duration::from_secs(20);
 const REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// How often a standby's node is checked against the pods, and replaced if they could not start there.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(20);
+/// How often all data of a standby is compared with its volume. That copy takes as long as reading the volume.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 fn interval_of(state: &State, volume: &LocalVolume) -> Option<Duration> {
     state.policy(&volume.origin).standby_interval.filter(|_| !is_ephemeral(&volume.claim))
@@ -196,17 +199,28 @@ pub(super) async fn update(state: &State, claims: &[ObjectKey]) -> Result<()> {
     let _turn = state.nodes.turn(&first.node, Work::Standby, &first.namespace).await;
     replicas::protect(state, &volumes, &node).await?;
 
+    let now = state.clock.now();
+    let compared =
+        volumes.iter().filter_map(|volume| volume.standby()?.compared).min().unwrap_or(now);
+    let is_due = now.duration_since(compared).unsigned_abs() >= COMPARISON_INTERVAL;
+    let round = if is_due { Round::Thorough } else { Round::Changes };
+    let compared = Some(if is_due { now } else { compared });
+
     for batch in replicas::batches(state, &origins, &node) {
         let started = state.clock.now();
-        replicas::copy(state, &batch, &node, false, &|_| ()).await?;
+        replicas::copy(state, &batch, &node, round, &|_| ()).await?;
         survey::ask(state, &node, &volumes).await?;
 
         for volume in &volumes {
             let Some(sent) = batch.iter().find(|sent| sent.handle == volume.origin.handle) else {
                 continue;
             };
-            let standby =
-                Standby { node: node.clone(), time: Some(started), sequence: sent.sequence() };
+            let standby = Standby {
+                node: node.clone(),
+                time: Some(started),
+                sequence: sent.sequence(),
+                compared,
+            };
             record(state, volume, standby).await?;
         }
     }

@@ -12,6 +12,7 @@ use crate::volume_copies::error::Result;
 use crate::volume_copies::placement::Placement;
 use crate::volume_copies::planner::live::Arrival;
 use crate::volume_copies::planner::promote::Refusal;
+use crate::volume_copies::replicas::Round;
 use crate::volume_copies::space::{Reservation, image_bytes};
 use crate::volume_copies::unit::{self, Unit, names};
 use crate::volume_copies::volume::{LocalVolume, Standby};
@@ -102,12 +103,12 @@ async fn copy_and_promote(switch: &Switch<'_>, origins: &[Origin]) -> Result<()>
 
     // The second round takes what has changed during the long first one.
     if volumes.iter().all(|volume| volume.object.annotation(HELD_BY).is_none()) {
-        copy(switch, origins, "copying", false).await?;
-        copy(switch, origins, "copying the changes of", false).await?;
+        copy(switch, origins, "copying", Round::Thorough).await?;
+        copy(switch, origins, "copying the changes of", Round::Changes).await?;
     }
 
     switch.stop_pods().await?;
-    copy(switch, origins, "copying the last changes of", true).await?;
+    copy(switch, origins, "copying the last changes of", Round::Final).await?;
 
     let candidates = vec![Candidate::Slot(Slot::Replica); volumes.len()];
     switch.promote(candidates, KeepReason::SetAside, run.uid()).await
@@ -139,13 +140,13 @@ async fn reserve_space<'a>(switch: &Switch<'a>) -> Result<Option<Reservation<'a>
     state.reserve(target, bytes).await
 }
 
-async fn copy(switch: &Switch<'_>, origins: &[Origin], step: &str, is_final: bool) -> Result<()> {
+async fn copy(switch: &Switch<'_>, origins: &[Origin], step: &str, round: Round) -> Result<()> {
     let Switch { run, target, .. } = switch;
     for batch in replicas::batches(&run.state, origins, target) {
         let claims: Vec<_> = batch.iter().map(|origin| origin.claim.as_str()).collect();
         run.step(format!("{step} claim {} to node {target}", claims.join(", ")));
 
-        replicas::copy(&run.state, &batch, target, is_final, &|it| run.set_progress(it)).await?;
+        replicas::copy(&run.state, &batch, target, round, &|it| run.set_progress(it)).await?;
     }
 
     Ok(())

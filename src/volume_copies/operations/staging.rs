@@ -11,7 +11,7 @@ use crate::volume_copies::error::{Error, Result};
 use crate::volume_copies::planner::copy::{DataCopy, Place};
 use crate::volume_copies::space::{Reservation, image_bytes};
 use crate::volume_copies::{repository, survey};
-use crate::volume_worker::job::Origin;
+use crate::volume_worker::job::{Comparison, Origin};
 
 /// How many replaced copies a namespace may have on a node, which erases none of them early.
 const REPLACED_MAX: usize = 200;
@@ -110,7 +110,14 @@ pub(super) async fn stage(
     };
 
     let from = CopyEnd { node: &source.node, request };
-    let to = CopyEnd { node: target, request: Request::Receive { volume, slot: Slot::Incoming } };
+    let to = CopyEnd {
+        node: target,
+        request: Request::Receive {
+            volume,
+            slot: Slot::Incoming,
+            comparison: Comparison::default(),
+        },
+    };
     state.nodes.copy(from, to, &|progress| run.set_progress(progress)).await?;
     Ok(Candidate::Slot(Slot::Incoming))
 }

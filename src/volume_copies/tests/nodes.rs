@@ -205,7 +205,9 @@ impl Disk {
     fn apply(&mut self, request: Request, received: &[Data], now: Timestamp) -> Option<()> {
         self.now = now;
         match request {
-            Request::Receive { volume, slot } => return self.receive(vec![volume], slot, received),
+            Request::Receive { volume, slot, .. } => {
+                return self.receive(vec![volume], slot, received);
+            }
             Request::Promote { volume, from, token, displaced } => {
                 self.promote(vec![Promotion { volume, from, displaced }], &token)?;
             }
@@ -216,7 +218,7 @@ impl Disk {
                 }
             }
             _ if !self.knows_lineage => return None,
-            Request::ReceiveSet { volumes } => {
+            Request::ReceiveSet { volumes, .. } => {
                 return self.receive(volumes, Slot::Replica, received);
             }
             Request::PromoteSet { members, token } => self.promote(members, &token)?,

@@ -15,7 +15,7 @@ use super::piece::{BATCH_PIECES_MAX, Block, Piece};
 use super::replica::{self, Replica};
 use super::wire::{Fields, Kind, Peer, greeting, invalid, write_record};
 use crate::stdx::encoding::varint;
-use crate::volume_worker::job::{Copied, Destination};
+use crate::volume_worker::job::{Comparison, Copied, Destination};
 use crate::volume_worker::tree::{At, Entry, Listing, Root, blocks, space, walk};
 
 const VERSIONS_RECORD_BYTES: usize = 64 << 10;
@@ -28,7 +28,7 @@ pub(crate) fn receive(
 ) -> io::Result<Copied> {
     let replicas = destinations.iter().map(Replica::create).collect::<io::Result<Vec<_>>>()?;
     let mut peer = Peer::new(input, output);
-    let result = update(&replicas, &mut peer);
+    let result = update(&replicas, destinations, &mut peer);
 
     // A first copy may take hours, so it is kept for the next attempt, unless it has filled the disk.
     let may_resume = result.as_ref().is_err_and(|it| it.kind() != ErrorKind::StorageFull);
@@ -48,8 +48,19 @@ pub(crate) fn receive(
     Ok(copied)
 }
 
-fn update(replicas: &[Replica], peer: &mut Peer<'_>) -> io::Result<Copied> {
+fn update(
+    replicas: &[Replica],
+    destinations: &[Destination],
+    peer: &mut Peer<'_>,
+) -> io::Result<Copied> {
     let mut receivers = replicas.iter().map(Receiver::new).collect::<io::Result<Vec<_>>>()?;
+    for (receiver, destination) in receivers.iter_mut().zip(destinations) {
+        if destination.comparison == Comparison::AllData {
+            // Without the last run's listing, no file counts as unchanged.
+            receiver.stored = None;
+        }
+    }
+
     if let Some(time) = answer_offer(&mut receivers, peer)? {
         let copied = Copied { time, transferred_bytes: 0 };
         replica::confirm(replicas, copied)?;

@@ -57,7 +57,11 @@ impl Set {
                 scratch: scratch.path().join(name),
                 cgroups: Vec::new(),
             });
-            replicas.push(Destination { directory: self.replica(name), lineage: lineage.clone() });
+            replicas.push(Destination {
+                directory: self.replica(name),
+                lineage: lineage.clone(),
+                comparison: Default::default(),
+            });
         }
 
         let (mut from_sender, mut to_receiver) = io::pipe()?;
@@ -147,7 +151,11 @@ fn a_later_commit_does_not_decide_for_a_former_member() {
 #[test]
 fn a_set_refuses_the_offer_of_a_single_volume() {
     let place = memory_directory();
-    let replicas = NAMES.map(|it| Destination { directory: place.path().join(it), lineage: None });
+    let replicas = NAMES.map(|it| Destination {
+        directory: place.path().join(it),
+        lineage: None,
+        comparison: Default::default(),
+    });
 
     let error = receive(&replicas, &mut &[1_u8, 0, 0, 0, 1, 1][..], &mut io::sink()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);

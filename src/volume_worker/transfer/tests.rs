@@ -14,7 +14,7 @@ use super::durability::STEPS_UNTIL_CRASH;
 use super::piece::{BATCH_PIECES_MAX, Block, PIECE_BYTES, Piece};
 use super::wire::{Kind, write_record};
 use super::{manifest, receive, send, settle};
-use crate::volume_worker::job::{Copied, Destination, Progress, Source};
+use crate::volume_worker::job::{Comparison, Copied, Destination, Progress, Source};
 use crate::volume_worker::tree::blocks::BLOCK_BYTES;
 use crate::volume_worker::tree::testing::{Description, Disk, change, describe, memory_directory};
 use crate::volume_worker::tree::{Root, walk};
@@ -25,6 +25,7 @@ struct Pair {
     /// Where the volume's links point.
     outside: PathBuf,
     directory: TempDir,
+    comparison: Comparison,
 }
 
 /// After how much the receiver stops.
@@ -46,7 +47,13 @@ impl Pair {
         let outside = directory.path().join("outside");
         fs::create_dir(&volume).unwrap();
         fs::create_dir_all(outside.join("a")).unwrap();
-        Self { volume, outside, replica: directory.path().join("replica"), directory }
+        Self {
+            volume,
+            outside,
+            replica: directory.path().join("replica"),
+            directory,
+            comparison: Comparison::ChangedFiles,
+        }
     }
 
     fn run(&self, limits: Limits, observe: &mut dyn FnMut(Progress)) -> io::Result<Copied> {
@@ -76,7 +83,7 @@ impl Pair {
     }
 
     fn destination(&self) -> Destination {
-        Destination { directory: self.replica.clone(), lineage: None }
+        Destination { directory: self.replica.clone(), lineage: None, comparison: self.comparison }
     }
 
     fn copy(&self) -> Copied {
@@ -382,4 +389,20 @@ fn an_attribute_that_the_receiver_cannot_store_leaves_the_earlier_copy() {
     rustix::fs::setxattr(&pair.volume, "user.large", &[1; 20_000], flags).unwrap();
     assert!(pair.run(UNLIMITED, &mut |_| {}).unwrap_err().to_string().contains("attributes"));
     assert_eq!(settle(&pair.replica).unwrap(), earlier);
+}
+
+#[test]
+fn a_comparison_of_all_data_repairs_a_block_that_the_disk_has_changed() {
+    let mut pair = Pair::new();
+    pair.write("table", 0, &vec![7; 4 * BLOCK_BYTES]);
+    pair.copy();
+    pair.copy();
+
+    let file = File::options().write(true).open(pair.replica.join("data/table")).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(&[0], 1).unwrap();
+    file.set_modified(modified).unwrap();
+
+    pair.comparison = Comparison::AllData;
+    assert!(pair.copy().transferred_bytes < 2 * BLOCK_BYTES as u64);
 }

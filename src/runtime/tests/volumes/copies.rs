@@ -138,8 +138,14 @@ async fn unsafe_requests_are_refused() {
         (promote(Candidate::Slot(Slot::Incoming)), "no complete copy"),
         (Request::Preserve { id: "../../..".to_owned() }, "not a backup's ID"),
         (Request::SendSet { volumes: Vec::new(), is_final: false }, "no volume"),
-        (Request::ReceiveSet { volumes: vec![origin(), origin()] }, "twice"),
-        (Request::ReceiveSet { volumes: vec![huge] }, "too full"),
+        (
+            Request::ReceiveSet {
+                volumes: vec![origin(), origin()],
+                comparison: Default::default(),
+            },
+            "twice",
+        ),
+        (Request::ReceiveSet { volumes: vec![huge], comparison: Default::default() }, "too full"),
         (Request::Retire(keep()), "still uses"),
         // The fake engine has no cgroups.
         (Request::Send { volume: origin(), is_final: false }, "cannot pause pod web"),

@@ -106,11 +106,13 @@ async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<By
         Request::Restore { volume, repository, id, allow_damaged } => {
             slots::restore(kubelet, call, &volume, repository, id, allow_damaged).await
         }
-        Request::Receive { volume, slot } => match slot {
+        Request::Receive { volume, slot, comparison } => match slot {
             Slot::Incoming => slots::receive_incoming(kubelet, call, &volume).await,
-            Slot::Replica => slots::receive_replicas(kubelet, call, &[volume]).await,
+            Slot::Replica => slots::receive_replicas(kubelet, call, &[volume], comparison).await,
         },
-        Request::ReceiveSet { volumes } => slots::receive_replicas(kubelet, call, &volumes).await,
+        Request::ReceiveSet { volumes, comparison } => {
+            slots::receive_replicas(kubelet, call, &volumes, comparison).await
+        }
 
         Request::Promote { volume, from, token, displaced } => {
             let members = vec![Promotion { volume, from, displaced }];
@@ -210,7 +212,7 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         | Request::RetireReplica(Keep { origin: volume, .. }) => Some(vec![volume]),
         Request::BackupSet { volumes, .. }
         | Request::SendSet { volumes, .. }
-        | Request::ReceiveSet { volumes } => Some(volumes.iter().collect()),
+        | Request::ReceiveSet { volumes, .. } => Some(volumes.iter().collect()),
         Request::PromoteSet { members, .. } => Some(members.iter().map(|it| &it.volume).collect()),
     }
 }

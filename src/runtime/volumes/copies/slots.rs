@@ -14,7 +14,9 @@ use super::{image, inventory, promotion, space};
 use crate::model::volume_copies::{Candidate, Keep, Slot};
 use crate::runtime::Kubelet;
 use crate::runtime::volumes::disk_failure;
-use crate::volume_worker::job::{Copied, Destination, Job, Origin, Repository, Reserve, Source};
+use crate::volume_worker::job::{
+    Comparison, Copied, Destination, Job, Origin, Repository, Reserve, Source,
+};
 
 pub(super) struct Complete {
     /// The copy's directory or image.
@@ -126,6 +128,7 @@ pub(super) async fn receive_replicas(
     kubelet: &Kubelet,
     call: &Call,
     volumes: &[Origin],
+    comparison: Comparison,
 ) -> Result<Bytes> {
     let store = &kubelet.volumes.copies;
     let dirs: BTreeSet<_> =
@@ -139,7 +142,7 @@ pub(super) async fn receive_replicas(
     let mut replicas = Vec::new();
     for volume in volumes {
         let dir = store.slot_dir(Slot::Replica, &volume.handle);
-        replicas.push(destination(dir.join(WORK), volume));
+        replicas.push(Destination { comparison, ..destination(dir.join(WORK), volume) });
 
         // The record is written before the data, which may never arrive.
         let origin = Origin { lineage: None, ..volume.clone() };
@@ -152,7 +155,11 @@ pub(super) async fn receive_replicas(
 }
 
 fn destination(directory: PathBuf, volume: &Origin) -> Destination {
-    Destination { directory, lineage: volume.lineage.as_deref().cloned() }
+    Destination {
+        directory,
+        lineage: volume.lineage.as_deref().cloned(),
+        comparison: Comparison::default(),
+    }
 }
 
 fn prepare_replica(store: &Store, dir: &Path, record: &SlotRecord) -> Result<()> {
