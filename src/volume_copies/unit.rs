@@ -64,13 +64,33 @@ fn neighbours(state: &State, volume: &LocalVolume) -> Vec<LocalVolume> {
 
     let claim = volume.claim.key();
     if !state.pods_of(&claim).is_empty() {
-        return state.companions(&claim);
+        let mut companions = state.companions(&claim);
+        companions.retain(|other| !is_tied_only_by_waiting_pods(state, volume, other));
+        return companions;
     }
 
     let keys = remembered(volume).into_iter().map(|name| ObjectKey::new(&claim.namespace, name));
     let unused = keys.filter(|key| state.pods_of(key).is_empty());
     let volumes = unused.filter_map(|key| state.cached_volume(&key));
     volumes.filter(|other| remembered(other).contains(&claim.name)).collect()
+}
+
+/// Whether two volumes would be joined, after the loss of a node, by pods that have never started. For example,
+/// the next run of a CronJob that dumps a database into a second PVC must not block the database's failover.
+fn is_tied_only_by_waiting_pods(state: &State, one: &LocalVolume, other: &LocalVolume) -> bool {
+    if state.is_node_up(one.node()) && state.is_node_up(other.node()) {
+        return false;
+    }
+
+    let was_apart = |volume: &LocalVolume, from: &LocalVolume| {
+        recorded_lineage(&volume.object)
+            .is_some_and(|lineage| !lineage.companions.contains(&from.origin.claim))
+    };
+    let mut pods = state.pods_of(&one.claim.key());
+    pods.retain(|pod| pod.claim_keys().any(|key| key == other.claim.key()));
+
+    (was_apart(one, other) || was_apart(other, one))
+        && pods.iter().all(|pod| pod.status.start_time.is_none() && pod.status.phase == "Pending")
 }
 
 fn remembered(volume: &LocalVolume) -> Vec<String> {

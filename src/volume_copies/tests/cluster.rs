@@ -105,7 +105,7 @@ impl Cluster {
             .unwrap();
     }
 
-    fn put_volume(&self, name: &str, parameters: &Value) {
+    pub fn put_volume(&self, name: &str, parameters: &Value) {
         self.put::<StorageClass>(
             json!({"metadata": {"name": name}, "provisioner": DRIVER, "parameters": parameters}),
         );

@@ -205,3 +205,22 @@ async fn a_node_cannot_offer_data_to_a_namespace_that_has_had_none_on_it() {
         cluster.replace_leader().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_has_never_started_does_not_block_a_failover() {
+    let mut cluster = Cluster::with_standby(ONE_CLAIM, "manual").await;
+    cluster.put_volume("dumps", &json!({}));
+    cluster.run_for(SECOND * 3).await;
+    cluster.set_node("a", HOST_UNREACHABLE, &[]);
+    cluster.run_for(SECOND).await;
+
+    let volumes = ["data", "dumps"]
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    cluster.put::<Pod>(json!({"metadata": {"namespace": "ns", "name": "waiting"},
+        "spec": {"containers": [], "volumes": volumes}, "status": {"phase": "Pending"}}));
+    cluster.run_for(SECOND).await;
+
+    cluster.request(json!({"type": "Failover", "claim": "data"}));
+    tokio::time::sleep(SECOND * 3).await;
+    assert_eq!(cluster.status().phase, Phase::Succeeded, "{}", cluster.describe());
+}
