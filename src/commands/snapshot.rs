@@ -5,6 +5,7 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
@@ -34,6 +35,7 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 const USER_AGENT: &str = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
 const DIR_VARIABLE: &str = "CLUSTERD_SNAPSHOT_DIR";
+const DELAY_NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 
 const REHEARSAL_NOTE: &str = "\
 This is a rehearsal. It takes no floating address, and holds back ACME, exports, alerts, \
@@ -74,7 +76,7 @@ enum SnapshotSubcommand {
         #[arg(long)]
         stale: bool,
     },
-    /// List snapshots
+    /// List snapshots, oldest first
     Ls,
     /// Show a snapshot's metadata and verify its checksum
     Inspect {
@@ -173,6 +175,11 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
                     .or_else(|| passphrase_beside(&storage, &snapshot)),
             };
             let input = open(&storage, &snapshot).await?;
+            if let Some(later) = later_snapshot(&storage, &snapshot).await {
+                eprintln!(
+                    "warning: {storage} has a later snapshot of this cluster or its successor: {later}"
+                );
+            }
 
             // Default to the directory that `clusterd server` would use.
             let data_dir =
@@ -218,6 +225,40 @@ async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
     }
+}
+
+/// Returns the latest snapshot that has the same CA as the named one, and is later by revision and time.
+///
+/// A restore and a quorum recovery change the cluster's ID, but keep the CA and raise the revision. Errors are
+/// ignored, because the restore must also work where the storage cannot be listed.
+async fn later_snapshot(storage: &Storage, text: &str) -> Option<Name> {
+    let chosen = Name::parse(text)?;
+    if Path::new(text).exists() {
+        return None;
+    }
+
+    // The list is ordered by cluster and revision, so this leaves the latest snapshot of each cluster.
+    let mut later: Vec<_> =
+        storage.list().await.ok()?.into_iter().rev().map(|(name, _)| name).collect();
+    later.dedup_by(|one, other| one.cluster == other.cluster);
+    later.retain(|name| name.revision > chosen.revision && name.taken_at >= chosen.taken_at);
+    later.sort_unstable_by_key(|name| std::cmp::Reverse(name.revision));
+
+    for name in later {
+        if name.cluster == chosen.cluster
+            || ca_hash(storage, &name).await == Some(ca_hash(storage, &chosen).await?)
+        {
+            return Some(name);
+        }
+    }
+    None
+}
+
+async fn ca_hash(storage: &Storage, name: &Name) -> Option<String> {
+    let input = storage.open(name).await.ok()?;
+    spawn_blocking(move || Some(Reader::open(input.reader).ok()?.header().cluster.clone()))
+        .await
+        .ok()?
 }
 
 /// Returns the configured passphrase file if it decrypts the snapshot, which may be older than the
@@ -320,10 +361,19 @@ async fn save_until_interrupted(
     let mut signals = ShutdownSignals::new()?;
     tokio::select! {
         saved = storage.save(name, produce) => return saved,
+        () = report_delay(storage) => {}
         () = signals.next() => {}
     }
     storage.abort_incomplete_uploads().await;
     anyhow::bail!("the upload was interrupted")
+}
+
+/// Says now and then that an upload is still running, since a server that hangs gives no error for minutes.
+async fn report_delay(storage: &Storage) {
+    loop {
+        tokio::time::sleep(DELAY_NOTICE_INTERVAL).await;
+        eprintln!("still uploading to {storage}; requests that get no answer are repeated");
+    }
 }
 
 async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
@@ -339,7 +389,9 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
     let mut snapshots = Vec::new();
-    for (name, size) in storage.list().await? {
+    let mut stored = storage.list().await?;
+    stored.sort_unstable_by_key(|(name, _)| (name.taken_at, name.revision));
+    for (name, size) in stored {
         let age = human_duration(now - name.taken_at.as_second());
         writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, format_size(size))?;
         snapshots.push(entry_json(&name, size));

@@ -36,13 +36,23 @@ pub(crate) struct NamespaceSnapshots {
     pub reading: Arc<Mutex<()>>,
 }
 
+/// Marks an error of the directory or the bucket, which is no mistake of the client.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshots' storage is unavailable")]
+struct StorageUnavailable;
+
 impl NamespaceSnapshots {
     async fn find(&self, namespace: &str, wanted: &str) -> anyhow::Result<SavedNamespace> {
         let storage = Storage::parse(&self.location)?;
         let location = self.describe(&storage);
 
-        let mut names: Vec<Name> =
-            storage.list().await?.into_iter().map(|(name, _)| name).collect();
+        let mut names: Vec<Name> = storage
+            .list()
+            .await
+            .context(StorageUnavailable)?
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
         if wanted.is_empty() {
             let clusters = self.own_clusters();
             names.retain(|name| clusters.iter().any(|id| name.belongs_to_cluster(id)));
@@ -102,7 +112,7 @@ impl NamespaceSnapshots {
 
         // The thread keeps the turn, since it goes on if the client leaves.
         let turn = self.reading.clone().lock_owned().await;
-        let input = storage.open(name).await?.reader;
+        let input = storage.open(name).await.context(StorageUnavailable)?.reader;
         spawn_blocking(move || {
             let _turn = turn;
             extract(&load(input, passphrase_file.as_deref())?, &namespace)
@@ -171,7 +181,10 @@ impl Endpoint for NamespaceSnapshots {
 
         let namespace = request.query.get("namespace");
         let saved = self.find(namespace, request.query.get("snapshot")).await;
-        let saved = saved.map_err(|error| Status::bad_request(format!("{error:#}")))?;
+        let saved = saved.map_err(|error| match error.is::<StorageUnavailable>() {
+            true => Status::unavailable(format!("{error:#}")),
+            false => Status::bad_request(format!("{error:#}")),
+        })?;
 
         let user = &request.user.name;
         tracing::info!(%user, namespace, snapshot = saved.snapshot, "serving a namespace of a snapshot");

@@ -76,6 +76,14 @@ impl Location {
         Ok(Self { name: name.to_owned(), prefix, region, url, credentials_file, ca_file })
     }
 
+    /// Returns the server's own address if the endpoint looks like that of the bucket, as providers' consoles
+    /// show it. Only the server can tell: a bucket may have the same name as its host.
+    pub(super) fn endpoint_without_bucket(&self) -> Option<String> {
+        let endpoint = self.url.strip_suffix(&format!("/{}", self.name))?;
+        let (scheme, host) = endpoint.split_once("://")?;
+        Some(format!("{scheme}://{}", host.strip_prefix(&format!("{}.", self.name))?))
+    }
+
     /// Returns `SCHEME://HOST/BUCKET/PREFIX`, the only form that restic takes.
     pub(super) fn path_style_url_with_prefix(&self) -> String {
         let Self { name, url, prefix, .. } = self;
@@ -180,5 +188,16 @@ mod tests {
         assert_eq!(found.credentials_file, Some("/shared".into()));
         let found = Location::parse("s3://keep?region=south&credentials=/own", env).unwrap();
         assert_eq!((&*found.region, found.credentials_file), ("south", Some("/own".into())));
+    }
+
+    #[test]
+    fn an_endpoint_that_begins_with_the_bucket_is_suspect() {
+        let corrected = |text| parse(text).unwrap().endpoint_without_bucket();
+        assert_eq!(
+            corrected("s3://keep/a?endpoint=http://keep.s3.test:9000").unwrap(),
+            "http://s3.test:9000"
+        );
+        assert_eq!(corrected("s3://keep?endpoint=http://keeper.test"), None);
+        assert_eq!(corrected("s3://keep"), None);
     }
 }

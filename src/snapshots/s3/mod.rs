@@ -49,6 +49,19 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of incomplete uploads that are remembered until they can be aborted.
 const INCOMPLETE_UPLOADS_MAX: usize = 16;
+/// S3's error code for a missing object. `object_store` has it only in the text of a list's error.
+const NO_SUCH_KEY: &str = "NoSuchKey";
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the endpoint must not contain the bucket's name: use endpoint={endpoint}. Anything that was saved with \
+     the wrong endpoint is under s3://{bucket}/{bucket}/{prefix}"
+)]
+struct BucketInEndpoint {
+    endpoint: String,
+    bucket: String,
+    prefix: String,
+}
 
 /// A bucket and the key prefix of the snapshots in it.
 #[derive(Clone)]
@@ -151,6 +164,33 @@ impl Bucket {
         anyhow::anyhow!("cannot {action} {self} at {}: {}", self.location.url, cause.trim_end())
     }
 
+    /// A server that finds the bucket's name in the host takes the path of a list request for an object's key.
+    fn list_error(&self, error: &object_store::Error) -> anyhow::Error {
+        let error = self.request_error("list", error);
+        match self.location.endpoint_without_bucket() {
+            Some(endpoint) if error.to_string().contains(NO_SUCH_KEY) => BucketInEndpoint {
+                endpoint,
+                bucket: self.location.name.clone(),
+                prefix: self.location.prefix.clone(),
+            }
+            .into(),
+            _ => error,
+        }
+    }
+
+    /// Fails if the server would store objects under a wrong prefix. Other errors do not count, because the
+    /// credentials may only be allowed to write.
+    async fn check_endpoint(&self) -> anyhow::Result<()> {
+        if self.location.endpoint_without_bucket().is_none() {
+            return Ok(());
+        }
+
+        match self.list().await {
+            Err(error) if error.is::<BucketInEndpoint>() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the names and sizes of the objects directly under the prefix.
     pub async fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
         let client = self.client().await?;
@@ -166,7 +206,7 @@ impl Bucket {
             };
             let filter = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
             let page = client.list_paginated(filter, options).await;
-            let page = page.map_err(|error| self.request_error("list", &error))?;
+            let page = page.map_err(|error| self.list_error(&error))?;
 
             found.extend(page.result.objects.iter().filter_map(|object| {
                 let key: &str = object.location.as_ref();
@@ -210,6 +250,7 @@ impl Bucket {
     /// Uploads the snapshot that `produce` writes as the object `name`. A caller that drops the future
     /// should then call [`Self::abort_incomplete_uploads`].
     pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
+        self.check_endpoint().await?;
         let client = self.client().await?;
         let key = self.object_key(name)?;
         let mut chunks = chunks::spawn_producer(produce, PART_BYTES);
