@@ -172,6 +172,25 @@ groups:
       description: >-
         Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no recent backup.
         See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: VolumeBackupsLost
+    expr: >-
+      max by (namespace, persistentvolumeclaim)
+      (kube_persistentvolumeclaim_status_condition{condition="BackupsPresent", status="false"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: Backups of a volume have disappeared.
+      description: >-
+        The repository lacks backups of PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} that have
+        not expired. See which with: clusterd ctl status
+  - alert: VolumeHistoryForked
+    expr: max by (namespace, persistentvolumeclaim) (kube_persistentvolumeclaim_history_forked) > 0
+    keep_firing_for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: A volume may have gone back in time.
+      description: >-
+        Copies of PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} have writes that its pods may
+        lack. See what to do with: clusterd ctl status
   - alert: VolumeStandbyFailing
     expr: >-
       max by (namespace, persistentvolumeclaim)
@@ -316,6 +335,14 @@ groups:
       summary: Snapshots of the cluster cannot be saved.
       description: >-
         The scheduled snapshot to "{{ $labels.target }}" fails. See why with: clusterd ctl get events -n default
+  - alert: SnapshotLost
+    expr: max by (target) (clusterd_background_job_failing{namespace="", name="snapshot-verification"}) == 1
+    keep_firing_for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: A snapshot of the cluster has disappeared or is damaged.
+      description: >-
+        The last snapshot in "{{ $labels.target }}" was lost. See how with: clusterd ctl get events -n default
   - alert: SnapshotPruningFailing
     expr: >-
       max by (target)
@@ -380,7 +407,7 @@ groups:
   - alert: BackgroundJobFailing
     expr: >-
       max by (node, name) (last_over_time(clusterd_background_job_failing{namespace="",
-      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook"}[10m])) == 1
+      name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook"}[10m])) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

@@ -153,3 +153,16 @@ fn mounts(pod: &Item, types: &[&str]) -> Vec<String> {
     });
     described.collect()
 }
+
+/// Returns the volumes of a pod that none of its containers uses.
+pub(super) fn unmounted_volumes(pod: &Item) -> impl Iterator<Item = &Value> {
+    let containers = pod.items("/spec/initContainers").iter().chain(pod.items("/spec/containers"));
+    let used: BTreeSet<&str> = containers
+        .flat_map(|container| {
+            items(container, "/volumeMounts").iter().chain(items(container, "/volumeDevices"))
+        })
+        .map(|mount| text(mount, "/name"))
+        .collect();
+
+    pod.items("/spec/volumes").iter().filter(move |volume| !used.contains(text(volume, "/name")))
+}

@@ -6,7 +6,7 @@
 //! | `source` | collects a snapshot's content and serves it for download |
 //! | `format` | the file format |
 //! | `storage`, `s3`, `chunks` | directory and bucket storage |
-//! | `schedule` | automatic snapshots |
+//! | `schedule`, `verification` | take automatic snapshots, and replace the last one if it is lost |
 //! | `stored` | lists and saves snapshots through the API |
 //! | `namespace` | reads one namespace out of a stored snapshot |
 //! | `upgrade` | snapshots before an upgrade |
@@ -32,6 +32,7 @@ mod source;
 pub mod storage;
 pub(crate) mod stored;
 pub(crate) mod upgrade;
+mod verification;
 
 use std::path::Path;
 

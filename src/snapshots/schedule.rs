@@ -21,6 +21,7 @@ use super::format::{Passphrase, read_passphrase_file};
 use super::passphrase;
 use super::source::Source;
 use super::storage::{Name, Storage};
+use super::verification::Verification;
 use crate::certificates::member::id_text;
 use crate::object::schedule::Schedule;
 use crate::object::time;
@@ -112,9 +113,16 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     tokio::time::sleep(plan.start_delay).await;
 
     let mut retry = Retry::new(RETRY);
+    let mut verification = Verification::new(&plan.storage);
+    let mut is_lost = false;
     loop {
+        if let Some(time) = last_taken {
+            is_lost |= verification.finds_loss(source.store.cluster_id(), time).await;
+        }
+
         let now = source.clock.now();
         match time_until_due(latest_plausible_time(last_taken, now), &plan.schedule, now) {
+            _ if is_lost => {}
             Some(Duration::ZERO) => {}
             Some(left) => {
                 tokio::time::sleep(left.min(SLEEP_MAX)).await;
@@ -124,11 +132,17 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
             None => std::future::pending().await,
         }
 
-        let attempt = ensure_snapshot(source, plan, term);
+        let attempt = async {
+            match is_lost {
+                true => take_and_save_snapshot(source, plan, term).await,
+                false => ensure_snapshot(source, plan, term).await,
+            }
+        };
         match jobs.saving.fail_if_slow(PATIENCE, attempt).await {
             Ok(newest) => {
                 jobs.saving.succeeded_at(newest.taken_at);
                 last_taken = Some(newest.taken_at);
+                is_lost = false;
                 retry.reset();
 
                 prune(plan, &newest, &jobs.pruning).await;

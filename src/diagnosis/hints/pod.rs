@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
 use crate::diagnosis::path::facts::POLICY;
 use crate::diagnosis::path::list;
+use crate::diagnosis::settings::unmounted_volumes;
 use crate::model::finding::Finding;
 use crate::object::Value;
 use crate::object::selector::Selector;
@@ -61,13 +62,7 @@ fn claims_host_path(local: &Inventory, pod: &Item, volume: &Value) -> bool {
 }
 
 pub(super) fn unmounted_volume(pod: &Item) -> Option<Finding> {
-    let containers = pod.items("/spec/initContainers").iter().chain(pod.items("/spec/containers"));
-    let used: BTreeSet<&str> = containers
-        .flat_map(|it| items(it, "/volumeMounts").iter().chain(items(it, "/volumeDevices")))
-        .map(|it| text(it, "/name"))
-        .collect();
-    let mut names = pod.items("/spec/volumes").iter().map(|it| text(it, "/name"));
-    let name = names.find(|it| !used.contains(it))?;
+    let name = text(unmounted_volumes(pod).next()?, "/name");
 
     let finding = Finding::risk("VolumeNotMounted", format!("No container mounts volume {name}."));
     Some(finding.advice("Add it to the volumeMounts of the container that needs it."))

@@ -27,8 +27,14 @@ use crate::object::well_known::{MASTER_TOKEN_GROUP, SYSTEM_NAMESPACE, secret_typ
 use crate::reconcile::Object;
 
 /// The alerts that would repeat one of these findings.
-pub(super) const COVERED_ALERTS: &[&str] =
-    &["SnapshotFailing", "VolumeBackupFailing", "VolumeStandbyFailing"];
+pub(super) const COVERED_ALERTS: &[&str] = &[
+    "SnapshotFailing",
+    "VolumeBackupFailing",
+    "VolumeStandbyFailing",
+    "SnapshotLost",
+    "VolumeBackupsLost",
+    "VolumeHistoryForked",
+];
 const DETAILS_MAX: usize = 5;
 const NAMED_PLACES_MAX: usize = 2;
 

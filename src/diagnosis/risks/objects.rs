@@ -9,10 +9,13 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 
 use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
 use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, POLICY};
+use crate::diagnosis::settings::unmounted_volumes;
 use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_copies::origin_of;
-use crate::model::volume_operations::{BACKED_UP, BACKUP_SCHEDULE, STANDBY_READY};
+use crate::model::volume_operations::{
+    BACKED_UP, BACKUP_SCHEDULE, BACKUPS_PRESENT, DATA_CURRENT, HISTORY_FORKED, STANDBY_READY,
+};
 use crate::object::schedule::{Schedule, means_off};
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::{POD_SECURITY, SERVICE_NAME};
@@ -28,6 +31,7 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
     Kind::NODE,
     Kind::NAMESPACE,
     Kind::CLAIM,
+    Kind::POD,
     Kind::SECRET,
     Kind::ENDPOINT_SLICE,
     Kind::VOLUME,
@@ -66,12 +70,19 @@ pub(super) fn assess(inventory: &Inventory, mut seen: Vec<Observation>) -> Vec<O
     seen.retain(|observation| applies(observation, inventory, &claims));
 
     for claim in inventory.all(Kind::CLAIM) {
-        for (name, risk) in
-            [(BACKED_UP, Risk::VolumeBackupFailing), (STANDBY_READY, Risk::StandbyFailing)]
-        {
+        for (name, risk) in [
+            (BACKED_UP, Risk::VolumeBackupFailing),
+            (BACKUPS_PRESENT, Risk::BackupsLost),
+            (STANDBY_READY, Risk::StandbyFailing),
+        ] {
             seen.extend(claim.condition_with(name, "False").map(|it| at(claim, risk, &it.message)));
         }
+
+        let fork =
+            claim.condition(DATA_CURRENT).filter(|condition| condition.reason == HISTORY_FORKED);
+        seen.extend(fork.map(|condition| at(claim, Risk::VolumeHistoryForked, &condition.message)));
     }
+    seen.extend(unmounted_claims(inventory));
     seen.extend(inventory.all(Kind::SECRET).iter().filter_map(|it| expiring(it, inventory)));
     seen.extend(inventory.all(Kind::NAMESPACE).iter().filter_map(|it| unconfined(it, inventory)));
 
@@ -136,6 +147,21 @@ fn local_claims(inventory: &Inventory) -> Vec<LocalClaim<'_>> {
         Some(LocalClaim { claim, volume: origin_of(&volume.decode::<PersistentVolume>()?)? })
     });
     claims.collect()
+}
+
+/// Finds the running pods that have a PVC among their volumes, and mount it in no container.
+fn unmounted_claims(inventory: &Inventory) -> Vec<Observation> {
+    let mut seen = Vec::new();
+    for pod in inventory.all(Kind::POD).iter().filter(|pod| pod.text("/status/phase") == "Running")
+    {
+        let claims = unmounted_volumes(pod)
+            .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+        seen.extend(claims.map(|claim| {
+            at(pod, Risk::ClaimNotMounted, &format!("no container mounts PVC {claim}"))
+        }));
+    }
+
+    seen
 }
 
 fn lacks_receiver(inventory: &Inventory, is_wanted: fn(&str) -> bool) -> bool {

@@ -93,6 +93,23 @@ fn volumes_are_at_risk_only_if_they_hold_valuable_data() {
 
     pair[0]["status"] = json!({"conditions": [{"type": "BackedUp", "status": "False"}]});
     assert_eq!(reasons(1, &[], &pair), "VolumeBackupFailing");
+
+    pair[0]["status"]["conditions"] = json!([
+        {"type": "BackupsPresent", "status": "False"},
+        {"type": "DataCurrent", "status": "False", "reason": "VolumeHistoryForked"},
+    ]);
+    assert_eq!(reasons(1, &[], &pair), "BackupsLost VolumeHistoryForked");
+}
+
+#[test]
+fn a_pvc_that_no_container_mounts_is_a_risk() {
+    for (mounts, expected) in [(json!([]), "ClaimNotMounted"), (json!([{"name": "data"}]), "")] {
+        let pod = json!({"status": {"phase": "Running"}, "spec": {
+            "containers": [{"name": "db", "volumeMounts": mounts}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        }});
+        assert_eq!(reasons(1, &[], &[object("Pod", pod)]), expected);
+    }
 }
 
 #[test]

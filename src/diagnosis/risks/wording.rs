@@ -51,6 +51,27 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl volume ls -A",
     },
     Wording {
+        risk: Risk::BackupsLost,
+        summary: "Backups or snapshots were lost",
+        advice: "Find out what deletes or damages files in their storage, such as a lifecycle \
+                 rule. `clusterd ctl volume acknowledge` accepts the loss of a PVC's backups.",
+        command: "clusterd ctl events -A --types Warning",
+    },
+    Wording {
+        risk: Risk::VolumeHistoryForked,
+        summary: "A volume may have gone back in time",
+        advice: "Copies exist with writes that the volume may lack. Restore one of them, or give \
+                 them up, as the PVC's condition DataCurrent says.",
+        command: "clusterd ctl volume ls -A -o wide",
+    },
+    Wording {
+        risk: Risk::ClaimNotMounted,
+        summary: "A pod does not mount its PVC",
+        advice: "What the pod writes is in no backup, and is lost at a restart. Copy the data out \
+                 with `kubectl cp`, and only then add the PVC to the container's volumeMounts.",
+        command: "clusterd ctl get pvc -A",
+    },
+    Wording {
         risk: Risk::StandbyFailing,
         summary: "A standby copy fails or is outdated",
         advice: "Remove the cause that the claim's condition StandbyReady names.",

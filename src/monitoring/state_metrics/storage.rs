@@ -3,12 +3,14 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use super::kind::{Kind, amount, text};
-use crate::model::volume_operations::{BACKED_UP, STANDBY_READY, claim_condition};
+use crate::model::volume_operations::{
+    BACKED_UP, BACKUPS_PRESENT, DATA_CURRENT, HISTORY_FORKED, STANDBY_READY, claim_condition,
+};
 
 const VOLUME_PHASES: [&str; 5] = ["Pending", "Available", "Bound", "Released", "Failed"];
 const CLAIM_PHASES: [&str; 3] = ["Pending", "Bound", "Lost"];
-const CLAIM_CONDITIONS: [&str; 4] =
-    ["Resizing", "FileSystemResizePending", BACKED_UP, STANDBY_READY];
+const CLAIM_CONDITIONS: [&str; 5] =
+    ["Resizing", "FileSystemResizePending", BACKED_UP, BACKUPS_PRESENT, STANDBY_READY];
 
 pub(super) static VOLUMES: Kind<PersistentVolume> = Kind {
     name: "persistentvolume",
@@ -52,6 +54,10 @@ pub(super) static CLAIMS: Kind<PersistentVolumeClaim> = Kind {
         ("resource_requests_storage_bytes", "The requested capacity.", |claim| {
             let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
             Some(amount(requests.get("storage")?)? as i64)
+        }),
+        ("history_forked", "1 while the volume has copies on another branch.", |claim| {
+            (claim_condition(claim, DATA_CURRENT)?.reason.as_deref()? == HISTORY_FORKED)
+                .then_some(1)
         }),
         ("backup_time", "Unix time of the newest backup.", |claim| data_time(claim, BACKED_UP)),
         ("standby_time", "Unix time of the standby copy's data.", |claim| {

@@ -13,6 +13,8 @@ impl JobKind {
     pub(crate) const SNAPSHOT: Self = Self::new("snapshot", "SnapshotFailed");
     pub(crate) const SNAPSHOT_PRUNING: Self =
         Self::new("snapshot-pruning", "SnapshotPruningFailed");
+    pub(crate) const SNAPSHOT_VERIFICATION: Self =
+        Self::new("snapshot-verification", "SnapshotLost");
     pub(crate) const UPGRADE: Self = Self::new("upgrade", "UpgradeFailed");
     pub(crate) const UPGRADE_SNAPSHOT: Self =
         Self::new("upgrade-snapshot", "UpgradeSnapshotFailed");
