@@ -6,6 +6,7 @@
 //! | [`world`] | clusters, nodes and copies, and the writes that each copy really has |
 //! | [`events`] | what pods, hardware, administrators and release 0.2.0 do |
 //! | [`background`], [`operations`] | ask the planner and act on its answers, as the controllers do |
+//! | [`setbacks`] | a second kind of history, with wrong clocks, rollbacks and a repository that loses data |
 //! | [`oracle`] | the checks, which never read a lineage, and what no planner can know |
 //!
 //! `SIM_SEEDS=100000` runs more than [`SEEDS`] seeds, and `SIM_SEED=n` replays one with a trace.
@@ -14,6 +15,7 @@ mod background;
 mod events;
 mod operations;
 mod oracle;
+mod setbacks;
 mod world;
 
 use std::collections::BTreeMap;
@@ -146,6 +148,15 @@ fn number_in(variable: &str) -> Option<u64> {
 
 #[test]
 fn recovery_never_makes_things_worse() {
+    run_seeds(run, COVERAGE);
+}
+
+#[test]
+fn no_setback_hides_or_destroys_later_writes() {
+    run_seeds(setbacks::run, setbacks::COVERAGE);
+}
+
+fn run_seeds(run: fn(u64, bool) -> Vec<&'static str>, coverage: &[(&str, u64)]) {
     if let Some(seed) = number_in("SIM_SEED") {
         run(seed, true);
         return;
@@ -161,7 +172,7 @@ fn recovery_never_makes_things_worse() {
     }
 
     println!("{counts:#?}");
-    for (outcome, least) in COVERAGE {
+    for (outcome, least) in coverage {
         let count = counts.get(outcome).copied().unwrap_or(0);
         assert!(count * 100 >= least * seeds, "{outcome:?} occurred only {count} times");
     }

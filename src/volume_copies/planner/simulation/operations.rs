@@ -183,7 +183,7 @@ impl World {
         Some(())
     }
 
-    fn move_to(&mut self, volumes: &[Volume], target: String) -> Option<()> {
+    pub fn move_to(&mut self, volumes: &[Volume], target: String) -> Option<()> {
         let sources = self.verify(volumes)?;
         let switch = Switch { kind: OperationKind::Move, sources, target, consent: Consent::None };
         self.reserve(&switch)?;

@@ -15,7 +15,7 @@
 //! - Which cluster made a backup by release 0.2.0. So only an original cluster is rolled back here.
 //! - That a kept copy has become the newest, until the leader has seen the loss. Here, it does in time.
 //!
-//! All clocks agree, and no pod writes on a node that is down.
+//! No pod writes on a node that is down. Clocks are wrong only in [`super::setbacks`].
 
 use jiff::SignedDuration;
 

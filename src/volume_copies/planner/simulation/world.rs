@@ -32,6 +32,7 @@ pub struct Data {
     pub is_alone: bool,
 }
 
+#[derive(Clone)]
 pub struct Truth {
     pub data: Data,
     /// The cluster that made the copy, and its hosts.
@@ -80,6 +81,8 @@ pub struct World {
     pub planner: Planner,
     pub unseen: Vec<DataCopy>,
     pub runs_old_release: bool,
+    /// How wrong the times of new backups and standby copies are.
+    pub clock_error: SignedDuration,
 
     /// By the copies' IDs.
     pub truths: BTreeMap<String, Truth>,
@@ -110,6 +113,7 @@ impl World {
             planner: Planner { identity: Identity::default(), now, copies: Vec::new() },
             unseen: Vec::new(),
             runs_old_release: false,
+            clock_error: SignedDuration::ZERO,
             truths: BTreeMap::new(),
             write_count: 0,
             given_up: BTreeMap::new(),
@@ -243,7 +247,8 @@ impl World {
         );
 
         origin.lineage.take_if(|_| self.runs_old_release);
-        let time = self.planner.now;
+        let error = if place == Place::Directory { SignedDuration::ZERO } else { self.clock_error };
+        let time = self.planner.now + error;
         let copy = DataCopy { id, origin, place, node: node.to_owned(), time, is_reachable: true };
         self.trace(format_args!("  + {copy} has {:#x}", data.writes));
         self.planner.copies.push(copy);
