@@ -266,6 +266,9 @@ main() {
   install_package
   ! needs_docker "$@" || install_docker
   has restic || install_restic
+  case $(restic version 2>/dev/null) in
+    'restic 0.'[0-9].* | 'restic 0.1'[0-3].*) step "This restic is too old; to back up volumes, install version 0.14 or later" ;;
+  esac
   "$EXECUTABLE" install "$@"
 }
 
