@@ -149,10 +149,17 @@ impl Planner {
     pub fn expired(
         &self,
         retention: &Retention,
+        volumes: &[Volume],
         deleted: &BTreeMap<String, Timestamp>,
     ) -> Vec<&DataCopy> {
+        // Right after a fork, only the live data knows of the other branch.
+        let on_other_branch = volumes.iter().flat_map(|volume| self.copies_on(Side::Other, volume));
+        let protected: BTreeSet<_> = on_other_branch.map(|copy| &copy.id).collect();
+
         let mut by_volume = BTreeMap::<&str, Vec<&DataCopy>>::new();
-        for backup in self.copies.iter().filter(|copy| self.may_expire(copy)) {
+        for backup in
+            self.copies.iter().filter(|copy| self.may_expire(copy) && !protected.contains(&copy.id))
+        {
             by_volume.entry(&backup.origin.handle).or_default().push(backup);
         }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::volume_copies::recorded_lineage;
+use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::volume_copies::error::Result;
 use crate::volume_copies::planner::retention::Retention;
@@ -13,6 +14,13 @@ use crate::volume_copies::{records, survey};
 pub(super) async fn expired(state: &State, retention: &Retention) -> Result<Vec<String>> {
     // Until then, every volume seems to be deleted.
     state.caches.volumes.synced().await;
+    state.caches.claims.synced().await;
+    state.caches.nodes.synced().await;
+
+    // A new leader learns of a fork from the nodes. The backups expire in the next round.
+    if survey::check_complete(state).is_err() {
+        return Ok(Vec::new());
+    }
 
     let now = state.clock.now();
     let mut handles = state.catalog.handles_in_repository();
@@ -33,7 +41,11 @@ pub(super) async fn expired(state: &State, retention: &Retention) -> Result<Vec<
     let mut ids = Vec::new();
     for namespace in state.catalog.namespaces() {
         let planner = survey::planner(state, state.catalog.copies(&namespace, &|_| true), &[]);
-        for backup in planner.expired(retention, &deleted) {
+        let claims = state.caches.claims.list(&namespace);
+        let local: Vec<_> =
+            claims.iter().filter_map(|claim| state.cached_volume(&claim.key())).collect();
+
+        for backup in planner.expired(retention, &survey::facts_of_all(state, &local), &deleted) {
             tracing::debug!(namespace, claim = backup.origin.claim, %backup, "a backup has expired");
             ids.extend(backup.backup_id().map(str::to_owned));
         }

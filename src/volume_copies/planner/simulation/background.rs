@@ -252,7 +252,11 @@ impl World {
             self.cluster.deletions.entry(handle).or_insert(self.planner.now);
         }
 
-        let expired = self.planner.expired(&RETENTION.parse().ok()?, &self.cluster.deletions);
+        let expired = self.planner.expired(
+            &RETENTION.parse().ok()?,
+            &self.volumes(),
+            &self.cluster.deletions,
+        );
         self.check_expired(&expired);
 
         for id in expired.iter().map(|backup| backup.id.clone()).collect::<Vec<_>>() {
