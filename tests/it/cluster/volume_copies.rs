@@ -140,6 +140,7 @@ fn volumes_outlive_mistakes_moves_and_the_loss_of_their_cluster() {
     bring_back_a_deleted_namespace(&shop, &backup);
     move_to_the_master(&shop);
     back_up_on_a_schedule(&shop);
+    miss_a_removed_backup(&shop);
     report_a_wrong_password(&shop);
     restore_the_cluster(&shop);
 }
@@ -260,6 +261,24 @@ fn back_up_on_a_schedule(shop: &Shop) {
         (!backups.is_empty() && !backups.contains(&first)).then_some(())
     });
     assert_eq!(shop.backups("sized", "Scheduled"), [""; 0]);
+}
+
+fn miss_a_removed_backup(shop: &Shop) {
+    // Retention has removed backups by now, and the volume has been restored and moved.
+    let events = shop.ctl("get events");
+    assert!(!events.contains("BackupsMissing") && !events.contains("HistoryForked"), "{events}");
+    shop.assert_refused("-n shop volume discard-branch plain --yes", "no other branch");
+
+    let operation: Value = serde_json::from_str(&shop.ctl("volume backup plain -o json")).unwrap();
+    let id = operation["status"]["backup"].as_str().unwrap();
+    shop.wait_for_output("get pv -o jsonpath={.items[*].metadata.annotations}", id);
+    shop.on_host("host1", &format!("rm ../../repository/snapshots/{id}*"));
+
+    shop.wait_for_output(CONDITIONS, "BackupsMissing");
+    shop.ctl("volume acknowledge plain");
+    eventually("the loss is accepted", || {
+        (!shop.ctl(CONDITIONS).contains("BackupsMissing")).then_some(())
+    });
 }
 
 fn report_a_wrong_password(shop: &Shop) {
