@@ -221,6 +221,8 @@ pub(crate) struct Backup {
     /// Whether `restic repair` has cut lost data out of it.
     #[serde(default)]
     pub is_damaged: bool,
+    /// The full ID of the snapshot from which restic has derived this one. That is normally a provisional one.
+    pub original: Option<String>,
     /// Whether the job that made it has read it back. The repository does not store this.
     #[serde(default)]
     pub was_read_back: bool,

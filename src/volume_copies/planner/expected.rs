@@ -52,6 +52,11 @@ impl Entry {
     }
 }
 
+/// Whether a stored list has the backup with this short ID.
+pub fn has_entry(stored: &str, id: &str) -> bool {
+    stored.split(' ').any(|entry| entry.split('/').next() == Some(id))
+}
+
 impl Expected {
     pub fn missing(&self) -> impl Iterator<Item = &Entry> {
         self.0.iter().filter(|entry| entry.is_missing)

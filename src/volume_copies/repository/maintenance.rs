@@ -19,9 +19,11 @@ use serde_json::json;
 use tokio::sync::RwLockWriteGuard;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::repaired::{Repaired, is_expected};
 use super::{access, read_settings};
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::backoff::Backoff;
@@ -75,6 +77,7 @@ struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     damaged_at: Option<Timestamp>,
     pruned_at: Timestamp,
+    repaired: Repaired,
 }
 
 struct Maintenance {
@@ -86,6 +89,8 @@ struct Maintenance {
     expired: HashSet<String>,
     /// When no expired backup was last waiting for its removal.
     tidy_at: Instant,
+    /// `None` until the record has been read.
+    repaired: Option<Repaired>,
     /// The record's `damaged_at` as the other controllers know it.
     announced_damage: Option<Timestamp>,
 }
@@ -102,6 +107,7 @@ pub(in crate::volume_copies) fn start(state: Arc<State>, tasks: &Tasks) {
             expired: HashSet::new(),
             tidy_at: Instant::now(),
             announced_damage: None,
+            repaired: None,
         };
         maintenance.run()
     });
@@ -180,7 +186,13 @@ impl Maintenance {
         }
 
         self.announce_damage(&record);
+        self.repaired.get_or_insert_with(|| record.repaired.clone());
         self.list(repository).await?;
+
+        if let Some(repaired) = self.repaired.as_ref().filter(|found| **found != record.repaired) {
+            record.repaired = repaired.clone();
+            self.save(&record).await?;
+        }
         Ok(record)
     }
 
@@ -202,6 +214,11 @@ impl Maintenance {
         let mut vanished = self.state.catalog.begin_listing();
         let backups = run_here(&Job::List { repository: repository.clone() }).await?;
         let mut backups: Vec<Backup> = serde_json::from_slice(&backups)?;
+
+        self.state.caches.volumes.synced().await;
+        self.repaired
+            .get_or_insert_default()
+            .mark(&mut backups, |volume, id| is_expected(&self.state, volume, id));
 
         // Backups have expired because others exist. If one of those is gone, the planner must decide again.
         backups.iter().for_each(|backup| _ = vanished.remove(&backup.id));

@@ -3,6 +3,7 @@
 mod backup;
 mod expiry;
 mod maintenance;
+mod repaired;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;

@@ -22,7 +22,8 @@ pub(super) const VOLUME: &str = "volume";
 const FORMAT_TAG: &str = "clusterd=1";
 /// A tag or the host name, whichever this restic can change while other backups are running.
 const PROVISIONAL: &str = "provisional";
-/// `restic repair snapshots` adds this tag to a snapshot from which it has cut lost data.
+/// `restic repair snapshots` adds this tag to a snapshot from which it has cut lost data, unless it is
+/// told to forget the original.
 const REPAIRED: &str = "repaired";
 /// From this version on, `restic tag` insists on an exclusive lock, and `restic rewrite` can change the host.
 const REWRITE_SINCE: u32 = 17;
@@ -147,6 +148,7 @@ pub(super) struct Snapshot {
     pub time: Timestamp,
     #[serde(default)]
     hostname: String,
+    original: Option<String>,
     #[serde(default)]
     tags: Vec<String>,
 }
@@ -196,6 +198,7 @@ impl Snapshot {
             disk_bytes: self.tag("disk-bytes").and_then(|it| it.parse().ok()),
             fingerprint: self.tag("fingerprint"),
             is_damaged: self.tags.iter().any(|tag| tag == REPAIRED),
+            original: self.original.clone(),
             was_read_back: false,
         })
     }
