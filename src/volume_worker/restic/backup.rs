@@ -15,6 +15,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use jiff::Timestamp;
+use rustix::fs::FileType;
 use serde::Deserialize;
 
 use super::error::{Cause, Error, Result};
@@ -100,7 +101,18 @@ fn check_holes(volume: &Member, size: Size) -> Result<()> {
 }
 
 fn contents(pass: Pass, listing: &Listing, size: Size) -> Contents {
-    Contents { pass, bytes: file_bytes(listing), disk_bytes: size.disk_bytes, fingerprint: None }
+    Contents {
+        pass,
+        bytes: file_bytes(listing),
+        disk_bytes: size.disk_bytes,
+        entries: entry_count(listing),
+        fingerprint: None,
+    }
+}
+
+/// Counts the entries that a restore brings back. restic leaves sockets out.
+pub(super) fn entry_count(listing: &Listing) -> usize {
+    listing.entries().iter().filter(|entry| entry.metadata.kind() != FileType::Socket).count()
 }
 
 pub(super) fn file_bytes(listing: &Listing) -> u64 {

@@ -3,15 +3,15 @@
 //! A backup that cannot fit is refused before anything is written. restic is stopped if the disk nears its
 //! reserve all the same, because pods write too, or because the size was not known.
 //!
-//! restic compares each restored file with its hashes, and the files together must have the size that was
-//! recorded at the backup.
+//! restic compares each restored file with its hashes, and the files must have the number and the total size
+//! that were recorded at the backup.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use super::backup::file_bytes;
+use super::backup::{entry_count, file_bytes};
 use super::error::{Cause, Error, Result};
 use super::link_targets;
 use super::process::Event;
@@ -36,6 +36,7 @@ pub(crate) fn restore(
 ) -> Result<()> {
     let restic = Restic::new(repository)?;
     let found = snapshots::load(&restic)?.into_iter().find(|snapshot| snapshot.id == id);
+    let entries = found.as_ref().and_then(|snapshot| snapshot.tag("entries")?.parse().ok());
     let backup = found.and_then(|it| it.backup()).ok_or(Error::NoSuchBackup(id.to_owned()))?;
     if backup.is_damaged && !allow_damaged {
         return Err(Error::Incomplete);
@@ -62,7 +63,8 @@ pub(crate) fn restore(
     link_targets::apply(&unpacked, &volume)?;
 
     let listing = walk(&volume, None)?.listing;
-    if file_bytes(&listing) < backup.bytes && !allow_damaged {
+    let is_short = file_bytes(&listing) < backup.bytes || Some(entry_count(&listing)) < entries;
+    if is_short && !allow_damaged {
         return Err(Error::Incomplete);
     }
     if restic.minor_version < SPARSE_SINCE {

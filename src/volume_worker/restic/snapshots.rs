@@ -52,11 +52,13 @@ pub(super) struct Label {
     tags: Vec<String>,
 }
 
-/// What one snapshot holds. The fields are those of a [`Backup`].
+/// What one snapshot holds. Most fields are those of a [`Backup`].
 pub(super) struct Contents {
     pub pass: Pass,
     pub bytes: u64,
     pub disk_bytes: u64,
+    /// The number of files, directories and links. Only a restore reads it.
+    pub entries: usize,
     pub fingerprint: Option<String>,
 }
 
@@ -107,6 +109,7 @@ impl Label {
         options.push(tag_option("pass", contents.pass.name()));
         options.push(tag_option("bytes", &contents.bytes.to_string()));
         options.push(tag_option("disk-bytes", &contents.disk_bytes.to_string()));
+        options.push(tag_option("entries", &contents.entries.to_string()));
         options.extend(contents.fingerprint.iter().map(|it| tag_option("fingerprint", it)));
 
         if restic.minor_version >= REWRITE_SINCE {

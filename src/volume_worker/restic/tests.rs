@@ -458,7 +458,11 @@ fn lost_data_is_stored_again_once_the_index_is_rebuilt() {
 
 #[test]
 fn a_repaired_or_shortened_backup_is_restored_only_on_request() {
-    for tags in [&["--add=repaired"][..], &["--remove=bytes=4", "--add=bytes=5"]] {
+    for tags in [
+        &["--add=repaired"][..],
+        &["--remove=bytes=4", "--add=bytes=5"],
+        &["--remove=entries=2", "--add=entries=3"],
+    ] {
         let Some(fixture) = Fixture::new() else { return };
         fixture.shell("echo one >file");
         let id = fixture.backup().unwrap().id;
@@ -470,5 +474,15 @@ fn a_repaired_or_shortened_backup_is_restored_only_on_request() {
         assert!(matches!(fixture.restore(&changed), Err(Error::Incomplete)), "{tags:?}");
         restore(&fixture.repository, &changed.id, &fixture.new_path(), true, &fixture.output)
             .unwrap();
+    }
+}
+
+#[test]
+fn a_socket_is_not_missed_in_a_restore() {
+    let Some(fixture) = Fixture::new() else { return };
+    std::os::unix::net::UnixListener::bind(fixture.volume.join("socket")).unwrap();
+
+    for backup in [fixture.backup(), fixture.disturbed_backup("", "echo new >file")] {
+        assert!(!fixture.restore(&backup.unwrap()).unwrap().join("socket").exists());
     }
 }
