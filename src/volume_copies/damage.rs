@@ -3,6 +3,8 @@
 //! A new backup refers to the data that the repository already has, and so inherits its damage. Once a
 //! verification has found damage, no volume counts as backed up until a new backup of it has been read back.
 //! A new leader begins without any such proof.
+//!
+//! Damage that a restore meets puts only that volume in doubt, and brings the next verifications forward.
 
 use std::collections::HashSet;
 
@@ -10,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::volume_worker::job::Origin;
 
-/// Identifies one verification that found damage. A backup that began before it proves nothing.
+/// Identifies one verification or restore that found damage. A backup that began before it proves nothing.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Discovery(u64);
 
@@ -23,16 +25,35 @@ struct Known {
     latest: Discovery,
     /// The handles of the volumes whose backups have been read back since the latest discovery.
     proven: HashSet<String>,
+    /// The handles of the volumes of which a restore has met damage.
+    suspected: HashSet<String>,
+    /// How many verifications are still to look for that damage.
+    early_checks: u32,
 }
 
 impl Damage {
     pub fn discover(&self) {
         let mut known = self.0.lock();
-        *known = Known {
-            is_damaged: true,
-            latest: Discovery(known.latest.0 + 1),
-            proven: HashSet::new(),
-        };
+        known.is_damaged = true;
+        known.latest.0 += 1;
+        known.proven.clear();
+        known.early_checks = 0;
+    }
+
+    /// Puts one volume in doubt, and asks for `checks` early verifications.
+    pub fn suspect(&self, volume: &Origin, checks: u32) {
+        let mut known = self.0.lock();
+        known.latest.0 += 1;
+        known.suspected.insert(volume.handle.clone());
+        known.early_checks = checks;
+    }
+
+    /// Whether a verification should run before its time. Each `true` uses one of the requested checks up.
+    pub fn take_early_check(&self) -> bool {
+        let mut known = self.0.lock();
+        let is_wanted = known.early_checks > 0;
+        known.early_checks -= u32::from(is_wanted);
+        is_wanted
     }
 
     pub fn clear(&self) {
@@ -42,14 +63,18 @@ impl Damage {
     /// Returns the discovery that puts a volume's backups in doubt, if there is one.
     pub fn doubt_about(&self, volume: &Origin) -> Option<Discovery> {
         let known = self.0.lock();
-        (known.is_damaged && !known.proven.contains(&volume.handle)).then_some(known.latest)
+        let is_unproven = known.is_damaged && !known.proven.contains(&volume.handle);
+        (is_unproven || known.suspected.contains(&volume.handle)).then_some(known.latest)
     }
 
     /// Notes that backups of these volumes, which began after `discovery`, have been read back.
     pub fn prove(&self, volumes: &[Origin], discovery: Discovery) {
         let mut known = self.0.lock();
         if known.latest == discovery {
-            known.proven.extend(volumes.iter().map(|volume| volume.handle.clone()));
+            for volume in volumes {
+                known.suspected.remove(&volume.handle);
+                known.proven.insert(volume.handle.clone());
+            }
         }
     }
 }
@@ -70,6 +95,19 @@ mod tests {
         damage.prove(&volumes, earlier);
 
         damage.prove(&volumes, damage.doubt_about(&volumes[0]).expect("an outdated proof counts"));
+        assert!(damage.doubt_about(&volumes[0]).is_none());
+    }
+
+    #[test]
+    fn a_verification_of_other_data_does_not_clear_what_a_restore_has_met() {
+        let damage = Damage::default();
+        let volumes = [Origin::default()];
+        damage.suspect(&volumes[0], 1);
+        assert!(damage.take_early_check());
+        assert!(!damage.take_early_check());
+
+        damage.clear();
+        damage.prove(&volumes, damage.doubt_about(&volumes[0]).expect("the doubt has ended"));
         assert!(damage.doubt_about(&volumes[0]).is_none());
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 
 use super::planner::promote::Refusal;
 use crate::object::Status;
+use crate::volume_worker::job::DAMAGE_FOUND;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
@@ -121,6 +122,11 @@ pub(super) enum Unfit {
 impl Error {
     pub(super) fn node_down(node: &str) -> Self {
         Refusal::NodeDown(node.to_owned()).into()
+    }
+
+    /// Whether a job has failed because the repository lacks or has changed data.
+    pub(super) fn shows_damage(&self) -> bool {
+        matches!(self, Self::Job { message, .. } if message.contains(DAMAGE_FOUND))
     }
 
     /// Whether a restart of a node or a change of the leader can cause it.

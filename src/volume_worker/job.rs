@@ -12,6 +12,9 @@ use super::lineage::Lineage;
 /// The Btrfs snapshot that a job may leave in the scratch directory of a [`Source`].
 pub(crate) const SNAPSHOT: &str = "snapshot";
 
+/// How the error of a job begins that has met damage in the repository. Nodes send their errors only as text.
+pub(crate) const DAMAGE_FOUND: &str = "the backup repository is damaged";
+
 /// The work of one child process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]

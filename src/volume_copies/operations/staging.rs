@@ -101,8 +101,14 @@ pub(super) async fn stage(
                 allow_damaged: run.spec().allow_damaged,
             };
 
-            state.nodes.call::<IgnoredAny>(target, &request, &|it| run.set_progress(it)).await?;
-            return Ok(Candidate::Slot(Slot::Incoming));
+            let result = state
+                .nodes
+                .call::<IgnoredAny>(target, &request, &|progress| run.set_progress(progress))
+                .await;
+            if result.as_ref().is_err_and(Error::shows_damage) {
+                repository::report_damage(state, &source.origin);
+            }
+            return result.map(|_| Candidate::Slot(Slot::Incoming));
         }
         Place::Kept { .. } => Request::SendKept { id: source.id.clone() },
         Place::Standby => Request::SendReplica { volume: source.origin.clone(), time: source.time },

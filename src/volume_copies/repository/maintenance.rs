@@ -43,7 +43,7 @@ const RECORD: &str = "volume-backup-repository";
 const RECORD_KEY: &str = "v1";
 
 /// Each verification reads one of this many parts of the data.
-const PARTS: u32 = 7;
+pub(super) const PARTS: u32 = 7;
 /// The longest time between two rounds, and between two attempts at a verification that fails.
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Freeing space rewrites data, so it is done less often than backups are removed.
@@ -146,7 +146,8 @@ impl Maintenance {
         }
 
         let mut record = self.open(&repository).await?;
-        if self.time_to_verification(&record).is_zero() {
+        let is_early = record.damaged_at.is_none() && self.state.damage.take_early_check();
+        if is_early || self.time_to_verification(&record).is_zero() {
             self.verify(&repository, &mut record).await?;
         }
 
@@ -155,6 +156,12 @@ impl Maintenance {
             // In a damaged repository, an expired backup may be the last good one.
             self.expired.clear();
             self.verification.failed(error);
+            return Ok(next_round);
+        }
+
+        if is_early {
+            // A restore has met damage, which may be in a part that has not been read yet.
+            self.expired.clear();
             return Ok(next_round);
         }
 
@@ -298,18 +305,17 @@ impl Maintenance {
 
         match record.damaged_at {
             Some(_) => self.state.damage.discover(),
-            None => {
-                self.state.damage.clear();
+            None => self.state.damage.clear(),
+        }
 
-                // Backups that failed for the damage need not wait for their long backoff.
-                for claim in self.state.caches.claims.keys() {
-                    self.state.lanes.clear_history(&claim, Lane::Backup);
-                }
-            }
+        // After a new index or a repair, the backups that failed need not wait for their long backoff.
+        for claim in self.state.caches.claims.keys() {
+            self.state.lanes.clear_history(&claim, Lane::Backup);
         }
     }
 
-    /// Lets the next backups store lost data again. If it cannot, those fail when they are read back.
+    /// Rebuilds the index, so that the next backups store lost data again. If that fails, those backups fail
+    /// when they are read back.
     async fn rebuild_index(&mut self, record: &Record) -> Result<()> {
         let state = self.state.clone();
         let identity = (state.identity)();
@@ -411,6 +417,8 @@ impl Maintenance {
     }
 }
 
+/// Takes the repository for this task alone, unless jobs use it until `deadline`.
+///
 /// It polls, because new backups and restores would queue behind a waiting writer.
 async fn wait_until_idle(state: &State, deadline: Instant) -> Option<RwLockWriteGuard<'_, ()>> {
     loop {

@@ -5,6 +5,8 @@ mod expiry;
 mod maintenance;
 mod repaired;
 
+use std::time::Duration;
+
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
@@ -22,7 +24,7 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::crypto::aead;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
-use crate::volume_worker::job::Repository;
+use crate::volume_worker::job::{Origin, Repository};
 
 /// Returns the repository with its current credentials.
 pub(super) async fn access(state: &State) -> Result<Repository> {
@@ -45,6 +47,12 @@ async fn read_settings(state: &State) -> Result<RepositoryAccess> {
 pub(super) fn check_ready(state: &State) -> Result<()> {
     state.backups.as_ref().ok_or(Error::NoRepository)?;
     state.catalog.check_listed()
+}
+
+/// Notes that a restore has met damage in a backup of this volume.
+pub(super) fn report_damage(state: &State, volume: &Origin) {
+    state.damage.suspect(volume, maintenance::PARTS);
+    state.lanes.wake(&ObjectKey::new(&volume.namespace, &volume.claim), Duration::ZERO);
 }
 
 async fn generated_password(client: &SharedClient) -> Result<String> {

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use crate::volume_worker::job::DAMAGE_FOUND;
 use crate::volume_worker::limits;
 
 const INSTALL: &str = "install restic 0.14 or later on every master and node, for example with \
@@ -94,8 +95,7 @@ pub(crate) enum Cause {
     Locked,
 
     #[error(
-        "the backup repository is damaged; `restic check --read-data` shows what is affected and how \
-         to repair it"
+        "{DAMAGE_FOUND}; `restic check --read-data` shows what is affected and how to repair it"
     )]
     Damaged,
 

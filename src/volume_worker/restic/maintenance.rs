@@ -73,6 +73,8 @@ fn run_locked(restic: &Restic<'_>, arguments: &[&str]) -> Result<()> {
     locks::run(restic, &mut restic.command(arguments), &mut |_| Ok(()))
 }
 
+/// Makes the index list the data that the repository has.
+///
 /// It removes no data and changes no snapshot, so it can be repeated after lost files are put back.
 pub(crate) fn rebuild_index(repository: &Repository, cluster: &str) -> Result<()> {
     let mut restic = Restic::for_cluster(repository, cluster)?;
