@@ -172,7 +172,7 @@ groups:
       description: >-
         Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no recent backup.
         See why with: clusterd ctl get events -n {{ $labels.namespace }}
-  - alert: VolumeBackupsLost
+  - alert: VolumeBackupsMissing
     expr: >-
       max by (namespace, persistentvolumeclaim)
       (kube_persistentvolumeclaim_status_condition{condition="BackupsPresent", status="false"}) > 0

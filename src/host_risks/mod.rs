@@ -51,7 +51,7 @@ impl NodeService for HostRisks {
         observations.extend(self.store.as_ref().and_then(too_few_masters));
         observations.extend(failing_job(JobKind::SNAPSHOT, Risk::SnapshotFailing));
         observations.extend(failing_job(JobKind::VOLUME_VERIFICATION, Risk::VolumeBackupFailing));
-        observations.extend(failing_job(JobKind::SNAPSHOT_VERIFICATION, Risk::BackupsLost));
+        observations.extend(failing_job(JobKind::SNAPSHOT_VERIFICATION, Risk::BackupsMissing));
         observations.extend(outdated_snapshot());
         if self.store.is_some() {
             observations.extend(local_time_zone());

@@ -19,7 +19,7 @@ pub(crate) enum Risk {
     ConntrackTableFilling,
     SnapshotFailing,
     VolumeBackupFailing,
-    BackupsLost,
+    BackupsMissing,
     VolumeHistoryForked,
     ClaimNotMounted,
     StandbyFailing,

@@ -83,13 +83,21 @@ impl Verification {
             return Ok(None);
         }
 
-        let input = self.storage.open(&name).await?;
-        if let Err(error) = spawn_blocking(move || Reader::open(input.reader)?.verify()).await? {
-            return Ok(Some(Loss::Damaged(name, error)));
+        // A download can also break off. During an outage, the second attempt fails to open the snapshot.
+        if self.read(&name).await?.is_some()
+            && let Some(loss) = self.read(&name).await?
+        {
+            return Ok(Some(loss));
         }
 
         self.next_read = Instant::now() + READ_INTERVAL;
         Ok(None)
+    }
+
+    async fn read(&self, name: &Name) -> anyhow::Result<Option<Loss>> {
+        let input = self.storage.open(name).await?;
+        let verified = spawn_blocking(move || Reader::open(input.reader)?.verify()).await?;
+        Ok(verified.err().map(|error| Loss::Damaged(name.clone(), error)))
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) const COVERED_ALERTS: &[&str] = &[
     "VolumeBackupFailing",
     "VolumeStandbyFailing",
     "SnapshotLost",
-    "VolumeBackupsLost",
+    "VolumeBackupsMissing",
     "VolumeHistoryForked",
 ];
 const DETAILS_MAX: usize = 5;

@@ -72,7 +72,7 @@ pub(super) fn assess(inventory: &Inventory, mut seen: Vec<Observation>) -> Vec<O
     for claim in inventory.all(Kind::CLAIM) {
         for (name, risk) in [
             (BACKED_UP, Risk::VolumeBackupFailing),
-            (BACKUPS_PRESENT, Risk::BackupsLost),
+            (BACKUPS_PRESENT, Risk::BackupsMissing),
             (STANDBY_READY, Risk::StandbyFailing),
         ] {
             seen.extend(claim.condition_with(name, "False").map(|it| at(claim, risk, &it.message)));

@@ -98,7 +98,7 @@ fn volumes_are_at_risk_only_if_they_hold_valuable_data() {
         {"type": "BackupsPresent", "status": "False"},
         {"type": "DataCurrent", "status": "False", "reason": "VolumeHistoryForked"},
     ]);
-    assert_eq!(reasons(1, &[], &pair), "BackupsLost VolumeHistoryForked");
+    assert_eq!(reasons(1, &[], &pair), "BackupsMissing VolumeHistoryForked");
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl volume ls -A",
     },
     Wording {
-        risk: Risk::BackupsLost,
+        risk: Risk::BackupsMissing,
         summary: "Backups or snapshots were lost",
         advice: "Find out what deletes or damages files in their storage, such as a lifecycle \
                  rule. `clusterd ctl volume acknowledge` accepts the loss of a PVC's backups.",

@@ -144,7 +144,7 @@ fn loss(plan: &Plan) -> Option<Health> {
     }
 
     has_lost_newest(plan.state, &volume.origin).then(|| Health::Bad {
-        reason: "BackupLost",
+        reason: "BackupsMissing",
         message: "the repository has lost the newest backup of this PVC".to_owned(),
     })
 }

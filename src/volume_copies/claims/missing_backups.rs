@@ -31,8 +31,9 @@ pub(super) fn plan(plan: &mut Plan) {
     };
     let Origin { namespace, claim, .. } = &volume.origin;
     let message = format!(
-        "the repository has lost {} of this PVC's backups, up to {} of {}. Look for a lifecycle rule or a \
-         program that deletes there, and then run `clusterd ctl volume acknowledge {claim} -n {namespace}`",
+        "the repository lacks {} of this PVC's backups. The newest of those is {} of {}. Unless you have removed \
+         or repaired them, find out what deletes there. `clusterd ctl volume acknowledge {claim} -n \
+         {namespace}` accepts the loss",
         expected.missing().count(),
         newest.id,
         time::seconds(newest.time)

@@ -149,27 +149,37 @@ fn decide<'a>(
     if let Ok(Some(plan)) = &planned
         && spec.backup.is_none()
     {
-        check_no_newer_is_lost(state, plan, volumes)?;
+        check_no_recent_loss(state, planner, plan, volumes)?;
     }
     Ok(planned?)
 }
 
-/// Asks before a restore takes an older backup only because the newest has disappeared.
-fn check_no_newer_is_lost(
+/// Asks before a restore takes a backup only because the one that a person would expect has disappeared.
+fn check_no_recent_loss(
     state: &State,
+    planner: &Planner,
     plan: &RestorePlan<'_>,
     volumes: &[LocalVolume],
 ) -> Result<()> {
     let volume = volumes.iter().find(|volume| volume.origin.handle == plan.source.origin.handle);
-    let expected = volume.and_then(|volume| survey::expected_backups(state, volume));
+    let Some(expected) = volume.and_then(|volume| survey::expected_backups(state, volume)) else {
+        return Ok(());
+    };
 
-    if plan.source.is_backup()
-        && expected.is_some_and(|expected| expected.missing_newest().is_some())
-    {
-        let cause = "the repository has lost the newest backup, so only older data is left";
-        return Err(Refusal::Ambiguous { cause, choices: vec![plan.source.clone()] }.into());
+    let entries = expected.around_recent_loss().into_iter();
+    let choices: Vec<_> = entries
+        .filter_map(|entry| planner.copies.iter().find(|copy| copy.id == entry.id))
+        .cloned()
+        .collect();
+    if choices.is_empty() || !plan.source.is_backup() {
+        return Ok(());
     }
-    Ok(())
+
+    Err(Refusal::Ambiguous {
+        cause: "one of the last two backups is missing from the repository",
+        choices,
+    }
+    .into())
 }
 
 /// Just after a deletion, the claim's last data is not a kept copy yet.

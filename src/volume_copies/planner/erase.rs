@@ -152,9 +152,13 @@ impl Planner {
         volumes: &[Volume],
         deleted: &BTreeMap<String, Timestamp>,
     ) -> Vec<&DataCopy> {
-        // Right after a fork, only the live data knows of the other branch.
-        let on_other_branch = volumes.iter().flat_map(|volume| self.copies_on(Side::Other, volume));
-        let protected: BTreeSet<_> = on_other_branch.map(|copy| &copy.id).collect();
+        // Right after a fork, only the live data knows of the other branch. So while that data cannot be seen,
+        // all backups of the volume stay. It gets no new ones meanwhile.
+        let protected = volumes.iter().flat_map(|volume| match self.live_data(volume) {
+            Some(_) => self.copies_on(Side::Other, volume),
+            None => self.copies_of(volume),
+        });
+        let protected: BTreeSet<_> = protected.map(|copy| &copy.id).collect();
 
         let mut by_volume = BTreeMap::<&str, Vec<&DataCopy>>::new();
         for backup in

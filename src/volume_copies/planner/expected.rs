@@ -15,17 +15,22 @@ use super::facts::{Planner, Volume};
 use super::retention::Retention;
 use crate::model::volume_operations::Ownership;
 use crate::volume_worker::job::Backup;
+use crate::volume_worker::lineage::Branch;
 
 /// The list is an annotation, so only the latest backups are in it. The default retention keeps 79 at most.
 const ENTRIES_MAX: usize = 1000;
 const MANUAL: &str = "/manual";
+const OTHER_BRANCH: &str = "/other";
 
-/// One expected backup. It is stored as `ID/UNIX-TIME`, with [`MANUAL`] after a backup on request.
+/// One expected backup. It is stored as `ID/UNIX-TIME`, followed by [`MANUAL`] and [`OTHER_BRANCH`] if they
+/// apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub id: String,
     pub time: Timestamp,
     is_manual: bool,
+    /// No retention rule removes such a backup.
+    is_on_other_branch: bool,
     pub is_missing: bool,
 }
 
@@ -35,14 +40,25 @@ pub struct Expected(Vec<Entry>);
 
 impl Entry {
     fn parse(text: &str) -> Option<Self> {
-        let (id, seconds) = text.trim_end_matches(MANUAL).split_once('/')?;
-        let time = Timestamp::from_second(seconds.parse().ok()?).ok()?;
-        Some(Self { id: id.to_owned(), time, is_manual: text.ends_with(MANUAL), is_missing: false })
+        let mut parts = text.split('/');
+        Some(Self {
+            id: parts.next()?.to_owned(),
+            time: Timestamp::from_second(parts.next()?.parse().ok()?).ok()?,
+            is_manual: text.contains(MANUAL),
+            is_on_other_branch: text.contains(OTHER_BRANCH),
+            is_missing: false,
+        })
     }
 
     fn of(backup: &DataCopy) -> Self {
         let is_manual = matches!(backup.place, Place::Repository { is_manual: true, .. });
-        Self { id: backup.id.clone(), time: backup.time, is_manual, is_missing: false }
+        Self {
+            id: backup.id.clone(),
+            time: backup.time,
+            is_manual,
+            is_on_other_branch: false,
+            is_missing: false,
+        }
     }
 
     /// Returns as much of the backup as the retention rules read.
@@ -62,6 +78,17 @@ impl Expected {
         self.0.iter().filter(|entry| entry.is_missing)
     }
 
+    /// Returns the last backups that are left, with the newest first, if one of the last two is missing. The very
+    /// last may have been made only because of that loss, and after the mistake that a restore is to undo.
+    pub fn around_recent_loss(&self) -> Vec<&Entry> {
+        let newest_first = || self.0.iter().rev();
+        if !newest_first().take(2).any(|entry| entry.is_missing) {
+            return Vec::new();
+        }
+
+        newest_first().filter(|entry| !entry.is_missing).take(2).collect()
+    }
+
     /// Returns the newest backup if the repository has lost it.
     pub fn missing_newest(&self) -> Option<&Entry> {
         self.0.last().filter(|entry| entry.is_missing)
@@ -71,8 +98,9 @@ impl Expected {
 impl fmt::Display for Expected {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words = self.0.iter().map(|entry| {
-            let suffix = if entry.is_manual { MANUAL } else { "" };
-            format!("{}/{}{suffix}", entry.id, entry.time.as_second())
+            let manual = if entry.is_manual { MANUAL } else { "" };
+            let branch = if entry.is_on_other_branch { OTHER_BRANCH } else { "" };
+            format!("{}/{}{manual}{branch}", entry.id, entry.time.as_second())
         });
         out.write_str(&Vec::from_iter(words).join(" "))
     }
@@ -104,18 +132,32 @@ impl Planner {
                 .map(|backup| Entry::of(backup)),
         );
 
+        let branches = self.branches(volume);
+        mark_other_branch(&mut entries, &branches, &listed);
+
         let gone: Vec<_> =
             entries.iter().filter(|entry| entry.is_missing).map(Entry::as_copy).collect();
         let expired = retention.expired_by_time(listed.iter().copied().chain(&gone).collect());
         let expired = expired.into_iter().filter(|backup| !listed_ids.contains(&backup.id));
 
-        let branches = self.branches(volume);
         let discarded =
             listed.iter().copied().filter(|backup| side_of(&branches, backup) == Side::Discarded);
 
         let excused: HashSet<_> = expired.chain(discarded).map(|backup| &backup.id).collect();
-        entries.retain(|entry| !excused.contains(&entry.id));
+        entries.retain(|entry| entry.is_on_other_branch || !excused.contains(&entry.id));
         Expected(entries.split_off(entries.len().saturating_sub(ENTRIES_MAX)))
+    }
+}
+
+/// Notes which entries are on another branch. A missing backup stays there until the fork has ended.
+fn mark_other_branch(entries: &mut [Entry], branches: &[Branch], listed: &[&DataCopy]) {
+    let is_forked = branches.iter().any(|branch| !branch.is_discarded);
+    let others = listed.iter().filter(|backup| side_of(branches, backup) == Side::Other);
+    let others: HashSet<_> = others.map(|backup| &backup.id).collect();
+
+    for entry in entries {
+        entry.is_on_other_branch = others.contains(&entry.id)
+            || (entry.is_on_other_branch && entry.is_missing && is_forked);
     }
 }
 
@@ -123,13 +165,18 @@ impl Planner {
 mod tests {
     use super::*;
     use crate::model::cluster_identity::Identity;
+    use crate::volume_worker::lineage::Lineage;
 
     fn compare(stored: &str, listed: &str) -> Expected {
+        compare_for(&Volume::default(), stored, listed)
+    }
+
+    fn compare_for(volume: &Volume, stored: &str, listed: &str) -> Expected {
         let copies =
             listed.split(' ').filter_map(Entry::parse).map(|entry| entry.as_copy()).collect();
         let planner = Planner { identity: Identity::default(), now: Timestamp::UNIX_EPOCH, copies };
         let retention = "last=2,hourly=0,daily=0,weekly=0,monthly=0".parse().unwrap();
-        planner.expected(&Volume::default(), stored, &retention)
+        planner.expected(volume, stored, &retention)
     }
 
     #[test]
@@ -158,5 +205,26 @@ mod tests {
 
         assert!(stored.starts_with("100/100 "));
         assert_eq!(compare(&stored, &listed).to_string(), stored);
+    }
+
+    #[test]
+    fn retention_does_not_excuse_a_loss_on_the_other_branch() {
+        for (is_discarded, next) in [(false, "a/1/other c/3 d/4"), (true, "c/3 d/4")] {
+            let branches = vec![Branch { is_discarded, ..Branch::default() }];
+            let volume = Volume {
+                recorded: Some(Lineage { branches, ..Lineage::default() }),
+                ..Volume::default()
+            };
+            assert_eq!(compare_for(&volume, "a/1/other", "c/3 d/4").to_string(), next);
+        }
+    }
+
+    #[test]
+    fn a_restore_asks_until_the_replacement_of_a_lost_backup_has_a_successor() {
+        for (listed, choices) in [("a/1", "a"), ("a/1 c/3", "ca"), ("a/1 c/3 d/4", "")] {
+            let expected = compare("a/1 b/2/manual", listed);
+            let found = expected.around_recent_loss().into_iter().map(|entry| entry.id.as_str());
+            assert_eq!(String::from_iter(found), choices);
+        }
     }
 }

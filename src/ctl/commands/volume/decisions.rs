@@ -10,7 +10,7 @@ use serde_json::json;
 use super::questions;
 use super::request::parse_claim;
 use crate::client::{Client, PatchKind, WriteOptions};
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::volumes::objects;
 use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};
@@ -45,6 +45,14 @@ impl DiscardBranch {
         let lineage = recorded_lineage(&volume).unwrap_or_default();
         if lineage.branches.iter().all(|branch| branch.is_discarded) {
             return Err(Error::NoBranch(key).into());
+        }
+
+        if !lineage.companions.is_empty() {
+            notice!(
+                "Warning: the pod also uses {}. Once this PVC's other branch is gone, the pod cannot be \
+                 restored from that branch, so run this command for those PVCs too.",
+                lineage.companions.join(", ")
+            );
         }
 
         let question = format!(

@@ -248,7 +248,7 @@ const REASONS: Titles = {
   UnencryptedPodTraffic: "Pod 流量经过公网",
   VolumeBackupFailing: "备份失败或逾期",
   VolumeHistoryForked: "卷可能已回退到较早的状态",
-  BackupsLost: "备份或快照已丢失",
+  BackupsMissing: "备份或快照已丢失",
   ClaimNotMounted: "Pod 未挂载其 PVC",
   LongBackupPause: "备份暂停时间过长",
   VolumePoolNotMounted: "存储卷池未挂载",
