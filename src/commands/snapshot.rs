@@ -229,8 +229,8 @@ async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
 
 /// Returns the latest snapshot that has the same CA as the named one, and is later by revision and time.
 ///
-/// A restore and a quorum recovery change the cluster's ID, but keep the CA and raise the revision. Errors are
-/// ignored, because the restore must also work where the storage cannot be listed.
+/// A restore and a quorum recovery change the cluster's ID, but keep the CA and raise the revision. Errors
+/// are ignored, because the restore must also work where the storage cannot be listed.
 async fn later_snapshot(storage: &Storage, text: &str) -> Option<Name> {
     let chosen = Name::parse(text)?;
     if Path::new(text).exists() {

@@ -75,8 +75,9 @@ fn neighbours(state: &State, volume: &LocalVolume) -> Vec<LocalVolume> {
     volumes.filter(|other| remembered(other).contains(&claim.name)).collect()
 }
 
-/// Whether two volumes would be joined, after the loss of a node, by pods that have never started. For example,
-/// the next run of a CronJob that dumps a database into a second PVC must not block the database's failover.
+/// Whether two volumes would be joined, after the loss of a node, by pods that have never started. For
+/// example, the next run of a CronJob that dumps a database into a second PVC must not block the database's
+/// failover.
 fn is_tied_only_by_waiting_pods(state: &State, one: &LocalVolume, other: &LocalVolume) -> bool {
     if state.is_node_up(one.node()) && state.is_node_up(other.node()) {
         return false;

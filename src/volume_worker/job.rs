@@ -43,7 +43,8 @@ pub(crate) enum Job {
     /// another's lock was in the way.
     Forget { repository: Repository, owner: Owner, ids: Vec<String>, prune: bool },
     /// Checks the repository's structure, and reads one of `parts` parts of its data, counted from 1. Backups
-    /// may run meanwhile. Results in a description of the damage, if there is any, and fails if it cannot tell.
+    /// may run meanwhile. Results in a description of the damage, if there is any, and fails if it cannot
+    /// tell.
     Check { repository: Repository, part: u32, parts: u32 },
     /// Makes the repository's index list only the data that exists, so that backups store lost data again. No
     /// other job of this cluster may use the repository meanwhile.
@@ -224,7 +225,8 @@ pub(crate) struct Backup {
     /// Whether `restic repair` has cut lost data out of it.
     #[serde(default)]
     pub is_damaged: bool,
-    /// The full ID of the snapshot from which restic has derived this one. That is normally a provisional one.
+    /// The full ID of the snapshot from which restic has derived this one. That is normally a provisional
+    /// one.
     pub original: Option<String>,
     /// Whether the job that made it has read it back. The repository does not store this.
     #[serde(default)]

@@ -4,9 +4,9 @@
 //! failover, an accepted empty volume and a restored cluster each begin a new one. Each generation names the
 //! generations that it supersedes. If neither of two names the other, the history has forked.
 //!
-//! Within a generation, copies are ordered by a *sequence number*. The volume's node stores each number beside
-//! the live data before the copy begins. So a copy with a higher number than the live data's proves that the
-//! node's disk has been set back, and belongs to another [`Branch`].
+//! Within a generation, copies are ordered by a *sequence number*. The volume's node stores each number
+//! beside the live data before the copy begins. So a copy with a higher number than the live data's proves
+//! that the node's disk has been set back, and belongs to another [`Branch`].
 
 use std::collections::BTreeMap;
 

@@ -147,8 +147,8 @@ impl Resolver {
         }
     }
 
-    /// Removes duplicates, and the entries beyond the limits of the C library. Returns a warning for each limit
-    /// that was exceeded, in the kubelet's words.
+    /// Removes duplicates, and the entries beyond the limits of the C library. Returns a warning for each
+    /// limit that was exceeded, in the kubelet's words.
     pub(in crate::runtime) fn fit_limits(&mut self) -> Vec<String> {
         dedup(&mut self.servers);
         dedup(&mut self.searches);

@@ -164,7 +164,8 @@ impl Bucket {
         anyhow::anyhow!("cannot {action} {self} at {}: {}", self.location.url, cause.trim_end())
     }
 
-    /// A server that finds the bucket's name in the host takes the path of a list request for an object's key.
+    /// A server that finds the bucket's name in the host takes the path of a list request for an object's
+    /// key.
     fn list_error(&self, error: &object_store::Error) -> anyhow::Error {
         let error = self.request_error("list", error);
         match self.location.endpoint_without_bucket() {

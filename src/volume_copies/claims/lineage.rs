@@ -120,9 +120,10 @@ fn health(plan: &Plan, facts: &Volume) -> Option<Health> {
     if let Some(other) = newest(&planner.copies_on(Side::Other, facts)).first() {
         let namespace = &plan.volume.origin.namespace;
         let message = format!(
-            "the volume's host, disk or masters were set back, so its data may lack writes that are in {other}. \
-             Both branches are kept. `clusterd ctl volume restore {claim} -n {namespace}` lets you choose one, \
-             and `clusterd ctl volume discard-branch {claim} -n {namespace}` keeps only the running one"
+            "the volume's host, disk or masters were set back, so its data may lack writes that \
+             are in {other}. Both branches are kept. `clusterd ctl volume restore {claim} -n \
+             {namespace}` lets you choose one, and `clusterd ctl volume discard-branch {claim} -n \
+             {namespace}` keeps only the running one"
         );
         return Some(Health::Bad { reason: HISTORY_FORKED, message });
     }

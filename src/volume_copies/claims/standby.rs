@@ -31,7 +31,8 @@ const DETECTION_TIME: Duration = Duration::from_secs(20);
 const REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// How often a standby's node is checked against the pods, and replaced if they could not start there.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(20);
-/// How often all data of a standby is compared with its volume. That copy takes as long as reading the volume.
+/// How often all data of a standby is compared with its volume. That copy takes as long as reading the
+/// volume.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 fn interval_of(state: &State, volume: &LocalVolume) -> Option<Duration> {

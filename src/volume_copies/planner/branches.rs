@@ -2,11 +2,11 @@
 //!
 //! A history forks when the cluster forgets copies that it has made: a virtual machine is rolled back, a disk
 //! is rewound, or the quorum is recovered on an outdated master. The volume then goes on in a new generation,
-//! whose lineage lists the forgotten copies as a [`Branch`]. Every later copy carries that list, so the fork is
-//! known even after the loss of the cluster.
+//! whose lineage lists the forgotten copies as a [`Branch`]. Every later copy carries that list, so the fork
+//! is known even after the loss of the cluster.
 //!
-//! The copies of the other branch are neither overwritten nor expired, and a restore asks which branch to take.
-//! That ends when an administrator discards the other branch, or restores the volume from it.
+//! The copies of the other branch are neither overwritten nor expired, and a restore asks which branch to
+//! take. That ends when an administrator discards the other branch, or restores the volume from it.
 
 use super::copy::{DataCopy, newest};
 use super::facts::{Planner, Volume, is_in_history};

@@ -119,8 +119,8 @@ impl Planner {
         }
     }
 
-    /// Returns the kept copies that must lose their time limit, because they are on another branch, or because
-    /// a loss has made them the newest.
+    /// Returns the kept copies that must lose their time limit, because they are on another branch, or
+    /// because a loss has made them the newest.
     pub fn to_preserve(&self, volume: &Volume) -> Vec<&DataCopy> {
         let mut on_other_branch = self.copies_on(Side::Other, volume);
         on_other_branch.retain(|copy| {
@@ -152,8 +152,8 @@ impl Planner {
         volumes: &[Volume],
         deleted: &BTreeMap<String, Timestamp>,
     ) -> Vec<&DataCopy> {
-        // Right after a fork, only the live data knows of the other branch. So while that data cannot be seen,
-        // all backups of the volume stay. It gets no new ones meanwhile.
+        // Right after a fork, only the live data knows of the other branch. So while that data cannot be
+        // seen, all backups of the volume stay. It gets no new ones meanwhile.
         let protected = volumes.iter().flat_map(|volume| match self.live_data(volume) {
             Some(_) => self.copies_on(Side::Other, volume),
             None => self.copies_of(volume),
@@ -179,7 +179,8 @@ impl Planner {
                 }
                 Some(_) => {}
                 None => {
-                    // Only backups are asked, so a discarded branch goes once the running one has a new backup.
+                    // Only backups are asked, so a discarded branch goes once the running one has a new
+                    // backup.
                     let branches = listed_by_latest(&backups);
                     let on = |side| -> Vec<_> {
                         backups

@@ -78,8 +78,9 @@ impl Expected {
         self.0.iter().filter(|entry| entry.is_missing)
     }
 
-    /// Returns the last backups that are left, with the newest first, if one of the last two is missing. The very
-    /// last may have been made only because of that loss, and after the mistake that a restore is to undo.
+    /// Returns the last backups that are left, with the newest first, if one of the last two is missing. The
+    /// very last may have been made only because of that loss, and after the mistake that a restore is to
+    /// undo.
     pub fn around_recent_loss(&self) -> Vec<&Entry> {
         let newest_first = || self.0.iter().rev();
         if !newest_first().take(2).any(|entry| entry.is_missing) {

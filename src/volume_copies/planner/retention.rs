@@ -103,7 +103,8 @@ impl Retention {
         expired
     }
 
-    /// Returns the backups that no rule keeps in the order of their times. No release removes more than these.
+    /// Returns the backups that no rule keeps in the order of their times. No release removes more than
+    /// these.
     pub(super) fn expired_by_time<'a>(&self, mut backups: Vec<&'a DataCopy>) -> Vec<&'a DataCopy> {
         backups.sort_unstable_by_key(|backup| Reverse(backup.time));
         self.apply(backups)

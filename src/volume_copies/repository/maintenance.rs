@@ -292,8 +292,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Whether the schedule has had a verification since `last`. Known damage can hide new damage, so each such
-    /// verification has all volumes read back again. The hourly repetitions do not, because downloads cost money.
+    /// Whether the schedule has had a verification since `last`. Known damage can hide new damage, so each
+    /// such verification has all volumes read back again. The hourly repetitions do not, because downloads
+    /// cost money.
     fn is_due_since(&self, last: Timestamp, now: Timestamp) -> bool {
         last > now || self.settings.verify_schedule.next(last).is_some_and(|due| due <= now)
     }

@@ -122,8 +122,8 @@ impl World {
         self.reconcile();
     }
 
-    /// Takes an image, lets the cluster go on, and returns to the image. Returns the copies that are left of the
-    /// time in between.
+    /// Takes an image, lets the cluster go on, and returns to the image. Returns the copies that are left of
+    /// the time in between.
     fn set_back(&mut self, setback: Setback) -> Vec<DataCopy> {
         self.come_to_rest();
         let node = self.volumes()[0].node.clone();
