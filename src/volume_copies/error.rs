@@ -33,7 +33,7 @@ pub(super) enum Error {
     CatalogIncomplete,
     #[error("this cluster is a rehearsal, which only reads the repository")]
     Rehearsal,
-    #[error("the repository is damaged, and no complete backup could be made: {0}")]
+    #[error("no complete backup could be made: {0}")]
     StillDamaged(Box<Error>),
     #[error("node {0} runs a release that cannot read a backup back: upgrade it")]
     CannotReadBack(String),

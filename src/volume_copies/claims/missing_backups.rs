@@ -32,8 +32,8 @@ pub(super) fn plan(plan: &mut Plan) {
     let Origin { namespace, claim, .. } = &volume.origin;
     let message = format!(
         "the repository lacks {} of this PVC's backups. The newest of those is {} of {}. Unless \
-         you have removed or repaired them, find out what deletes there. `clusterd ctl volume \
-         acknowledge {claim} -n {namespace}` accepts the loss",
+         you have changed them with restic, find out what deletes files in the repository. \
+         `clusterd ctl volume acknowledge {claim} -n {namespace}` accepts the loss",
         expected.missing().count(),
         newest.id,
         time::seconds(newest.time)

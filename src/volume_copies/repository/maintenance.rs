@@ -20,7 +20,7 @@ use tokio::sync::RwLockWriteGuard;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::repaired::{Repaired, is_expected};
-use super::{access, read_settings};
+use super::{access, read_settings, report_damage};
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::informer::CacheSync;
@@ -160,7 +160,7 @@ impl Maintenance {
         }
 
         if is_early {
-            // A restore has met damage, which may be in a part that has not been read yet.
+            // The reported damage may be in a part that has not been read yet.
             self.expired.clear();
             return Ok(next_round);
         }
@@ -223,9 +223,12 @@ impl Maintenance {
         let mut backups: Vec<Backup> = serde_json::from_slice(&backups)?;
 
         self.state.caches.volumes.synced().await;
-        self.repaired
-            .get_or_insert_default()
-            .mark(&mut backups, |volume, id| is_expected(&self.state, volume, id));
+        let repaired = self.repaired.get_or_insert_default();
+        for volume in repaired.mark(&mut backups, |volume, id| is_expected(&self.state, volume, id))
+        {
+            // The repair shows damage, and may have left lost data in the index.
+            report_damage(&self.state, &volume);
+        }
 
         // Backups have expired because others exist. If one of those is gone, the planner must decide again.
         backups.iter().for_each(|backup| _ = vanished.remove(&backup.id));

@@ -49,7 +49,7 @@ pub(super) fn check_ready(state: &State) -> Result<()> {
     state.catalog.check_listed()
 }
 
-/// Notes that a restore has met damage in a backup of this volume.
+/// Notes that a restore or a repair has met damage in a backup of this volume.
 pub(super) fn report_damage(state: &State, volume: &Origin) {
     state.damage.suspect(volume, maintenance::PARTS);
     state.lanes.wake(&ObjectKey::new(&volume.namespace, &volume.claim), Duration::ZERO);

@@ -20,13 +20,15 @@ use crate::volume_worker::job::{Backup, Origin};
 pub(super) struct Repaired(BTreeSet<String>);
 
 impl Repaired {
-    /// Marks the repaired ones among all backups as damaged, and forgets those that are gone.
+    /// Marks the repaired ones among all backups as damaged, and forgets those that are gone. Returns the
+    /// volumes of those that were not known.
     pub(super) fn mark(
         &mut self,
         backups: &mut [Backup],
         is_expected: impl Fn(&Origin, &str) -> bool,
-    ) {
+    ) -> Vec<Origin> {
         let known = std::mem::take(&mut self.0);
+        let mut news = Vec::new();
 
         for backup in backups {
             let id = short_id(&backup.id);
@@ -37,9 +39,13 @@ impl Repaired {
                 })
             {
                 backup.is_damaged = true;
+                if !known.contains(&id) {
+                    news.push(backup.origin.clone());
+                }
                 self.0.insert(id);
             }
         }
+        news
     }
 }
 
@@ -63,7 +69,8 @@ mod tests {
                 ..Backup::default()
             });
 
-            repaired.mark(&mut backups, |_, id| has_entry(expected, id));
+            let news = repaired.mark(&mut backups, |_, id| has_entry(expected, id));
+            assert_eq!(news.is_empty(), expected.is_empty());
             assert_eq!(backups.map(|backup| backup.is_damaged), [true, false]);
         }
     }
