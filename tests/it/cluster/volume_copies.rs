@@ -269,8 +269,8 @@ fn miss_a_removed_backup(shop: &Shop) {
     assert!(!events.contains("BackupsMissing") && !events.contains("HistoryForked"), "{events}");
     shop.assert_refused("-n shop volume discard-branch plain --yes", "no other branch");
 
-    let operation: Value = serde_json::from_str(&shop.ctl("volume backup plain -o json")).unwrap();
-    let id = operation["status"]["backup"].as_str().unwrap();
+    let printed = shop.ctl("volume backup plain");
+    let id = &printed.split_once("made backup ").unwrap().1[..8];
     shop.wait_for_output("get pv -o jsonpath={.items[*].metadata.annotations}", id);
     shop.on_host("host1", &format!("rm ../../repository/snapshots/{id}*"));
 

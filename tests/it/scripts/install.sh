@@ -24,7 +24,7 @@ make_host() {
   stand_in host/uname 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi'
   stand_in host/systemctl "[ \"\$1\" = show-environment ] || echo \"systemctl \$*\" >>$PWD/calls"
   stand_in host/apt-get
-  stand_in host/restic
+  stand_in host/restic 'echo restic 0.14.0 compiled with go1.19.8'
   : >calls
 
   # The installer adds the system's sbin directories, which have this machine's dockerd.
@@ -124,6 +124,10 @@ installs_restic_if_it_can() {
   run_installer --from release --unsigned server --disable-agent 2>error
   grep 'without restic' error
   [ "$(cat calls)" = '<install><server><--disable-agent>' ]
+
+  stand_in host/restic 'echo restic 0.12.1 compiled with go1.18.1'
+  run_installer --from release --unsigned server --disable-agent 2>error
+  grep 'restic is too old' error
 }
 
 refuses_forged_and_damaged_releases() {
