@@ -4,7 +4,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `predicates`, `device_claims`, `pod_credentials`, `container_logs`, `shared_images` | pods |
-//! | `storage`, `attachment`, `local_path`, `new_volume` | volumes |
+//! | `storage`, `attachment`, `local_path`, `new_volume`, `volume_names` | volumes |
 //! | `volume_operations`, `volume_copies` | backups, moves and standbys, as users and as nodes see them |
 //! | `network_policy`, `policy_blocks`, `policy_budget`, `policy_components` | NetworkPolicy |
 //! | `floating`, `ownership`, `ingress_classes`, `service_budget` | addresses, host names and ports |
@@ -44,4 +44,5 @@ pub(crate) mod service_budget;
 pub(crate) mod shared_images;
 pub(crate) mod storage;
 pub(crate) mod volume_copies;
+pub(crate) mod volume_names;
 pub(crate) mod volume_operations;

@@ -3,6 +3,7 @@
 use std::io;
 
 use super::planner::promote::Refusal;
+use crate::model::volume_names::InvalidHandle;
 use crate::object::Status;
 use crate::volume_worker::job::DAMAGE_FOUND;
 
@@ -18,6 +19,8 @@ pub(super) enum Error {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    Handle(#[from] InvalidHandle),
     #[error("no answer from {peer}: {cause}")]
     Disconnected { peer: String, cause: String },
     #[error("on {peer}: {message}")]

@@ -7,14 +7,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Node;
 
-use super::error::{Error, Result};
+use super::erasure::DataOnNode;
+use super::error::Result;
 use super::lanes::Lane;
-use super::planner::copy::Place;
 use super::state::{BY_NODE, State, is_up};
-use super::volume::{LocalVolume, nodes_of};
-use super::{records, replicas, survey};
-use crate::model::storage::{ClaimOrVolume, claim_key};
-use crate::model::volume_copies::{INVENTORY_DIGEST, Inventory, KeepReason, origin_of};
+use super::volume::nodes_of;
+use super::{records, survey};
+use crate::model::storage::claim_key;
+use crate::model::volume_copies::{INVENTORY_DIGEST, Inventory, origin_of};
+use crate::model::volume_names::NodeName;
 use crate::object::{Status, status};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
@@ -136,7 +137,8 @@ impl InventoryController {
     async fn retire_if_unneeded(&self, node: &str, replica: &Origin) -> Result<()> {
         let state = &self.state;
         let claim = ObjectKey::new(&replica.namespace, &replica.claim);
-        if state.cached_volume(&claim).is_some_and(|volume| is_standby(&volume, node, replica)) {
+        let data = DataOnNode::new(replica, NodeName(node))?;
+        if state.cached_volume(&claim).is_some_and(|volume| data.is_standby_of(&volume)) {
             return Ok(());
         }
 
@@ -149,41 +151,7 @@ impl InventoryController {
         }
 
         let Some(_lane) = state.lanes.try_enter(&claim, Lane::Standby) else { return Ok(()) };
-        match LocalVolume::fetch(&state.client, &claim).await {
-            Ok(volume) if is_standby(&volume, node, replica) => return Ok(()),
-            // Its snapshot may be older than this standby.
-            Ok(volume) if volume.is_unverified() => return Ok(()),
-            Ok(volume) => _ = survey::fresh(state, &[volume]).await?,
-            Err(Error::Unbound(_) | Error::NotLocalPath(_)) => {}
-            Err(Error::Api(status)) if status.is_not_found() => {}
-            Err(error) => return Err(error),
-        }
-
-        survey::read_inventory(state, node).await?;
-        replicas::retire(state, node, replica, self.reason_to_keep(node, replica)).await
-    }
-
-    fn reason_to_keep(&self, node: &str, replica: &Origin) -> KeepReason {
-        let state = &self.state;
-        let is_deleted = state.volume_with_handle(&replica.handle).is_none_or(|volume| {
-            let policy =
-                volume.spec.as_ref().and_then(|it| it.persistent_volume_reclaim_policy.as_deref());
-            volume.phase() == "Released" && policy == Some("Delete")
-        });
-
-        let is_own = |origin: &Origin| origin.handle == replica.handle;
-        let copies = state
-            .catalog
-            .namespaces()
-            .into_iter()
-            .flat_map(|it| state.catalog.copies(&it, &is_own));
-        let planner = survey::planner(state, copies.collect(), &[]);
-
-        match planner.find(&replica.handle, &Place::Standby, node) {
-            Some(standby) => planner.reason_to_keep_standby(standby, is_deleted),
-            // It has never been complete, or its node runs release 0.2.0.
-            None => KeepReason::Standby,
-        }
+        data.retire_unneeded_standby(state).await
     }
 }
 
@@ -192,8 +160,4 @@ fn stated_namespaces(inventory: &Inventory) -> BTreeSet<String> {
     let directories = inventory.directories.iter().map(|directory| &directory.origin);
 
     kept.chain(directories).chain(&inventory.replicas).map(|it| it.namespace.clone()).collect()
-}
-
-fn is_standby(volume: &LocalVolume, node: &str, replica: &Origin) -> bool {
-    volume.origin.handle == replica.handle && volume.standby().is_some_and(|it| it.node == node)
 }

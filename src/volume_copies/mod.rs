@@ -56,6 +56,7 @@
 //! | [`claims`] | background work and automatic failover, with the claims' conditions |
 //! | [`operations`] | carries out VolumeOperations |
 //! | [`repository`] | makes, lists, verifies and prunes backups |
+//! | [`erasure`] | checks the planner's conditions again, and has a node erase unused data |
 //! | [`damage`] | knows which volumes have a sound backup in a damaged repository |
 //! | [`inventory`], [`survey`], [`records`] | learn the nodes' copies, and whose they are |
 //! | [`catalog`], [`mirror`] | hold all copies, and show them as VolumeBackups |
@@ -84,6 +85,7 @@ mod catalog;
 mod claims;
 mod commit;
 mod damage;
+mod erasure;
 mod error;
 mod generations;
 mod inventory;

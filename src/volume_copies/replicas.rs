@@ -1,12 +1,14 @@
-//! Fills and retires the slots of standby copies and moves. Neither loses a write that exists only there.
+//! Fills the slots of standbys and moves, without overwriting a write that exists only there.
 
 use super::calls::{CopyEnd, OnProgress};
+use super::erasure::DataOnNode;
 use super::error::Result;
 use super::planner::copy::{DataCopy, Place};
 use super::state::State;
 use super::survey;
 use super::volume::LocalVolume;
-use crate::model::volume_copies::{KeepReason, Request, Slot};
+use crate::model::volume_copies::{Request, Slot};
+use crate::model::volume_names::NodeName;
 use crate::volume_worker::job::{Comparison, Origin};
 
 /// Sets aside the standby copies on `node` that must not be overwritten with these volumes' live data.
@@ -26,7 +28,7 @@ pub(super) async fn protect(state: &State, volumes: &[LocalVolume], node: &str) 
 }
 
 async fn set_aside(state: &State, volume: &LocalVolume, standby: &DataCopy) -> Result<()> {
-    retire(state, &standby.node, &volume.origin, KeepReason::SetAside).await?;
+    DataOnNode::new(&volume.origin, NodeName(&standby.node))?.set_standby_aside(state).await?;
 
     let message = format!(
         "the standby copy on node {} may have writes that the volume lacks, and is kept aside: see `clusterd \
@@ -35,19 +37,6 @@ async fn set_aside(state: &State, volume: &LocalVolume, standby: &DataCopy) -> R
     );
     state.warn(volume, "VolumeDataSetAside", message);
     Ok(())
-}
-
-pub(super) async fn retire(
-    state: &State,
-    node: &str,
-    volume: &Origin,
-    reason: KeepReason,
-) -> Result<()> {
-    let Origin { namespace, claim, .. } = volume;
-    tracing::info!(namespace, claim, node, ?reason, "retiring a standby copy");
-
-    state.nodes.run(node, &Request::RetireReplica(state.keep(volume, reason))).await?;
-    survey::read_inventory(state, node).await
 }
 
 /// Splits volumes into those that can be copied to `target` in one pause.

@@ -8,10 +8,9 @@ use super::copies::{live, upkeep};
 use super::record::csi_unique_volume_name;
 use super::state::write_options;
 use crate::client::PatchKind;
-use crate::model::local_path::{
-    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
-};
+use crate::model::local_path::{DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER};
 use crate::model::volume_copies::KEEP_PREFIX;
+use crate::model::volume_names::VolumeHandle;
 use crate::reconcile::Object;
 use crate::runtime::Kubelet;
 
@@ -49,7 +48,7 @@ pub(super) async fn delete_requested_volumes(kubelet: &Kubelet) -> Result<()> {
 }
 
 async fn delete_volume(kubelet: &Kubelet, node: &core::Node, handle: &str) -> Result<()> {
-    ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
+    let volume = VolumeHandle::parse(handle)?;
 
     let key = format!("{KEEP_PREFIX}{handle}");
     let keep = node.annotation(&key).map(serde_json::from_str).transpose();
@@ -60,5 +59,5 @@ async fn delete_volume(kubelet: &Kubelet, node: &core::Node, handle: &str) -> Re
     let users = kubelet.volumes.records.filter(|record| record.id() == id);
     ensure!(users.is_empty(), live::IN_USE);
 
-    live::remove(kubelet, handle, keep).await
+    live::remove(kubelet, volume, keep).await
 }

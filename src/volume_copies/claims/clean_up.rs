@@ -8,14 +8,15 @@ use serde_json::json;
 
 use super::plan::Plan;
 use crate::client::{ListOptions, Target};
-use crate::model::volume_copies::{KeepReason, Request};
+use crate::model::volume_copies::KeepReason;
+use crate::model::volume_names::NodeName;
 use crate::model::volume_operations::{HELD_BY, VolumeOperation};
 use crate::reconcile::{Informer, InformerEvent, Object, ObjectKey};
 use crate::volume_copies::commit::Decision;
+use crate::volume_copies::erasure::DataOnNode;
 use crate::volume_copies::error::Result;
 use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::state::{State, is_active};
-use crate::volume_copies::survey;
 use crate::volume_copies::volume::{FORMER_NODES, LocalVolume, former_nodes_value};
 
 /// The least time between two jobs. A held volume's pods are down meanwhile.
@@ -93,18 +94,11 @@ async fn retire_former_data(state: &State, volume: &LocalVolume) -> Result<()> {
     let mut left = volume.former_nodes();
     left.remove(volume.node());
 
-    let volumes = std::slice::from_ref(volume);
-    for (node, planned) in left.clone().into_iter().filter(|(node, _)| state.is_node_up(node)) {
-        let has_data = survey::ask(state, &node, volumes).await?.iter().any(|it| it.is_present);
-        let planner = survey::fresh(state, volumes).await?;
-        let reason = planner.reason_to_keep_former(&survey::facts(state, volume), &node, planned);
-
-        state.nodes.run(&node, &Request::Retire(state.keep(&volume.origin, reason))).await?;
-        tracing::info!(claim = %volume.claim.key(), node, ?reason, "retired a volume's former data");
-        survey::read_inventory(state, &node).await?;
+    for node in left.clone().into_keys().filter(|node| state.is_node_up(node)) {
+        let reason = DataOnNode::new(&volume.origin, NodeName(&node))?.retire_former(state).await?;
         left.remove(&node);
 
-        if has_data && reason == KeepReason::SetAside {
+        if reason == Some(KeepReason::SetAside) {
             let message = format!(
                 "node {node} is back, and its outdated data is kept aside: see `clusterd ctl volume ls`"
             );

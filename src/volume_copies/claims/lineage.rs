@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use super::plan::{Health, Plan};
 use crate::model::volume_copies::{DISCARD_BRANCHES, Request};
+use crate::model::volume_names::NodeName;
 use crate::model::volume_operations::{
     DATA_CURRENT, HISTORY_FORKED, OperationKind, OperationSpec, Ownership, RESTORED_ALONE,
     SAME_POINT_IN_TIME, is_held,
 };
 use crate::reconcile::{Object, ObjectKey};
+use crate::volume_copies::erasure::DataOnNode;
 use crate::volume_copies::error::Result;
 use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::planner::branches::Side;
@@ -189,9 +191,7 @@ pub(super) async fn review(state: &State, claim: &ObjectKey) -> Result<()> {
     }
 
     for copy in planner.to_discard(&facts) {
-        tracing::info!(%claim, %copy, "erasing retained data of a discarded branch");
-        state.nodes.run(&copy.node, &Request::Discard { id: copy.id.clone() }).await?;
-        survey::read_inventory(state, &copy.node).await?;
+        DataOnNode::new(&volume.origin, NodeName(&copy.node))?.discard(state, copy).await?;
     }
 
     if awaited_node(state, &volume).is_some() || planner.successor(&facts).is_some() {

@@ -14,6 +14,7 @@ use super::call::Call;
 use super::{description, inventory, promotion, space};
 use crate::model::local_path::DRIVER;
 use crate::model::volume_copies::{Keep, LiveData, Slot};
+use crate::model::volume_names::VolumeHandle;
 use crate::runtime::Kubelet;
 use crate::runtime::volumes::local_path::Volume;
 use crate::runtime::volumes::record::{MountRecord, csi_unique_volume_name};
@@ -122,19 +123,19 @@ pub(super) async fn find(kubelet: &Kubelet, origin: &Origin) -> Result<LiveData>
 }
 
 pub(super) async fn retire(kubelet: &Kubelet, call: &Call, keep: Keep) -> Result<()> {
-    let handle = keep.origin.handle.clone();
-    let _lock = call.wait(lock(kubelet, &handle)).await?;
-    ensure!(mounts(kubelet, &handle).is_empty(), IN_USE);
-
-    remove(kubelet, &handle, Some(keep)).await
+    let handle = VolumeHandle::parse(&keep.origin.handle)?;
+    let _lock = call.wait(lock(kubelet, handle.as_str())).await?;
+    ensure!(mounts(kubelet, handle.as_str()).is_empty(), IN_USE);
+    remove(kubelet, handle, Some(keep.clone())).await
 }
 
 /// Removes an unused volume, and keeps its data as `keep` says. The caller holds the volume's lock.
 pub(in crate::runtime::volumes) async fn remove(
     kubelet: &Kubelet,
-    handle: &str,
+    handle: VolumeHandle<'_>,
     keep: Option<Keep>,
 ) -> Result<()> {
+    let handle = handle.as_str();
     let volume = Volume::new(kubelet, handle);
     kubelet.volumes.readers.stop(handle).await;
     volume.unmount().await?;
