@@ -56,6 +56,11 @@ impl Damage {
         is_wanted
     }
 
+    /// Whether damage has been reported for which the verifications have not finished looking.
+    pub fn awaits_check(&self) -> bool {
+        self.0.lock().early_checks > 0
+    }
+
     pub fn clear(&self) {
         self.0.lock().is_damaged = false;
     }

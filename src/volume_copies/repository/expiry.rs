@@ -6,12 +6,19 @@ use crate::model::volume_copies::recorded_lineage;
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::volume_copies::error::Result;
+use crate::volume_copies::planner::copy::DataCopy;
 use crate::volume_copies::planner::retention::Retention;
 use crate::volume_copies::state::State;
 use crate::volume_copies::{records, survey};
+use crate::volume_worker::job::Backup;
 
-/// Returns their full IDs.
-pub(super) async fn expired(state: &State, retention: &Retention) -> Result<Vec<String>> {
+/// Returns the full IDs of the expired backups. `hidden` are those that have expired before, and so are in the
+/// repository but not in the catalog.
+pub(super) async fn expired(
+    state: &State,
+    retention: &Retention,
+    hidden: &[Backup],
+) -> Result<Vec<String>> {
     // Until then, every volume seems to be deleted.
     state.caches.volumes.synced().await;
     state.caches.claims.synced().await;
@@ -24,6 +31,7 @@ pub(super) async fn expired(state: &State, retention: &Retention) -> Result<Vec<
 
     let now = state.clock.now();
     let mut handles = state.catalog.handles_in_repository();
+    handles.extend(hidden.iter().map(|backup| backup.origin.handle.clone()));
     handles.retain(|handle| state.volume_with_handle(handle).is_none());
 
     // A claim that was brought back has a new volume, and its past is not that of a deleted claim.
@@ -38,9 +46,21 @@ pub(super) async fn expired(state: &State, retention: &Retention) -> Result<Vec<
     }
     deleted.extend(revived);
 
-    let mut ids = Vec::new();
+    let mut by_namespace = BTreeMap::new();
     for namespace in state.catalog.namespaces() {
-        let planner = survey::planner(state, state.catalog.copies(&namespace, &|_| true), &[]);
+        let copies = state.catalog.copies(&namespace, &|_| true);
+        by_namespace.insert(namespace, copies);
+    }
+    for backup in hidden {
+        by_namespace
+            .entry(backup.origin.namespace.clone())
+            .or_default()
+            .push(DataCopy::backup(backup));
+    }
+
+    let mut ids = Vec::new();
+    for (namespace, copies) in by_namespace {
+        let planner = survey::planner(state, copies, &[]);
         let claims = state.caches.claims.list(&namespace);
         let mut local: Vec<_> =
             claims.iter().filter_map(|claim| state.cached_volume(&claim.key())).collect();

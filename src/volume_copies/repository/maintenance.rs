@@ -87,6 +87,8 @@ struct Maintenance {
     verification: BackgroundJob,
     /// The IDs of the backups that have left the catalog, but not yet the repository.
     expired: HashSet<String>,
+    /// Those backups, as of the last listing.
+    hidden: Vec<Backup>,
     /// When no expired backup was last waiting for its removal.
     tidy_at: Instant,
     /// `None` until the record has been read.
@@ -105,6 +107,7 @@ pub(in crate::volume_copies) fn start(state: Arc<State>, tasks: &Tasks) {
             upkeep: BackgroundJob::new(JobKind::VOLUME_REPOSITORY),
             verification: BackgroundJob::new(JobKind::VOLUME_VERIFICATION),
             expired: HashSet::new(),
+            hidden: Vec::new(),
             tidy_at: Instant::now(),
             announced_damage: None,
             repaired: None,
@@ -236,7 +239,7 @@ impl Maintenance {
             self.expired.clear();
         }
 
-        backups.retain(|backup| !self.expired.contains(&backup.id));
+        self.hidden = backups.extract_if(.., |backup| self.expired.contains(&backup.id)).collect();
         self.state.catalog.finish_listing(backups);
 
         self.wake_claims();
@@ -344,18 +347,30 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Asks the planner which backups may go. None may while damage is suspected.
+    async fn decide_expiry(&self) -> Result<HashSet<String>> {
+        if self.state.damage.awaits_check() {
+            return Ok(HashSet::new());
+        }
+
+        let ids =
+            super::expiry::expired(&self.state, &self.settings.retention, &self.hidden).await?;
+        Ok(ids.into_iter().collect())
+    }
+
     async fn expire(&mut self, repository: &Repository) -> Result<()> {
-        let ids = super::expiry::expired(&self.state, &self.settings.retention).await?;
-        if ids.is_empty() {
+        let ids = self.decide_expiry().await?;
+        if ids == self.expired {
             return Ok(());
         }
 
         tracing::info!(count = ids.len(), "volume backups have expired");
-        self.expired.extend(ids);
+        self.expired = ids;
         self.list(repository).await
     }
 
-    /// Returns false if the repository was not idle before `deadline`, or if another cluster was using it.
+    /// Removes the expired backups. Returns false if the repository was not idle before `deadline`, if another
+    /// cluster was using it, or if one of those backups is needed after all.
     async fn remove_expired(&mut self, record: &mut Record, deadline: Instant) -> Result<bool> {
         let identity = (self.state.identity)();
         let is_copy = !identity.ancestors.is_empty() && !identity.has_taken_over;
@@ -370,9 +385,15 @@ impl Maintenance {
         let state = self.state.clone();
         let Some(exclusive) = wait_until_idle(&state, deadline).await else { return Ok(false) };
 
-        // The wait may have been long, so the backups that are to stay are looked for again.
+        // The wait may have been long. For example, a deleted PVC may have been brought back meanwhile.
         let repository = access(&state).await?;
         self.list(&repository).await?;
+        let confirmed = self.decide_expiry().await?;
+        if !self.expired.is_subset(&confirmed) || state.damage.awaits_check() {
+            self.expired.clear();
+            self.list(&repository).await?;
+            return Ok(false);
+        }
 
         let predecessors = if is_copy { Vec::new() } else { identity.ancestors };
         let job = Job::Forget {
