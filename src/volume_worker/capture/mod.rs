@@ -3,7 +3,7 @@
 //! 1. [`Baselines::take`] lists the directories. The caller then reads the files while the pods run.
 //! 2. [`Baselines::capture`] copies the files that changed meanwhile to the scratch directories, pauses the
 //!    pods, lists the directories again and brings those copies up to date.
-//!    In a volume pool, the pause only takes a [`snapshot`], from which the copies are made afterwards.
+//!    In a volume pool, the pause only takes a [`snapshot`], which is listed and copied from afterwards.
 //!
 //! The point in time consists of that last listing, the staged copies, and what the caller read of all
 //! other files. To a database it looks like a crash of its processes.
@@ -181,12 +181,18 @@ impl Baselines {
 
             self.volumes.iter().try_for_each(|volume| volume.stage.flush())?;
             let pause = Pause::begin(&self.cgroups, PAUSE_MAX)?;
-            let obstacle = self.copy_in_pause(&pause, attempt == ATTEMPTS)?;
+            let mut obstacle = self.copy_in_pause(&pause, attempt == ATTEMPTS)?;
+            let was_overdue = pause.is_overdue();
             paused = paused.max(pause.elapsed());
+            drop(pause);
+
+            if obstacle.is_none() {
+                obstacle = self.list_snapshots()?;
+            }
 
             match obstacle {
                 None => break,
-                Some(_) if pause.is_overdue() => return Err(io::Error::other(Error::PauseTooLong)),
+                Some(_) if was_overdue => return Err(io::Error::other(Error::PauseTooLong)),
                 Some(error) if attempt == ATTEMPTS => return Err(io::Error::other(error)),
                 Some(_) => {}
             }
@@ -247,18 +253,27 @@ impl Baselines {
 
     /// Returns what kept this pause from giving a point in time, if anything did.
     fn copy_in_pause(&mut self, pause: &Pause, is_last_attempt: bool) -> io::Result<Option<Error>> {
-        self.list_again()?;
-        if let Some(path) = self.volumes.iter().find_map(|it| it.survey.walk.disturbed_at.as_ref())
-        {
-            return Ok(Some(Error::OutsideWriter(PathBuf::from(".").join(path))));
+        self.moment = Timestamp::now();
+        for Baseline { root, survey, stage } in &mut self.volumes {
+            if stage.take_snapshot(self.moment) {
+                continue;
+            }
+
+            survey.repeat(root, self.moment)?;
+            if let Some(path) = &survey.walk.disturbed_at {
+                return Ok(Some(Error::OutsideWriter(PathBuf::from(".").join(path))));
+            }
         }
+        deadline::allow(self.volumes.iter().map(Baseline::size));
 
         if !is_last_attempt && self.has_much_new_data() {
             return Ok(Some(Error::TooMuchNewData));
         }
 
         for Baseline { root, survey, stage } in &mut self.volumes {
-            stage.take_snapshot(survey);
+            if stage.uses_snapshots() {
+                continue;
+            }
 
             for index in survey.files_to_copy() {
                 if pause.is_overdue() {
@@ -272,5 +287,25 @@ impl Baselines {
         }
 
         Ok((!pause.holds()?).then_some(Error::Thawed))
+    }
+
+    /// Lists the snapshots that the pause has taken. A file that is younger than the pause shows a writer
+    /// which was not paused.
+    fn list_snapshots(&mut self) -> io::Result<Option<Error>> {
+        for Baseline { survey, stage, .. } in &mut self.volumes {
+            let Some(root) = stage.open_snapshot()? else { continue };
+            survey.repeat(&root, self.moment)?;
+
+            // The next attempt's listing of the volume itself explains a new subvolume.
+            let walk = &survey.walk;
+            if let Some(path) =
+                walk.disturbed_at.clone().or_else(|| snapshot::find_omitted(&walk.listing))
+            {
+                return Ok(Some(Error::OutsideWriter(PathBuf::from(".").join(path))));
+            }
+        }
+
+        deadline::allow(self.volumes.iter().map(Baseline::size));
+        Ok(None)
     }
 }

@@ -1,7 +1,8 @@
 //! Snapshots of a storage directory that is a Btrfs subvolume, as a volume pool is.
 //!
 //! The time of a reflink grows with the file's extents, of which a database has more after every backup. A
-//! snapshot only has to write the dirty pages. So the pause takes a snapshot, and the reflinks come later.
+//! snapshot only has to write the dirty pages. So the pause takes a snapshot, and the listing and the reflinks
+//! come later.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -9,11 +10,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
+
 use crate::volume_worker::job::{SNAPSHOT, Source};
-use crate::volume_worker::tree::{At, Root};
+use crate::volume_worker::tree::{At, Listing, Root, wait_until_after};
 
 /// The inode number of every subvolume's top directory.
 const SUBVOLUME_INODE: u64 = 256;
+/// The inode number of the empty directory that stands for a nested subvolume in a snapshot.
+const OMITTED_INODE: u64 = 2;
 const FLUSHES_MAX: u32 = 5;
 const QUICK_FLUSH: Duration = Duration::from_millis(50);
 
@@ -60,7 +65,10 @@ impl Subvolume {
     }
 
     /// The snapshot is writable, so that after a kill the node can erase it like any scratch directory.
-    pub(super) fn take_snapshot(&mut self) -> io::Result<()> {
+    pub(super) fn take_snapshot(&mut self, moment: Timestamp) -> io::Result<()> {
+        // Every write during the snapshot must get a time after `moment`, by which the listing finds it.
+        wait_until_after(moment);
+
         run("snapshot", &[&self.path, &self.snapshot])?;
         self.has_snapshot = true;
         Ok(())
@@ -83,6 +91,12 @@ impl Subvolume {
         }
         Ok(())
     }
+}
+
+/// Returns a nested subvolume in the listing of a snapshot, which lacks that subvolume's files.
+pub(super) fn find_omitted(listing: &Listing) -> Option<PathBuf> {
+    let index = listing.entries().iter().position(|entry| entry.stamp.inode == OMITTED_INODE)?;
+    Some(listing.path(index))
 }
 
 /// After a snapshot, even a deleted one, Btrfs needs new space to overwrite any block. The image of a volume

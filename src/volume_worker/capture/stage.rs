@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
+use jiff::Timestamp;
+
 use super::patch::patch;
 use super::snapshot::Subvolume;
 use super::survey::Survey;
@@ -124,9 +126,6 @@ impl Stage {
 
         let path = survey.walk.listing.path(index);
         let Some(source) = root.open_file(&path, entry.stamp.inode)? else { return Ok(false) };
-        if self.subvolume.is_some() {
-            return Ok(Stamp::of(&source).at("inspect", &path)? == entry.stamp);
-        }
 
         let copy = self.open_copy(entry, None).at(COPYING, &path)?;
         if !self.reflink(&source, &copy) {
@@ -147,15 +146,20 @@ impl Stage {
         self.subvolume.as_ref().map_or(Ok(()), Subvolume::flush)
     }
 
-    /// Must precede [`Self::copy_paused`], which makes reflinks instead if this fails: the host may lack the
-    /// program, or have a swap file in the subvolume.
-    pub(super) fn take_snapshot(&mut self, survey: &Survey) {
-        if !survey.is_quiet()
-            && let Some(subvolume) = &mut self.subvolume
-            && subvolume.take_snapshot().is_err()
-        {
-            self.subvolume = None;
-        }
+    /// Takes a snapshot in the pause that began at `moment`, and returns whether there is one. Even on Btrfs,
+    /// the host may lack the program, or have a swap file in the subvolume.
+    pub(super) fn take_snapshot(&mut self, moment: Timestamp) -> bool {
+        self.subvolume.take_if(|subvolume| subvolume.take_snapshot(moment).is_err());
+        self.uses_snapshots()
+    }
+
+    pub(super) fn uses_snapshots(&self) -> bool {
+        self.subvolume.is_some()
+    }
+
+    /// Returns the volume as it is in the snapshot, if there is one.
+    pub(super) fn open_snapshot(&self) -> io::Result<Option<Root>> {
+        self.subvolume.as_ref().map_or(Ok(None), Subvolume::open_snapshot)
     }
 
     pub(super) fn remove_snapshot(&mut self) -> io::Result<()> {
@@ -164,8 +168,7 @@ impl Stage {
 
     /// Makes the copies that the pause has left out.
     pub(super) fn copy_from_snapshot(&mut self, survey: &Survey) -> io::Result<()> {
-        let Some(subvolume) = &self.subvolume else { return Ok(()) };
-        let Some(root) = subvolume.open_snapshot()? else { return Ok(()) };
+        let Some(root) = self.open_snapshot()? else { return Ok(()) };
 
         for index in survey.files_to_copy() {
             let entry = &survey.walk.listing[index];

@@ -226,3 +226,25 @@ fn a_file_larger_than_the_free_space_needs_reflinks_and_never_fills_the_disk() {
         assert!(disk.free_bytes() > 10 << 20);
     }
 }
+
+#[test]
+#[ignore = "needs root; scripts/volume-test runs it"]
+fn a_snapshot_shows_the_writes_in_the_pause_and_none_after_it() {
+    let disk = Disk::format("mkfs.btrfs");
+    let source = source_in(&disk.path);
+    let file = source.directory.join("f");
+
+    for is_in_pause in [false, true] {
+        let mut baselines = Baselines::take(slice::from_ref(&source)).unwrap();
+        baselines.volumes[0].stage.create_directory().unwrap();
+        if is_in_pause {
+            fs::write(&file, "by a process of the host").unwrap();
+        }
+
+        assert!(baselines.volumes[0].stage.take_snapshot(baselines.moment));
+        fs::write(&file, "by the pod").unwrap();
+
+        assert_eq!(baselines.list_snapshots().unwrap().is_some(), is_in_pause);
+        baselines.volumes[0].stage.remove_snapshot().unwrap();
+    }
+}

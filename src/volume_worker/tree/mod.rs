@@ -19,4 +19,4 @@ pub(crate) use error::At;
 pub(crate) use listing::{Entry, Listing, Stamp};
 pub(crate) use metadata::{Attribute, Extras, Metadata};
 pub(crate) use root::Root;
-pub(crate) use walk::{Size, Walk, walk, walk_since};
+pub(crate) use walk::{Size, Walk, wait_until_after, walk, walk_since};

@@ -309,6 +309,11 @@ fn nanos(time: Timestamp) -> i64 {
     time.as_nanosecond() as i64
 }
 
+/// Waits until a changed file would get a time after `moment`, on a file system with nanoseconds.
+pub(crate) fn wait_until_after(moment: Timestamp) {
+    wait_for_tick(nanos(moment), 1);
+}
+
 /// Waits until a changed file would get a time after `start_nanos`.
 fn wait_for_tick(start_nanos: i64, resolution_nanos: i64) {
     let deadline = Instant::now() + TICK_WAIT_MAX;
