@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::error::{Cause, Result};
+use super::error::{Cause, Error, Result};
 use super::holder::{Holder, WORKER_PREFIX};
 use super::process::Observer;
 use super::program::Restic;
@@ -78,6 +78,9 @@ pub(super) fn run(
 ) -> Result<()> {
     match restic.run(command, observer) {
         Err(error) if error.is(Cause::Locked) => {}
+        Err(error)
+            if may_be_unreadable(&error)
+                && Locks::read(restic).is_ok_and(|locks| locks.has_unreadable) => {}
         result => return result,
     }
 
@@ -92,14 +95,49 @@ pub(super) fn run(
     result
 }
 
+/// Whether an unreadable file can be the cause. Depending on the file and its version, restic even panics.
+fn may_be_unreadable(error: &Error) -> bool {
+    error.is(Cause::Other) || error.is(Cause::Damaged)
+}
+
+#[derive(Default)]
+struct Locks {
+    readable: Vec<Lock>,
+    has_unreadable: bool,
+}
+
+impl Locks {
+    fn read(restic: &Restic<'_>) -> Result<Self> {
+        let mut locks = Self::default();
+        for id in restic.query(&["list", "locks"])?.lines() {
+            match restic.query(&["cat", "lock", id]) {
+                // Otherwise the lock has only been renewed under another ID.
+                Err(error)
+                    if may_be_unreadable(&error)
+                        && restic.query(&["list", "locks"])?.contains(id) =>
+                {
+                    locks.has_unreadable = true;
+                }
+                json => locks.readable.push(serde_json::from_str(&json?)?),
+            }
+        }
+        Ok(locks)
+    }
+}
+
 fn remove_stale(restic: &Restic<'_>) -> Result<()> {
-    let mut locks: Vec<Lock> = Vec::new();
-    for id in restic.query(&["list", "locks"])?.lines() {
-        locks.push(serde_json::from_str(&restic.query(&["cat", "lock", id])?)?);
+    let Locks { readable: mut locks, has_unreadable } = Locks::read(restic)?;
+    let now = Timestamp::now();
+
+    // restic removes an unreadable lock only together with all others, so running jobs must end first.
+    if has_unreadable {
+        if locks.iter().all(|lock| lock.is_stale(&restic.holder, now)) {
+            restic.query(&["unlock", "--remove-all"])?;
+        }
+        return Ok(());
     }
 
     // This needs no privilege.
-    let now = Timestamp::now();
     if locks.extract_if(.., |lock| now.duration_since(lock.time) > FOREIGN_AGE_MAX).count() > 0 {
         restic.query(&["unlock"])?;
     }

@@ -486,3 +486,16 @@ fn a_socket_is_not_missed_in_a_restore() {
         assert!(!fixture.restore(&backup.unwrap()).unwrap().join("socket").exists());
     }
 }
+
+#[test]
+fn an_unreadable_lock_is_removed_once_no_job_runs() {
+    let Some(fixture) = Fixture::new() else { return };
+    let mut other = fixture.hold_lock("copy");
+    fixture.shell("echo cut >../repository/locks/$(echo cut | sha256sum | cut -c-64)");
+
+    assert!(fixture.backup().is_err());
+    assert_eq!(fixture.count("locks"), 2);
+
+    assert!(other.wait().unwrap().success());
+    fixture.assert_restores(&fixture.backup().unwrap());
+}
