@@ -182,6 +182,16 @@ groups:
       description: >-
         The repository lacks backups of PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} that have
         not expired. See which with: clusterd ctl status
+  - alert: VolumeRestoreTestFailing
+    expr: >-
+      max by (namespace, persistentvolumeclaim)
+      (kube_persistentvolumeclaim_status_condition{condition="RestoreTested", status="false"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: A backup has failed its restore test.
+      description: >-
+        A backup of PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} could not be restored, or has
+        failed its check. See why with: clusterd ctl status --all
   - alert: VolumeHistoryForked
     expr: max by (namespace, persistentvolumeclaim) (kube_persistentvolumeclaim_history_forked) > 0
     keep_firing_for: 1m

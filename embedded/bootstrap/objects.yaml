@@ -1,5 +1,8 @@
 # Objects that every cluster starts with; those that depend on its configuration are built in code.
-{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}
+# Only a new cluster gets the annotation, because restore tests download backups, which can cost money.
+apiVersion: v1
+kind: Namespace
+metadata: {name: kube-system, annotations: {backup.clusterd.io/restore-test-interval: 7d}}
 ---
 {apiVersion: v1, kind: Namespace, metadata: {name: kube-public}}
 ---

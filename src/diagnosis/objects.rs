@@ -461,7 +461,9 @@ pub(super) fn failed_conditions(inventory: &Inventory, item: &Item, seconds: i64
         "Ready" | "Available" | "Accepted" | "Programmed" | "Established" | "Synced" => {
             it.status == "False"
         }
-        "BackedUp" | "BackupsPresent" | "DataCurrent" | "StandbyReady" => it.status == "False",
+        "BackedUp" | "BackupsPresent" | "DataCurrent" | "RestoreTested" | "StandbyReady" => {
+            it.status == "False"
+        }
         "Failed" | "Stalled" | "Degraded" | "ReplicaFailure" => it.status == "True",
         _ => false,
     });

@@ -232,6 +232,7 @@ fn add_part(report: &mut Report, name: &str, part: Result<Report>) {
             report.omitted += part.omitted;
             report.not_checked.extend(part.not_checked);
             report.accepted.extend(part.accepted);
+            report.restores.extend(part.restores);
         }
         Err(error) => report.not_checked.push(format!("{name}: {}", error.message)),
     }

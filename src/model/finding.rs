@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::restore_testing::LastRestore;
 use crate::object::time;
 
 /// The prefix of `GET /status[?namespace=]`, which returns a [`Report`], and of
@@ -192,6 +193,17 @@ pub(crate) struct Report {
     pub not_checked: Vec<String>,
     /// The risks that the operator has accepted.
     pub accepted: Vec<Finding>,
+    /// The PVCs of which a backup has been restored. The oldest restore comes first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub restores: Vec<RestoredClaim>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RestoredClaim {
+    pub namespace: String,
+    pub name: String,
+    #[serde(flatten)]
+    pub last: LastRestore,
 }
 
 /// The path of a request or a workload, and the first thing on it that fails.

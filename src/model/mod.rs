@@ -10,7 +10,7 @@
 //! | `floating`, `ownership`, `ingress_classes`, `service_budget` | addresses, host names and ports |
 //! | `fitness`, `host_reachability` | the health of hosts |
 //! | `finding`, `risk`, `request_path`, `alerting` | diagnosis and alerts |
-//! | `cluster_identity`, `saved_namespace`, `migration` | restores and migration |
+//! | `cluster_identity`, `restore_testing`, `saved_namespace`, `migration` | restores and migration |
 //! | `grants` | nodes' access to named objects |
 //! | `hub_view` | a federation hub's share of a workload |
 
@@ -38,6 +38,7 @@ pub(crate) mod policy_budget;
 pub(crate) mod policy_components;
 pub mod predicates;
 pub(crate) mod request_path;
+pub(crate) mod restore_testing;
 pub(crate) mod risk;
 pub(crate) mod saved_namespace;
 pub(crate) mod service_budget;

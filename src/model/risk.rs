@@ -19,6 +19,7 @@ pub(crate) enum Risk {
     ConntrackTableFilling,
     SnapshotFailing,
     VolumeBackupFailing,
+    RestoreTestFailing,
     BackupsMissing,
     VolumeHistoryForked,
     ClaimNotMounted,
@@ -31,6 +32,8 @@ pub(crate) enum Risk {
     NoVolumeBackups,
     LocalSnapshots,
     LocalVolumeBackups,
+    RestoreNotTested,
+    NoRestoreTests,
     MonitoringOff,
     NoAlertReceiver,
     TwoMasters,
@@ -73,11 +76,14 @@ pub(crate) struct Observation {
     #[serde(skip)]
     pub place: String,
     pub detail: String,
+    /// The next command for this place, if it is more specific than that of the risk.
+    #[serde(skip)]
+    pub command: Option<String>,
 }
 
 impl Risk {
     pub(crate) fn seen(self, detail: impl Into<String>) -> Observation {
-        Observation { risk: self, place: String::new(), detail: detail.into() }
+        Observation { risk: self, place: String::new(), detail: detail.into(), command: None }
     }
 }
 

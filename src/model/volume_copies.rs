@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use serde::{Deserialize, Serialize};
 
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
+use super::restore_testing::TestRequest;
 use super::storage::{ClaimOrVolume, capacity, claim_key, csi_source};
 use crate::reconcile::Object;
 use crate::volume_worker::job::{BackupOptions, Comparison, Origin, Repository};
@@ -130,9 +131,11 @@ pub(crate) enum Request {
     /// Results in the bytes that copies may still take without evicting a pod or pushing out a kept copy.
     Room,
 
-    // Nodes of release 0.3.0 do not know the following request.
+    // Nodes of release 0.3.0 do not know the following requests.
     /// Erases retained data, if it exists. It first waits for any restore that is reading the data.
     Discard { id: String },
+    /// Restores backups into scratch space, or only reads them. Results in a `TestEnd`.
+    TestRestore(TestRequest),
 }
 
 /// One volume of a [`Request::PromoteSet`].

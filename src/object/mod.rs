@@ -49,6 +49,7 @@ pub(crate) mod queue;
 pub mod quota;
 pub(crate) mod raw_json;
 pub(crate) mod rehearsal;
+pub(crate) mod restore_testing;
 pub(crate) mod rollout;
 pub mod schedule;
 pub mod schema;

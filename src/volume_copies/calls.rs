@@ -44,6 +44,7 @@ pub(super) enum Work {
     Slow,
     Standby,
     RestoreOrMove,
+    RestoreTest,
 }
 
 impl Work {
@@ -51,7 +52,7 @@ impl Work {
     fn jobs_per_node(self) -> usize {
         match self {
             // restic needs far more memory than a copy between nodes.
-            Self::Backup | Self::RestoreOrMove => 2,
+            Self::Backup | Self::RestoreOrMove | Self::RestoreTest => 2,
             Self::Slow => 3,
             Self::Standby => 4,
         }
@@ -70,7 +71,7 @@ pub(super) struct Nodes {
 }
 
 /// A request in progress. Dropping it cancels the work.
-struct Call {
+pub(super) struct Call {
     peer: String,
     input: mpsc::Sender<io::Result<Bytes>>,
     output: Frames,
@@ -169,7 +170,7 @@ impl Nodes {
         futures::future::try_join(sending, receiving).await.map(drop)
     }
 
-    async fn open(&self, node: &str, request: &Request) -> Result<Call> {
+    pub async fn open(&self, node: &str, request: &Request) -> Result<Call> {
         let peer = format!("node {node}");
         let (input, relayed) = mpsc::channel(RELAYED_FRAMES_MAX);
         let first = stream::iter([Frame::request(request)?.encode()]);
@@ -188,6 +189,12 @@ impl Nodes {
     }
 }
 
+/// A frame of a node that is neither progress nor an error.
+pub(super) enum Answer {
+    Data(Bytes),
+    Done(Bytes),
+}
+
 impl Call {
     /// Reads up to the result, and passes data on to `other`.
     async fn finish(
@@ -195,6 +202,20 @@ impl Call {
         other: Option<mpsc::Sender<io::Result<Bytes>>>,
         on_progress: OnProgress<'_>,
     ) -> Result<Bytes> {
+        loop {
+            match self.next(on_progress).await? {
+                Answer::Done(result) => return Ok(result),
+                Answer::Data(data) => {
+                    // If the other job has ended, its own result says why.
+                    if let Some(other) = &other {
+                        other.send(Frame::Data(data).encode()).await.ok();
+                    }
+                }
+            }
+        }
+    }
+
+    pub async fn next(&mut self, on_progress: OnProgress<'_>) -> Result<Answer> {
         let peer = &self.peer;
         loop {
             let frame = timeout(SILENCE_MAX, self.output.next()).await;
@@ -202,16 +223,11 @@ impl Call {
             let frame = frame.ok_or_else(|| disconnected(peer, "it closed the connection"))?;
 
             match frame.map_err(|error| disconnected(peer, error))? {
-                Frame::Done(result) => return Ok(result),
+                Frame::Done(result) => return Ok(Answer::Done(result)),
                 Frame::Failed(message) => return Err(Error::Job { peer: peer.clone(), message }),
                 Frame::Progress(progress) => on_progress(progress),
                 Frame::Request(_) => return Err(disconnected(peer, "it sent a request")),
-                data @ Frame::Data(_) => {
-                    // If the other job has ended, its own result says why.
-                    if let Some(other) = &other {
-                        other.send(data.encode()).await.ok();
-                    }
-                }
+                Frame::Data(data) => return Ok(Answer::Data(data)),
             }
         }
     }

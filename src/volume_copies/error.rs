@@ -2,9 +2,12 @@
 
 use std::io;
 
+use indicatif::DecimalBytes;
+
 use super::planner::promote::Refusal;
 use crate::model::volume_names::InvalidHandle;
 use crate::object::Status;
+use crate::object::restore_testing::BUDGET;
 use crate::volume_worker::job::DAMAGE_FOUND;
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
@@ -40,6 +43,12 @@ pub(super) enum Error {
     StillDamaged(Box<Error>),
     #[error("node {0} runs a release that cannot read a backup back: upgrade it")]
     CannotReadBack(String),
+    #[error(
+        "it needs {}, and scheduled tests have {} left to download this month. Raise the annotation {BUDGET} of \
+         the namespace kube-system, or run `clusterd ctl volume verify`",
+        DecimalBytes(*.needed), DecimalBytes(*.left)
+    )]
+    OverBudget { needed: u64, left: u64 },
     #[error(
         "the data is in the retained PersistentVolume {0}: an administrator can bind that again"
     )]

@@ -38,11 +38,13 @@ pub(super) enum Lane {
     /// Everything that touches the volume's copies on other nodes.
     Standby,
     CleanUp,
+    RestoreTest,
     /// The records of the live data. Jobs of the other lanes enter it briefly, so it comes last.
     Lineage,
 }
 
-const LANES: [Lane; 4] = [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::Lineage];
+const LANES: [Lane; 5] =
+    [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::RestoreTest, Lane::Lineage];
 
 /// A background job, and the claims that it works on.
 #[derive(Clone)]

@@ -57,6 +57,7 @@
 //! | [`operations`] | carries out VolumeOperations |
 //! | [`repository`] | makes, lists, verifies and prunes backups |
 //! | [`erasure`] | checks the planner's conditions again, and has a node erase unused data |
+//! | [`restore_test`] | restores backups into scratch space, and runs the pods' checks on them |
 //! | [`damage`] | knows which volumes have a sound backup in a damaged repository |
 //! | [`inventory`], [`survey`], [`records`] | learn the nodes' copies, and whose they are |
 //! | [`catalog`], [`mirror`] | hold all copies, and show them as VolumeBackups |
@@ -97,6 +98,7 @@ mod planner;
 mod records;
 mod replicas;
 mod repository;
+mod restore_test;
 mod settings;
 mod space;
 mod state;
@@ -159,6 +161,8 @@ pub(crate) fn start(context: Context, tasks: &Tasks) {
     let state = Arc::new(State {
         caches: StorageInformers::new(&informers),
         operations: watch_when_defined(informers.client(), tasks),
+        namespaces: informers.of(),
+        download_count: tokio::sync::Mutex::default(),
         nodes: calls::Nodes::new(directory),
         catalog: catalog::Catalog::default(),
         damage: damage::Damage::default(),

@@ -21,6 +21,8 @@ use crate::reconcile::{Object, ObjectKey};
 const NAMESPACES: &str = "volume-namespaces";
 /// For the handle of each deleted volume that has backups, when the cluster first found it gone.
 const DELETIONS: &str = "volume-deletions";
+/// For the current month, such as `2027-01`, the bytes that scheduled restore tests have downloaded.
+const DOWNLOADS: &str = "volume-test-downloads";
 /// The annotation with the ID of the cluster that has kept a record. After a restore, the record has a gap.
 const CLUSTER: &str = "volume.clusterd.io/cluster";
 
@@ -84,6 +86,21 @@ pub(super) async fn date_deletions(
     } else {
         patch(state, DELETIONS, json!({"data": changes})).await
     }
+}
+
+/// Changes the bytes that scheduled restore tests have downloaded this month, unless `change` fails.
+pub(super) async fn count_downloads(
+    state: &State,
+    change: impl FnOnce(u64) -> Result<u64>,
+) -> Result<()> {
+    let _counting = state.download_count.lock().await;
+    let month = state.clock.now().strftime("%Y-%m").to_string();
+    let old = read(state, DOWNLOADS, &Entries::new).await?;
+    let bytes = change(old.get(&month).and_then(|text| text.parse().ok()).unwrap_or(0))?;
+
+    let mut changes: BTreeMap<_, _> = old.into_keys().map(|month| (month, None)).collect();
+    changes.insert(month, Some(bytes.to_string()));
+    patch(state, DOWNLOADS, json!({"data": changes})).await
 }
 
 /// Reads a record. One that this cluster has not kept from its start gets the `initial` entries.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use tokio::sync::RwLock;
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume};
+use tokio::sync::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::calls::Nodes;
@@ -22,8 +22,9 @@ use crate::model::local_path::DRIVER;
 use crate::model::storage::{ClaimOrVolume, StorageInformers, csi_source, is_ephemeral};
 use crate::model::volume_copies::{Candidate, Keep, KeepReason, Request};
 use crate::model::volume_operations::VolumeOperation;
+use crate::object::restore_testing;
 use crate::object::storage_class::DataPolicy;
-use crate::object::well_known::taint;
+use crate::object::well_known::{SYSTEM_NAMESPACE, taint};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy};
 use crate::reconcile::{CachedPod, EventType, Informer, Object, ObjectKey, Recorder};
@@ -44,6 +45,7 @@ pub(super) struct State {
     pub client: SharedClient,
     pub caches: StorageInformers,
     pub operations: Informer<VolumeOperation>,
+    pub namespaces: Informer<Namespace>,
     pub clock: SharedClock,
     pub recorder: Recorder,
     pub tasks: Tasks,
@@ -55,12 +57,15 @@ pub(super) struct State {
     pub backups: Option<BackupSettings>,
     /// Backups and restores share the repository. Removing backups needs it alone.
     pub repository_use: RwLock<()>,
+    /// Held while the downloads of restore tests are counted.
+    pub download_count: Mutex<()>,
 }
 
 impl State {
     pub fn caches_to_sync(&self) -> Vec<Arc<dyn CacheSync>> {
         let mut all = self.caches.caches_to_sync();
         all.push(Arc::new(self.operations.clone()));
+        all.push(Arc::new(self.namespaces.clone()));
         all
     }
 
@@ -68,6 +73,15 @@ impl State {
     pub fn is_listing(&self) -> bool {
         self.backups.is_some()
             && matches!(self.catalog.check_listed(), Err(Error::CatalogIncomplete))
+    }
+
+    /// Returns the settings of scheduled restore tests. A rehearsal has none.
+    pub fn test_settings(&self) -> restore_testing::Settings {
+        let system = self.namespaces.get("", SYSTEM_NAMESPACE);
+        match restore_testing::Settings::read(|key| system.as_ref()?.annotation(key)) {
+            Ok(settings) if !(self.identity)().is_rehearsal => settings,
+            _ => restore_testing::Settings::default(),
+        }
     }
 
     pub fn cached_volume(&self, claim: &ObjectKey) -> Option<LocalVolume> {

@@ -172,6 +172,15 @@ impl LocalVolume {
         self.patch(client, json!({"metadata": {"annotations": annotations}})).await
     }
 
+    /// Changes annotations of the PVC, unless another PVC has taken its name.
+    pub async fn annotate_claim(&self, client: &SharedClient, annotations: Value) -> Result<()> {
+        let patch = json!({"metadata": {"uid": self.claim.uid(), "annotations": annotations}});
+        client
+            .patch(&self.claim.target(), PatchKind::Merge, patch, &WriteOptions::default())
+            .await?;
+        Ok(())
+    }
+
     /// Sets annotations that only the caller's lane writes, whatever else has changed since the volume was
     /// read.
     pub async fn annotate_current(&self, client: &SharedClient, annotations: Value) -> Result<()> {

@@ -24,6 +24,9 @@ pub(crate) enum Job {
     /// Creates the directory `target` from a backup, and syncs it. After a failure, `target` is incomplete.
     /// Without `allow_damaged`, it fails unless the files are all that was backed up.
     Restore { repository: Repository, id: String, target: PathBuf, allow_damaged: bool },
+    /// A `Restore` that takes nothing from a cache. Without `target`, it only reads the backup. It reports no
+    /// progress before it begins to download, and results in false if the files do not fit.
+    TestRestore { repository: Repository, id: String, target: Option<PathBuf> },
     /// Sends one point in time of some directories to a `Receive` job, with which it exchanges data frames.
     /// Results in a [`Copied`].
     Send { sources: Vec<Source> },

@@ -25,8 +25,8 @@ static MEMORY_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sende
 const STOPPED_FOR_MEMORY: &str = "the work was stopped so that no pod is evicted, because the \
                                   node is low on memory; add memory, or move pods to other nodes";
 
-/// Fails the running backups and the upkeep of their repository, and returns whether there were any. Restores
-/// and transfers continue, because a pod may be waiting for them.
+/// Ends the running backups and restore tests and the upkeep of their repository, and returns whether there were
+/// any. Restores and transfers continue, because a pod may be waiting for them.
 pub(crate) fn stop_backups() -> bool {
     MEMORY_SHORTAGE.send(()).is_ok()
 }
@@ -36,6 +36,11 @@ fn wait_for_shortage(job: &Job) -> BoxFuture<'static, ()> {
         return std::future::pending().boxed();
     }
 
+    memory_shortage()
+}
+
+/// Returns a future that ends at the next [`stop_backups`].
+pub(crate) fn memory_shortage() -> BoxFuture<'static, ()> {
     let mut shortage = MEMORY_SHORTAGE.subscribe();
     async move { shortage.changed().await.unwrap_or_default() }.boxed()
 }

@@ -50,6 +50,9 @@ fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
         Job::Restore { repository, id, target, allow_damaged } => {
             Frame::done(&restic::restore(&repository, &id, &target, allow_damaged, output)?)
         }
+        Job::TestRestore { repository, id, target } => {
+            Frame::done(&restic::test_restore(&repository, &id, target.as_deref(), output)?)
+        }
         Job::Seed { repository } => Frame::done(&restic::seed(&repository.password)?),
         Job::List { repository } => Frame::done(&restic::list(&repository)?),
         Job::Forget { repository, owner, ids, prune } => {

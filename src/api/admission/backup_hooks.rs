@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use super::{Operation, Plugin, Request};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
-use crate::object::backup_hooks::{HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_HOOK};
+use crate::object::backup_hooks;
 use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 
@@ -50,7 +50,7 @@ fn changed_annotation(request: &Request) -> Option<&'static str> {
     let new = request.object.as_ref().filter(|_| is_update || is_binding)?;
     let old = request.old.as_deref().filter(|_| is_update);
 
-    [PRE_HOOK, POST_HOOK, HOOK_CONTAINER, HOOK_TIMEOUT].into_iter().find(|key| {
+    backup_hooks::ALL.into_iter().find(|key| {
         let path = ["metadata", "annotations", *key];
         meta::at(new, &path) != old.and_then(|old| meta::at(old, &path))
     })
@@ -62,6 +62,7 @@ mod tests {
 
     use super::*;
     use crate::api::admission::tests::{request, update};
+    use crate::object::backup_hooks::PRE_HOOK;
 
     struct ExecInDev;
 

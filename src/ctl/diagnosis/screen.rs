@@ -3,8 +3,10 @@
 //! [`one_screen`] counts the rows that wrapped lines take. It cuts a long summary but never a command, which
 //! might then do something else, and it says how much it has left out.
 
+use jiff::Timestamp;
+
 use super::text::{self, line};
-use crate::model::finding::{Finding, Report, Severity};
+use crate::model::finding::{Finding, Report, RestoredClaim, Severity};
 
 /// With the next prompt, this fills a terminal of 24 rows.
 const ROWS_MAX: usize = 23;
@@ -51,9 +53,18 @@ fn sections(findings: &[Finding], describe: &dyn Fn(&Finding) -> String) -> Stri
     text
 }
 
+fn describe_restore(claim: &RestoredClaim) -> String {
+    let RestoredClaim { namespace, name, last } = claim;
+    format!("{namespace}/{name} {} ago, in {}", last.age(Timestamp::now()), last.took())
+}
+
 pub(in crate::ctl) fn everything(report: &Report) -> String {
     let mut text = headline(report) + &sections(&report.findings, &text::in_full);
 
+    if !report.restores.is_empty() {
+        text += "\nLast restored:\n";
+        text.extend(report.restores.iter().map(|claim| line(2, &describe_restore(claim))));
+    }
     if !report.accepted.is_empty() {
         text += "\nAccepted:\n";
         text.extend(report.accepted.iter().map(|risk| line(2, &text::title(risk))));
@@ -89,7 +100,15 @@ fn in_brief(report: &Report, shown: usize, columns: usize) -> String {
         0 => String::new(),
         hidden => format!("{hidden} more, and "),
     };
-    format!("{}{findings}\nAdd --all for {rest}the evidence and advice.\n", headline(report))
+    let mut restores = Vec::from_iter(report.restores.iter().map(describe_restore)).join("; ");
+    if !restores.is_empty() {
+        restores = cut(&line(0, &format!("Last restored: {restores}")), columns);
+    }
+
+    format!(
+        "{}{restores}{findings}\nAdd --all for {rest}the evidence and advice.\n",
+        headline(report)
+    )
 }
 
 /// Returns the most columns that a character can take.

@@ -5,6 +5,7 @@
 
 mod hosts;
 mod objects;
+mod restores;
 #[cfg(test)]
 mod tests;
 mod wording;
@@ -32,6 +33,7 @@ pub(super) const COVERED_ALERTS: &[&str] = &[
     "VolumeBackupFailing",
     "VolumeStandbyFailing",
     "SnapshotLost",
+    "VolumeRestoreTestFailing",
     "VolumeBackupsMissing",
     "VolumeHistoryForked",
 ];
@@ -76,8 +78,14 @@ fn master_token(json: &[u8]) -> Option<Observation> {
 }
 
 fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Report {
-    let observations = objects::assess(inventory, hosts.observations);
-    let mut report = Report { not_checked: hosts.not_checked, ..Report::default() };
+    let mut observations = objects::assess(inventory, hosts.observations);
+    observations.extend(restores::assess(inventory, annotations));
+
+    let mut report = Report {
+        not_checked: hosts.not_checked,
+        restores: restores::list(inventory),
+        ..Report::default()
+    };
 
     for wording in wording::ALL {
         let equal = Vec::from_iter(observations.iter().filter(|it| it.risk == wording.risk));
@@ -94,9 +102,10 @@ fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Repo
 
 fn merge(wording: &Wording, observations: &[&Observation]) -> Finding {
     let summary = format!("{}{}.", wording.summary, places(observations));
+    let specific = observations.iter().find_map(|observation| observation.command.as_deref());
     let mut finding = Finding::risk(&wording.risk.to_string(), summary)
         .advice(wording.advice)
-        .command(wording.command);
+        .command(specific.unwrap_or(wording.command));
 
     let details = BTreeSet::from_iter(observations.iter().map(|it| it.detail.as_str()));
     for detail in details.iter().take(DETAILS_MAX) {

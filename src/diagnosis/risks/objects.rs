@@ -102,7 +102,7 @@ pub(super) fn assess(inventory: &Inventory, mut seen: Vec<Observation>) -> Vec<O
     seen
 }
 
-fn at(item: &Item, risk: Risk, detail: &str) -> Observation {
+pub(super) fn at(item: &Item, risk: Risk, detail: &str) -> Observation {
     let place = format!("{}/{}", item.metadata.namespace, item.metadata.name);
     Observation { place, ..risk.seen(detail) }
 }

@@ -161,3 +161,29 @@ fn the_masters_time_zone_is_offered_only_where_it_would_move_a_cron_job() {
     assert!(!offered(json!({"schedule": "0 3 * * *", "timeZone": "UTC"}), None));
     assert!(!offered(json!({"schedule": "*/5 * * * *"}), None));
 }
+
+#[test]
+fn a_backup_is_a_risk_until_it_has_been_restored_lately() {
+    let weekly = json!({"backup.clusterd.io/restore-test-interval": "7d"});
+    let risks = |settings: &Value, restored: &str, status: &str| {
+        let last = json!({"time": restored, "seconds": 3, "streamed": false}).to_string();
+        let claim = json!({
+            "metadata": {"annotations": {"volume.clusterd.io/last-restore": last}},
+            "status": {"conditions": [
+                {"type": "BackedUp", "status": "True"},
+                {"type": "RestoreTested", "status": status},
+            ]},
+        });
+
+        let claims = [object("PersistentVolumeClaim", claim)];
+        let inventory = Inventory::of("2030-03-01T00:00:00Z".parse().unwrap(), KINDS, &claims);
+        Vec::from_iter(restores::assess(&inventory, settings).iter().map(|seen| seen.risk))
+    };
+
+    let lately = "2030-02-25T00:00:00Z";
+    assert_eq!(risks(&weekly, lately, "True"), []);
+    assert_eq!(risks(&weekly, lately, "False"), [Risk::RestoreTestFailing]);
+    assert_eq!(risks(&weekly, lately, "Unknown"), [Risk::RestoreNotTested]);
+    assert_eq!(risks(&weekly, "2030-02-01T00:00:00Z", "True"), [Risk::RestoreNotTested]);
+    assert_eq!(risks(&json!({}), "never", "True"), [Risk::RestoreNotTested, Risk::NoRestoreTests]);
+}

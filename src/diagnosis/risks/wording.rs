@@ -51,6 +51,13 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl volume ls -A",
     },
     Wording {
+        risk: Risk::RestoreTestFailing,
+        summary: "A backup has failed its restore test",
+        advice: "Remove the cause that the PVC's condition RestoreTested names. Then make a backup, \
+                 and test that.",
+        command: "clusterd ctl volume verify --help",
+    },
+    Wording {
         risk: Risk::BackupsMissing,
         summary: "Backups or snapshots were lost",
         advice: "Find out what deletes or damages files in their storage, such as a lifecycle \
@@ -130,6 +137,20 @@ pub(super) const ALL: &[Wording] = &[
         advice: "Set volume-backup-repository to an S3 address or a network mount on every \
                  master, and run `clusterd reload`.",
         command: EDIT_CONFIG,
+    },
+    Wording {
+        risk: Risk::RestoreNotTested,
+        summary: "Backups are untested",
+        advice: "Only a restore shows that a backup works. A test does not touch the live data.",
+        command: "clusterd ctl volume verify --help",
+    },
+    Wording {
+        risk: Risk::NoRestoreTests,
+        summary: "No restore tests are scheduled",
+        advice: "Have each pod's newest backup restored into scratch space once a week. By \
+                 default, those tests download at most 50 GB a month.",
+        command: "clusterd ctl annotate --overwrite namespace kube-system \
+                  backup.clusterd.io/restore-test-interval=7d",
     },
     Wording {
         risk: Risk::MonitoringOff,

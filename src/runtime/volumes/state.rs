@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::copies::interrupt::Interrupt;
 use super::copies::readers::Readers;
+use super::copies::restore_test::LentFiles;
 use super::copies::store::Store;
 use super::data_checks::DataGuard;
 use super::record::MountRecords;
@@ -48,6 +49,7 @@ pub(crate) struct Manager {
     pub(in crate::runtime) readers: Arc<Readers>,
     /// The requests that are filling slots, by the slot's directory.
     pub(super) slot_fillers: Mutex<BTreeMap<PathBuf, Interrupt>>,
+    pub(super) lent_files: Mutex<LentFiles>,
 }
 
 #[derive(Clone)]

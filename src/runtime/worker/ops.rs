@@ -32,6 +32,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::pod::{start_error, user};
+use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
@@ -228,6 +229,9 @@ impl StartContainerOperation {
         let image_volumes = images::volumes::ensure(kubelet, model, unit, &snapshot.secrets).await;
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
+        volumes.extend(
+            restore_test::lent_to(kubelet, model).map_err(|error| self.create_error(error))?,
+        );
 
         let checked = volumes::manager::check_container_volumes(kubelet, model, unit).await;
         checked.map_err(|error| self.create_error(error))?;

@@ -26,6 +26,7 @@ use crate::runtime::pod::etc_files::{self, Resolver};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
 use crate::runtime::pod::{config_cache, container_spec};
+use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
 use crate::runtime::{Host, Kubelet, SharedKubelet, devices, labels};
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -75,7 +76,7 @@ pub(super) enum SetupError {
 #[derive(Debug)]
 struct AttachedSandbox {
     container: Container,
-    /// Empty for a pod in the host's network.
+    /// Empty for a pod in the host's network, and for one without a network.
     addresses: Vec<IpAddr>,
 }
 
@@ -225,6 +226,7 @@ async fn ensure_sandbox(
 ) -> Result<AttachedSandbox, SetupError> {
     let SandboxRequest { attempt, existing, limits } = request;
     let pod = model.reference();
+    let has_pod_network = !model.host_network() && !restore_test::is_check(model);
     let mut prepared = Ok(());
 
     let (container, is_new) = match existing {
@@ -248,7 +250,7 @@ async fn ensure_sandbox(
             };
             let create = permit.run(create_sandbox(kubelet, model, attempt, &placement));
             let prepare_network = async {
-                if !model.host_network() {
+                if has_pod_network {
                     prepared = kubelet.network().prepare(&pod).await;
                 }
             };
@@ -264,7 +266,7 @@ async fn ensure_sandbox(
         }
     }
 
-    if model.host_network() {
+    if !has_pod_network {
         return Ok(AttachedSandbox { container, addresses: Vec::new() });
     }
     let State::Running { pid, .. } = container.state else {

@@ -5,6 +5,7 @@ mod clean_up;
 mod lineage;
 mod missing_backups;
 mod plan;
+mod restore_testing;
 mod standby;
 mod stranded;
 
@@ -27,6 +28,7 @@ use crate::model::host_reachability;
 use crate::model::storage::claim_key;
 use crate::model::volume_operations::{CREATED_BY, OperationKind, OperationSpec, RESTORE_FROM};
 use crate::object::status;
+use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Controller, InformerEvent, Object, ObjectKey, Queue};
@@ -104,7 +106,17 @@ impl Controller for ClaimController {
             }
         });
 
-        vec![claims, volumes, bound_pods, ended_operations, classes, nodes]
+        let settings = self.state.namespaces.subscribe_to_changes({
+            let queue = queue.clone();
+            let claims = caches.claims.clone();
+            move |event| {
+                if event.new.is_some_and(|namespace| namespace.name() == SYSTEM_NAMESPACE) {
+                    claims.keys().into_iter().for_each(|claim| queue.add(claim));
+                }
+            }
+        });
+
+        vec![claims, volumes, bound_pods, ended_operations, classes, nodes, settings]
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -123,6 +135,8 @@ impl Controller for ClaimController {
         let unit = Unit::of(state, &volume);
         let planner = survey::cached(state, &unit.members);
         let mut plan = Plan::new(state, &volume, &unit, &planner);
+        // This comes first, because its write needs the PVC to be unchanged.
+        restore_testing::plan(&mut plan);
         lineage::plan(&mut plan);
         standby::plan(&mut plan, &self.outages);
         backups::plan(&mut plan);
@@ -184,6 +198,7 @@ async fn run_job(state: Arc<State>, claim: ObjectKey, job: LaneJob) -> Result<()
         Lane::Backup => repository::back_up(&state, &job.claims, false, &|_| ()).await.map(drop),
         Lane::Standby => standby::update(&state, &job.claims).await,
         Lane::CleanUp => clean_up::run(&state, &claim).await,
+        Lane::RestoreTest => restore_testing::run(&state, &claim, &job.claims).await,
         Lane::Lineage => lineage::review(&state, &claim).await,
     }
 }

@@ -188,7 +188,12 @@ pub(super) fn remove_condition(claim: &PersistentVolumeClaim, kind: &str) -> Opt
     Some(patch_condition(claim, &json!({"type": kind, "$patch": "delete"})))
 }
 
+/// Returns the strategic merge patch of a PVC's status that sets or removes one condition.
+pub(super) fn condition_patch(claim: &PersistentVolumeClaim, condition: &Value) -> Value {
+    json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}})
+}
+
 fn patch_condition(claim: &PersistentVolumeClaim, condition: &Value) -> Change {
-    let body = json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}});
+    let body = condition_patch(claim, condition);
     Change::Patch { target: claim.target().sub("status"), kind: PatchKind::Strategic, body }
 }

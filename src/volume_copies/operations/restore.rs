@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::destination::{self, Fill};
 use super::run::Run;
 use super::staging;
 use super::switch::Switch;
 use crate::client::{PatchKind, WriteOptions};
+use crate::model::restore_testing::{LAST_RESTORE, LastRestore};
 use crate::model::storage::claim_uid;
 use crate::model::volume_copies::{KeepReason, origin_of};
 use crate::model::volume_operations::{
@@ -22,6 +24,7 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::volume_copies::calls::Work;
 use crate::volume_copies::error::{Error, Result};
 use crate::volume_copies::planner::Planner;
+use crate::volume_copies::planner::copy::DataCopy;
 use crate::volume_copies::planner::live::Arrival;
 use crate::volume_copies::planner::promote::{Refusal, RestorePlan, RestoreRequest};
 use crate::volume_copies::state::State;
@@ -237,7 +240,9 @@ async fn carry_out(
     switch.save().await?;
     let mut candidates = Vec::new();
     for (Fill { source, .. }, volume) in fills.iter().zip(&switch.volumes) {
+        let started = Instant::now();
         candidates.push(staging::stage(run, source, &volume.origin, &switch.target).await?);
+        note_restore(run, source, volume, started).await?;
     }
     drop(turn);
 
@@ -270,6 +275,23 @@ async fn carry_out(
 
     let time = time::seconds(plan.source.time);
     Ok(format!("{} from {} of {time}", describe(&switch), plan.source.id))
+}
+
+/// Shows a real restore of a sound backup where the last restore test would be shown.
+async fn note_restore(
+    run: &Run,
+    source: &DataCopy,
+    volume: &LocalVolume,
+    started: Instant,
+) -> Result<()> {
+    if !source.is_backup() || run.spec().allow_damaged {
+        return Ok(());
+    }
+
+    let restore = LastRestore::new(run.state.clock.now(), started.elapsed());
+    volume
+        .annotate_claim(&run.state.client, json!({LAST_RESTORE: json!(restore).to_string()}))
+        .await
 }
 
 fn describe(switch: &Switch<'_>) -> String {

@@ -70,6 +70,18 @@ impl Planner {
         copies
     }
 
+    /// Returns the newest sound backup on the volume's running branch, with the other backups of its pause.
+    pub fn newest_backup_set(&self, volume: &Volume) -> Vec<&DataCopy> {
+        let mut backups = self.copies_on(Side::Running, volume);
+        backups.retain(|copy| copy.is_backup() && !copy.is_damaged());
+        let Some(backup) = newest(&backups).into_iter().max_by_key(|copy| copy.time) else {
+            return Vec::new();
+        };
+
+        let partners = backup.companions().iter().filter_map(|claim| self.partner(backup, claim));
+        std::iter::once(backup).chain(partners).collect()
+    }
+
     /// Returns the retained data of discarded branches. It stays while the volume may need it after all.
     pub fn to_discard(&self, volume: &Volume) -> Vec<&DataCopy> {
         if volume.is_unverified || self.judge(volume) != Verdict::Current {

@@ -106,6 +106,14 @@ impl DataCopy {
         }
     }
 
+    /// Returns the disk space that a backup's files need. It is not known for other copies.
+    pub fn disk_bytes(&self) -> Option<u64> {
+        match self.place {
+            Place::Repository { disk_bytes, .. } => Some(disk_bytes),
+            _ => None,
+        }
+    }
+
     pub fn is_backup(&self) -> bool {
         self.backup_id().is_some()
     }

@@ -22,5 +22,5 @@ mod view;
 pub(super) use backup::backup;
 pub(crate) use cache::CACHE_DIRECTORY;
 pub(super) use maintenance::{check, forget, list, rebuild_index};
-pub(super) use restore::restore;
+pub(super) use restore::{restore, test_restore};
 pub(super) use seed::seed;

@@ -35,12 +35,63 @@ pub(crate) fn restore(
     output: &Output,
 ) -> Result<()> {
     let restic = Restic::new(repository)?;
-    let found = snapshots::load(&restic)?.into_iter().find(|snapshot| snapshot.id == id);
-    let entries = found.as_ref().and_then(|snapshot| snapshot.tag("entries")?.parse().ok());
-    let backup = found.and_then(|it| it.backup()).ok_or(Error::NoSuchBackup(id.to_owned()))?;
-    if backup.is_damaged && !allow_damaged {
-        return Err(Error::Incomplete);
+    let found = Found::look_up(&restic, id, allow_damaged)?;
+    create_directory(&restic, found, target, allow_damaged, output)
+}
+
+/// Restores or reads a backup as a new host would. Returns false if the files do not fit.
+pub(crate) fn test_restore(
+    repository: &Repository,
+    id: &str,
+    target: Option<&Path>,
+    output: &Output,
+) -> Result<bool> {
+    let mut restic = Restic::new(repository)?;
+    restic.bypass_cache();
+
+    // The leader takes a known total as the sign that the download has begun, also for an empty volume.
+    let found = Found::look_up(&restic, id, false)?;
+    output.report(Progress { total_bytes: found.backup.bytes.max(1), ..Progress::default() })?;
+
+    let Some(target) = target else {
+        deadline::allow([Size { disk_bytes: found.backup.bytes, ..Size::default() }]);
+        return restic.read_back(id).map(|()| true);
+    };
+
+    match create_directory(&restic, found, target, false, output) {
+        Err(Error::Io(error)) if error.kind() == ErrorKind::StorageFull => Ok(false),
+        Err(error) if error.is(Cause::TargetFull) => Ok(false),
+        result => result.map(|()| true),
     }
+}
+
+struct Found {
+    backup: Backup,
+    /// The number of its files, directories and links. Release 0.3.0 did not record it.
+    entries: Option<usize>,
+}
+
+impl Found {
+    fn look_up(restic: &Restic<'_>, id: &str, allow_damaged: bool) -> Result<Self> {
+        let snapshot = snapshots::load(restic)?.into_iter().find(|snapshot| snapshot.id == id);
+        let entries = snapshot.as_ref().and_then(|snapshot| snapshot.tag("entries")?.parse().ok());
+
+        match snapshot.and_then(|snapshot| snapshot.backup()) {
+            None => Err(Error::NoSuchBackup(id.to_owned())),
+            Some(backup) if backup.is_damaged && !allow_damaged => Err(Error::Incomplete),
+            Some(backup) => Ok(Self { backup, entries }),
+        }
+    }
+}
+
+fn create_directory(
+    restic: &Restic<'_>,
+    found: Found,
+    target: &Path,
+    allow_damaged: bool,
+    output: &Output,
+) -> Result<()> {
+    let Found { backup, entries } = found;
 
     DirBuilder::new().recursive(true).mode(0o700).create(target).at("create", target)?;
     if target.read_dir().at("list", target)?.next().is_some() {
@@ -52,7 +103,7 @@ pub(crate) fn restore(
 
     // It is inside the target, so that the caller's removal of that leaves nothing behind.
     let unpacked = target.join(format!("restore-{}", ids::suffix(16)));
-    if let Err(error) = unpack(&restic, &backup, &root, &unpacked, output) {
+    if let Err(error) = unpack(restic, &backup, &root, &unpacked, output) {
         // The space is needed back at once.
         let _ = fs::remove_dir_all(&unpacked);
         return Err(error);

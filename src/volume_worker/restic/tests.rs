@@ -499,3 +499,19 @@ fn an_unreadable_lock_is_removed_once_no_job_runs() {
     assert!(other.wait().unwrap().success());
     fixture.assert_restores(&fixture.backup().unwrap());
 }
+
+#[test]
+fn a_restore_test_notices_changed_bytes_with_and_without_scratch_space() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shell("head -c 1M /dev/urandom >file");
+    let id = fixture.backup().unwrap().id;
+    let test =
+        |target: Option<&Path>| test_restore(&fixture.repository, &id, target, &fixture.output);
+
+    let target = fixture.new_path();
+    assert!(test(Some(&target)).unwrap() && test(None).unwrap());
+    assert_eq!(contents(&target), contents(&fixture.volume));
+
+    fixture.shell("echo rot | dd of=$(ls -S ../repository/data/*/* | head -1) seek=9 conv=notrunc status=none");
+    assert!(test(Some(&fixture.new_path())).is_err() && test(None).is_err());
+}

@@ -13,7 +13,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::names;
 use crate::object::status::FieldError;
 use crate::object::well_known::{SYSTEM_NAMESPACE, finalizer, label};
-use crate::object::{Value, meta, time_zone};
+use crate::object::{Value, meta, restore_testing, time_zone};
 
 pub(in crate::api::resources) struct Namespace;
 
@@ -31,6 +31,19 @@ fn check_time_zone(new: &Value, old: &Value) -> Option<FieldError> {
     (!time_zone::is_portable(name)).then(|| {
         let field = format!("metadata.annotations[{}]", time_zone::ANNOTATION);
         FieldError::invalid(field, name, "must be an IANA time zone, such as Europe/Berlin or UTC")
+    })
+}
+
+/// Refuses a mistake in the settings of restore tests, which would silently stop those tests.
+fn check_restore_tests(new: &Value, old: &Value) -> Option<FieldError> {
+    let annotations = &new["metadata"]["annotations"];
+    let invalid = restore_testing::Settings::read(|key| annotations[key].as_str()).err()?;
+
+    let value = &annotations[invalid.annotation];
+    let is_new = *value != old["metadata"]["annotations"][invalid.annotation];
+    (is_new && meta::name(new) == SYSTEM_NAMESPACE).then(|| {
+        let field = format!("metadata.annotations[{}]", invalid.annotation);
+        FieldError::invalid(field, value.as_str().unwrap_or_default(), invalid.rule)
     })
 }
 
@@ -87,6 +100,7 @@ impl Strategy for Namespace {
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::from_iter(check_time_zone(new, old));
+        out.extend(check_restore_tests(new, old));
         if write.subresource != "status" {
             validate_finalizers(new, write.subresource == "finalize", &mut out);
             return out;

@@ -1,22 +1,29 @@
 //! `ctl volume ls`: the VolumeBackups, oldest first.
 
+use std::collections::HashMap;
+
 use clap::Args;
 use indicatif::HumanBytes;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 
 use super::request::{format_list, parse_claim};
 use crate::client::Client;
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::volumes::objects;
+use crate::model::restore_testing::{LAST_RESTORE, LastRestore};
 use crate::model::volume_operations::{ORPHANS_NAMESPACE, Ownership, VolumeBackup};
 use crate::object::time;
-use crate::reconcile::Object;
+use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::sort::StableSort;
 
 const HEADER: [&str; 9] =
     ["NAMESPACE", "ID", "CLAIM", "TYPE", "TIME", "AGE", "SIZE", "NODE", "EXPIRES"];
-const WIDE_HEADER: [&str; 5] = ["VOLUME", "GENERATION", "CLUSTER", "WITH", "NOTE"];
+const WIDE_HEADER: [&str; 7] =
+    ["VOLUME", "GENERATION", "CLUSTER", "WITH", "NOTE", "PVC-RESTORED", "TOOK"];
+
+/// The last restore of each PVC that has had one.
+pub(super) type Restores = HashMap<ObjectKey, LastRestore>;
 
 #[derive(Args, Debug)]
 pub(super) struct List {
@@ -38,7 +45,8 @@ impl List {
         if let Some(text) = format_list(&backups, self.output)? {
             output::print_data(&text)?;
         } else if !backups.is_empty() {
-            output::print(&self.table(&backups, Timestamp::now()))?;
+            let restores = self.restores(client, namespace).await?;
+            output::print(&self.table(&backups, &restores, Timestamp::now()))?;
 
             let has_foreign = backups.iter().any(|it| it.spec.ownership == Ownership::Foreign);
             if has_foreign && self.output != OutputFormat::Wide {
@@ -87,10 +95,35 @@ impl List {
         Ok(backups)
     }
 
-    pub(super) fn table(&self, backups: &[VolumeBackup], now: Timestamp) -> String {
+    async fn restores(&self, client: &dyn Client, namespace: &str) -> anyhow::Result<Restores> {
+        if self.output != OutputFormat::Wide {
+            return Ok(Restores::new());
+        }
+
+        let namespace = if self.all_namespaces { "" } else { namespace };
+        let claims = match objects::list::<PersistentVolumeClaim>(client, namespace, "").await {
+            Err(status) if status.code == 403 => {
+                notice!("The last restores are not shown, because you may not list PVCs.");
+                Vec::new()
+            }
+            claims => claims?,
+        };
+
+        let restores = claims.iter().filter_map(|claim| {
+            Some((claim.key(), LastRestore::parse(claim.annotation(LAST_RESTORE)?)?))
+        });
+        Ok(restores.collect())
+    }
+
+    pub(super) fn table(
+        &self,
+        backups: &[VolumeBackup],
+        restores: &Restores,
+        now: Timestamp,
+    ) -> String {
         let mut rows =
             vec![HEADER.into_iter().chain(WIDE_HEADER).map(str::to_owned).collect::<Vec<_>>()];
-        rows.extend(backups.iter().map(|backup| cells(backup, now)));
+        rows.extend(backups.iter().map(|backup| cells(backup, restores, now)));
 
         for row in &mut rows {
             if !self.all_namespaces {
@@ -104,12 +137,14 @@ impl List {
     }
 }
 
-fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
+fn cells(backup: &VolumeBackup, restores: &Restores, now: Timestamp) -> Vec<String> {
     let spec = &backup.spec;
+    let namespace = spec.namespace.as_deref().unwrap_or(backup.namespace());
+    let restore = restores.get(&ObjectKey::new(namespace, &spec.claim));
     let size = spec.bytes.map(|bytes| HumanBytes(bytes).to_string().replace(' ', ""));
 
     vec![
-        spec.namespace.as_deref().unwrap_or(backup.namespace()).to_owned(),
+        namespace.to_owned(),
         spec.id.clone(),
         spec.claim.clone(),
         format!("{:?}", spec.kind),
@@ -123,6 +158,8 @@ fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
         format!("{:?}", spec.ownership),
         if spec.companions.is_empty() { "<none>".to_owned() } else { spec.companions.join(",") },
         note(backup).unwrap_or("<none>").to_owned(),
+        restore.map_or_else(|| "<none>".to_owned(), |restore| time::seconds(restore.time)),
+        restore.map_or_else(|| "<none>".to_owned(), LastRestore::took),
     ]
 }
 

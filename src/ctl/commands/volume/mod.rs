@@ -8,6 +8,7 @@ mod request;
 mod restore;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use clap::{Args, Subcommand};
 
@@ -42,6 +43,8 @@ enum Action {
     Ls(list::List),
     /// Restore a claim from a backup; this restarts its pods and keeps the replaced data for a while
     Restore(restore::Restore),
+    /// Test that the newest backup of a PVC can be restored, without touching its live data
+    Verify(verify::Verify),
     /// Bring back a deleted claim with the data that its node has kept
     Undelete(restore::Undelete),
     /// Move a claim to another node, with its pods and their other local-path claims
@@ -104,6 +107,7 @@ impl Action {
             }
             Self::Ls(list) => list.run(operations.client, namespace).await,
             Self::Restore(restore) => restore.run(operations, namespace).await,
+            Self::Verify(verify) => verify.run(operations.client, namespace).await,
             Self::Undelete(undelete) => undelete.run(operations, namespace).await,
             Self::Move { request, node } => {
                 let mut spec = request.spec(OperationKind::Move);

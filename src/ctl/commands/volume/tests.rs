@@ -159,7 +159,7 @@ async fn backups_are_listed_by_time() {
     let Ok(Action::Ls(list)) = parse("ls db") else { panic!("expected ls") };
     let backups = list.find(&*server.client(), "shop").await.unwrap();
     assert_eq!(
-        list.table(&backups, "2026-01-01T12:00:00Z".parse().unwrap()),
+        list.table(&backups, &Default::default(), "2026-01-01T12:00:00Z".parse().unwrap()),
         "ID    CLAIM   TYPE      TIME                   AGE   SIZE        NODE   EXPIRES\n\
          bb    db      Manual    2026-01-01T11:00:00Z   60m   2.00KiB     n1     <none>\n\
          aa    db      Deleted   2026-01-01T11:30:00Z   30m   <unknown>   n2     2026-01-02T11:30:00Z\n"

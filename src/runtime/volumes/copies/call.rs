@@ -102,6 +102,12 @@ impl Call {
         }
     }
 
+    /// Tells the leader that what it has asked for is there, for as long as the call lasts.
+    pub async fn announce_ready(&self) {
+        // If the leader no longer listens, the call has been cancelled.
+        self.to_leader.send(Frame::Data(Bytes::new())).await.ok();
+    }
+
     pub async fn finish(self, result: Result<Bytes>) {
         let frame = result.map_or_else(|error| Frame::Failed(format!("{error:#}")), Frame::Done);
 

@@ -14,7 +14,9 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::call::Call;
 use super::{live, store};
-use crate::object::backup_hooks::{HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_HOOK};
+use crate::object::backup_hooks::{
+    HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_HOOK, parse_command,
+};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::Container;
@@ -188,15 +190,6 @@ impl Hook {
         tokio::time::timeout(self.timeout, command).await.map_err(|_| {
             format!("it took more than {}: raise {HOOK_TIMEOUT}", duration::format(self.timeout))
         })?
-    }
-}
-
-fn parse_command(text: &str) -> Option<Vec<String>> {
-    match serde_json::from_str::<Vec<String>>(text) {
-        Ok(command) => (!command.is_empty()).then_some(command),
-        // The shell's `[` is followed by a space.
-        Err(_) if text.trim_start().starts_with("[\"") => None,
-        Err(_) => Some(["sh", "-c", text].map(str::to_owned).into()),
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `reading`, `hooks`, `readers` | copies of live data, which pods may be using |
 //! | `slots`, `replacement` | the filling of slots, and their promotion to live data |
 //! | `live`, `description` | the locks and retirement of live data, and the record of its lineage |
+//! | `restore_test` | backups that are restored into scratch space |
 //! | `inventory` | what the node tells the leader about its data |
 //! | `store`, `promotion` | the directories, and the renames between them |
 //! | `image` | the ext4 images of volumes with an enforced size |
@@ -22,6 +23,7 @@ pub(super) mod promotion;
 pub(in crate::runtime) mod readers;
 mod reading;
 mod replacement;
+pub(in crate::runtime) mod restore_test;
 pub(in crate::runtime) mod service;
 mod slots;
 pub(in crate::runtime) mod space;

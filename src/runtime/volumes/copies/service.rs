@@ -11,7 +11,7 @@ use tracing::{Instrument, Span};
 
 use super::call::Call;
 use super::reading::{self, Purpose};
-use super::{description, inventory, live, replacement, slots, space};
+use super::{description, inventory, live, replacement, restore_test, slots, space};
 use crate::interfaces::fan_out::StreamingNodeService;
 use crate::interfaces::node::NodeBody;
 use crate::model::local_path::is_valid_volume_handle;
@@ -42,7 +42,7 @@ impl StreamingNodeService for VolumeService {
     }
 }
 
-async fn serve(kubelet: &Kubelet, call: &Call, mut input: Frames) -> Result<Bytes> {
+async fn serve(kubelet: &SharedKubelet, call: &Call, mut input: Frames) -> Result<Bytes> {
     let Some(Frame::Request(json)) = call.wait(input.next()).await?.transpose()? else {
         bail!("the call does not begin with a request");
     };
@@ -73,7 +73,7 @@ fn request_span(request: &Request) -> Span {
     tracing::info_span!("volume_request", volumes = handles.join(","))
 }
 
-async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<Bytes> {
+async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Result<Bytes> {
     let store = &kubelet.volumes.copies;
     match request {
         Request::Inventory => to_json(store.with_lock(inventory::report).await),
@@ -132,6 +132,7 @@ async fn dispatch(kubelet: &Kubelet, call: &Call, request: Request) -> Result<By
             to_json(store.with_lock(move |store| store.preserve(&id)).await)
         }
         Request::Discard { id } => to_json(slots::discard(kubelet, call, &id).await),
+        Request::TestRestore(test) => to_json(restore_test::run(kubelet, call, test).await),
         Request::Retire(keep) => to_json(live::retire(kubelet, call, keep).await),
         Request::RetireReplica(keep) => to_json(slots::retire_replica(kubelet, call, keep).await),
     }
@@ -177,6 +178,7 @@ fn named_copies(request: &Request) -> Vec<&String> {
         | Request::Promote { from: Candidate::Kept(id), .. }
         | Request::Measure { copy: Some(Candidate::Kept(id)), .. }
         | Request::Restore { id, .. } => vec![id],
+        Request::TestRestore(test) => test.backups.values().collect(),
         Request::BackupSet { options, .. } => {
             options.previous.iter().map(|backup| &backup.id).collect()
         }
@@ -198,6 +200,7 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         | Request::Room
         | Request::SendKept { .. }
         | Request::Preserve { .. }
+        | Request::TestRestore(_)
         | Request::Discard { .. } => None,
         Request::Inspect { volume }
         | Request::Backup { volume, .. }

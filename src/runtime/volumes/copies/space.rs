@@ -122,6 +122,15 @@ pub(super) async fn room(kubelet: &Kubelet) -> Result<u64> {
     room_above(kubelet, reserve_with_images(kubelet, &[]).await?)
 }
 
+/// Returns once new copies may take fewer than `bytes`.
+pub(super) async fn until_room_is_below(kubelet: &Kubelet, bytes: u64) -> Result<()> {
+    let reserve = reserve(kubelet)?;
+    while room_above(kubelet, reserve)? > bytes {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// What cannot be erased only leaves less room.
 pub(super) async fn erase_discarded(kubelet: &Kubelet) {
     log_failure(kubelet.volumes.copies.erase_discarded().await);
