@@ -48,7 +48,11 @@ pub(crate) enum Command {
     /// The response is the [`Upgrade`].
     Start { release: Release, policy: Policy },
     /// The response is the [`Upgrade`].
-    Rollback { policy: Policy },
+    Rollback {
+        policy: Policy,
+        #[serde(default, rename = "allowHiddenData")]
+        allow_hidden_data: bool,
+    },
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -110,7 +114,9 @@ impl Endpoint for UpgradeEndpoint {
             Command::Start { release, policy } => {
                 to_value(self.start(release, policy, user).await?)
             }
-            Command::Rollback { policy } => to_value(self.roll_back(policy, user).await?),
+            Command::Rollback { policy, allow_hidden_data } => {
+                to_value(self.roll_back(policy, allow_hidden_data, user).await?)
+            }
         }
     }
 }
@@ -235,7 +241,12 @@ impl UpgradeEndpoint {
         Ok(SavedSnapshot { master: self.name.clone(), path: path.display().to_string() })
     }
 
-    async fn roll_back(&self, policy: Policy, user: &str) -> Result<Upgrade> {
+    async fn roll_back(
+        &self,
+        policy: Policy,
+        allow_hidden_data: bool,
+        user: &str,
+    ) -> Result<Upgrade> {
         let store = &self.hosts.store;
         let mut stored = Stored::read(store).await?;
         let Some(latest) = stored.upgrade.take() else {
@@ -250,6 +261,9 @@ impl UpgradeEndpoint {
         }
         ca_rotation::check_not_running(store)?;
         check_cluster_version(&latest, store.cluster_version())?;
+        if !allow_hidden_data {
+            super::hidden_data::check(&self.hosts, &latest).await?;
+        }
 
         let plan = Plan {
             id: ids::uid(),

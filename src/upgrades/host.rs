@@ -150,6 +150,7 @@ impl Host {
             is_installing,
             has_target,
             failure: installer::last_failure(data_dir).map_err(at(data_dir))?,
+            pods_with_declared_volumes: super::hidden_data::pods_in(data_dir),
         })
     }
 

@@ -50,6 +50,7 @@ mod archives;
 pub(crate) mod driver;
 pub(crate) mod endpoint;
 pub(crate) mod executable;
+mod hidden_data;
 pub(crate) mod host;
 pub(crate) mod installer;
 mod plan;

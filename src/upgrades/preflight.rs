@@ -12,7 +12,7 @@ use crate::object::Status;
 
 /// The reason of a refusal that may be over in seconds, because a host is restarting.
 pub(super) const HOSTS_UNAVAILABLE: &str = "HostsUnavailable";
-const CONCURRENT_CALLS_MAX: usize = 128;
+pub(super) const CONCURRENT_CALLS_MAX: usize = 128;
 /// The number of hosts that a message names.
 const NAMED_HOSTS_MAX: usize = 10;
 

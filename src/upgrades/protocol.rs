@@ -35,11 +35,18 @@ pub(crate) struct Description {
     pub(crate) version: String,
     /// The highest cluster version that it supports.
     pub(crate) supports: u32,
+    /// Whether it puts an image's `VOLUME` on the PVC that is mounted above it.
+    #[serde(default, rename = "mountsDeclaredVolumes")]
+    pub(crate) mounts_declared_volumes: bool,
 }
 
 impl Description {
     pub(crate) fn of_this_executable() -> Self {
-        Self { version: build_info::description().to_owned(), supports: format::SUPPORTED }
+        Self {
+            version: build_info::description().to_owned(),
+            supports: format::SUPPORTED,
+            mounts_declared_volumes: true,
+        }
     }
 }
 
@@ -73,6 +80,9 @@ pub(super) struct Report {
     pub(super) has_target: bool,
     /// The latest installation that failed.
     pub(super) failure: Option<Failure>,
+    /// The host's pods that have an image's `VOLUME` on a PVC.
+    #[serde(default)]
+    pub(super) pods_with_declared_volumes: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -65,7 +65,13 @@ enum UpgradeSubcommand {
     /// Show the latest upgrade or rollback, host by host
     Status,
     /// Return each host to the executable that it ran before the latest upgrade
-    Rollback(PolicyFlags),
+    Rollback {
+        #[command(flatten)]
+        flags: PolicyFlags,
+        /// Go on although the earlier release would hide data that pods keep below an image's VOLUME
+        #[arg(long)]
+        allow_hidden_data: bool,
+    },
     /// Print what another release must know to install this executable
     #[command(hide = true)]
     Describe,
@@ -105,9 +111,11 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
             let latest = UpgradeClient::new(&command.global)?.latest().await?;
             status::print(latest.as_ref(), command.output)?;
         }
-        Some(UpgradeSubcommand::Rollback(flags)) => {
+        Some(UpgradeSubcommand::Rollback { flags, allow_hidden_data }) => {
             let client = UpgradeClient::new(&command.global)?;
-            let rollback = client.send(&Command::Rollback { policy: flags.policy() }).await?;
+            let rollback = client
+                .send(&Command::Rollback { policy: flags.policy(), allow_hidden_data })
+                .await?;
             finish(&client, rollback, &flags, command.output).await?;
         }
         None => {

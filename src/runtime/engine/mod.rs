@@ -511,6 +511,11 @@ pub(crate) trait ContainerEngine: Send + Sync {
     async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
     }
+    /// Returns the directories of an image on which the engine would mount volumes of its own.
+    async fn declared_volumes(&self, _image: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>>;
     /// Returns the part of [`Self::disk_usage`] that the container's log files take.

@@ -13,11 +13,13 @@
 //! | `import` | the archives and lists in `images/` |
 //! | `volumes`, `extract` | image volumes |
 //! | `accounts` | the users and groups that an image defines |
+//! | `declared_volumes` | an image's `VOLUME` below the mount of a PVC |
 //! | `populate` | copies of an image's files in empty volumes |
 
 pub(super) mod account_cache;
 pub(in crate::runtime) mod accounts;
 mod credentials;
+pub(crate) mod declared_volumes;
 pub mod embedded;
 mod extract;
 pub(crate) mod gc;

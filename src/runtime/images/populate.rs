@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -56,13 +56,28 @@ pub(in crate::runtime) async fn fill_empty_volumes(
             continue;
         };
 
-        let _copying = kubelet.images.lock_pull(&format!("fill {}", root.display())).await;
-        let path = root.clone();
-        if run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await? {
-            fill(kubelet, model, image_id, &mount.mount_path, root.clone()).await.with_context(
-                || format!("cannot copy {} from the image to its volume", mount.mount_path),
-            )?;
-        }
+        fill_if_empty(kubelet, model, image_id, &mount.mount_path, root).await?;
+    }
+    Ok(())
+}
+
+/// Copies the image's `directory` to `root` on the host, unless that has files.
+pub(super) async fn fill_if_empty(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    image_id: &str,
+    directory: &str,
+    root: &Path,
+) -> Result<()> {
+    // Each container may have the directory under another path.
+    let metadata = tokio::fs::metadata(root).await?;
+    let _copying =
+        kubelet.images.lock_pull(&format!("fill {}:{}", metadata.dev(), metadata.ino())).await;
+
+    let path = root.to_owned();
+    if run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await? {
+        let filled = fill(kubelet, model, image_id, directory, root.to_owned()).await;
+        filled.with_context(|| format!("cannot copy {directory} from the image to its volume"))?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ pub(super) mod env_files;
 pub mod etc_files;
 pub(super) mod expansion;
 pub mod model;
-mod nested_mounts;
+pub(super) mod nested_mounts;
 pub(super) mod placement;
 pub(super) mod preemption;
 pub mod resources;

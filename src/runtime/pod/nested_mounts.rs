@@ -67,7 +67,7 @@ pub(super) fn remove_covered_mounts(mounts: &mut Vec<Mount>) {
 }
 
 /// Normalizes a mount path as Docker does: absolute, without `.` and `..`.
-pub(super) fn normalize_mount_target(target: &str) -> PathBuf {
+pub(in crate::runtime) fn normalize_mount_target(target: &str) -> PathBuf {
     let mut path = PathBuf::from("/");
     for part in Path::new(target).components() {
         match part {

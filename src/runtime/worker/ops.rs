@@ -249,6 +249,9 @@ impl StartContainerOperation {
             target: self.target.as_deref(),
         };
         let mut spec = self.build_base_spec(&inputs).await?;
+        Box::pin(images::declared_volumes::mount_from_claims(kubelet, model, unit, &mut spec))
+            .await
+            .map_err(|error| self.create_error(format!("{error:#}")))?;
 
         Box::pin(volumes::selinux::relabel(kubelet, model, &volumes, &spec.mounts)).await;
         let user = Box::pin(user::apply(kubelet, model, unit, &image, &mut spec)).await;

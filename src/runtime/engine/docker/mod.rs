@@ -426,6 +426,11 @@ impl ContainerEngine for DockerEngine {
         }
     }
 
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>> {
+        let image = image_inspection::inspect(&self.client().await?, image).await?;
+        Ok(image.config.and_then(|config| config.volumes).unwrap_or_default())
+    }
+
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
         let image = image_inspection::inspect(&self.client().await?, image).await?;
         Ok(convert::healthcheck_command(image))

@@ -1,0 +1,52 @@
+//! Keeps a rollback from silently hiding data on PVCs.
+//!
+//! Up to release 0.3.0, Docker covers an image's `VOLUME` with an empty directory even below the mount of a PVC.
+//! A database that this release has put there would start empty at its next restart.
+
+use std::fs;
+use std::path::Path;
+
+use futures::future::join_all;
+
+use super::preflight::{CONCURRENT_CALLS_MAX, list_names};
+use super::protocol::ReportRequest;
+use super::remote::Hosts;
+use super::state::Upgrade;
+use crate::model::local_path::DECLARED_VOLUMES_MARK;
+use crate::object::Status;
+
+/// Returns this host's pods that have such data. Does blocking I/O.
+pub(super) fn pods_in(data_dir: &Path) -> Vec<String> {
+    let pods = fs::read_dir(data_dir.join("node/pods")).into_iter().flatten().flatten();
+    pods.filter_map(|pod| fs::read_to_string(pod.path().join(DECLARED_VOLUMES_MARK)).ok()).collect()
+}
+
+/// Fails if undoing `upgrade` would hide data. A host that does not answer is passed over, because it may be the
+/// reason for the rollback.
+pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Status> {
+    let mut hosts = Vec::from_iter(&upgrade.hosts);
+    hosts.retain(|host| {
+        host.old.as_ref().is_some_and(|old| !old.description.mounts_declared_volumes)
+    });
+
+    let request = ReportRequest::default();
+    let mut pods = Vec::new();
+    for batch in hosts.chunks(CONCURRENT_CALLS_MAX) {
+        let reports = join_all(batch.iter().map(|host| cluster.report(host, &request))).await;
+        pods.extend(
+            reports.into_iter().flatten().flat_map(|report| report.pods_with_declared_volumes),
+        );
+    }
+
+    if pods.is_empty() {
+        return Ok(());
+    }
+    pods.sort_unstable();
+    let message = format!(
+        "nothing was changed, because the earlier release would hide data of these pods at their next \
+         start: {}. Their images declare a VOLUME below the mount of a PVC. Mount that directory of the \
+         PVC there too, with subPath, or pass --allow-hidden-data",
+        list_names(&pods)
+    );
+    Err(Status::failure(409, "Conflict", message))
+}
