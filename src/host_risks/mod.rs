@@ -4,6 +4,7 @@
 
 mod machine;
 mod settings;
+mod stray_data;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,11 +37,18 @@ struct HostRisks {
     store: Option<Store>,
     /// Held by the thread that reads the disks, so that a mount that hangs holds only one.
     turn: Arc<Mutex<()>>,
+    /// The same for the thread that looks into the containers.
+    containers_turn: Arc<Mutex<()>>,
 }
 
 /// `store` is that of a master.
 pub(crate) fn serve(services: &NodeServices, role: RoleOptions, store: Option<Store>) {
-    let service = HostRisks { role: Arc::new(role), store, turn: Arc::default() };
+    let service = HostRisks {
+        role: Arc::new(role),
+        store,
+        turn: Arc::default(),
+        containers_turn: Arc::default(),
+    };
     services.insert(NODE_SERVICE, Arc::new(service));
 }
 
@@ -57,13 +65,18 @@ impl NodeService for HostRisks {
             observations.extend(local_time_zone());
         }
 
-        let (machine, docker) = tokio::join!(
+        let (machine, containers, docker) = tokio::join!(
             timeout(PATIENCE, self.examine_machine()),
+            timeout(PATIENCE, examine_in_turn(&self.containers_turn, || Ok(stray_data::examine()))),
             timeout(PATIENCE, running::examine_docker(&self.role)),
         );
 
         let mut not_checked = Vec::new();
-        for (part, result) in [("disks and kernel", machine), ("Docker", docker.map(Ok))] {
+        for (part, result) in [
+            ("disks and kernel", machine),
+            ("data outside PVCs", containers),
+            ("Docker", docker.map(Ok)),
+        ] {
             match result {
                 Ok(Ok(seen)) => observations.extend(seen),
                 Ok(Err(error)) => not_checked.push(format!("{part}: {error:#}")),
@@ -78,15 +91,22 @@ impl NodeService for HostRisks {
 
 impl HostRisks {
     async fn examine_machine(&self) -> anyhow::Result<Vec<Observation>> {
-        let turn = self.turn.clone().lock_owned().await;
         let role = self.role.clone();
-
-        spawn_blocking(move || {
-            let _turn = turn;
-            machine::examine(&role)
-        })
-        .await?
+        examine_in_turn(&self.turn, move || machine::examine(&role)).await
     }
+}
+
+/// Runs a blocking examination. Its thread keeps the turn even if the caller has stopped waiting.
+async fn examine_in_turn(
+    turn: &Arc<Mutex<()>>,
+    examine: impl FnOnce() -> anyhow::Result<Vec<Observation>> + Send + 'static,
+) -> anyhow::Result<Vec<Observation>> {
+    let turn = turn.clone().lock_owned().await;
+    spawn_blocking(move || {
+        let _turn = turn;
+        examine()
+    })
+    .await?
 }
 
 fn too_few_masters(store: &Store) -> Option<Observation> {

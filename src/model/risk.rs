@@ -22,6 +22,7 @@ pub(crate) enum Risk {
     RestoreTestFailing,
     BackupsMissing,
     VolumeHistoryForked,
+    DataOutsidePvc,
     ClaimNotMounted,
     StandbyFailing,
     LongBackupPause,

@@ -187,3 +187,27 @@ fn a_backup_is_a_risk_until_it_has_been_restored_lately() {
     assert_eq!(risks(&weekly, "2030-02-01T00:00:00Z", "True"), [Risk::RestoreNotTested]);
     assert_eq!(risks(&json!({}), "never", "True"), [Risk::RestoreNotTested, Risk::NoRestoreTests]);
 }
+
+#[test]
+fn data_outside_a_pvc_comes_with_its_pod_and_a_quoted_command() {
+    let containers = json!([{"name": "db", "containerID": "docker://abc"}]);
+    let mut pod = object("Pod", json!({"status": {"containerStatuses": containers}}));
+    let commands = |pod: &Value| {
+        let inventory = Inventory::of(Default::default(), KINDS, std::slice::from_ref(pod));
+        let mut seen = ["abc /my; data", "def /not-a-pod"]
+            .map(|text| Risk::DataOutsidePvc.seen(text))
+            .to_vec();
+        stray_data::attribute(&inventory, &mut seen);
+        Vec::from_iter(seen.into_iter().map(|observation| observation.command.unwrap()))
+    };
+
+    let copy = "sudo docker cp 'abc:/my; data' - >web-abc.tar";
+    assert_eq!(
+        commands(&pod),
+        [format!("sudo docker pause abc && {copy}; sudo docker unpause abc")]
+    );
+
+    pod["metadata"]["annotations"] =
+        json!({"accepted-risks.clusterd.io/DataOutsidePvc": "a cache"});
+    assert!(commands(&pod).is_empty());
+}

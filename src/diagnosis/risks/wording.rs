@@ -72,6 +72,14 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl volume ls -A -o wide",
     },
     Wording {
+        risk: Risk::DataOutsidePvc,
+        summary: "A pod keeps data outside its PVCs",
+        advice: "That data is in no backup, and ends with its container or pod. Before you change \
+                 the pod, copy the data out with the next command, on the pod's node. `clusterd \
+                 ctl volume import` makes a PVC of the unpacked directory.",
+        command: "clusterd ctl volume import --help",
+    },
+    Wording {
         risk: Risk::ClaimNotMounted,
         summary: "A pod does not mount its PVC",
         advice: "What the pod writes is in no backup, and is lost at a restart. Copy the data out \
