@@ -32,7 +32,7 @@ mod server;
 mod shown;
 mod snapshots;
 pub(crate) mod test_server;
-mod volume_backups;
+pub(crate) mod volume_backups;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -46,7 +46,10 @@ pub use compat::{Agent, Server, file_arguments};
 #[doc(hidden)]
 pub use compat::{Places, usual_file};
 pub use etcd::EtcdListen;
-pub(crate) use file::{files, read_entries, read_entries_with_text};
+pub(crate) use file::{
+    BACKUP_SCHEDULE_KEYS, SHARED_BACKUP_FILE, files, read_entries, read_entries_with_text,
+    read_values,
+};
 pub(crate) use flags::{Flags, cluster_domain, is_dual_stack};
 pub(crate) use k3s::arguments::K3sFlags;
 pub(crate) use keys::merge_keys;

@@ -1,5 +1,6 @@
 //! The settings that must be equal on all nodes, and how masters and agents obtain them.
 
+pub(crate) mod backups;
 pub(crate) mod families;
 pub(crate) mod node_ports;
 

@@ -43,7 +43,9 @@ pub enum Command {
     Member(Box<member::Member>),
     /// Upgrade every host of a cluster to a release, or roll that back
     Upgrade(Box<super::upgrade::UpgradeCommand>),
-    /// Back up and restore a cluster
+    /// Turn on backups of the cluster and its volumes, and manage the recovery kit
+    Backup(Box<super::backup::BackupCommand>),
+    /// Save and restore cluster snapshots
     Snapshot(Box<snapshot::Snapshot>),
     /// Keep this host's volumes in a pool, in which backups pause large databases only briefly
     VolumePool(super::volume_pool::VolumePoolCommand),

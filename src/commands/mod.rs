@@ -8,6 +8,7 @@
 //!
 //! `server` and `agent` are in [`crate::roles`]. [`crate::ctl`] and [`crate::reload`] have their own folders.
 
+pub(crate) mod backup;
 pub mod certificate;
 pub mod check;
 pub(crate) mod cli;
@@ -23,6 +24,7 @@ mod inventory;
 pub mod member;
 pub mod migration;
 mod output;
+mod recovery_kit;
 mod rotate_ca;
 pub mod snapshot;
 pub mod support_bundle;

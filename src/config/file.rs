@@ -3,6 +3,7 @@
 //! Scalars keep the spelling that the user typed: `0644` and `1.10` are not numbers until a flag's parser
 //! says so.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -10,6 +11,18 @@ use std::path::{Path, PathBuf};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 
 use super::{Error, yaml_deserializer};
+
+/// The drop-in file that `clusterd backup enable` has each master write.
+pub(crate) const SHARED_BACKUP_FILE: &str = "shared-backup.yaml";
+/// The keys for which that file has only defaults. An operator's own value counts, in whichever file it is.
+pub(crate) const BACKUP_SCHEDULE_KEYS: [&str; 6] = [
+    "snapshot-schedule",
+    "snapshot-retention",
+    "snapshot-max-size",
+    "volume-backup-schedule",
+    "volume-backup-retention",
+    "volume-backup-verify-schedule",
+];
 
 /// The YAML shape of a value in the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +93,11 @@ pub(crate) fn read_entries(path: &Path, must_exist: bool) -> Result<Vec<Entry>, 
     merge_entries(paths, |file| crate::stdx::encoding::text::read(file))
 }
 
+/// Returns the values of each key that the files set.
+pub(crate) fn read_values(path: &Path) -> Result<BTreeMap<String, Vec<String>>, Error> {
+    Ok(read_entries(path, false)?.into_iter().map(|entry| (entry.key, entry.items)).collect())
+}
+
 /// Like [`read_entries`], as if the file at `path` had the content `text`.
 pub(crate) fn read_entries_with_text(path: &Path, text: &str) -> Result<Vec<Entry>, Error> {
     let drop_ins = files(path)?.into_iter().filter(|file| file != path);
@@ -104,6 +122,12 @@ fn merge_entries(
             let key = written.trim_end_matches('+').to_owned();
             let (mut items, form) = node.into_items();
             if let Some(index) = entries.iter().position(|entry| entry.key == key) {
+                if path.ends_with(SHARED_BACKUP_FILE)
+                    && BACKUP_SCHEDULE_KEYS.contains(&key.as_str())
+                {
+                    continue;
+                }
+
                 let earlier = entries.remove(index);
                 if written.ends_with('+') {
                     items = earlier.items.into_iter().chain(items).collect();

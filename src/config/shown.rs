@@ -18,7 +18,7 @@ const HIDDEN: &str = "CLASSIFIED";
 /// The placeholders in the help of the flags whose values are shown, separated by spaces.
 const HARMLESS_KINDS: &str = "ALGORITHM BITS BYTES CIDR CIDRS CLAIM COUNT CRON|TIME DAYS DIR \
     DOMAIN DURATION FILE FIRST-LAST IP LIST MB MODE N NAME NAMES NUMBER PATH PATTERNS PERCENT PORT \
-    PREFIX RANGES RATE RATIO RESOURCE=QUANTITY SECONDS SIZE";
+    PREFIX RANGES RATE RATIO RESOURCE=QUANTITY RULES SECONDS SIZE";
 
 /// Returns the value of each flag by its name. A flag that is not set and has no default has an empty value.
 pub(crate) fn shown_flags(flags: &Flags, matches: &ArgMatches) -> BTreeMap<String, String> {

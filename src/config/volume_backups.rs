@@ -80,7 +80,11 @@ impl VolumeBackupOptions {
     }
 }
 
-fn read_access(repository: &str, password_file: Option<&Path>) -> anyhow::Result<RepositoryAccess> {
+/// Reads the files that a repository's settings name.
+pub(crate) fn read_access(
+    repository: &str,
+    password_file: Option<&Path>,
+) -> anyhow::Result<RepositoryAccess> {
     let mut access = read_location(repository).context("--volume-backup-repository")?;
 
     let password = password_file.map(read_password).transpose();

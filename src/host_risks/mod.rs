@@ -16,6 +16,7 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use crate::cluster_settings::backups::kit;
 use crate::commands::check::running;
 use crate::commands::configuration::RoleOptions;
 use crate::interfaces::fan_out::{NodeService, NodeServices};
@@ -60,6 +61,7 @@ impl NodeService for HostRisks {
         observations.extend(failing_job(JobKind::SNAPSHOT, Risk::SnapshotFailing));
         observations.extend(failing_job(JobKind::VOLUME_VERIFICATION, Risk::VolumeBackupFailing));
         observations.extend(failing_job(JobKind::SNAPSHOT_VERIFICATION, Risk::BackupsMissing));
+        observations.extend(failing_job(JobKind::BACKUP_SETTINGS, Risk::VolumeBackupFailing));
         observations.extend(outdated_snapshot());
         if self.store.is_some() {
             observations.extend(local_time_zone());
@@ -92,7 +94,16 @@ impl NodeService for HostRisks {
 impl HostRisks {
     async fn examine_machine(&self) -> anyhow::Result<Vec<Observation>> {
         let role = self.role.clone();
-        examine_in_turn(&self.turn, move || machine::examine(&role)).await
+        let store = self.store.clone();
+
+        let examine = move || {
+            let mut seen = machine::examine(&role)?;
+            if let (RoleOptions::Server(options), Some(store)) = (&*role, &store) {
+                seen.extend(kit::unverified(options, store));
+            }
+            Ok(seen)
+        };
+        examine_in_turn(&self.turn, examine).await
     }
 }
 

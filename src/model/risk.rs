@@ -33,6 +33,7 @@ pub(crate) enum Risk {
     NoVolumeBackups,
     LocalSnapshots,
     LocalVolumeBackups,
+    NoVerifiedKit,
     RestoreNotTested,
     NoRestoreTests,
     MonitoringOff,

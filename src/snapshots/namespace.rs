@@ -121,7 +121,11 @@ impl NamespaceSnapshots {
     }
 }
 
-fn load(input: Box<dyn Read + Send>, passphrase_file: Option<&Path>) -> anyhow::Result<View> {
+/// Decrypts and verifies a whole snapshot, and returns its objects. Does blocking I/O.
+pub(crate) fn load(
+    input: Box<dyn Read + Send>,
+    passphrase_file: Option<&Path>,
+) -> anyhow::Result<View> {
     let mut reader = Reader::open(input)?;
     if reader.header().passphrase.is_some() {
         let passphrase = read_passphrase_file(passphrase_file)?

@@ -29,7 +29,9 @@ pub(super) enum Error {
     #[error("on {peer}: {message}")]
     Job { peer: String, message: String },
 
-    #[error("volume backups are off: start every master with --volume-backup-repository")]
+    #[error(
+        "volume backups are off: run `clusterd backup enable`, or start every master with --volume-backup-repository"
+    )]
     NoRepository,
     #[error("cannot read the repository's settings: {0:#}")]
     Settings(anyhow::Error),

@@ -111,6 +111,7 @@ mod volume;
 use std::sync::Arc;
 
 pub(crate) use self::planner::retention::Retention;
+pub(crate) use self::repository::{list_backups, try_repository};
 pub(crate) use self::settings::{BackupSchedule, BackupSettings, RepositoryAccess};
 use self::state::State;
 use crate::client::SharedClient;

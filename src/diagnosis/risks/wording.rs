@@ -3,6 +3,7 @@
 use crate::model::risk::Risk;
 
 const EDIT_CONFIG: &str = "sudoedit /etc/clusterd/config.yaml";
+const ENABLE_BACKUPS: &str = "sudo clusterd backup enable --help";
 
 pub(super) struct Wording {
     pub risk: Risk,
@@ -128,23 +129,29 @@ pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::NoVolumeBackups,
         summary: "No backup goes to a volume-backup-repository",
-        advice: "Set volume-backup-repository on every master, with a volume-backup-schedule \
-                 other than off, and run `clusterd reload`.",
-        command: EDIT_CONFIG,
+        advice: "Turn backups on with the address of a bucket. If volume-backup-schedule is off, \
+                 remove that setting.",
+        command: ENABLE_BACKUPS,
     },
     Wording {
         risk: Risk::LocalSnapshots,
         summary: "snapshot-dir would be lost with its master",
-        advice: "Set snapshot-dir to an S3 address or a network mount on every master, and run \
-                 `clusterd reload`.",
-        command: EDIT_CONFIG,
+        advice: "Turn backups on with the address of a bucket or a network mount.",
+        command: ENABLE_BACKUPS,
     },
     Wording {
         risk: Risk::LocalVolumeBackups,
         summary: "volume-backup-repository is a local disk",
-        advice: "Set volume-backup-repository to an S3 address or a network mount on every \
-                 master, and run `clusterd reload`.",
-        command: EDIT_CONFIG,
+        advice: "Give the backups a bucket or a network mount, with --relocate.",
+        command: ENABLE_BACKUPS,
+    },
+    Wording {
+        risk: Risk::NoVerifiedKit,
+        summary: "Only this cluster can open its backups",
+        advice: "Without their passwords, the backups cannot be opened once the cluster is lost. \
+                 Write the recovery kit with `clusterd backup kit`, store it elsewhere, and verify \
+                 the stored copy.",
+        command: "sudo clusterd backup kit --verify recovery-kit.json",
     },
     Wording {
         risk: Risk::RestoreNotTested,

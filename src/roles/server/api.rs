@@ -16,6 +16,7 @@ use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews}
 use crate::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
 use crate::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
 use crate::client::{SharedClient, User};
+use crate::cluster_settings::backups::endpoint as backup;
 use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
@@ -94,7 +95,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 11] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 12] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -103,6 +104,10 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 11] 
         own: master.peers.record().clone(),
     });
 
+    let backup = backup::BackupEndpoint {
+        options: Arc::new(master.options.clone()),
+        store: master.store.clone(),
+    };
     let rotation = RotationEndpoint { master: state.clone(), clock: master.clock.clone() };
     let node_rotation = NodeEndpoint { master: state.clone(), clock: master.clock.clone() };
 
@@ -114,6 +119,7 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 11] 
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
         (snapshots::identity::endpoint::PATH, Arc::new(super::lookout(master))),
+        (backup::PATH, Arc::new(backup)),
         (snapshots::PATH, Arc::new(backup_source(master))),
         (snapshots::stored::PATH, Arc::new(stored_snapshots(master))),
         (crate::model::saved_namespace::PATH, Arc::new(namespace_snapshots(master))),

@@ -128,7 +128,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 26] = [
+const ALL: [(&str, Placement, Start); 27] = [
     ("identity", Placement::Leader, |deps, tasks| Box::pin(start_identity(deps, tasks))),
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
@@ -182,6 +182,10 @@ const ALL: [(&str, Placement, Start); 26] = [
     ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
     ("CA rotation of this master", Placement::Node, |deps, tasks| {
         Box::pin(ca_rotation::start_follower(deps, tasks))
+    }),
+    ("backup settings", Placement::Node, |deps, tasks| {
+        cluster_settings::backups::follower::start(&deps.options, &deps.store, tasks);
+        Box::pin(async { Ok(()) })
     }),
 ];
 

@@ -19,6 +19,8 @@ pub(super) struct Location {
     pub(super) region: String,
     /// The URL of the bucket, including its name and without a trailing slash.
     pub(super) url: String,
+    /// The server as it was given, unless it is Amazon's.
+    endpoint: Option<String>,
     /// A credentials file, which takes precedence over environment variables.
     pub(super) credentials_file: Option<PathBuf>,
     /// A PEM file with CA certificates to trust instead of the system's.
@@ -58,8 +60,9 @@ impl Location {
             "invalid region {region:?}; expected a name like eu-west-1"
         );
 
-        let url = match setting("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]) {
-            Some(endpoint) => path_style_url(&endpoint, name)?,
+        let endpoint = setting("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+        let url = match &endpoint {
+            Some(endpoint) => path_style_url(endpoint, name)?,
             None => amazon_url(name, &region),
         };
         ensure!(Url::parse(&url).is_ok() && url.parse::<http::Uri>().is_ok(), "invalid URL {url}");
@@ -73,7 +76,16 @@ impl Location {
         let credentials_file = setting("credentials", &["AWS_SHARED_CREDENTIALS_FILE"]);
         let credentials_file = credentials_file.map(PathBuf::from);
         let ca_file = given("ca").map(PathBuf::from);
-        Ok(Self { name: name.to_owned(), prefix, region, url, credentials_file, ca_file })
+        Ok(Self { name: name.to_owned(), prefix, region, url, endpoint, credentials_file, ca_file })
+    }
+
+    /// Returns an `s3://` URL that depends on no environment variable, and names no file.
+    pub(super) fn portable_url(&self) -> String {
+        let url = format!("{self}?region={}", self.region);
+        match &self.endpoint {
+            Some(endpoint) => super::with_parameter(&url, "endpoint", endpoint),
+            None => url,
+        }
     }
 
     /// Returns the server's own address if the endpoint looks like that of the bucket, as providers' consoles

@@ -33,7 +33,7 @@ use self::location::Location;
 use self::transport::{IsTruncated, Transport};
 use super::chunks::{self, Chunk, Producer};
 use super::format::OpenedSnapshot;
-use crate::stdx::encoding::text;
+use crate::stdx::encoding::{percent, text};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::volume_worker::job;
 
@@ -81,6 +81,12 @@ impl fmt::Display for Bucket {
     }
 }
 
+/// Adds a parameter to an `s3://` URL that has one already. Addresses and paths stay readable.
+pub(crate) fn with_parameter(url: &str, name: &str, value: &str) -> String {
+    let value = percent::encode(value).replace("%2F", "/").replace("%3A", ":");
+    format!("{url}&{name}={value}")
+}
+
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
@@ -102,6 +108,11 @@ impl Bucket {
             first_retry_delay: Duration::from_millis(200),
             incomplete_uploads: Arc::default(),
         })
+    }
+
+    /// Returns the URL from which any host can parse this bucket, without its credentials and its CAs.
+    pub(crate) fn portable_url(&self) -> String {
+        self.location.portable_url()
     }
 
     /// Reads the credentials, for a volume backup repository in this bucket. Does blocking I/O.

@@ -7,11 +7,13 @@ mod repaired;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 pub(super) use self::backup::{back_up, backed_up_with, has_lost_newest};
 pub(super) use self::maintenance::start;
+use super::calls::run_here;
 use super::error::{Error, Result};
 use super::settings::RepositoryAccess;
 use super::state::State;
@@ -24,7 +26,8 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::crypto::aead;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
-use crate::volume_worker::job::{Origin, Repository};
+use crate::volume_worker::creation;
+use crate::volume_worker::job::{Backup, Job, Origin, Repository};
 
 /// Returns the repository with its current credentials.
 pub(super) async fn access(state: &State) -> Result<Repository> {
@@ -47,6 +50,28 @@ async fn read_settings(state: &State) -> Result<RepositoryAccess> {
 pub(super) fn check_ready(state: &State) -> Result<()> {
     state.backups.as_ref().ok_or(Error::NoRepository)?;
     state.catalog.check_listed()
+}
+
+/// Lists a repository from this host, apart from any cluster.
+pub(crate) async fn list_backups(access: RepositoryAccess) -> anyhow::Result<Vec<Backup>> {
+    Ok(serde_json::from_slice(&run_alone(access, |repository| Job::List { repository }).await?)?)
+}
+
+/// Fails unless this host could use or create a repository with these settings. It stores nothing.
+pub(crate) async fn try_repository(access: RepositoryAccess) -> anyhow::Result<()> {
+    match creation::is_vacant(&*access.files).await? {
+        true => run_alone(access, |repository| Job::Seed { repository }).await.map(drop),
+        false => list_backups(access).await.map(drop),
+    }
+}
+
+async fn run_alone(access: RepositoryAccess, job: fn(Repository) -> Job) -> anyhow::Result<Bytes> {
+    let repository =
+        Repository { location: access.location, password: access.password.unwrap_or_default() };
+    match run_here(&job(repository)).await {
+        Err(Error::Job { message, .. }) => anyhow::bail!(message),
+        result => Ok(result?),
+    }
 }
 
 /// Notes that a restore or a repair has met damage in a backup of this volume.

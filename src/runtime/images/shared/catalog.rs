@@ -13,7 +13,7 @@ use crate::reconcile::{Informer, Object};
 use crate::stdx::encoding::format::newer_release_message;
 use crate::stdx::tasks::Tasks;
 
-const NAME: &str = "clusterd-images";
+pub(crate) const NAME: &str = "clusterd-images";
 /// The ConfigMap's only key. Another format needs another key.
 const KEY: &str = "images.v1.json";
 
@@ -42,6 +42,11 @@ impl Watched {
     pub(super) fn get(&self) -> Result<Option<Catalog>> {
         self.0.get(SYSTEM_NAMESPACE, NAME).map(|stored| Catalog::parse(&stored)).transpose()
     }
+}
+
+/// Returns the images in the catalog's ConfigMap.
+pub(crate) fn listed_in(stored: &ConfigMap) -> Result<Vec<SharedImage>> {
+    Ok(Catalog::parse(stored)?.images)
 }
 
 impl Catalog {

@@ -41,6 +41,7 @@ use crate::reconcile::Object;
 use crate::runtime::static_pods::is_static;
 use crate::runtime::{Host, SharedKubelet};
 
+pub(crate) use catalog::{NAME as CATALOG_NAME, listed_in};
 pub(crate) use cleanup::start_cleanup;
 pub(crate) use master::ImageService;
 pub(crate) use node::ImageSharing;

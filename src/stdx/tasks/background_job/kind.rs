@@ -53,6 +53,7 @@ impl JobKind {
         Self::new("volume-repository", "VolumeRepositoryFailed");
     pub(crate) const VOLUME_VERIFICATION: Self =
         Self::new("volume-verification", "VolumeVerificationFailed");
+    pub(crate) const BACKUP_SETTINGS: Self = Self::new("backup-settings", "BackupSettingsFailed");
 
     const fn new(name: &'static str, reason: &'static str) -> Self {
         Self { name, reason }

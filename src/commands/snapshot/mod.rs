@@ -3,6 +3,8 @@
 //! The command encrypts a snapshot itself, so the passphrase never leaves this machine. TLS protects the
 //! download from the master.
 
+mod restore;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,20 +17,19 @@ use http_body_util::{BodyExt, Full, Limited};
 use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::host;
 use super::output::Output;
+use super::recovery_kit;
 use crate::api::kind::human_duration;
 use crate::api::masters::files::SETTINGS;
 use crate::client::http::status_from_response;
-use crate::cluster_settings::ClusterSettings;
 use crate::config::{LocalPaths, snapshot_passphrase_path};
 use crate::ctl::GlobalFlags;
 use crate::object::Value;
 use crate::object::{rehearsal, time};
 use crate::process::ShutdownSignals;
+use crate::snapshots;
 use crate::snapshots::format::{Header, Reader, Writer, read_passphrase_file};
 use crate::snapshots::storage::{Name, OpenedSnapshot, Producer, Storage, open_file};
-use crate::snapshots::{self, restore};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -36,18 +37,6 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 const USER_AGENT: &str = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
 const DIR_VARIABLE: &str = "CLUSTERD_SNAPSHOT_DIR";
 const DELAY_NOTICE_INTERVAL: Duration = Duration::from_secs(30);
-
-const REHEARSAL_NOTE: &str = "\
-This is a rehearsal. It takes no floating address, and holds back ACME, exports, alerts, \
-federation, CronJobs and snapshots to shared storage. Its pods reach nothing outside the cluster.
-Inherited volume backups are restorable. It only reads their repository, and expires none.
-";
-const TAKE_OVER_NOTE: &str = "\
-If the server finds the original cluster running, it takes no floating address. Inherited volume \
-backups stay restorable, and expire only after the take-over. Once the original is gone for \
-good, run:
-  clusterd snapshot take-over
-";
 
 /// The arguments of `clusterd snapshot`.
 #[derive(Args, Debug)]
@@ -77,7 +66,11 @@ enum SnapshotSubcommand {
         stale: bool,
     },
     /// List snapshots, oldest first
-    Ls,
+    Ls {
+        /// List the snapshots in the place that this recovery kit names
+        #[arg(long, value_name = "FILE")]
+        kit: Option<PathBuf>,
+    },
     /// Show a snapshot's metadata and verify its checksum
     Inspect {
         /// Snapshot name as shown by `ls`, or a file path
@@ -96,21 +89,7 @@ enum SnapshotSubcommand {
         snapshots: Vec<String>,
     },
     /// Restore a snapshot into the data directory of a new first master, which other masters then join
-    Restore {
-        /// Snapshot name as shown by `ls`, or a file path
-        snapshot: String,
-        /// Data directory, which must not contain a cluster [default: from this machine's configuration
-        /// file, else /var/lib/clusterd]
-        #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
-        data_dir: Option<PathBuf>,
-        /// File with the snapshot's passphrase [default: the configured `snapshot-passphrase-file` if it
-        /// fits, else `passphrase` beside the snapshot]
-        #[arg(long, value_name = "FILE")]
-        passphrase_file: Option<PathBuf>,
-        /// Make a copy that changes nothing outside itself, and can never replace the original
-        #[arg(long)]
-        rehearsal: bool,
-    },
+    Restore(restore::Restore),
     /// Declare that a restored cluster replaces its original: it takes the floating addresses, and expires
     /// inherited volume backups
     TakeOver {
@@ -121,6 +100,13 @@ enum SnapshotSubcommand {
 }
 
 impl SnapshotSubcommand {
+    fn kit(&self) -> Option<&Path> {
+        match self {
+            Self::Ls { kit } | Self::Restore(restore::Restore { kit, .. }) => kit.as_deref(),
+            _ => None,
+        }
+    }
+
     fn writes(&self) -> bool {
         matches!(self, Self::Save { .. } | Self::Prune { .. } | Self::Delete { .. })
     }
@@ -128,9 +114,11 @@ impl SnapshotSubcommand {
 
 /// Runs the subcommand and returns the exit code.
 pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
-    let storage = match &options.dir {
-        Some(storage) => Storage::parse(storage)?,
-        None => {
+    let kit = options.action.kit().map(recovery_kit::read).transpose()?;
+    let storage = match (&options.dir, &kit) {
+        (Some(storage), _) => Storage::parse(storage)?,
+        (None, Some(kit)) => recovery_kit::snapshot_flags(kit)?.storage()?,
+        (None, None) => {
             let LocalPaths { data_dir, snapshot_dir } = LocalPaths::find()?;
             // A rehearsal has its original's configuration, and must not write to that location.
             let snapshot_dir =
@@ -150,7 +138,7 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
 
             save(&options.global, &storage, passphrase_file.as_deref(), stale, output).await
         }
-        SnapshotSubcommand::Ls => list(&storage, output).await,
+        SnapshotSubcommand::Ls { .. } => list(&storage, output).await,
         SnapshotSubcommand::Inspect { snapshot } => {
             inspect(open(&storage, &snapshot).await?, output).await
         }
@@ -167,26 +155,7 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
             delete(&storage, &names, output).await
         }
         SnapshotSubcommand::TakeOver { force } => take_over(&options.global, force, output).await,
-        SnapshotSubcommand::Restore { snapshot, data_dir, passphrase_file, rehearsal } => {
-            let passphrase_file = match passphrase_file {
-                Some(file) => Some(file),
-                None => fitting_configured_passphrase(&storage, &snapshot)
-                    .await
-                    .or_else(|| passphrase_beside(&storage, &snapshot)),
-            };
-            let input = open(&storage, &snapshot).await?;
-            if let Some(later) = later_snapshot(&storage, &snapshot).await {
-                eprintln!(
-                    "warning: {storage} has a later snapshot of this cluster or its successor: {later}"
-                );
-            }
-
-            // Default to the directory that `clusterd server` would use.
-            let data_dir =
-                data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
-            restore_into_data_dir(input, data_dir, passphrase_file.as_deref(), rehearsal, output)
-                .await
-        }
+        SnapshotSubcommand::Restore(restore) => restore.run(&storage, kit.as_ref(), output).await,
     }?;
     Ok(0)
 }
@@ -225,60 +194,6 @@ async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
     }
-}
-
-/// Returns the latest snapshot that has the same CA as the named one, and is later by revision and time.
-///
-/// A restore and a quorum recovery change the cluster's ID, but keep the CA and raise the revision. Errors
-/// are ignored, because the restore must also work where the storage cannot be listed.
-async fn later_snapshot(storage: &Storage, text: &str) -> Option<Name> {
-    let chosen = Name::parse(text)?;
-    if Path::new(text).exists() {
-        return None;
-    }
-
-    // The list is ordered by cluster and revision, so this leaves the latest snapshot of each cluster.
-    let mut later: Vec<_> =
-        storage.list().await.ok()?.into_iter().rev().map(|(name, _)| name).collect();
-    later.dedup_by(|one, other| one.cluster == other.cluster);
-    later.retain(|name| name.revision > chosen.revision && name.taken_at >= chosen.taken_at);
-    later.sort_unstable_by_key(|name| std::cmp::Reverse(name.revision));
-
-    for name in later {
-        if name.cluster == chosen.cluster
-            || ca_hash(storage, &name).await == Some(ca_hash(storage, &chosen).await?)
-        {
-            return Some(name);
-        }
-    }
-    None
-}
-
-async fn ca_hash(storage: &Storage, name: &Name) -> Option<String> {
-    let input = storage.open(name).await.ok()?;
-    spawn_blocking(move || Some(Reader::open(input.reader).ok()?.header().cluster.clone()))
-        .await
-        .ok()?
-}
-
-/// Returns the configured passphrase file if it decrypts the snapshot, which may be older than the
-/// setting. Errors are left to the restore, which must also work with a broken configuration.
-async fn fitting_configured_passphrase(storage: &Storage, text: &str) -> Option<PathBuf> {
-    let file = snapshot_passphrase_path().ok()??;
-    let passphrase = read_passphrase_file(Some(&file)).ok()??;
-
-    // A pipe can be read only once.
-    if std::fs::metadata(text).is_ok_and(|metadata| !metadata.is_file()) {
-        return Some(file);
-    }
-
-    let input = open(storage, text).await.ok()?;
-    let first_part = spawn_blocking(move || {
-        let mut reader = Reader::open(input.reader)?;
-        reader.set_passphrase(&passphrase)?;
-        reader.read_compressed_part()
-    });
-    first_part.await.ok()?.is_ok().then_some(file)
 }
 
 /// Returns the file with the generated passphrase in a snapshot's directory, if there is one.
@@ -503,61 +418,6 @@ fn format_size(size: u64) -> String {
 fn format_master_list(header: &Header) -> String {
     let names: Vec<&str> = header.names.iter().map(String::as_str).collect();
     if names.is_empty() { "unknown".to_owned() } else { names.join(", ") }
-}
-
-async fn restore_into_data_dir(
-    input: OpenedSnapshot,
-    data: PathBuf,
-    passphrase_file: Option<&Path>,
-    is_rehearsal: bool,
-    output: Output,
-) -> anyhow::Result<()> {
-    let passphrase = read_passphrase_file(passphrase_file)?;
-    let target = data.clone();
-
-    crate::stdx::encoding::format::check_format_version(&data)?;
-    ensure!(!host::is_running(&data)?, "clusterd is running on {}: stop it first", data.display());
-
-    let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
-    let bar = progress::byte_progress_bar("Restoring snapshot", input.size);
-    let input = Box::new(bar.wrap_read(input.reader));
-    let work =
-        move || restore::restore(input, passphrase.as_ref(), &target, is_rehearsal, validate);
-    let (header, old_config) = spawn_blocking(work).await??;
-    bar.finish_and_clear();
-
-    let mut text = format!(
-        "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n",
-        header.taken_at,
-        data.display(),
-    );
-    let masters = format_master_list(&header);
-    if is_rehearsal {
-        text += &format!("Give this machine no address of the original's masters: {masters}\n");
-        text += REHEARSAL_NOTE;
-    } else {
-        text += &format!(
-            "Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
-             `store` out of its data directory and join it again.\n\
-             Agents and clients reconnect automatically if a name or address that they know \
-             points to this machine. The old masters were: {masters}\n{TAKE_OVER_NOTE}"
-        );
-    }
-
-    let old_config = old_config.map(|path| path.display().to_string());
-    if let Some(path) = &old_config {
-        text += &format!("The old master's configuration file is {path}, for reference.\n");
-    }
-
-    let json = json!({
-        "dataDir": data.display().to_string(),
-        "takenAt": header.taken_at,
-        "revision": header.revision,
-        "masterNames": header.names,
-        "oldConfigFile": old_config,
-        "rehearsal": is_rehearsal,
-    });
-    Ok(output.print(&text, &json)?)
 }
 
 #[cfg(test)]
