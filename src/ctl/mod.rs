@@ -52,7 +52,7 @@ mod stack;
 mod streaming;
 mod temp_dir;
 mod view;
-mod volumes;
+pub(crate) mod volumes;
 
 use std::time::Duration;
 

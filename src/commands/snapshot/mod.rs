@@ -4,6 +4,7 @@
 //! download from the master.
 
 mod restore;
+mod take_over;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -154,7 +155,9 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
                 snapshots.iter().map(|text| parse_name(text)).collect::<Result<_, _>>()?;
             delete(&storage, &names, output).await
         }
-        SnapshotSubcommand::TakeOver { force } => take_over(&options.global, force, output).await,
+        SnapshotSubcommand::TakeOver { force } => {
+            take_over::run(&options.global, force, output).await
+        }
         SnapshotSubcommand::Restore(restore) => restore.run(&storage, kit.as_ref(), output).await,
     }?;
     Ok(0)
@@ -163,24 +166,6 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
 fn is_rehearsal(data_dir: &Path) -> bool {
     let settings = std::fs::read(data_dir.join(SETTINGS)).unwrap_or_default();
     serde_json::from_slice::<Value>(&settings).is_ok_and(|settings| rehearsal::is_marked(&settings))
-}
-
-async fn take_over(global: &GlobalFlags, force: bool, output: Output) -> anyhow::Result<()> {
-    let path = format!(
-        "{}{}",
-        snapshots::identity::endpoint::PATH,
-        if force { "?force=true" } else { "" }
-    );
-    let answer = global.client(USER_AGENT)?.call(Request::post(path).body(Full::default())?).await;
-    ensure!(
-        !answer.as_ref().is_err_and(|status| status.code == 404),
-        "this master runs an earlier release: use the restored master's kubeconfig, or upgrade it"
-    );
-    let answer: Value = serde_json::from_slice(&answer?)?;
-
-    let text = "This cluster has replaced its original. It takes the floating addresses, and inherited \
-                volume backups expire like its own.\n";
-    Ok(output.print(text, &answer["cluster"]["identity"])?)
 }
 
 fn parse_name(text: &str) -> anyhow::Result<Name> {

@@ -6,7 +6,7 @@
 pub(super) mod claims;
 pub(super) mod drain;
 mod follow;
-pub(super) mod objects;
+pub(crate) mod objects;
 pub(super) mod operations;
 mod progress;
 #[cfg(test)]
