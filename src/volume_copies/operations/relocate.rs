@@ -10,6 +10,7 @@ use crate::volume_copies::calls::Work;
 use crate::volume_copies::commit::Decision;
 use crate::volume_copies::error::Result;
 use crate::volume_copies::placement::Placement;
+use crate::volume_copies::planner::copy::Place;
 use crate::volume_copies::planner::live::Arrival;
 use crate::volume_copies::planner::promote::Refusal;
 use crate::volume_copies::replicas::Round;
@@ -182,13 +183,27 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
     }
 
     let Some(Standby { node, time: Some(copied), .. }) = volumes[0].standby() else {
-        return Err(Refusal::NoStandby(claims[0].clone()).into());
+        return Err(explain_missing_standby(run, &volumes[0]).into());
     };
 
     // The token is the copy's, so that a later operation can finish what this one began.
     let switch = Switch { run, volumes, target: node };
     promote_standbys(&switch, &format!("standby-{}", copied.as_nanosecond())).await?;
     Ok(format!("{}, with its data of {}", done(&switch.target), time::seconds(copied)))
+}
+
+/// Right after a restore, `volume ls` still shows a standby, which has the data that the restore has replaced.
+fn explain_missing_standby(run: &Run, volume: &LocalVolume) -> Refusal {
+    let planner = survey::cached(&run.state, std::slice::from_ref(volume));
+    let claim = volume.origin.claim.clone();
+
+    match volume
+        .standby()
+        .and_then(|standby| planner.find(&volume.origin.handle, &Place::Standby, &standby.node))
+    {
+        Some(_) => Refusal::StandbySuperseded(claim),
+        None => Refusal::NoStandby(claim),
+    }
 }
 
 /// Whether an earlier failover has already taken all these volumes to a working node. A script may request

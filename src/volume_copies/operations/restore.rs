@@ -265,6 +265,7 @@ async fn carry_out(
         clear_mark(run, volume, plan.source.time).await?;
     }
     switch.begin_generations(arrivals).await?;
+    warn_of_outdated_standby(&switch);
 
     for claim in &plan.left_deleted {
         run.warn(format!(
@@ -292,6 +293,18 @@ async fn note_restore(
     volume
         .annotate_claim(&run.state.client, json!({LAST_RESTORE: json!(restore).to_string()}))
         .await
+}
+
+/// The next standby copy begins at once. Until it is complete, a failover would silently undo the restore.
+fn warn_of_outdated_standby(switch: &Switch<'_>) {
+    let run = switch.run;
+    if switch.volumes.iter().any(|volume| volume.standby().is_some()) {
+        run.warn(
+            "the standby still has the replaced data, so the volume cannot fail over until its condition \
+             StandbyReady is true again"
+                .to_owned(),
+        );
+    }
 }
 
 fn describe(switch: &Switch<'_>) -> String {
