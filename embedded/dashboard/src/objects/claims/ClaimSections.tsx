@@ -10,13 +10,15 @@ import { Age, Async, Card, Facts, ObjectLink, Status, Table } from "@/ui";
 import { refTo } from "../cells";
 import { columnTitle, common, kindTitle } from "../names";
 import { Backups } from "./Backups";
-import { isLocalPath, usesClaim } from "./claims";
+import { isLocalPath, lastRestore, usesClaim } from "./claims";
 import { Operations } from "./Operations";
 
 const m = defineMessages({
   data: ["Data", "数据"],
   used: ["Used", "已用"],
   backup: ["Backup", "备份"],
+  restored: ["Last restored", "上次恢复"],
+  took: [(seconds: number) => `took ${seconds} s`, (seconds: number) => `耗时 ${seconds} 秒`],
   standby: ["Standby copy", "备用副本"],
   ago: [(age: string) => `${age} ago`, (age: string) => `${age}前`],
   never: ["Never", "从未完成"],
@@ -44,6 +46,7 @@ export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
                 node && <ObjectLink to={{ apiVersion: "v1", kind: "Node", name: node }} />,
               ],
               [m.backup, hasBackups && <CopyAge claim={claim} type="BackedUp" />],
+              [m.restored, hasBackups && <LastRestore claim={claim} />],
               [m.standby, hasBackups && <CopyAge claim={claim} type="StandbyReady" />],
             ]}
           />
@@ -71,6 +74,24 @@ function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }
         {lastProbeTime ? m.ago(formatAge(lastProbeTime, now)) : m.never}
       </Status>
       <span className="muted">{message}</span>
+    </div>
+  );
+}
+
+/** Shows when a backup was last restored, and the result of the last restore test. */
+function LastRestore({ claim }: { claim: PersistentVolumeClaim }) {
+  const now = useNow();
+  const last = lastRestore(claim);
+  const test = claim.status?.conditions?.find(({ type }) => type === "RestoreTested");
+  const hasProblem = test !== undefined && test.status !== "True";
+  const usualTone = last ? "ok" : "muted";
+
+  return (
+    <div className="row" title={last && formatTime(last.time)}>
+      <Status tone={hasProblem ? "warn" : usualTone}>
+        {last ? `${m.ago(formatAge(last.time, now))}, ${m.took(last.seconds)}` : m.never}
+      </Status>
+      <span className="muted">{test?.message}</span>
     </div>
   );
 }

@@ -103,3 +103,17 @@ export function fateOf(claim: PersistentVolumeClaim, storage: Storage): Fate {
   const duration = own?.parameters?.keepDeleted ?? KEEP_DELETED_DEFAULT;
   return /[1-9]/.test(duration) ? { outcome: "kept", duration } : { outcome: "erased" };
 }
+
+/** Reads when a backup of the PVC was last restored. Its owner may have written anything there. */
+export function lastRestore(
+  claim: PersistentVolumeClaim,
+): { time: string; seconds: number } | undefined {
+  try {
+    const text = claim.metadata.annotations?.["volume.clusterd.io/last-restore"] ?? "";
+    const { time, seconds } = JSON.parse(text) as Record<string, unknown>;
+    const hasTime = typeof time === "string" && !Number.isNaN(Date.parse(time));
+    return hasTime && typeof seconds === "number" ? { time, seconds } : undefined;
+  } catch {
+    return undefined;
+  }
+}
