@@ -41,11 +41,11 @@ pub(crate) struct BackupCommand {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Have all masters store cluster snapshots and volume backups in one place, and write the recovery kit. Run it
-    /// on a master
+    /// Have all masters store cluster snapshots and volume backups in one place, and write the recovery kit.
+    /// Run it on a master
     Enable {
-        /// A directory that all hosts share, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME. The access key is taken
-        /// from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from the parameter credentials=FILE
+        /// A directory that all hosts share, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME. The access key
+        /// is taken from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from the parameter credentials=FILE
         url: String,
         /// Where to write the recovery kit, or - for standard output
         #[arg(long, value_name = "FILE", default_value = KIT_FILE)]

@@ -1,4 +1,5 @@
-//! Reads, writes and uses the file of a recovery kit. Nothing here needs a running cluster or a host's settings.
+//! Reads, writes and uses the file of a recovery kit. Nothing here needs a running cluster or a host's
+//! settings.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -116,7 +117,8 @@ pub(super) fn pushed_images(objects: &View) -> anyhow::Result<Vec<String>> {
     Ok(arguments.collect())
 }
 
-/// Opens the newest cluster snapshot and the volume backups with nothing but the kit. Returns a line about each.
+/// Opens the newest cluster snapshot and the volume backups with nothing but the kit. Returns a line about
+/// each.
 pub(super) async fn open_backups(kit: &Kit) -> anyhow::Result<String> {
     let mut report = String::new();
 

@@ -1,7 +1,7 @@
 //! Finds running containers that keep data where it ends with the container or its pod.
 //!
-//! It reads `/proc` and lists Docker's anonymous volumes. It opens no file of a container, and touches no PVC, whose
-//! server may hang. Everything here blocks.
+//! It reads `/proc` and lists Docker's anonymous volumes. It opens no file of a container, and touches no
+//! PVC, whose server may hang. Everything here blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -66,8 +66,8 @@ fn stray_directories(processes: &[PathBuf]) -> BTreeSet<PathBuf> {
         }
     }
 
-    // Some programs open their database only for each request. And a container of an earlier release may have an
-    // anonymous volume on top of its PVC.
+    // Some programs open their database only for each request. And a container of an earlier release may have
+    // an anonymous volume on top of its PVC.
     for Mount { point, .. } in mounts.iter().filter(|mount| is_anonymous(mount)) {
         let covers_volume = point.parent().is_some_and(|parent| !is_temporary(parent, &mounts));
         let mut files =

@@ -10,12 +10,13 @@ use crate::object::time;
 use crate::stdx::encoding::duration;
 use crate::volume_worker::job::Repository;
 
-/// The PVC's condition with the result of its last restore test, which ended at `lastProbeTime`. The status is
-/// `Unknown` if that test could not run.
+/// The PVC's condition with the result of its last restore test, which ended at `lastProbeTime`. The status
+/// is `Unknown` if that test could not run.
 pub(crate) const RESTORE_TESTED: &str = "RestoreTested";
 
 /// The PVC annotation that asks for a test now. The leader changes its value to [`ACCEPTED`], and removes the
-/// annotation once the condition has the result. Released clients would fail on a new type of VolumeOperation.
+/// annotation once the condition has the result. Released clients would fail on a new type of
+/// VolumeOperation.
 pub(crate) const VERIFY: &str = "volume.clusterd.io/verify";
 pub(crate) const ACCEPTED: &str = "accepted";
 

@@ -10,7 +10,8 @@ use crate::reconcile::ObjectKey;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeName<'a>(pub &'a str);
 
-/// The namespace and name of a PVC. A later PVC may have the same, so only a [`VolumeHandle`] identifies data.
+/// The namespace and name of a PVC. A later PVC may have the same, so only a [`VolumeHandle`] identifies
+/// data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PvcName(pub ObjectKey);
 

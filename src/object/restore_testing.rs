@@ -1,7 +1,7 @@
 //! The cluster's settings for scheduled restore tests.
 //!
-//! They are annotations of the namespace `kube-system`, and not flags. So they are equal on all masters, only a
-//! new cluster has them from its start, and a release without restore tests ignores them.
+//! They are annotations of the namespace `kube-system`, and not flags. So they are equal on all masters, only
+//! a new cluster has them from its start, and a release without restore tests ignores them.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Keeps a rollback from silently hiding data on PVCs.
 //!
-//! Up to release 0.3.0, Docker covers an image's `VOLUME` with an empty directory even below the mount of a PVC.
-//! A database that this release has put there would start empty at its next restart.
+//! Up to release 0.3.0, Docker covers an image's `VOLUME` with an empty directory even below the mount of a
+//! PVC. A database that this release has put there would start empty at its next restart.
 
 use std::fs;
 use std::path::Path;
@@ -21,8 +21,8 @@ pub(super) fn pods_in(data_dir: &Path) -> Vec<String> {
     pods.filter_map(|pod| fs::read_to_string(pod.path().join(DECLARED_VOLUMES_MARK)).ok()).collect()
 }
 
-/// Fails if undoing `upgrade` would hide data. A host that does not answer is passed over, because it may be the
-/// reason for the rollback.
+/// Fails if undoing `upgrade` would hide data. A host that does not answer is passed over, because it may be
+/// the reason for the rollback.
 pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Status> {
     let mut hosts = Vec::from_iter(&upgrade.hosts);
     hosts.retain(|host| {
@@ -43,9 +43,9 @@ pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Stat
     }
     pods.sort_unstable();
     let message = format!(
-        "nothing was changed, because the earlier release would hide data of these pods at their next \
-         start: {}. Their images declare a VOLUME below the mount of a PVC. Mount that directory of the \
-         PVC there too, with subPath, or pass --allow-hidden-data",
+        "nothing was changed, because the earlier release would hide data of these pods at their \
+         next start: {}. Their images declare a VOLUME below the mount of a PVC. Mount that \
+         directory of the PVC there too, with subPath, or pass --allow-hidden-data",
         list_names(&pods)
     );
     Err(Status::failure(409, "Conflict", message))

@@ -25,8 +25,8 @@ static MEMORY_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sende
 const STOPPED_FOR_MEMORY: &str = "the work was stopped so that no pod is evicted, because the \
                                   node is low on memory; add memory, or move pods to other nodes";
 
-/// Ends the running backups and restore tests and the upkeep of their repository, and returns whether there were
-/// any. Restores and transfers continue, because a pod may be waiting for them.
+/// Ends the running backups and restore tests and the upkeep of their repository, and returns whether there
+/// were any. Restores and transfers continue, because a pod may be waiting for them.
 pub(crate) fn stop_backups() -> bool {
     MEMORY_SHORTAGE.send(()).is_ok()
 }

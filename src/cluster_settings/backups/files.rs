@@ -1,7 +1,7 @@
 //! Writes backup settings as a drop-in file of a host's configuration. Everything here blocks.
 //!
-//! Each version of the settings has its secrets in a directory of its own. So the running process keeps its files,
-//! one rename switches to the next version, and no password is ever overwritten.
+//! Each version of the settings has its secrets in a directory of its own. So the running process keeps its
+//! files, one rename switches to the next version, and no password is ever overwritten.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -109,7 +109,8 @@ impl ConfigFiles {
         }
     }
 
-    /// Configures a host for the cluster of a kit. Of the kit's other settings, it writes those that the host lacks.
+    /// Configures a host for the cluster of a kit. Of the kit's other settings, it writes those that the host
+    /// lacks.
     pub(crate) fn install_kit(&self, kit: &Kit) -> anyhow::Result<()> {
         self.install(&new_id(), &kit.backups)?;
 

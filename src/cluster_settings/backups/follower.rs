@@ -1,7 +1,7 @@
 //! Applies the shared backup settings on this master, also if it joins later or was off when they changed.
 //!
-//! A master reloads once for each version of the settings, right after it has written their files. So a reload that
-//! falls back to the old process cannot become a loop.
+//! A master reloads once for each version of the settings, right after it has written their files. So a
+//! reload that falls back to the old process cannot become a loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +97,8 @@ impl Follower {
         let settings = shared.settings.clone();
         let earlier = self.blocking(move |this| this.files.install(&id, &settings)).await?;
 
-        // A reload that succeeds stops this task. Settings that it refuses would also keep the master from starting.
+        // A reload that succeeds stops this task. Settings that it refuses would also keep the master from
+        // starting.
         tracing::info!(id = shared.id, "reloading with the cluster's backup settings");
         let result = self_reload::reload(&self.options.data_dir).await;
         if result.is_err() {

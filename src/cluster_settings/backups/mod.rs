@@ -1,14 +1,14 @@
 //! The backup settings that `clusterd backup enable` gives to all masters, and the recovery kit.
 //!
-//! The settings are a record in the store. Each master writes them to ordinary configuration files and reloads, so
-//! there is one way to configure backups, and an earlier release reads them too.
+//! The settings are a record in the store. Each master writes them to ordinary configuration files and
+//! reloads, so there is one way to configure backups, and an earlier release reads them too.
 //!
 //! # Guarantees
 //!
 //! - A password that the cluster has is never replaced, and no file with a password in use is overwritten.
 //! - Settings are shared only after a master has used them to reach the storage.
-//! - Only members of `system:masters` can read or change them. They open every cluster snapshot, with the CAs' keys,
-//!   so they are not in a Secret.
+//! - Only members of `system:masters` can read or change them. They open every cluster snapshot, with the
+//!   CAs' keys, so they are not in a Secret.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,7 +1,8 @@
 //! The records of the backup settings in the store's internal keyspace.
 //!
-//! Every release drops the prefix `members/` when it restores a cluster snapshot. A restored cluster therefore goes on
-//! with the settings of its recovery kit, whose access key may be newer than the snapshot's.
+//! Every release drops the prefix `members/` when it restores a cluster snapshot. A restored cluster
+//! therefore goes on with the settings of its recovery kit, whose access key may be newer than the
+//! snapshot's.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

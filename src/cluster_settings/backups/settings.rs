@@ -21,8 +21,8 @@ pub(crate) type SaveFile<'a> = &'a dyn Fn(&str, &[u8]) -> io::Result<String>;
 pub(crate) struct Settings {
     pub snapshots: Option<Destination>,
     pub volumes: Option<Destination>,
-    /// The values of [`crate::config::BACKUP_SCHEDULE_KEYS`]. With shorter retention, a restored cluster would
-    /// remove backups that its original has kept.
+    /// The values of [`crate::config::BACKUP_SCHEDULE_KEYS`]. With shorter retention, a restored cluster
+    /// would remove backups that its original has kept.
     pub schedules: BTreeMap<String, String>,
 }
 

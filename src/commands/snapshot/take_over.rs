@@ -1,4 +1,5 @@
-//! `clusterd snapshot take-over`: declares the original cluster gone, and names the writes that only it has made.
+//! `clusterd snapshot take-over`: declares the original cluster gone, and names the writes that only it has
+//! made.
 
 use anyhow::ensure;
 use http::Request;
@@ -64,9 +65,9 @@ async fn unrestored_backups(client: &dyn Client) -> anyhow::Result<Vec<String>> 
         let BackupSpec { id, claim, .. } = later;
         let namespace = &origin.namespace;
         warnings.push(format!(
-            "the original cluster has backed up PVC {namespace}/{claim} again at {}. This cluster may lack those \
-             writes, and that backup will expire. To keep its data, run now: clusterd ctl volume restore {claim} -n \
-             {namespace} --backup {id} --to {claim}-{id}",
+            "the original cluster has backed up PVC {namespace}/{claim} again at {}. This cluster \
+             may lack those writes, and that backup will expire. To keep its data, run now: \
+             clusterd ctl volume restore {claim} -n {namespace} --backup {id} --to {claim}-{id}",
             time::seconds(later.time)
         ));
     }

@@ -11,8 +11,8 @@ use crate::model::risk::{ACCEPTED_PREFIX, Observation, Risk};
 /// Docker's own abbreviation of a container's ID.
 const SHORT_ID_LENGTH: usize = 12;
 
-/// Replaces the hosts' observations by ones that name a pod and the command that rescues its data. Containers of
-/// no pod are left out, and so are pods that accept the risk.
+/// Replaces the hosts' observations by ones that name a pod and the command that rescues its data. Containers
+/// of no pod are left out, and so are pods that accept the risk.
 pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
     let of_hosts: Vec<_> =
         seen.extract_if(.., |observation| observation.risk == Risk::DataOutsidePvc).collect();

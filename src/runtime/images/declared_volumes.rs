@@ -1,8 +1,9 @@
 //! Keeps an image's `VOLUME` from hiding a part of a PVC.
 //!
 //! Docker covers each such directory with an anonymous volume, unless something is mounted exactly there. For
-//! example, PostgreSQL 17 declares `/var/lib/postgresql/data`, so a PVC on `/var/lib/postgresql` would stay empty.
-//! This module mounts the PVC's own subdirectory in that place. Only an empty one gets the image's files.
+//! example, PostgreSQL 17 declares `/var/lib/postgresql/data`, so a PVC on `/var/lib/postgresql` would stay
+//! empty. This module mounts the PVC's own subdirectory in that place. Only an empty one gets the image's
+//! files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -117,8 +118,8 @@ impl Hidden {
         })
     }
 
-    /// Mounts the directory on a path of the host, as a `subPath` is mounted. Returns false if the PVC has a link
-    /// to the outside there, or is read-only and has no files there.
+    /// Mounts the directory on a path of the host, as a `subPath` is mounted. Returns false if the PVC has a
+    /// link to the outside there, or is read-only and has no files there.
     fn bind_to(&self, mount_point: &Path) -> Result<bool> {
         let volume = Path::new(&self.outer.source);
         if self.outer.read_only

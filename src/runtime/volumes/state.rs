@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::copies::interrupt::Interrupt;
 use super::copies::readers::Readers;
-use super::copies::restore_test::LentFiles;
 use super::copies::store::Store;
 use super::data_checks::DataGuard;
 use super::record::MountRecords;
 use super::{Volumes, resolve};
 use crate::client::WriteOptions;
 use crate::reconcile::Object;
+use crate::reconcile::ObjectKey;
 use crate::runtime::csi::drivers::Drivers;
 use crate::runtime::engine::Device;
 use crate::runtime::pod::model::{PodContainer, PodModel};
@@ -49,7 +49,8 @@ pub(crate) struct Manager {
     pub(in crate::runtime) readers: Arc<Readers>,
     /// The requests that are filling slots, by the slot's directory.
     pub(super) slot_fillers: Mutex<BTreeMap<PathBuf, Interrupt>>,
-    pub(super) lent_files: Mutex<LentFiles>,
+    /// The directories of the running restore tests, by the pod that may mount them.
+    pub(super) lent_files: Mutex<BTreeMap<ObjectKey, Volumes>>,
 }
 
 #[derive(Clone)]

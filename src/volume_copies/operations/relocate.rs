@@ -192,7 +192,8 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
     Ok(format!("{}, with its data of {}", done(&switch.target), time::seconds(copied)))
 }
 
-/// Right after a restore, `volume ls` still shows a standby, which has the data that the restore has replaced.
+/// Right after a restore, `volume ls` still shows a standby, which has the data that the restore has
+/// replaced.
 fn explain_missing_standby(run: &Run, volume: &LocalVolume) -> Refusal {
     let planner = survey::cached(&run.state, std::slice::from_ref(volume));
     let claim = volume.origin.claim.clone();

@@ -12,8 +12,8 @@ use crate::volume_copies::state::State;
 use crate::volume_copies::{records, survey};
 use crate::volume_worker::job::Backup;
 
-/// Returns the full IDs of the expired backups. `hidden` are those that have expired before, and so are in the
-/// repository but not in the catalog.
+/// Returns the full IDs of the expired backups. `hidden` are those that have expired before, and so are in
+/// the repository but not in the catalog.
 pub(super) async fn expired(
     state: &State,
     retention: &Retention,

@@ -369,8 +369,8 @@ impl Maintenance {
         self.list(repository).await
     }
 
-    /// Removes the expired backups. Returns false if the repository was not idle before `deadline`, if another
-    /// cluster was using it, or if one of those backups is needed after all.
+    /// Removes the expired backups. Returns false if the repository was not idle before `deadline`, if
+    /// another cluster was using it, or if one of those backups is needed after all.
     async fn remove_expired(&mut self, record: &mut Record, deadline: Instant) -> Result<bool> {
         let identity = (self.state.identity)();
         let is_copy = !identity.ancestors.is_empty() && !identity.has_taken_over;

@@ -1,8 +1,8 @@
 //! Runs the command that a pod's annotation names on the restored files.
 //!
-//! The command gets a pod of its own in the same namespace, so admission applies that namespace's Pod Security
-//! level and quota. The pod takes only listed fields from the original: it has no token, no labels, no priority
-//! and no volume but `emptyDir`s. Its node puts the restored files in the place of some of those.
+//! The command gets a pod of its own in the same namespace, so admission applies that namespace's Pod
+//! Security level and quota. The pod takes only listed fields from the original: it has no token, no labels,
+//! no priority and no volume but `emptyDir`s. Its node puts the restored files in the place of some of those.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -131,8 +131,8 @@ impl Check {
     }
 
     pub async fn run(&self, test: &Test<'_>) -> Result<(), NotPassed> {
-        // Without requests, the pod fits on a full node and is the first to lose its memory. But a LimitRange may
-        // demand them.
+        // Without requests, the pod fits on a full node and is the first to lose its memory. But a LimitRange
+        // may demand them.
         if create_pod(test, without_requests(self.spec.clone())).await.is_err() {
             create_pod(test, self.spec.clone()).await?;
         }

@@ -1,7 +1,8 @@
 //! Restores the newest backups of a pod into scratch space on its node, and runs the pod's [`check`] on them.
 //!
-//! A test passes only if all data came from the repository, matched its hashes, and satisfied every check. A test
-//! that could not find that out counts as not run. `claims::restore_testing` schedules and reports the tests.
+//! A test passes only if all data came from the repository, matched its hashes, and satisfied every check. A
+//! test that could not find that out counts as not run. `claims::restore_testing` schedules and reports the
+//! tests.
 
 mod check;
 
@@ -152,7 +153,8 @@ impl<'a> Test<'a> {
         }
     }
 
-    /// Returns the size of the files. Compression makes the download smaller, but restic does not say by how much.
+    /// Returns the size of the files. Compression makes the download smaller, but restic does not say by how
+    /// much.
     fn bytes(&self) -> u64 {
         self.backups.iter().filter_map(DataCopy::disk_bytes).fold(0, u64::saturating_add)
     }

@@ -1,8 +1,8 @@
 //! Snapshots of a storage directory that is a Btrfs subvolume, as a volume pool is.
 //!
 //! The time of a reflink grows with the file's extents, of which a database has more after every backup. A
-//! snapshot only has to write the dirty pages. So the pause takes a snapshot, and the listing and the reflinks
-//! come later.
+//! snapshot only has to write the dirty pages. So the pause takes a snapshot, and the listing and the
+//! reflinks come later.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

@@ -1,9 +1,8 @@
 //! Restores backups into scratch space, and lends the files to the pod of a check.
 //!
-//! A test takes no lock of a volume and opens no live data. It uses at most half of the room that copies have,
-//! and it ends before a lack of space or memory could cost a pod or retained data anything.
+//! A test takes no lock of a volume and opens no live data. It uses at most half of the room that copies
+//! have, and it ends before a lack of space or memory could cost a pod or retained data anything.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -19,9 +18,6 @@ use crate::runtime::volumes::Volumes;
 use crate::runtime::{Kubelet, SharedKubelet, labels};
 use crate::volume_worker::job::Job;
 use crate::volume_worker::launch;
-
-/// The restored directories of the running tests, by the pod that may mount them.
-pub(in crate::runtime::volumes) type LentFiles = BTreeMap<ObjectKey, Volumes>;
 
 /// Whether a pod runs the check of a restore test, and so must get no network.
 pub(in crate::runtime) fn is_check(model: &PodModel) -> bool {
@@ -88,8 +84,9 @@ async fn restore_if_room(
     let directory = kubelet.volumes.copies.with_lock(Store::new_scratch).await?;
     let scratch = Scratch { kubelet: kubelet.clone(), pod, directory, turn: Some(turn) };
 
+    let least = (room - bytes) / 2;
     tokio::select! {
-        short = space::until_room_is_below(kubelet, (room - bytes) / 2) => short.map(|()| TestEnd::NoRoom),
+        short = space::until_room_is_below(kubelet, least) => short.map(|()| TestEnd::NoRoom),
         end = scratch.fill_and_lend(call, request) => end,
     }
 }
