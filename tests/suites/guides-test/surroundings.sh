@@ -98,7 +98,6 @@ make_new_release() {
 }
 
 ask() { as_reader "$DEFAULT_HOST" clusterd "$@"; }
-newest_snapshot() { ask snapshot ls -o json | jq -r '.snapshots | max_by(.takenAt).name'; }
 # printed REGEX: its first match in the output of the page's blocks so far.
 printed() { cat "${BLOCK%/*}"/*.log | grep -Po -- "$1" | sed -n 1p; }
 
@@ -126,5 +125,5 @@ await_standby() { await standby_is_newer_than "$EPOCHSECONDS"; }
 # Instead of waiting for the schedules.
 save_everything() {
   ask ctl volume backup data-database-0 -n shop
-  ask snapshot save --passphrase-file /etc/clusterd/backup/snapshot-passphrase
+  ask snapshot save
 }
