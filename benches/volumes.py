@@ -24,6 +24,7 @@ MEGABYTE = 1 << 20
 # See src/volume_worker/frames.rs.
 HEADER = struct.Struct(">BI")
 REQUEST = 1
+PROGRESS = 3
 DONE = 4
 FAILED = 5
 
@@ -35,7 +36,7 @@ class Cost:
     megabytes: float
 
 
-def run_job(executable: str, job: object) -> bytes:
+def run_job(executable: str, job: object, progress: list[bytes] | None = None) -> bytes:
     request = json.dumps({"job": job, "reserve": {"bytes": 0, "inodes": 0}}).encode()
     with subprocess.Popen([executable, "volume-worker"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         assert worker.stdin and worker.stdout
@@ -45,6 +46,8 @@ def run_job(executable: str, job: object) -> bytes:
         while header := worker.stdout.read(HEADER.size):
             kind, length = HEADER.unpack(header)
             payload = worker.stdout.read(length)
+            if kind == PROGRESS and progress is not None:
+                progress.append(payload)
             if kind == DONE:
                 return payload
             if kind == FAILED:
@@ -79,7 +82,7 @@ def sample_memory(samples: list[float], finished: threading.Event) -> None:
         samples.append(descendants_megabytes())
 
 
-def measure(work: Callable[[], None]) -> Cost:
+def measure(work: Callable[[], object]) -> Cost:
     os.sync()
     samples = [0.0]
     finished = threading.Event()
@@ -123,17 +126,18 @@ class Round:
     def plain_backup(self) -> None:
         self.restic("backup", str(self.volume))
 
-    def worker_backup(self) -> None:
-        with tempfile.TemporaryDirectory(dir=self.directory) as scratch:
+    def worker_backup(self, cgroups: tuple[str, ...] = (), progress: list[bytes] | None = None) -> str:
+        """Returns the backup's ID. As on a node, the scratch directory is on the volume's file system."""
+        with tempfile.TemporaryDirectory(dir=self.volume.parent) as scratch:
             volume = {
-                "source": {"directory": str(self.volume), "scratch": scratch, "cgroups": []},
+                "source": {"directory": str(self.volume), "scratch": scratch, "cgroups": cgroups},
                 "origin": {"namespace": "bench", "claim": "data", "handle": "data"},
             }
-            job = {"repository": self.repository, "volumes": [volume], "is_manual": True, "previous": []}
-            run_job(self.executable, {"backup": job})
+            job = {"repository": self.repository, "volumes": [volume], "options": {"is_manual": True, "previous": []}}
+            return str(json.loads(run_job(self.executable, {"backup": job}, progress))[0]["id"])
 
     def compare(self, number: int) -> dict[str, Cost]:
-        sides = {"clusterd": self.worker_backup, "restic": self.plain_backup}
+        sides: dict[str, Callable[[], object]] = {"clusterd": self.worker_backup, "restic": self.plain_backup}
         return {name: measure(sides[name]) for name in sorted(sides, reverse=number % 2 == 1)}
 
 

@@ -9,6 +9,7 @@ mod failover;
 mod floating;
 mod floating_hook;
 mod outages;
+mod proven_backups;
 mod upgrades;
 mod volume_copies;
 mod volumes;

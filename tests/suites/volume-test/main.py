@@ -12,6 +12,7 @@ from pathlib import Path
 
 from backups import back_up
 from benchmark import measure
+from damage import test_damage
 from databases import (
     IMAGE,
     PLAIN_CLASS,
@@ -219,16 +220,17 @@ def test_two_claims(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 PARTS = {"backups": test_backups, "move": test_move, "failover": test_failover, "two-claims": test_two_claims}
-# These leave a host with a pool, so each needs a run of its own.
-POOL_PARTS = {"pool": test_pool, "benchmark": measure}
+# These leave a host with a pool, or change the repository, so each needs a run of its own.
+SOLO_PARTS = {"pool": test_pool, "benchmark": measure, "damage": test_damage}
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/volume-test", description=__doc__)
-    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART", help=", ".join(PARTS | POOL_PARTS))
+    parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART", help=", ".join(PARTS | SOLO_PARTS))
     parser.add_argument("--backups", type=int, default=20, help="backups of each database (default: 20)")
     parser.add_argument("--cuts", type=int, default=20, help="power cuts and restores of two claims (default: 20)")
-    parser.add_argument("--seed", type=int, default=1, help="chooses the times of the power cuts (default: 1)")
+    parser.add_argument("--seed", type=int, default=1, help="chooses the power cuts and the damage (default: 1)")
+    parser.add_argument("--damages", type=int, default=20, help="ways to damage the repository (default: all 20)")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale, in units of 15 MB (default: 10)")
     parser.add_argument("--rate", type=int, default=100, help="pgbench's transactions a second (default: 100)")
     parser.add_argument("--keep", action="store_true", help="keep the cluster afterwards")
@@ -240,8 +242,8 @@ def parse_options() -> argparse.Namespace:
     benchmark.add_argument("--seconds", type=int, default=10, help="of pgbench at full speed in a round (default: 10)")
 
     options = parser.parse_args()
-    if not set(options.parts) <= set(PARTS) and options.parts not in [[part] for part in POOL_PARTS]:
-        parser.error(f"the parts are {', '.join(PARTS)}, or one of {', '.join(POOL_PARTS)}")
+    if not set(options.parts) <= set(PARTS) and options.parts not in [[part] for part in SOLO_PARTS]:
+        parser.error(f"the parts are {', '.join(PARTS)}, or one of {', '.join(SOLO_PARTS)}")
     return options
 
 
@@ -259,6 +261,9 @@ def main() -> None:
         "volume-backup-schedule": '"off"',
         "volume-backup-retention": f"last=1,manual={options.backups}",
     }
+    if "damage" in options.parts:
+        config["volume-backup-verify-schedule"] = "20s"
+
     with running_cluster("volumes", config, keep=options.keep) as cluster:
         create_classes(cluster)
         for host in cluster.hosts:
@@ -267,7 +272,7 @@ def main() -> None:
 
         for part in options.parts:
             step(f"Testing {part}")
-            (PARTS | POOL_PARTS)[part](cluster, options)
+            (PARTS | SOLO_PARTS)[part](cluster, options)
 
     step("Passed")
 
