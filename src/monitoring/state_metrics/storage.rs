@@ -3,14 +3,21 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use super::kind::{Kind, amount, text};
+use crate::model::restore_testing::RESTORE_TESTED;
 use crate::model::volume_operations::{
     BACKED_UP, BACKUPS_PRESENT, DATA_CURRENT, HISTORY_FORKED, STANDBY_READY, claim_condition,
 };
 
 const VOLUME_PHASES: [&str; 5] = ["Pending", "Available", "Bound", "Released", "Failed"];
 const CLAIM_PHASES: [&str; 3] = ["Pending", "Bound", "Lost"];
-const CLAIM_CONDITIONS: [&str; 5] =
-    ["Resizing", "FileSystemResizePending", BACKED_UP, BACKUPS_PRESENT, STANDBY_READY];
+const CLAIM_CONDITIONS: [&str; 6] = [
+    "Resizing",
+    "FileSystemResizePending",
+    BACKED_UP,
+    BACKUPS_PRESENT,
+    RESTORE_TESTED,
+    STANDBY_READY,
+];
 
 pub(super) static VOLUMES: Kind<PersistentVolume> = Kind {
     name: "persistentvolume",
@@ -94,4 +101,20 @@ pub(super) static CLAIMS: Kind<PersistentVolumeClaim> = Kind {
 
 fn data_time(claim: &PersistentVolumeClaim, condition: &str) -> Option<i64> {
     Some(claim_condition(claim, condition)?.last_probe_time.as_ref()?.0.as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_condition_on_which_an_alert_depends_is_exported() {
+        let rules = include_str!("../../../embedded/alerts.yaml");
+        let selectors =
+            rules.split("kube_persistentvolumeclaim_status_condition{condition=\"").skip(1);
+        let used: Vec<_> = selectors.filter_map(|selector| selector.split('"').next()).collect();
+
+        assert!(used.contains(&RESTORE_TESTED));
+        assert!(used.iter().all(|name| CLAIM_CONDITIONS.contains(name)), "{used:?}");
+    }
 }
