@@ -35,7 +35,11 @@ pub(super) fn examine() -> Vec<Observation> {
     let mut seen = Vec::new();
     for (id, mut processes) in containers {
         processes.truncate(PROCESSES_PER_CONTAINER_MAX);
-        if let Some(directory) = stray_directories(&processes).first() {
+
+        // A copy of a directory includes those below it, which come right after it.
+        let mut directories = Vec::from_iter(stray_directories(&processes));
+        directories.dedup_by(|inner, outer| inner.starts_with(outer));
+        for directory in directories {
             seen.push(Risk::DataOutsidePvc.seen(format!("{id} {}", directory.display())));
         }
     }

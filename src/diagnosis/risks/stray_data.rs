@@ -16,8 +16,12 @@ const SHORT_ID_LENGTH: usize = 12;
 pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
     let of_hosts: Vec<_> =
         seen.extract_if(.., |observation| observation.risk == Risk::DataOutsidePvc).collect();
-    let directories: HashMap<_, _> =
-        of_hosts.iter().filter_map(|observation| observation.detail.split_once(' ')).collect();
+    let mut directories = HashMap::<&str, Vec<&str>>::new();
+    for (id, directory) in
+        of_hosts.iter().filter_map(|observation| observation.detail.split_once(' '))
+    {
+        directories.entry(id).or_default().push(directory);
+    }
     if directories.is_empty() {
         return;
     }
@@ -37,26 +41,35 @@ pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
             .chain(pod.items("/status/initContainerStatuses"))
         {
             let id = text(container, "/containerID").trim_start_matches("docker://");
-            let Some(directory) = directories.get(id) else { continue };
-
-            let detail = format!(
-                "container {} on node {} has data in {directory}",
-                text(container, "/name"),
-                pod.spec.node_name
-            );
+            let Some(directories) = directories.get(id) else { continue };
             let command =
-                Some(rescue_command(id.get(..SHORT_ID_LENGTH).unwrap_or(id), directory, name));
-            seen.push(Observation { command, ..at(pod, Risk::DataOutsidePvc, &detail) });
+                rescue_command(id.get(..SHORT_ID_LENGTH).unwrap_or(id), directories, name);
+
+            // A finding has one command for all its pods, so each detail has its own too.
+            let detail = format!(
+                "container {} on node {} has data in {}; copy it with `{command}`",
+                text(container, "/name"),
+                pod.spec.node_name,
+                directories.join(" and ")
+            );
+            seen.push(Observation {
+                command: Some(command),
+                ..at(pod, Risk::DataOutsidePvc, &detail)
+            });
         }
     }
 }
 
 /// The pause makes the archive one point in time, and Docker needs no program in the image.
-fn rescue_command(id: &str, directory: &str, pod: &str) -> String {
-    let source = shell_word(&format!("{id}:{directory}"));
-    let archive = shell_word(&format!("{pod}-{id}.tar"));
-    let id = shell_word(id);
-    format!(
-        "sudo docker pause {id} && sudo docker cp {source} - >{archive}; sudo docker unpause {id}"
-    )
+fn rescue_command(id: &str, directories: &[&str], pod: &str) -> String {
+    let container = shell_word(id);
+    let unpause = shell_word(&format!("sudo docker unpause {container}"));
+    let mut command = format!("(umask 077 && sudo docker pause {container} && trap {unpause} EXIT");
+
+    for (number, directory) in (1..).zip(directories) {
+        let source = shell_word(&format!("{id}:{directory}"));
+        let archive = shell_word(&format!("{pod}-{id}-{number}.tar"));
+        command += &format!(" && sudo docker cp {source} - >{archive}");
+    }
+    command + ")"
 }

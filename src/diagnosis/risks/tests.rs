@@ -194,18 +194,17 @@ fn data_outside_a_pvc_comes_with_its_pod_and_a_quoted_command() {
     let mut pod = object("Pod", json!({"status": {"containerStatuses": containers}}));
     let commands = |pod: &Value| {
         let inventory = Inventory::of(Default::default(), KINDS, std::slice::from_ref(pod));
-        let mut seen = ["abc /my; data", "def /not-a-pod"]
+        let mut seen = ["abc /my; data", "abc /other data", "def /not-a-pod"]
             .map(|text| Risk::DataOutsidePvc.seen(text))
             .to_vec();
         stray_data::attribute(&inventory, &mut seen);
         Vec::from_iter(seen.into_iter().map(|observation| observation.command.unwrap()))
     };
 
-    let copy = "sudo docker cp 'abc:/my; data' - >web-abc.tar";
-    assert_eq!(
-        commands(&pod),
-        [format!("sudo docker pause abc && {copy}; sudo docker unpause abc")]
-    );
+    let expected = "(umask 077 && sudo docker pause abc && trap 'sudo docker unpause abc' EXIT \
+        && sudo docker cp 'abc:/my; data' - >web-abc-1.tar \
+        && sudo docker cp 'abc:/other data' - >web-abc-2.tar)";
+    assert_eq!(commands(&pod), [expected]);
 
     pod["metadata"]["annotations"] =
         json!({"accepted-risks.clusterd.io/DataOutsidePvc": "a cache"});

@@ -4,6 +4,7 @@
 //! grace period) use a clone of the client with a longer timeout.
 
 mod activation;
+mod anonymous_volumes;
 mod convert;
 mod features;
 mod hijack;
@@ -291,8 +292,14 @@ impl ContainerEngine for DockerEngine {
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        let options = query::RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let client = self.client().await?;
+
+        // A container that Docker cannot describe must still be removable, so its volumes stay in doubt.
+        let found = client.inspect_container(id, None::<query::InspectContainerOptions>).await;
+        let removes_volumes = found.is_ok_and(|found| !anonymous_volumes::must_be_kept(&found));
+
+        let options =
+            query::RemoveContainerOptionsBuilder::default().force(true).v(removes_volumes).build();
         let request = EngineRequest::start("remove_container");
         let removed = client.remove_container(id, Some(options)).await;
         request.finish(match removed.map_err(convert::to_engine_error) {
