@@ -23,9 +23,9 @@ pub const DELETE_DONE: &str = "done";
 /// it.
 pub const DELETE_FAILED: &str = "failed: ";
 
-/// The file in a pod's directory which says that the pod has an image's `VOLUME` on a PVC. It holds the pod's
-/// namespace and name. Release 0.3.0 would hide that data, so a rollback looks for these files.
-pub(crate) const DECLARED_VOLUMES_MARK: &str = "declared-volumes";
+/// The node's directory with a file for each container that keeps an image's `VOLUME` on a PVC. The file
+/// names the last such pod, and outlasts it. Release 0.3.0 would hide that data, so a rollback looks here.
+pub(crate) const DECLARED_VOLUMES_MARKS: &str = "declared-volumes";
 
 /// Whether `handle` is a DNS label, and so safe as a file name and in an annotation key.
 pub fn is_valid_volume_handle(handle: &str) -> bool {

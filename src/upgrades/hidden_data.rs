@@ -12,13 +12,16 @@ use super::preflight::{CONCURRENT_CALLS_MAX, list_names};
 use super::protocol::ReportRequest;
 use super::remote::Hosts;
 use super::state::Upgrade;
-use crate::model::local_path::DECLARED_VOLUMES_MARK;
+use crate::model::local_path::DECLARED_VOLUMES_MARKS;
 use crate::object::Status;
 
-/// Returns this host's pods that have such data. Does blocking I/O.
+/// Returns this host's pods that have such data, also if they are stopped. Does blocking I/O.
 pub(super) fn pods_in(data_dir: &Path) -> Vec<String> {
-    let pods = fs::read_dir(data_dir.join("node/pods")).into_iter().flatten().flatten();
-    pods.filter_map(|pod| fs::read_to_string(pod.path().join(DECLARED_VOLUMES_MARK)).ok()).collect()
+    let marks = fs::read_dir(data_dir.join("node").join(DECLARED_VOLUMES_MARKS))
+        .into_iter()
+        .flatten()
+        .flatten();
+    marks.filter_map(|mark| fs::read_to_string(mark.path()).ok()).collect()
 }
 
 /// Fails if undoing `upgrade` would hide data. A host that does not answer is passed over, because it may be
@@ -42,10 +45,12 @@ pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Stat
         return Ok(());
     }
     pods.sort_unstable();
+    pods.dedup();
     let message = format!(
         "nothing was changed, because the earlier release would hide data of these pods at their \
          next start: {}. Their images declare a VOLUME below the mount of a PVC. Mount that \
-         directory of the PVC there too, with subPath, or pass --allow-hidden-data",
+         directory of the PVC there too, with subPath. If the PVCs are gone, or to go on anyway, \
+         pass --allow-hidden-data",
         list_names(&pods)
     );
     Err(Status::failure(409, "Conflict", message))

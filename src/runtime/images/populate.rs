@@ -61,25 +61,26 @@ pub(in crate::runtime) async fn fill_empty_volumes(
     Ok(())
 }
 
-/// Copies the image's `directory` to `root` on the host, unless that has files.
+/// Copies the image's `directory` to `root` on the host, unless that has files. Returns whether it was empty.
 pub(super) async fn fill_if_empty(
     kubelet: &Kubelet,
     model: &PodModel,
     image_id: &str,
     directory: &str,
     root: &Path,
-) -> Result<()> {
+) -> Result<bool> {
     // Each container may have the directory under another path.
     let metadata = tokio::fs::metadata(root).await?;
     let _copying =
         kubelet.images.lock_pull(&format!("fill {}:{}", metadata.dev(), metadata.ino())).await;
 
     let path = root.to_owned();
-    if run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await? {
+    let is_empty = run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await?;
+    if is_empty {
         let filled = fill(kubelet, model, image_id, directory, root.to_owned()).await;
         filled.with_context(|| format!("cannot copy {directory} from the image to its volume"))?;
     }
-    Ok(())
+    Ok(is_empty)
 }
 
 fn needs_copy(root: &Path) -> io::Result<bool> {

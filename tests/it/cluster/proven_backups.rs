@@ -78,7 +78,7 @@ fn start_database(site: &Site) {
 
     assert_eq!(site.in_pod("cd /db/data; cat seed; echo own >seed; echo tea >row"), "seed\n");
     assert_eq!(
-        site.on_host("cat data/storage/pvc-*/data/row data/node/pods/*/declared-volumes"),
+        site.on_host("cat data/storage/pvc-*/data/row data/node/declared-volumes/*"),
         "tea\ndefault/db-0"
     );
 
