@@ -8,7 +8,7 @@ use super::planner::promote::Refusal;
 use crate::model::volume_names::InvalidHandle;
 use crate::object::Status;
 use crate::object::restore_testing::BUDGET;
-use crate::volume_worker::job::DAMAGE_FOUND;
+use crate::volume_worker::job::{DAMAGE_FOUND, UNREACHABLE};
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
@@ -141,6 +141,10 @@ impl Error {
     /// Whether a job has failed because the repository lacks or has changed data.
     pub(super) fn shows_damage(&self) -> bool {
         matches!(self, Self::Job { message, .. } if message.contains(DAMAGE_FOUND))
+    }
+
+    pub(super) fn shows_outage(&self) -> bool {
+        matches!(self, Self::Job { message, .. } if message.contains(UNREACHABLE))
     }
 
     /// Whether a restart of a node or a change of the leader can cause it.

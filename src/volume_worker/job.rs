@@ -14,6 +14,8 @@ pub(crate) const SNAPSHOT: &str = "snapshot";
 
 /// How the error of a job begins that has met damage in the repository. Nodes send their errors only as text.
 pub(crate) const DAMAGE_FOUND: &str = "the backup repository is damaged";
+/// How an error begins that says nothing about the backups, because the repository did not serve them.
+pub(crate) const UNREACHABLE: &str = "cannot reach the backup repository";
 
 /// The work of one child process.
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -27,6 +27,7 @@ use crate::ctl::view;
 use crate::ctl::view::pod::Pod;
 use crate::ctl::volumes::drain::{self as volumes, MovePlan, NodeVolume};
 use crate::ctl::volumes::operations::Operations;
+use crate::model::restore_testing::CHECK_POD_PREFIX;
 use crate::object::status::Status;
 use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::{Gvr, Value, meta};
@@ -295,7 +296,8 @@ impl Drain {
         if pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR_POD)) {
             return PodAction::Skip(String::new());
         }
-        if finished {
+        // The check of a restore test has only scratch files.
+        if finished || pod.metadata.name.starts_with(CHECK_POD_PREFIX) {
             return PodAction::Evict(String::new());
         }
 

@@ -17,7 +17,7 @@ use crate::reconcile::{Change, Object, ObjectKey};
 use crate::volume_copies::error::Result;
 use crate::volume_copies::lanes::{Lane, LaneJob};
 use crate::volume_copies::repository::backed_up_with;
-use crate::volume_copies::restore_test::{NotPassed, Passed, Test};
+use crate::volume_copies::restore_test::{CHECK_FAILED, NotPassed, Passed, Test};
 use crate::volume_copies::settings::time_between;
 use crate::volume_copies::state::State;
 use crate::volume_copies::volume::LocalVolume;
@@ -92,7 +92,7 @@ fn next_after(
     let since =
         last.and_then(|last| last.last_transition_time.as_ref()).map_or(tested, |time| time.0);
 
-    // Each attempt may download everything, so the pauses double.
+    // Each attempt may download everything, so the delays double.
     let backoff = time_between(since, tested).max(SHORT_DELAY);
     let delay = match last.map(|last| last.status.as_str()) {
         Some("True") => interval,
@@ -145,11 +145,13 @@ async fn report(
     let [status, reason, message] = match result {
         Ok(passed) => ["True", "RestoreTestPassed", &passed.message].map(str::to_owned),
         Err(NotPassed::Failed(cause)) => ["False", "RestoreTestFailed", cause].map(str::to_owned),
+        Err(NotPassed::CheckFailed(cause)) => ["False", CHECK_FAILED, cause].map(str::to_owned),
         // Only a test that passes may end the alert.
         Err(NotPassed::NotRun(cause)) if has_failed_before => {
             let message =
                 format!("the last restore test failed, and the next was not run: {cause}");
-            ["False", "RestoreTestNotRun", &message].map(str::to_owned)
+            let reason = old.and_then(|old| old.reason.as_deref()).unwrap_or("RestoreTestFailed");
+            ["False", reason, &message].map(str::to_owned)
         }
         Err(NotPassed::NotRun(cause)) => {
             ["Unknown", "RestoreTestNotRun", &format!("the restore test was not run: {cause}")]

@@ -7,9 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{
-    Container, EmptyDirVolumeSource, Pod, PodSpec, Volume, VolumeMount,
-};
+use k8s_openapi::api::core::v1::{Container, EnvVar, Pod, PodSpec, Volume, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::time::{Instant, sleep};
 
@@ -109,10 +107,10 @@ impl Check {
 
         let mounts = mounts(&original, container, restored);
         let spec = PodSpec {
-            volumes: Some(empty_volumes(&mounts)),
+            volumes: Some(empty_volumes(&original, &mounts)),
             containers: vec![Container {
                 volume_mounts: Some(mounts),
-                ..with_command(container, &command)
+                ..with_command(pod, container, &command)
             }],
             restart_policy: Some("Never".to_owned()),
             // This ends a check whose leader is gone.
@@ -166,7 +164,7 @@ impl Check {
             };
 
             let ObjectKey { namespace, name } = &key;
-            return Err(NotPassed::Failed(format!(
+            return Err(NotPassed::CheckFailed(format!(
                 "the backup was restored, but its check {problem}: see `clusterd ctl logs {name} -n {namespace}`"
             )));
         }
@@ -192,20 +190,39 @@ fn mounts(
     mounts
 }
 
-fn empty_volumes(mounts: &[VolumeMount]) -> Vec<Volume> {
+/// An `emptyDir` of the original pod keeps its medium and its limit.
+fn empty_volumes(pod: &PodSpec, mounts: &[VolumeMount]) -> Vec<Volume> {
     let mut names: Vec<_> = mounts.iter().map(|mount| mount.name.clone()).collect();
     names.sort_unstable();
     names.dedup();
 
-    let empty = |name| Volume {
-        name,
-        empty_dir: Some(EmptyDirVolumeSource::default()),
-        ..Volume::default()
+    let empty = |name| {
+        let original = pod.volumes.iter().flatten().find(|volume| volume.name == name);
+        let source = original.and_then(|volume| volume.empty_dir.clone()).unwrap_or_default();
+        Volume { name, empty_dir: Some(source), ..Volume::default() }
     };
     names.into_iter().map(empty).collect()
 }
 
-fn with_command(original: &Container, command: &[String]) -> Container {
+/// Gives a variable the name, UID, label or annotation of the original pod, since paths may contain those.
+fn resolve_from(pod: &Pod, variable: &mut EnvVar) {
+    let Some(field) = variable.value_from.as_ref().and_then(|from| from.field_ref.as_ref()) else {
+        return;
+    };
+    let path = field.field_path.trim_end_matches("']");
+
+    let value = match path.split_once("['").unwrap_or((path, "")) {
+        ("metadata.name", _) => pod.name(),
+        ("metadata.uid", _) => pod.uid(),
+        ("metadata.labels", key) => pod.label(key).unwrap_or_default(),
+        ("metadata.annotations", key) => pod.annotation(key).unwrap_or_default(),
+        _ => return,
+    };
+    variable.value = Some(value.replace('$', "$$"));
+    variable.value_from = None;
+}
+
+fn with_command(pod: &Pod, original: &Container, command: &[String]) -> Container {
     let mut original = original.clone();
 
     // The file of such a variable is in a volume that the check does not have.
@@ -213,6 +230,7 @@ fn with_command(original: &Container, command: &[String]) -> Container {
         variables.retain(|variable| {
             variable.value_from.as_ref().is_none_or(|from| from.file_key_ref.is_none())
         });
+        variables.iter_mut().for_each(|variable| resolve_from(pod, variable));
     }
 
     // A privileged container could open the disk with the live data.
@@ -326,6 +344,7 @@ mod tests {
             "containers": [{"name": "proxy"}, {
                 "name": "db",
                 "volumeMounts": mounts,
+                "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
                 "ports": [{"containerPort": 1, "hostPort": 1}],
                 "securityContext": {"privileged": true, "runAsUser": 70},
                 "resources": {"requests": {"memory": "1Gi"}, "limits": {"memory": "1Gi", "a.example/gpu": "1"}},
@@ -346,10 +365,11 @@ mod tests {
             "enableServiceLinks": false,
             "restartPolicy": "Never",
             "terminationGracePeriodSeconds": 1,
-            "volumes": [{"name": "restored-1", "emptyDir": {}}, {"name": "tmp", "emptyDir": {}}],
+            "volumes": [{"name": "restored-1", "emptyDir": {}}, {"name": "tmp", "emptyDir": {"medium": "Memory"}}],
             "containers": [{
                 "name": "db",
                 "command": ["sh", "-c", "echo $$$$"],
+                "env": [{"name": "POD", "value": "db"}],
                 "imagePullPolicy": "IfNotPresent",
                 "volumeMounts": [{"name": "restored-1", "mountPath": "data"}, {"name": "tmp", "mountPath": "tmp"}],
                 "securityContext": {"runAsUser": 70},

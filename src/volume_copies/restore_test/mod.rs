@@ -17,11 +17,17 @@ use super::planner::copy::DataCopy;
 use super::state::State;
 use super::volume::LocalVolume;
 use super::{records, repository, survey};
-use crate::model::restore_testing::{CHECK_POD_PREFIX, LastRestore, TestEnd, TestRequest};
+use crate::model::restore_testing::{
+    CHECK_POD_PREFIX, LastRestore, RESTORE_TESTED, TestEnd, TestRequest,
+};
 use crate::model::volume_copies::Request;
+use crate::model::volume_operations::claim_condition;
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::volume_worker::job::Progress;
+
+/// The reason of a PVC's condition from a failed check until a test passes.
+pub(super) const CHECK_FAILED: &str = "RestoreCheckFailed";
 
 pub(super) struct Passed {
     pub restore: LastRestore,
@@ -30,8 +36,9 @@ pub(super) struct Passed {
 
 #[derive(Debug)]
 pub(super) enum NotPassed {
-    /// The backups, or the data in them, are not in order.
     Failed(String),
+    /// The files were restored, but the pod's check did not accept them.
+    CheckFailed(String),
     NotRun(String),
 }
 
@@ -46,7 +53,7 @@ impl From<TestEnd> for NotPassed {
         let cause = match end {
             TestEnd::Streamed => {
                 "the backup was verified as a stream, but the check needs the files. Give the node free space of \
-                 twice their size"
+                 twice their size, on top of its reserve"
             }
             TestEnd::NoRoom => "the node ran low on disk space, so the test made way",
             TestEnd::NoMemory => "the node ran low on memory, so the test made way",
@@ -98,6 +105,7 @@ impl<'a> Test<'a> {
         let _turn = state.nodes.turn(&origin.node, Work::RestoreTest, &origin.namespace).await;
         let reading = state.repository_use.read().await;
         self.choose_backups()?;
+        self.require_pod_after_failed_check()?;
         check::remove_pod(self).await?;
         let checks = Check::find(self).await?;
 
@@ -130,6 +138,19 @@ impl<'a> Test<'a> {
             Download::Ended(end) => return Err(end.into()),
         };
         Ok(Passed { restore, message })
+    }
+
+    /// The check comes from a pod, and stopping a corrupt database must not end its alert.
+    fn require_pod_after_failed_check(&self) -> Result<(), NotPassed> {
+        let claim = &self.volume.claim;
+        let reason = claim_condition(claim, RESTORE_TESTED).and_then(|last| last.reason.as_deref());
+
+        if reason == Some(CHECK_FAILED) && self.state.pods_of(&claim.key()).is_empty() {
+            return Err(NotPassed::NotRun(
+                "its check cannot be repeated until a pod uses the PVC".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     fn choose_backups(&mut self) -> Result<(), NotPassed> {
@@ -187,6 +208,7 @@ impl<'a> Test<'a> {
         }
 
         match result {
+            Err(error) if error.shows_outage() => Err(error.into()),
             Err(error @ Error::Job { .. }) if has_begun || error.shows_damage() => {
                 if error.shows_damage() {
                     self.backups
@@ -243,7 +265,7 @@ impl<'a> Test<'a> {
                 result = check.run(self) => result,
             };
 
-            if !matches!(result, Err(NotPassed::Failed(_))) {
+            if !matches!(result, Err(NotPassed::CheckFailed(_))) {
                 check::remove_pod(self).await?;
             }
             result?;

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::volume_worker::job::DAMAGE_FOUND;
+use crate::volume_worker::job::{DAMAGE_FOUND, UNREACHABLE};
 use crate::volume_worker::limits;
 
 const INSTALL: &str = "install restic 0.14 or later on every master and node, for example with \
@@ -72,9 +72,7 @@ pub(crate) enum Cause {
     )]
     Missing,
 
-    #[error(
-        "cannot reach the backup repository; check its address, its certificate and the network"
-    )]
+    #[error("{UNREACHABLE}; check its address, its certificate and the network")]
     Unreachable,
 
     #[error("access was denied; check the backup repository's credentials and permissions")]
