@@ -100,12 +100,19 @@ async fn send<T: DeserializeOwned>(client: &Http, command: &Command) -> anyhow::
 
 async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> anyhow::Result<()> {
     let destination = Destination::resolve(url)?;
-    recovery_kit::check_replaceable(file, &send(client, &Command::Kit).await?)?;
+    let earlier: Kit = send(client, &Command::Kit).await?;
+    recovery_kit::check_replaceable(file, &earlier)?;
 
     eprintln!("Testing {}", destination.location);
     let kit: Kit = send(client, &Command::Enable { destination, may_relocate }).await?;
     recovery_kit::write(file, &kit).context("backups are being turned on, but there is no kit yet: repeat the command with another --file")?;
     schedule_restore_tests(client).await?;
+
+    if let (Some(old), Some(new)) = (&earlier.backups.snapshots, &kit.backups.snapshots)
+        && old.location != new.location
+    {
+        eprintln!("The earlier cluster snapshots stay in {}, and no longer expire.", old.location);
+    }
 
     eprintln!("Configuring the masters. Each reloads once, and pods keep running.");
     let masters = repeat_until_done(async || reports_of_masters(client).await).await?;
@@ -119,7 +126,15 @@ async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> an
     let opened = repeat_until_done(async || recovery_kit::open_backups(&kit).await).await;
     opened.context("the masters have the settings, but their backups cannot be read here: see `clusterd ctl status`")?;
 
-    eprintln!("Backups are on.");
+    if kit.backups.schedules.get("volume-backup-schedule").is_some_and(|schedule| schedule == "off")
+    {
+        eprintln!(
+            "Cluster snapshots are on, but volumes are backed up only on request. Remove \
+             `volume-backup-schedule: off` on every master, and run `clusterd reload` there."
+        );
+    } else {
+        eprintln!("Backups are on.");
+    }
     advise_on_kit(file);
     Ok(())
 }

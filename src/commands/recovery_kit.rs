@@ -139,8 +139,7 @@ pub(super) async fn open_backups(kit: &Kit) -> anyhow::Result<String> {
         let repository = volumes.to_flags("volumes", &memory_file)?.repository()?;
         let backups =
             list_backups(repository).await.context("the kit does not open the volume backups")?;
-        report +=
-            &format!("The kit opens the volume backups. Their number is {}.\n", backups.len());
+        report += &format!("The kit opens the volume backups ({} so far).\n", backups.len());
     }
     Ok(report)
 }

@@ -94,7 +94,9 @@ impl ConfigFiles {
         }
 
         for key in BACKUP_SCHEDULE_KEYS {
-            keys.extend(settings.schedules.get(key).map(|value| (key.to_owned(), json!(value))));
+            // As a default, `off` would outlast the operator's own setting.
+            let value = settings.schedules.get(key).filter(|value| *value != "off");
+            keys.extend(value.map(|value| (key.to_owned(), json!(value))));
         }
 
         let earlier = read_secret(&self.drop_in())?;
@@ -126,7 +128,7 @@ impl ConfigFiles {
 
         // An operator may have edited the file of an earlier attempt.
         let path = self.drop_in_directory().join(RESTORED_FILE);
-        if keys.is_empty() || path.exists() {
+        if path.exists() {
             return Ok(());
         }
         self.write_keys(

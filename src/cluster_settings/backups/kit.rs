@@ -78,6 +78,10 @@ impl Kit {
             anyhow::anyhow!("it is no recovery kit, or is damaged in line {}", error.line())
         };
 
+        // Note-taking programs turn the indentation into non-breaking spaces. No JSON string spans lines.
+        let text =
+            &Vec::from_iter(text.lines().map(str::trim)).join("\n").replace("\":\u{a0}", "\": ");
+
         let fields: serde_json::Value = serde_json::from_str(text).map_err(invalid)?;
         let is_known = fields["clusterdRecoveryKit"].as_u64() <= Some(FORMAT.into());
         ensure!(is_known, format::newer_release_message("the recovery kit"));

@@ -160,6 +160,8 @@ impl Restore {
         if !images.is_empty() {
             text += "No backup holds the images that were pushed to the cluster. Build and push them again:\n";
             text.extend(images.iter().map(|image| format!("  clusterd ctl image push {image}\n")));
+            text += "A new build has another ID. So run `clusterd ctl rollout restart` for its workloads, \
+                     and then delete their pods that still wait for the old one.\n";
         }
 
         json["pushedImages"] = json!(images);
