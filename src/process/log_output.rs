@@ -1,13 +1,74 @@
 //! Sends the process's log to standard error, and to its own log store.
+//!
+//! A server or an agent never waits for standard error, because the thread that logs also serves traffic.
 
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use super::log_queue::LogQueue;
 use crate::config::LogFormat;
 use crate::logging::own_log;
+use crate::stdx::metrics::ScrapeTimeFamily;
+
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Commands have no queue, so that their log keeps its place among their other output.
+static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
+
+/// Standard error, behind the queue if there is one. Each write must consist of whole lines.
+struct StandardError;
+
+impl Write for StandardError {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        match QUEUE.get() {
+            Some(queue) => queue.add(lines),
+            None => io::stderr().write_all(lines)?,
+        }
+        Ok(lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Makes all later lines go through a queue. The process must then call [`flush`] before it ends.
+pub(crate) fn start_queue() {
+    match LogQueue::start(io::stderr()) {
+        Ok(queue) => _ = QUEUE.set(queue),
+        Err(error) => {
+            tracing::warn!(%error, "failed to start the log's thread; writing the log directly")
+        }
+    }
+}
+
+/// Waits up to two seconds until the queued lines are written.
+pub(crate) fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush(FLUSH_TIMEOUT);
+    }
+}
+
+/// Prints text for the operator, after the lines that were logged before it.
+pub(crate) fn print_line(text: &str) {
+    // There is nowhere to report that standard error has failed.
+    let _ = StandardError.write(format!("{text}\n").as_bytes());
+}
+
+pub(crate) fn write_metrics(out: &mut String) {
+    let dropped = QUEUE.get().map_or(0, |queue| queue.dropped_lines());
+    let help =
+        "Number of log lines that were dropped because standard error was blocked or failed.";
+
+    ScrapeTimeFamily::new("clusterd_stderr_dropped_lines_total", help)
+        .with_sample(&[], dropped as f64)
+        .write(out);
+}
 
 pub(crate) fn start_logging(format: LogFormat, verbose: u8) {
     let level = match verbose {
@@ -23,11 +84,11 @@ pub(crate) fn start_logging_at(format: LogFormat, level: &str) {
     let filter = EnvFilter::try_from_env("CLUSTERD_LOG_FILTER")
         .unwrap_or_else(|_| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
 
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| StandardError);
     match format {
         LogFormat::Text => {
             // ANSI colours break searches in log files and the journal.
-            let logs = if std::io::stderr().is_terminal() { logs } else { logs.with_ansi(false) };
+            let logs = if io::stderr().is_terminal() { logs } else { logs.with_ansi(false) };
             logs.finish().with(own_log::layer()).init();
         }
         LogFormat::Json => logs.json().finish().with(own_log::layer()).init(),
@@ -37,5 +98,5 @@ pub(crate) fn start_logging_at(format: LogFormat, level: &str) {
 /// Prints the error that ends a command, with its causes.
 pub(crate) fn print_error(error: &anyhow::Error) {
     let message = format!("{error:#}");
-    eprintln!("error: {message}{}", crate::stdx::os::sudo::advice(&message));
+    print_line(&format!("error: {message}{}", crate::stdx::os::sudo::advice(&message)));
 }

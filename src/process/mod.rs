@@ -2,6 +2,7 @@
 
 pub(crate) mod exit_code;
 pub(crate) mod log_output;
+mod log_queue;
 pub(crate) mod watchdog;
 
 use std::sync::atomic::{AtomicBool, Ordering};

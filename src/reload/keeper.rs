@@ -69,6 +69,8 @@ impl Keeper {
         command.arg0(program).arg(COMMAND);
         command.env(channel::VARIABLE, channel::describe(self.service.as_fd())?);
         rustix::io::fcntl_setfd(&self.service, FdFlags::empty())?;
+
+        crate::process::log_output::flush();
         Err(command.exec())
     }
 }

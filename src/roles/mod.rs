@@ -42,7 +42,7 @@ use crate::commands::{
 use crate::config::merge::Merged;
 use crate::config::{self, address};
 use crate::process;
-use crate::process::log_output::{print_error, start_logging};
+use crate::process::log_output::{self, print_error, start_logging};
 use crate::reload;
 use crate::volume_worker::worker;
 
@@ -161,13 +161,18 @@ fn print(bytes: &[u8]) -> i32 {
 
 /// Runs a server or an agent.
 fn run_service(merged: Option<&Merged>, role: impl Future<Output = anyhow::Result<i32>>) -> i32 {
+    log_output::start_queue();
     for warning in merged.iter().flat_map(|merged| &merged.warnings) {
         tracing::warn!("{warning}");
     }
 
     process::raise_descriptor_limit();
     process::lower_oom_score();
-    run(process::watchdog::notify_during(Box::pin(process::extend_start_timeout_during(role))), 0)
+    let role = Box::pin(process::extend_start_timeout_during(role));
+    let exit_code = run(process::watchdog::notify_during(role), 0);
+
+    log_output::flush();
+    exit_code
 }
 
 /// Runs a subcommand on a Tokio runtime with `threads` worker threads (0: one per CPU, at least two).

@@ -48,6 +48,7 @@ use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::object::Status;
+use crate::process::log_output::print_line;
 use crate::reconcile::{Informer, Informers, Recorder};
 use crate::reload::node_address::NodeAddresses;
 use crate::reload::{self, Launch, Role, Service};
@@ -527,21 +528,23 @@ fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
 
     let url = options.quoted_join_url();
     let token = options.data_dir.join(token::cluster::FILE);
-    eprintln!("clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes");
+    print_line(&format!(
+        "clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes"
+    ));
 
     if options.advertised_ip().is_loopback() {
-        eprintln!(
+        print_line(
             "Other machines cannot join: this server has only a loopback address. To change \
-             that, restart it with --node-ip ADDRESS."
+             that, restart it with --node-ip ADDRESS.",
         );
     } else {
-        eprintln!(
+        print_line(&format!(
             "To add a machine, copy {} there and run:\n  \
              clusterd agent --join {url} --token-file FILE\n\
              To add a master, run `clusterd token create --master >FILE`, copy FILE there and \
              run:\n  \
              clusterd server --join {url} --token-file FILE",
             token.display()
-        );
+        ));
     }
 }
