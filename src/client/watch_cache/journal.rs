@@ -36,10 +36,42 @@ pub struct Journal {
     /// after it.
     snapshot_bytes: u64,
     appended_bytes: u64,
-    /// The latest unflushed change for each key. `None` is a deletion.
-    pending: BTreeMap<String, Option<Bytes>>,
     revision: u64,
-    flushed_revision: u64,
+}
+
+/// Watch events that have not been written yet.
+#[derive(Default)]
+pub struct Changes {
+    /// The latest change for each key. `None` is a deletion.
+    pub objects: BTreeMap<String, Option<Bytes>>,
+    pub revision: u64,
+}
+
+impl Changes {
+    pub fn at(revision: u64) -> Self {
+        Self { objects: BTreeMap::new(), revision }
+    }
+
+    /// Records an added or modified object.
+    pub fn put(&mut self, object: &Bytes) {
+        self.record(object, Some(object.clone()));
+    }
+
+    /// Records a deleted object.
+    pub fn remove(&mut self, object: &Bytes) {
+        self.record(object, None);
+    }
+
+    fn record(&mut self, object: &[u8], change: Option<Bytes>) {
+        let Some(identity) = Identity::of(object) else { return };
+        self.objects.insert(identity.key(), change);
+        self.advance(identity.resource_version.parse().unwrap_or(0));
+    }
+
+    /// Records that all changes up to `revision` have been received.
+    pub fn advance(&mut self, revision: u64) {
+        self.revision = self.revision.max(revision);
+    }
 }
 
 /// The part of an object's metadata that the journal reads.
@@ -202,15 +234,7 @@ impl Journal {
         })?;
 
         let snapshot_bytes = file.metadata()?.len();
-        Ok(Self {
-            path: path.to_owned(),
-            file,
-            snapshot_bytes,
-            appended_bytes: 0,
-            pending: BTreeMap::new(),
-            revision,
-            flushed_revision: revision,
-        })
+        Ok(Self { path: path.to_owned(), file, snapshot_bytes, appended_bytes: 0, revision })
     }
 
     /// Reopens the cache file for a watch that resumes at revision `from`. Fails, and removes the file,
@@ -236,55 +260,25 @@ impl Journal {
             file,
             snapshot_bytes: first.end,
             appended_bytes: last.end - first.end,
-            pending: BTreeMap::new(),
             revision: last.revision,
-            flushed_revision: last.revision,
         })
     }
 
-    /// Returns whether objects wait to be written. A newer revision alone can wait until the watch ends,
-    /// so that a node at rest does not write to its disk for each bookmark.
-    pub fn has_changed_objects(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    /// Records an added or modified object.
-    pub fn put(&mut self, object: &Bytes) {
-        self.buffer_change(object, Some(object.clone()));
-    }
-
-    /// Records a deleted object.
-    pub fn remove(&mut self, object: &Bytes) {
-        self.buffer_change(object, None);
-    }
-
-    fn buffer_change(&mut self, object: &[u8], change: Option<Bytes>) {
-        let Some(identity) = Identity::of(object) else { return };
-        self.pending.insert(identity.key(), change);
-        self.advance(identity.resource_version.parse().unwrap_or(0));
-    }
-
-    /// Records that all changes up to `revision` have been received.
-    pub fn advance(&mut self, revision: u64) {
-        self.revision = self.revision.max(revision);
-    }
-
-    /// Appends the pending changes to the cache file. On error, the file is removed.
-    pub fn flush(&mut self) -> std::io::Result<()> {
-        if !self.has_changed_objects() && self.revision == self.flushed_revision {
+    /// Appends changes to the cache file. On error the file is removed, because a later commit line would
+    /// hide the missing changes.
+    pub fn append(&mut self, changes: Changes) -> std::io::Result<()> {
+        if changes.objects.is_empty() && changes.revision <= self.revision {
             return Ok(());
         }
-        self.append_pending_changes().map_err(|error| {
-            // Do not retry the append: a later commit line would hide the missing changes.
-            self.pending.clear();
-            self.flushed_revision = self.revision;
-            discard_file(&self.path, error)
-        })
+
+        self.write_changes(changes).map_err(|error| discard_file(&self.path, error))
     }
 
-    fn append_pending_changes(&mut self) -> std::io::Result<()> {
+    fn write_changes(&mut self, changes: Changes) -> std::io::Result<()> {
+        self.revision = self.revision.max(changes.revision);
+
         let mut lines = Vec::new();
-        for (key, object) in std::mem::take(&mut self.pending) {
+        for (key, object) in changes.objects {
             match object {
                 Some(object) => write_object(&mut lines, &key, &object)?,
                 None => writeln!(lines, "-{key}")?,
@@ -294,20 +288,11 @@ impl Journal {
 
         self.file.write_all(&lines)?;
         self.appended_bytes += lines.len() as u64;
-        self.flushed_revision = self.revision;
 
         if self.appended_bytes > self.snapshot_bytes.max(COMPACTION_BYTES_MIN) {
             let (revision, objects) = load(&self.path)?;
             *self = Self::write_snapshot(&self.path, revision, &objects)?;
         }
         Ok(())
-    }
-}
-
-impl Drop for Journal {
-    fn drop(&mut self) {
-        if let Err(error) = self.flush() {
-            tracing::warn!(%error, "failed to persist watch cache");
-        }
     }
 }

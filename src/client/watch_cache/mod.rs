@@ -13,6 +13,7 @@
 mod encryption;
 mod journal;
 mod names;
+mod writer;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -22,12 +23,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{FutureExt as _, StreamExt, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::encryption::{Cipher, KEY_FILE};
-use self::journal::Journal;
+use self::encryption::KEY_FILE;
+use self::writer::{CacheFile, Listing, Writer};
 use super::error::is_retryable;
 use super::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WatchEvent,
@@ -35,16 +36,14 @@ use super::{
 };
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value};
-use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long to wait for a new watch to be established before replaying the cache.
 const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum interval between flushes of a cache file. It is short because a node that restarts without a
-/// reachable master overwrites its kernel network rules from the cache, even if the cache is older.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for the cached objects before asking the server again.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Backoff between attempts to reach an unavailable server. Its maximum is short, because a node that comes
 /// back from a partition may be running pods that have been replaced.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
@@ -72,7 +71,7 @@ struct CacheDir {
     /// The time at which any watch last received an event.
     last_event: Mutex<Option<Instant>>,
     retries: WatchRetries,
-    job: BackgroundJob,
+    writer: Arc<Writer>,
 }
 
 /// The retry state that all watchers of an unavailable API server share.
@@ -103,8 +102,11 @@ impl CachingClient {
             files: Mutex::default(),
             last_event: Mutex::default(),
             retries: WatchRetries::default(),
-            job: BackgroundJob::new(JobKind::OFFLINE_CACHE),
+            writer: Writer::new(),
         });
+
+        let writer = cache.writer.clone();
+        tasks.spawn("watch cache writer", RESTART, move |stop| writer.clone().run(stop).map(Ok));
 
         let cleanup_cache = cache.clone();
         tasks.spawn("watch cache cleanup", RESTART, move |stop| {
@@ -167,21 +169,18 @@ impl CachingClient {
         }
     }
 
-    /// Returns the cipher for the Secret watch with this digest. The holder of the file's lock also
-    /// converts the file of an older release. On an error the watch works without the cache.
-    async fn secret_cipher(&self, digest: &str, has_lock: bool) -> Option<Cipher> {
-        let dir = self.cache.dir.clone();
-        let [clear_text, encrypted] =
-            [WATCH_PREFIX, SECRET_PREFIX].map(|prefix| dir.join(format!("{prefix}{digest}")));
+    /// Returns a watch that replays the cached objects and then ends, if there is a usable cache.
+    async fn replay(&self, file: CacheFile) -> Option<Watch> {
+        let read = tokio::time::timeout(REPLAY_TIMEOUT, self.cache.writer.read(file));
+        let Listing { revision, objects } = read.await.ok()??;
 
-        let prepare = move || -> std::io::Result<Cipher> {
-            let cipher = Cipher::load_or_create(&dir)?;
-            if has_lock {
-                cipher.encrypt_file(&clear_text, &encrypted)?;
-            }
-            Ok(cipher)
-        };
-        self.cache.write(prepare).await
+        tracing::info!(
+            objects = objects.len(),
+            "no API server is reachable; using the watch cache"
+        );
+        let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
+        let events = objects.into_iter().map(WatchEvent::Added).chain([end]).map(Ok);
+        Some(stream::iter(events).boxed())
     }
 
     fn token_file(&self, target: &Target, body: &Value) -> PathBuf {
@@ -200,19 +199,6 @@ fn holds_credentials(gvr: &Gvr) -> bool {
 }
 
 impl CacheDir {
-    /// Runs a file operation on a blocking thread. A failure is reported and gives `None`. A journal that
-    /// fails has removed its file, and the next relist creates a new one.
-    async fn write<T: Send + 'static>(
-        &self,
-        operation: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-    ) -> Option<T> {
-        let result = spawn_blocking(operation).await;
-        let result = result.unwrap_or_else(|error| Err(error.into()));
-
-        self.job.record(&result);
-        result.inspect_err(|error| tracing::warn!(%error, "failed to persist watch cache")).ok()
-    }
-
     /// Marks a cache file as used and tries to lock it for writing.
     fn try_lock(self: &Arc<Self>, name: &str) -> Option<FileLock> {
         let mut files = self.files.lock();
@@ -283,79 +269,45 @@ impl Drop for FileLock {
     }
 }
 
-/// A watch whose events are also written to a cache file.
-struct RecordingWatch {
-    inner: Watch,
-    cache: Arc<CacheDir>,
-    path: PathBuf,
-    lock: Option<FileLock>,
-    /// Set for a watch of Secrets.
-    cipher: Option<Cipher>,
+/// Passes the events of one watch to the writer.
+struct Recorder {
+    lock: FileLock,
+    file: CacheFile,
     /// The watch's initial objects, buffered until the `initial-events-end` bookmark.
     initial: Option<Vec<Bytes>>,
-    journal: Option<Journal>,
-    next_flush: tokio::time::Instant,
 }
 
-impl RecordingWatch {
-    async fn next(&mut self) -> Option<Result<WatchEvent>> {
-        loop {
-            let is_dirty = self.journal.as_ref().is_some_and(Journal::has_changed_objects);
-            tokio::select! {
-                event = self.inner.next() => {
-                    if let Some(Ok(event)) = &event {
-                        self.record(event).await;
-                    }
-                    return event;
-                }
-                () = tokio::time::sleep_until(self.next_flush), if is_dirty => self.flush().await,
-            }
+impl Recorder {
+    fn start(lock: FileLock, file: CacheFile, options: &ListOptions) -> Self {
+        if !options.send_initial_events {
+            lock.cache.writer.resume(&file, options.resource_version.parse().unwrap_or(u64::MAX));
         }
+        Self { lock, file, initial: options.send_initial_events.then(Vec::new) }
     }
 
-    async fn record(&mut self, event: &WatchEvent) {
-        *self.cache.last_event.lock() = Some(Instant::now());
+    fn record(&mut self, event: &WatchEvent) {
+        let cache = &self.lock.cache;
+        *cache.last_event.lock() = Some(Instant::now());
 
-        if self.lock.is_none() {
-            return;
-        }
-
-        let stored = |object: &Bytes| match &self.cipher {
-            Some(cipher) => cipher.encrypt(object),
-            None => object.clone(),
+        let Some(initial) = &mut self.initial else {
+            return cache.writer.record(&self.file, event);
         };
-
-        if let Some(initial) = &mut self.initial {
-            match event {
-                WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {
-                    initial.push(stored(bytes));
-                }
-                WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
-                    let items = self.initial.take();
-                    let revision = *resource_version;
-                    let path = self.path.clone();
-                    let make =
-                        move || Journal::replace(&path, revision, &items.unwrap_or_default());
-                    self.journal = self.cache.write(make).await;
-                }
-                WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
-            }
-            return;
-        }
-
-        let Some(journal) = &mut self.journal else { return };
         match event {
-            WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => journal.put(&stored(bytes)),
-            WatchEvent::Deleted(bytes) => journal.remove(bytes),
-            WatchEvent::Bookmark { resource_version, .. } => journal.advance(*resource_version),
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                initial.push(object.clone())
+            }
+            WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
+                let objects = self.initial.take().unwrap_or_default();
+                cache.writer.replace(&self.file, Listing { revision: *resource_version, objects });
+            }
+            WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
         }
     }
+}
 
-    async fn flush(&mut self) {
-        let Some(mut journal) = self.journal.take() else { return };
-        let write = move || journal.flush().map(|()| journal);
-        self.journal = self.cache.write(write).await;
-        self.next_flush = tokio::time::Instant::now() + FLUSH_INTERVAL;
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        self.lock.cache.writer.end(&self.file);
     }
 }
 
@@ -375,29 +327,24 @@ impl Client for CachingClient {
         let name = format!("{}{digest}", if is_secret { SECRET_PREFIX } else { WATCH_PREFIX });
         let lock = self.cache.try_lock(&name);
 
-        let cipher = match is_secret {
-            true => self.secret_cipher(&digest, lock.is_some()).await,
-            false => None,
+        let file = CacheFile {
+            path: self.cache.dir.join(name),
+            clear_text_path: is_secret
+                .then(|| self.cache.dir.join(format!("{WATCH_PREFIX}{digest}"))),
         };
-        if is_secret && cipher.is_none() {
-            return self.inner.watch(target, options).await;
-        }
 
-        let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
-        let request = self.request_watch(target, options);
-        let response = match is_new && path.exists() {
-            true => match tokio::time::timeout(WATCH_START_TIMEOUT, request).await {
-                Ok(response) => response,
-                Err(_) => Err(Status::unavailable("timed out waiting for the API server")),
-            },
-            false => request.await,
+        let response = tokio::select! {
+            response = self.request_watch(target, options) => response,
+            true = exists_after_start_timeout(&file), if is_new => {
+                Err(Status::unavailable("timed out waiting for the API server"))
+            }
         };
 
         let inner = match response {
             Ok(watch) => watch,
             Err(status) if is_new && is_retryable(&status) => {
-                return replay_cached_objects(path, cipher, status).await;
+                return self.replay(file).await.ok_or(status);
             }
             Err(status) if is_retryable(&status) => {
                 self.wait_for_server(target, options, &status).await?
@@ -405,25 +352,9 @@ impl Client for CachingClient {
             Err(status) => return Err(status),
         };
 
-        let journal = match is_new || lock.is_none() {
-            true => None,
-            false => resume_journal(&path, &options.resource_version).await,
-        };
-        let recording = RecordingWatch {
-            inner,
-            cache: self.cache.clone(),
-            path,
-            lock,
-            cipher,
-            initial: is_new.then(Vec::new),
-            journal,
-            next_flush: tokio::time::Instant::now(),
-        };
-
-        let step = |mut recording: RecordingWatch| async move {
-            recording.next().await.map(|event| (event, recording))
-        };
-        Ok(stream::unfold(recording, step).boxed())
+        let Some(lock) = lock else { return Ok(inner) };
+        let mut recorder = Recorder::start(lock, file, options);
+        Ok(inner.inspect_ok(move |event| recorder.record(event)).boxed())
     }
 
     async fn create(&self, target: &Target, body: Value, options: &WriteOptions) -> Result<Value> {
@@ -435,7 +366,8 @@ impl Client for CachingClient {
         match self.inner.create(target, body, options).await {
             Ok(response) => {
                 let text = response.to_string();
-                self.cache.write(move || journal::write_atomic(&file, text.as_bytes())).await;
+                let write = spawn_blocking(move || journal::write_atomic(&file, text.as_bytes()));
+                self.cache.writer.report(write.await.unwrap_or_else(|error| Err(error.into())));
                 Ok(response)
             }
             Err(status) if is_retryable(&status) => read_cached_token(&file).await.ok_or(status),
@@ -483,43 +415,16 @@ async fn read_cached_token(file: &Path) -> Option<Value> {
     }
 }
 
-/// Reopens the journal, if any, of a watch that resumes at `revision`. A journal whose last revision is
-/// older is removed, because the watch will never deliver the events in between.
-async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
-    if !path.exists() {
-        return None;
+/// Looks at the disk only once the server has proved slow, because the disk may hang.
+async fn exists_after_start_timeout(file: &CacheFile) -> bool {
+    tokio::time::sleep(WATCH_START_TIMEOUT).await;
+
+    for path in std::iter::once(&file.path).chain(&file.clear_text_path) {
+        if tokio::fs::try_exists(path).await.unwrap_or(false) {
+            return true;
+        }
     }
-
-    let path = path.to_owned();
-    let from = revision.parse().unwrap_or(u64::MAX);
-    let open = move || Journal::resume(&path, from);
-
-    // Not a failure of the background job: an outdated journal is normal after a crash.
-    let resumed = spawn_blocking(open).await.ok()?;
-    resumed.inspect_err(|error| tracing::warn!(%error, "failed to resume the watch cache")).ok()
-}
-
-/// Returns a watch that replays the cached objects and then ends, or the error `status` if there is no
-/// usable cache.
-async fn replay_cached_objects(
-    path: PathBuf,
-    cipher: Option<Cipher>,
-    status: Status,
-) -> Result<Watch> {
-    let load = move || journal::load(&path);
-    let loaded = spawn_blocking(load).await.map_err(Status::internal)?;
-    let Ok((revision, objects)) = loaded else { return Err(status) };
-
-    let objects: Option<Vec<Bytes>> = match cipher {
-        Some(cipher) => objects.values().map(|envelope| cipher.decrypt(envelope)).collect(),
-        None => Some(objects.into_values().collect()),
-    };
-    let Some(objects) = objects else { return Err(status) };
-
-    tracing::info!(objects = objects.len(), "no API server is reachable; using the watch cache");
-    let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
-    let events = objects.into_iter().map(WatchEvent::Added).chain([end]).map(Ok);
-    Ok(stream::iter(events).boxed())
+    false
 }
 
 #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! Tests of the watch cache with an unreachable server and with damaged files.
 
+use super::journal::{Changes, Journal};
 use super::*;
 use crate::client::fake::FakeServer;
 use crate::client::fake::flaky::FlakyClient;
@@ -57,6 +58,7 @@ async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
         watch.next().await.unwrap().unwrap();
     }
     drop(watch);
+    client.cache.writer.flush().await;
     network.set_offline(true);
 
     let client = open();
@@ -71,6 +73,33 @@ async fn offline_start_replays_the_cache_and_resumes_from_its_revision() {
     assert!(
         matches!(event, WatchEvent::Added(bytes) if parse_object_key(&bytes).unwrap() == "default/three")
     );
+    tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn watches_go_on_while_the_disk_hangs_and_the_cache_catches_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = FakeServer::new(SystemClock::shared());
+    let network = FlakyClient::new(server.client());
+    let tasks = Tasks::new();
+    let client = CachingClient::open(network.clone(), dir.path(), &tasks).unwrap();
+    let hung_disk = client.cache.writer.hang().await;
+
+    let (_, _, mut watch) = start_watch(&client).await;
+    create_config_map(&server.client(), "one").await;
+    watch.next().await.unwrap().unwrap();
+    drop(watch);
+
+    let options =
+        ListOptions { resource_version: server.revision().to_string(), ..ListOptions::default() };
+    let mut resumed = client.watch(&Target::all(&config_maps_gvr(), ""), &options).await.unwrap();
+    create_config_map(&server.client(), "two").await;
+    resumed.next().await.unwrap().unwrap();
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+    drop(hung_disk);
+    network.set_offline(true);
+    assert_eq!(start_watch(&client).await.0, ["default/one", "default/two"]);
     tasks.shutdown().await;
 }
 
@@ -170,10 +199,12 @@ async fn secrets_are_replayed_offline_but_not_stored_in_clear_text() {
         server.client().create(&secrets_target(), body, &WriteOptions::default()).await.unwrap();
     };
     create("listed", "Zmlyc3Qga2V5").await;
-    let (_, mut watch) = watch_secrets(&open()).await.unwrap();
+    let client = open();
+    let (_, mut watch) = watch_secrets(&client).await.unwrap();
     create("watched", "c2Vjb25kIGtleQ==").await;
     watch.next().await.unwrap().unwrap();
     drop(watch);
+    client.cache.writer.flush().await;
     network.set_offline(true);
     let (replayed, _) = watch_secrets(&open()).await.unwrap();
     for key in ["Zmlyc3Qga2V5", "c2Vjb25kIGtleQ=="] {
@@ -220,9 +251,10 @@ fn journal_survives_truncation_at_any_byte() {
     };
     let mut journal = Journal::replace(&path, 5, &[object("a", 3), object("b", 5)]).unwrap();
     let snapshot_len = std::fs::metadata(&path).unwrap().len() as usize;
-    journal.put(&object("c", 6));
-    journal.remove(&object("a", 7));
-    journal.flush().unwrap();
+    let mut changes = Changes::default();
+    changes.put(&object("c", 6));
+    changes.remove(&object("a", 7));
+    journal.append(changes).unwrap();
     drop(journal);
     let text = std::fs::read(&path).unwrap();
     for end in snapshot_len..=text.len() {
@@ -235,9 +267,7 @@ fn journal_survives_truncation_at_any_byte() {
         }
 
         let mut resumed = Journal::resume(&path, 5).unwrap();
-        resumed.advance(9);
-        assert!(!resumed.has_changed_objects());
-        drop(resumed);
+        resumed.append(Changes::at(9)).unwrap();
 
         let committed = if end == text.len() { end } else { snapshot_len };
         let expected = [&text[..committed], b"=9\n"].concat();
@@ -249,7 +279,7 @@ fn journal_survives_truncation_at_any_byte() {
 fn cleanup_keeps_locked_files() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Arc::new(CacheDir {
-        job: BackgroundJob::new(JobKind::OFFLINE_CACHE),
+        writer: Writer::new(),
         dir: dir.path().to_owned(),
         opened: Instant::now().checked_sub(2 * UNUSED_AGE_MAX).unwrap(),
         files: Mutex::default(),
@@ -282,8 +312,9 @@ fn failed_journal_removes_its_file() {
     std::fs::create_dir(path.with_extension("new")).unwrap();
     let metadata = json!({"name": "a", "resourceVersion": "6"});
     let large = json!({"metadata": metadata, "data": {"text": "x".repeat(1024 * 1024)}});
-    journal.put(&Bytes::from(large.to_string()));
-    assert!(journal.flush().is_err());
+    let mut changes = Changes::default();
+    changes.put(&Bytes::from(large.to_string()));
+    assert!(journal.append(changes).is_err());
     drop(journal);
     assert!(!path.exists());
 
