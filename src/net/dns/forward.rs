@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::Message;
@@ -26,11 +26,12 @@ use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
 use super::metrics::ForwardEvent;
 use super::netns::NetworkNamespace;
 use super::overrides::Overrides;
-use super::pods::{OwnServers, PodResolver, PodResolvers, is_own_address};
+use super::pods::{OwnServers, PodResolver, PodResolvers};
+use super::upstreams::{HostServers, SilentServers};
 use super::wire::{Code, HEADER, Name, Question, Record, kind, question, record};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::net::connector;
 use crate::stdx::net::ip::{DualStack, HasFamily as _};
-use crate::stdx::net::{connector, sockets};
 
 /// Maximum number of in-flight upstream queries. Further queries get SERVFAIL.
 const IN_FLIGHT_MAX: usize = 1_000;
@@ -42,12 +43,10 @@ const CACHE_ENTRY_BYTES_MAX: usize = 4_096;
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// Timeout of one attempt against one name server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the query that only checks whether a name server answers at all.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many times each name server is tried.
 const ATTEMPTS_PER_SERVER: usize = 2;
-/// Only this many name servers of resolv.conf are used, as in the C library.
-const SERVERS_MAX: usize = 3;
-/// Minimum interval between checks of resolv.conf for changes.
-const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between warnings about rejected queries.
 const OVERLOAD_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -64,13 +63,6 @@ struct CacheEntry {
 struct Cache {
     answers: HashMap<CacheKey, CacheEntry>,
     order: VecDeque<(CacheKey, Duration)>,
-}
-
-#[derive(Default)]
-struct Upstreams {
-    list: Vec<SocketAddr>,
-    modified: Option<SystemTime>,
-    checked: Option<Duration>,
 }
 
 /// The queries that were rejected since the last warning.
@@ -95,13 +87,12 @@ impl Overload {
 
 /// A caching DNS forwarder.
 pub struct Forwarder {
-    config: PathBuf,
-    own_addresses: DualStack<IpAddr>,
     clock: SharedClock,
     in_flight: Semaphore,
     overload: Mutex<Overload>,
     cache: Mutex<Cache>,
-    servers: Mutex<Upstreams>,
+    host_servers: Arc<HostServers>,
+    silent_servers: SilentServers,
     overrides: ArcSwap<Overrides>,
     /// False while queries wait for the first overrides.
     has_overrides: watch::Sender<bool>,
@@ -122,13 +113,12 @@ impl Forwarder {
         clock: SharedClock,
     ) -> Self {
         Self {
-            config,
-            own_addresses,
             clock,
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             overload: Mutex::default(),
             cache: Mutex::default(),
-            servers: Mutex::default(),
+            host_servers: HostServers::load(config, own_addresses),
+            silent_servers: SilentServers::default(),
             overrides: ArcSwap::default(),
             has_overrides: watch::Sender::new(true),
             pods: None,
@@ -263,21 +253,62 @@ impl Forwarder {
         };
 
         let servers = self.overrides.load().servers.find(&question.name);
-        let servers = servers.unwrap_or_else(|| self.upstream_servers());
-        for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
-            let query = query_server(*server, None, request, question, transport);
+        let servers = match servers {
+            Some(servers) => servers,
+            None => self.host_servers.list(self.clock.monotonic()).await,
+        };
+
+        let response = self.query_in_turn(&servers, request, question, transport).await?;
+        self.cache_insert(key, &response, question.end);
+        Some(address_to_client(response, request, question))
+    }
+
+    /// Returns the first response. The servers are asked in their order, but silent ones come last.
+    async fn query_in_turn(
+        &self,
+        servers: &[SocketAddr],
+        request: &[u8],
+        question: &Question,
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let silent = &self.silent_servers;
+        if let Some(server) = silent.take_due(servers, self.clock.monotonic()) {
+            self.check_server(server).await;
+        }
+
+        let servers = silent.move_to_end(servers);
+        for &server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
+            let query = query_server(server, None, request, question, transport);
             match timeout(ATTEMPT_TIMEOUT, query).await {
                 Ok(Ok(response)) => {
-                    self.cache_insert(key, &response, question.end);
-                    return Some(address_to_client(response, request, question));
+                    silent.remove(server);
+                    return Some(response);
                 }
                 Ok(Err(error)) => tracing::debug!(%server, %error, "upstream DNS query failed"),
                 Err(_) => tracing::debug!(%server, "upstream DNS query timed out"),
+            }
+
+            if servers.len() > 1 && !silent.contains(server) {
+                self.check_server(server).await;
             }
         }
 
         ForwardEvent::NoServerResponded.count();
         None
+    }
+
+    /// Records whether a server responds to a query that needs no recursion. One slow name must not demote a
+    /// server, which may be the only one that knows a private zone.
+    async fn check_server(&self, server: SocketAddr) {
+        // A header with one question, and then the question `. NS IN`.
+        const REQUEST: [u8; 17] = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+        let Ok(question) = question(&REQUEST) else { return };
+
+        let query = query_server(server, None, &REQUEST, &question, Transport::Udp);
+        match timeout(CHECK_TIMEOUT, query).await {
+            Ok(Ok(_)) => self.silent_servers.remove(server),
+            _ => self.silent_servers.add(server, self.clock.monotonic()),
+        }
     }
 
     /// Returns the cached response with its TTLs reduced by its age.
@@ -316,30 +347,6 @@ impl Forwarder {
         let expires_at = now + age.min(CACHE_TTL_MAX);
         cache.order.push_back((key.clone(), now));
         cache.answers.insert(key, CacheEntry { response: response.into(), at: now, expires_at });
-    }
-
-    fn upstream_servers(&self) -> Vec<SocketAddr> {
-        let now = self.clock.monotonic();
-        let mut servers = self.servers.lock();
-        if servers.checked.is_some_and(|checked| now < checked + CONFIG_CHECK_INTERVAL) {
-            return servers.list.clone();
-        }
-
-        servers.checked = Some(now);
-        let modified = std::fs::metadata(&self.config).and_then(|meta| meta.modified()).ok();
-        if modified.is_none() || modified != servers.modified {
-            servers.modified = modified;
-            let path = self.config.display();
-            let text = crate::stdx::encoding::text::read(&self.config).unwrap_or_else(|error| {
-                tracing::debug!(%path, %error, "failed to read the upstream DNS servers");
-                String::new()
-            });
-
-            servers.list = parse_name_servers(&text, self.own_addresses);
-            tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
-        }
-
-        servers.list.clone()
     }
 }
 
@@ -422,22 +429,6 @@ async fn query_own_servers(
         }
     }
     None
-}
-
-/// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
-fn parse_name_servers(text: &str, own_addresses: DualStack<IpAddr>) -> Vec<SocketAddr> {
-    let servers = text.lines().filter_map(parse_name_server);
-    servers.filter(|server| !is_own_address(own_addresses, server.ip())).take(SERVERS_MAX).collect()
-}
-
-fn parse_name_server(line: &str) -> Option<SocketAddr> {
-    const PORT: u16 = 53;
-
-    let mut words = line.split_whitespace();
-    let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
-
-    let plain = address.parse().map(|ip| SocketAddr::new(ip, PORT));
-    plain.or_else(|_| address.parse()).ok().or_else(|| sockets::parse_scoped(address, PORT))
 }
 
 /// Queries one server over UDP. Retries over TCP if the response is truncated and the client uses TCP.
@@ -568,18 +559,6 @@ mod tests {
     use crate::stdx::clock::ManualClock;
 
     const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 43, 0, 10));
-
-    #[test]
-    fn name_servers_are_read_without_our_own_address() {
-        let text = "# made by hand\nnameserver 10.43.0.10\nnameserver 1.1.1.1 # one\n\
-            nameserver fd00:43::a\nnameserver ::ffff:10.43.0.10\n\
-            search .\nnameserver fd00::1\r\nnameserver 127.0.0.1:5353\nnameserver 9.9.9.9\n";
-        let found: Vec<String> = parse_name_servers(text, "10.43.0.10,fd00:43::a".parse().unwrap())
-            .iter()
-            .map(SocketAddr::to_string)
-            .collect();
-        assert_eq!(found, ["1.1.1.1:53", "[fd00::1]:53", "127.0.0.1:5353"]);
-    }
 
     #[test]
     fn overload_is_reported_once_per_interval_with_a_count() {

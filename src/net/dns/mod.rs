@@ -21,6 +21,7 @@ pub mod server;
 mod startup;
 #[cfg(test)]
 mod tests;
+mod upstreams;
 pub mod wire;
 pub mod zone;
 

@@ -264,6 +264,49 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
     tasks.stop_token().cancel();
 }
 
+#[tokio::test]
+async fn a_silent_name_server_is_skipped_until_it_answers_a_later_check() {
+    let tasks = Tasks::new();
+    let first = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (second, second_count) = mock_upstream(&tasks).await;
+    let resolv = tempfile::NamedTempFile::new().unwrap();
+    let text = format!("nameserver {}\nnameserver {second}\n", first.local_addr().unwrap());
+    std::fs::write(resolv.path(), text).unwrap();
+
+    let clock = crate::stdx::clock::ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
+    let forwarder =
+        super::forward::Forwarder::new(resolv.path().to_owned(), OWN.into(), clock.clone());
+    let ask = async |name: &str| {
+        let request = encode_query(name, RecordType::A, None);
+        let Ok(question) = super::wire::question(&request) else { panic!("{name}") };
+        forwarder.forward(&request, &question, Transport::Udp).await;
+    };
+
+    for name in ["a.example.", "b.example.", "c.example."] {
+        ask(name).await;
+    }
+    let mut buffer = [0; 512];
+    assert_eq!(
+        std::iter::from_fn(|| first.try_recv(&mut buffer).ok()).count(),
+        2,
+        "a query and a check"
+    );
+
+    clock.advance(super::upstreams::RECHECK_INTERVAL);
+    let answer = async {
+        while let Ok((length, client)) = first.recv_from(&mut buffer).await {
+            buffer[2] |= 0x80;
+            first.send_to(&buffer[..length], client).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = answer => panic!("the socket has failed"),
+        () = ask("d.example.") => {}
+    }
+    assert_eq!(second_count.load(std::sync::atomic::Ordering::SeqCst), 3);
+    tasks.stop_token().cancel();
+}
+
 fn set_overrides(server: &Server, data: &[(&str, &str)]) {
     let mut config = DnsConfig::default();
     data.iter().for_each(|(key, text)| config.set(key, text).unwrap());
