@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::plan::{self, Health, POD_KEY};
-use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, termination_message};
+use super::{
+    OperationResult, RETRY, ReadySandbox, StartError, Worker, removed, termination_message,
+};
 use crate::reconcile::EventType;
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
 use crate::runtime::pod::container_spec;
@@ -34,13 +36,18 @@ impl Worker {
                 (plan::attempt_of(container), container.created_at)
             });
         }
-        self.attempts = attempts;
+        for (name, mut known) in std::mem::replace(&mut self.attempts, attempts) {
+            if let Some(last) = known.pop() {
+                removed::keep_last_exit(&mut self.attempts, &name, last);
+            }
+        }
 
         sandboxes.sort_stable_by_key(plan::attempt_of);
         self.next_sandbox_attempt = sandboxes.last().map_or(self.next_sandbox_attempt, |last| {
             self.next_sandbox_attempt.max(plan::attempt_of(last) + 1)
         });
         self.sandbox = sandboxes.pop();
+        removed::add_reported_exits(&mut self.attempts, &self.model, self.sandbox.as_ref());
 
         self.sync_derived_state();
     }
@@ -49,8 +56,9 @@ impl Worker {
     /// be stale, so it is never applied.
     pub(super) fn handle_relist(&self) {
         let listed = self.mailbox.relisted.lock().take();
+        let known = self.attempts.values().flatten().chain(&self.sandbox);
         let known: Vec<&Container> =
-            self.attempts.values().flatten().chain(&self.sandbox).collect();
+            known.filter(|container| !removed::is_removed(container)).collect();
         let agrees = listed.is_some_and(|listed| {
             listed.len() == known.len() && listed.iter().all(|one| known.contains(&one))
         });
@@ -149,13 +157,19 @@ impl Worker {
                 self.sandbox = None;
             }
         } else if let Some(list) = self.attempts.get_mut(name) {
+            let last = list.pop_if(|container| container.id == id);
             list.retain(|container| container.id != id);
             if list.is_empty() {
                 self.attempts.remove(name);
             }
+            if let Some(last) = last {
+                removed::keep_last_exit(&mut self.attempts, name, last);
+            }
         }
 
-        self.termination_messages.remove(id);
+        if plan::newest(&self.attempts, name).is_none_or(|kept| kept.id != id) {
+            self.termination_messages.remove(id);
+        }
         self.sync_derived_state();
     }
 
@@ -180,6 +194,9 @@ impl Worker {
             Some(known) if matches!(known.state, State::Exited { .. }) => {}
             Some(known) => *known = container,
             None => {
+                // The engine reports no second removal, so only the previous exit may stay.
+                let previous = plan::attempt_of(&container).saturating_sub(1);
+                list.retain(|old| !removed::is_removed(old) || plan::attempt_of(old) >= previous);
                 list.push(container);
                 list.sort_stable_by_key(plan::attempt_of);
             }

@@ -49,6 +49,7 @@ pub(super) mod probe_types;
 pub mod probes;
 mod probing;
 pub(super) mod registry;
+mod removed;
 mod report;
 mod resize;
 mod setup;

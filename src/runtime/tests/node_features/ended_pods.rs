@@ -36,3 +36,31 @@ async fn a_log_request_says_that_the_container_was_removed() {
     assert!(error.message.contains("was removed from the node"), "{error}");
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pruned_container_does_not_run_again_even_after_a_restart_of_the_node() {
+    let fixture = Fixture::with_simulated_clock();
+    let mut host = fixture.start_node_with_flags("");
+    let add_second = |spec: &mut Value| {
+        spec["restartPolicy"] = json!("Never");
+        spec["containers"].as_array_mut().unwrap().push(pod_spec("upload")["containers"][0].take());
+    };
+    fixture.start_pod("bill", add_second).await;
+
+    let id = fixture.container_of("bill").unwrap();
+    fixture.engine.exit(&id, 0);
+    sleep_seconds(5).await;
+    let before = fixture.wait_for_pod("bill", |_| true).await;
+    assert_eq!(first_container_status(&before)["state"]["terminated"]["exitCode"], 0);
+    fixture.engine.remove(&id).await.unwrap();
+
+    for _ in 0..2 {
+        sleep_seconds(400).await;
+        let pod = fixture.wait_for_pod("bill", |_| true).await;
+        assert_eq!(first_container_status(&pod), first_container_status(&before));
+
+        host.tasks.shutdown().await;
+        host = fixture.start_node_with_flags("");
+    }
+    host.tasks.shutdown().await;
+}

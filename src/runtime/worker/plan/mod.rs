@@ -18,7 +18,7 @@ use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
 pub use super::attempt::attempt_of;
-pub(super) use rounds::{RESTARTING_ALL, Round};
+pub(super) use rounds::{RESTARTING_ALL, Round, round_of};
 
 /// The initial CrashLoopBackOff delay (as upstream).
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);

@@ -112,7 +112,7 @@ impl<'a> Round<'a> {
     }
 }
 
-fn round_of(container: &Container) -> u32 {
+pub(in crate::runtime::worker) fn round_of(container: &Container) -> u32 {
     container.labels.get(labels::ROUND).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 

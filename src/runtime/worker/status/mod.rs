@@ -269,7 +269,7 @@ fn compute_container_status(
         core::ContainerStatus { name: unit.spec.name.clone(), image, ..Default::default() };
     let list = inputs.attempts.get(unit.name()).map(Vec::as_slice).unwrap_or_default();
     status.volume_mounts = volume_mount_statuses(unit, list.last());
-    match list.split_last() {
+    match list.split_last().filter(|(newest, _)| !super::removed::is_from_status(newest)) {
         None => missing_container_status(inputs, unit, &mut status),
         Some((newest, before)) => {
             status.restart_count = attempt_of(newest) as i32;
