@@ -84,7 +84,10 @@ impl TableId {
                     1 => owner = attr.text(),
                     2 => rule_chain = attr.text(),
                     3 => handle = attr.value.first_chunk().map_or(0, |b| u64::from_be_bytes(*b)),
-                    7 => comment = decode_comment(attr.value),
+                    4 if comment.is_empty() => {
+                        comment = comment_of_match(&attr).unwrap_or_default()
+                    }
+                    7 if comment.is_empty() => comment = decode_comment(attr.value),
                     _ => {}
                 }
             }
@@ -105,6 +108,24 @@ impl TableId {
             }
         })
     }
+}
+
+/// Returns the text of `-m comment` among a rule's expressions. `iptables-restore` turns comments into that.
+fn comment_of_match(expressions: &Attr<'_>) -> Option<String> {
+    const NAME: u16 = 1;
+    const EXPRESSION_DATA: u16 = 2;
+    const MATCH_INFO: u16 = 3;
+    let is_named = |parent: &Attr<'_>, name: &str| {
+        parent.attrs().any(|attr| attr.kind == NAME && attr.text() == name)
+    };
+
+    expressions.attrs().filter(|expression| is_named(expression, "match")).find_map(|expression| {
+        let data = expression
+            .attrs()
+            .find(|attr| attr.kind == EXPRESSION_DATA && is_named(attr, "comment"))?;
+        let info = data.attrs().find(|attr| attr.kind == MATCH_INFO)?;
+        Some(std::ffi::CStr::from_bytes_until_nul(info.value).ok()?.to_string_lossy().into_owned())
+    })
 }
 
 fn parse_element(element: &Attr<'_>) -> Option<(Vec<u8>, Data)> {

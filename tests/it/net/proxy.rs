@@ -428,6 +428,17 @@ fn pod_traffic_passes_dockers_drop_policy() {
         let listed = host.run(move || command(&format!("{program} -w -S DOCKER-USER")));
         assert!(listed.contains("-i cld+") && listed.contains("-o cld+"), "{listed}");
         assert!(listed.contains("--mark 0x200000/0x200000"), "{listed}");
+
+        // As iptables-persistent does across a boot.
+        let script = format!("{program}-save -t filter | {program}-restore");
+        let restore =
+            move || std::process::Command::new("sh").args(["-c", &script]).status().unwrap();
+        assert!(host.run(restore).success());
+        assert!(
+            !host.run(docker_user::ensure).unwrap(),
+            "{program}: restored rules are still ours"
+        );
+
         assert_eq!(host.run(docker_user::count).unwrap(), 3);
         host.run(docker_user::remove).unwrap();
         assert_eq!(host.run(docker_user::count).unwrap(), 0);
