@@ -42,7 +42,7 @@ pub(super) async fn check(host: &str, kernel: &Kernel<'_>) -> Vec<CheckResult> {
     let mut results = vec![
         requirement("docker", check_engine(host, &info, kernel)),
         recommendation("driver", check_cgroup_driver(&features, systemd_owns_cgroups)),
-        recommendation(RESTARTS, check_live_restore(&features)),
+        check_restarts(&features),
         recommendation(IMAGE_DISK, image_disk),
     ];
     results.extend(features.limitations.iter().copied().map(report_limitation));
@@ -108,9 +108,24 @@ fn check_cgroup_driver(features: &EngineFeatures, systemd: bool) -> Outcome {
     }
 }
 
+fn check_restarts(features: &EngineFeatures) -> CheckResult {
+    if features.live_restore && features.is_in_swarm {
+        let problem = "Docker will not start again, because it is in swarm mode and has live-restore: \
+            remove \"live-restore\" from /etc/docker/daemon.json, or leave the swarm";
+        return requirement("swarm", Unmet(problem.to_owned()));
+    }
+
+    recommendation(RESTARTS, check_live_restore(features))
+}
+
 fn check_live_restore(features: &EngineFeatures) -> Outcome {
     match features.live_restore {
         true => Met("pods keep running while Docker restarts (live-restore)".to_owned()),
+        false if features.is_in_swarm => Unmet(
+            "a restart or upgrade of Docker restarts all pods. Do not set \"live-restore\" until \
+            this host has left its swarm: Docker does not start with both"
+                .to_owned(),
+        ),
         false => Unmet(
             "a restart or upgrade of Docker restarts all pods: set \"live-restore\": true \
             in /etc/docker/daemon.json, then run systemctl reload docker"
@@ -162,5 +177,14 @@ mod tests {
             };
             assert_eq!(check_engine("socket", &info, &kernel).is_met(), works, "{version}");
         }
+    }
+
+    #[test]
+    fn live_restore_is_never_advised_in_a_swarm() {
+        let mut features = EngineFeatures { is_in_swarm: true, ..EngineFeatures::default() };
+        assert!(check_restarts(&features).problem().unwrap().contains("Do not set"));
+
+        features.live_restore = true;
+        assert!(check_restarts(&features).problem().unwrap().contains("will not start again"));
     }
 }

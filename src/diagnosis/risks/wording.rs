@@ -208,7 +208,7 @@ pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::NoLiveRestore,
         summary: "Without live-restore, pods restart with Docker",
-        advice: "Set \"live-restore\": true on each host, and run `systemctl reload docker`.",
+        advice: "Unless Docker is in a swarm, set \"live-restore\": true and reload Docker.",
         command: "sudoedit /etc/docker/daemon.json",
     },
     Wording {

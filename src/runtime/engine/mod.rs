@@ -236,6 +236,8 @@ pub struct EngineFeatures {
     pub runtimes: Vec<String>,
     /// Whether containers keep running while the engine restarts.
     pub live_restore: bool,
+    /// Whether the engine belongs to a swarm, in which it refuses to start with live-restore.
+    pub(crate) is_in_swarm: bool,
     /// The runtimes that support recursive read-only mounts; "" stands for the default runtime.
     pub(crate) recursive_read_only_runtimes: Vec<String>,
     /// The directory of images and writable layers, if the engine does not keep them in its data root.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::{Runtime, SystemInfo};
+use bollard::models::{LocalNodeState, Runtime, SystemInfo};
 use prost::Message;
 use serde::Deserialize;
 
@@ -27,6 +27,7 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         cgroup_driver: driver.filter(|driver| driver != "none").unwrap_or_default(),
         runtimes,
         live_restore: info.live_restore_enabled.unwrap_or(false),
+        is_in_swarm: is_in_swarm(&info),
         recursive_read_only_runtimes: recursive_read_only_runtimes(&info),
         image_directory: image_directory(&info).await,
         limitations: limitations(&info),
@@ -36,6 +37,12 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         has_shim_groups: version_numbers(info.server_version.as_deref()) >= [24, 0, 0],
         containerd_revision: info.containerd_commit.and_then(|it| it.id).unwrap_or_default(),
     }
+}
+
+/// A node that is pending, locked or failed has a swarm's state on its disk too.
+fn is_in_swarm(info: &SystemInfo) -> bool {
+    let state = info.swarm.as_ref().and_then(|swarm| swarm.local_node_state);
+    !matches!(state, None | Some(LocalNodeState::EMPTY | LocalNodeState::INACTIVE))
 }
 
 /// Returns the leading numbers of a version such as "20.10.24+dfsg1". Missing ones are 0.
