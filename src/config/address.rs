@@ -166,7 +166,7 @@ async fn choose(hints: Hints, families: DualStack<Family>) -> IpAddr {
             let ip = family.loopback();
             tracing::warn!(
                 "found no network address, so the node uses {ip} and other machines cannot reach \
-                 it; restart it when the network is up, or set --node-ip. The cluster's primary \
+                 it; the node moves when the host gets an address. The cluster's primary \
                  family is {family} (see docs/reference/ipv6.md)"
             );
             ip

@@ -1,7 +1,8 @@
 //! Follows a change of the host's address by a reload, after which every part of the node has the new one.
 //!
 //! A node moves only when its address has left the host, and only to the address that a start would choose,
-//! which is never a floating one. If it cannot move, it reports that its address is gone.
+//! which is never a floating one. If it cannot move, it reports that its address is gone. A node that fell
+//! back to loopback, because it started before its network, moves as soon as the host has an address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,7 +30,7 @@ const RELOAD_RETRY_DELAY: Duration = Duration::from_secs(15);
 type LinksByAddress = BTreeMap<IpAddr, u32>;
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the node's address {from} is gone, and the host now has {to}")]
+#[error("the node's address {from} {}, and the host now has {to}", self.cause())]
 pub(crate) struct Move {
     from: IpAddr,
     to: IpAddr,
@@ -93,6 +94,10 @@ impl NodeAddresses {
             let now = host_addresses().await?;
             let missing = self.missing_from(&now);
 
+            if let Some(change) = self.leave_loopback().await {
+                return Ok(change);
+            }
+
             if missing.is_empty() {
                 report(None);
                 self.before = now;
@@ -112,6 +117,18 @@ impl NodeAddresses {
             sleep(SETTLING_TIME).await;
             has_settled = true;
         }
+    }
+
+    async fn leave_loopback(&self) -> Option<Move> {
+        let from = self.ips.primary();
+        if !from.is_loopback() || self.choice.fixing_flag(from).is_some() {
+            return None;
+        }
+
+        // The routes, which decide among several addresses, come after the address.
+        self.choice.repeat(from.family(), None).await?;
+        sleep(SETTLING_TIME).await;
+        Some(Move { from, to: self.choice.repeat(from.family(), None).await? })
     }
 
     async fn find_move(&self, from: IpAddr, now: &LinksByAddress) -> Option<Move> {
@@ -143,6 +160,10 @@ impl NodeAddresses {
 }
 
 impl Move {
+    fn cause(&self) -> &'static str {
+        if self.from.is_loopback() { "was only a fallback" } else { "is gone" }
+    }
+
     /// An address that another link had all along, such as a public one or a VPN's, replaces nothing. The
     /// node would stay there when its own network is back.
     fn is_replacement(&self, before: &LinksByAddress, now: &LinksByAddress) -> bool {
