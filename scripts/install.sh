@@ -133,6 +133,23 @@ download_package() {
 # A new host may still be installing its own updates, so wait for the lock.
 apt_get() { DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o DPkg::Lock::Timeout=600 "$@" </dev/null; }
 
+# apt does not wait for the lock of its lists, which cloud-init holds in a new server's first minutes. Any other failure
+# may concern only a source that is not needed, so the installation that follows decides.
+update_apt_lists() {
+  waits=0
+  until problems=$(export LC_ALL=C && apt_get update 2>&1); do
+    if [ "$waits" = 300 ] || ! echo "$problems" | grep -q 'Could not get lock'; then
+      printf '%s\n' "$problems" >&2
+      step "Going on with the package lists that apt has"
+      return
+    fi
+
+    [ "$waits" != 0 ] || step "Waiting for another program that uses apt"
+    waits=$((waits + 1))
+    command -p sleep 2
+  done
+}
+
 # Sets EXECUTABLE. From a tarball, `clusterd install` copies it into place.
 install_package() {
   step "Installing ${PACKAGE##*/}"
@@ -188,12 +205,26 @@ pass_proxy_to_docker() {
     >"$drop_ins/10-clusterd-proxy.conf"
 }
 
+# Pods then keep running while Docker is upgraded. Docker refuses to start with this setting in a swarm, whose state an
+# earlier installation may have left, and also if a flag sets it too, as some RPM packages do.
+enable_live_restore() {
+  if [ -e /etc/docker/daemon.json ] || [ -e /var/lib/docker/swarm/docker-state.json ] ||
+    grep -qs '^[^#]*--live-restore' /etc/sysconfig/docker /etc/default/docker /usr/lib/systemd/system/docker.service; then
+    return
+  fi
+
+  mkdir -p /etc/docker
+  echo '{"live-restore": true}' >/etc/docker/daemon.json
+}
+
 # Only from the distribution's own repositories.
 install_docker() {
   step "Installing Docker"
   if has containerd; then had_containerd=true; else had_containerd=false; fi
   if has apt-get; then
-    apt_get update && apt_get install docker.io
+    # Debian 13 only recommends the client, AppArmor and the CA certificates, and minimal images install no such package.
+    update_apt_lists
+    apt_get --install-recommends install docker.io
   elif has dnf; then
     # On RHEL, "docker" is Podman. Amazon Linux has Docker Engine under that name.
     if grep -qs '^ID="\?amzn' /etc/os-release; then engine=docker; else engine=moby-engine; fi
@@ -208,6 +239,7 @@ install_docker() {
   # Shims inherit this setting, which has them sweep at once. An earlier containerd is not ours to change.
   "$had_containerd" || set_environment containerd GODEBUG=gcstoptheworld=2
   pass_proxy_to_docker
+  enable_live_restore
   set_environment docker GOGC=50
   systemctl enable --now docker
 }
@@ -217,7 +249,7 @@ install_restic() {
   step "Installing restic"
   if has apt-get; then
     apt_get install --no-install-recommends restic ||
-      { apt_get update && apt_get install --no-install-recommends restic; }
+      { update_apt_lists && apt_get install --no-install-recommends restic; }
   elif has dnf; then
     dnf install -y restic </dev/null
   elif has zypper; then

@@ -14,7 +14,7 @@ stand_in() {
 # A host with only the programs that the installer may count on, and the extra ones that are named.
 make_host() {
   local program
-  rm -rf host units && mkdir host
+  rm -rf host units docker && mkdir host
   for program in base64 cat cp env grep gzip mkdir mktemp rm sed sha256sum tail tar wc "$@"; do
     ln -s "$(command -v "$program")" host/
   done
@@ -28,7 +28,8 @@ make_host() {
   : >calls
 
   # The installer adds the system's sbin directories, which have this machine's dockerd.
-  sed "s|:/usr/sbin:/sbin||; s|/etc/systemd/system|$PWD/units|; s|/etc/clusterd|$PWD|" "$INSTALL" >installer
+  sed "s|:/usr/sbin:/sbin||; s|/etc/systemd/system|$PWD/units|; s|/etc/clusterd|$PWD|; s|/etc/docker|$PWD/docker|" \
+    "$INSTALL" >installer
 }
 
 make_release() {
@@ -77,11 +78,15 @@ installs_docker_only_where_it_is_needed() {
   make_host
   run_installer --from release --unsigned server
   [[ $(cat calls) = *'install docker.io'*'try-restart containerd'*'enable --now docker'$'\n''<install><server>' ]]
+  grep -q -- --install-recommends calls
+  grep -q '"live-restore": true' docker/daemon.json
   grep -qx Environment=GODEBUG=gcstoptheworld=2 units/containerd.service.d/10-clusterd.conf
 
   make_host
   stand_in host/containerd
+  mkdir docker && echo '{}' >docker/daemon.json
   run_installer --from release --unsigned server
+  [ "$(cat docker/daemon.json)" = '{}' ]
   [ "$(ls units)" = docker.service.d ]
   [ "$(ls units/docker.service.d)" = 10-clusterd.conf ]
 
@@ -89,6 +94,20 @@ installs_docker_only_where_it_is_needed() {
   echo 'disable-agent: true' >config.yaml
   run_installer --from release --unsigned server
   [ "$(cat calls)" = '<install><server>' ]
+}
+
+waits_for_apt_and_ignores_a_broken_source() {
+  make_release
+  make_host
+  stand_in host/apt-get "
+    if [ -s calls ]; then echo 'E: Failed to fetch'; else echo 'E: Could not get lock'; fi
+    echo \"\$*\" >>calls
+    case \$* in *update) exit 100 ;; esac"
+  run_installer --from release --unsigned server 2>error
+
+  [ "$(grep -c 'update$' calls)" = 2 ]
+  grep 'Failed to fetch' error
+  [[ $(cat calls) = *'install docker.io'*'<install><server>' ]]
 }
 
 gives_its_docker_the_proxy() {
