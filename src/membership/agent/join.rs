@@ -201,8 +201,11 @@ fn explain_tls_error(server: &str, error: std::io::Error) -> JoinError {
              set the clock (NTP) and restart"
         ),
         CertError::NotValidForName | CertError::NotValidForNameContext { .. } => format!(
-            "the certificate of {server} is not valid for this address; start the server with \
-             --tls-san, or join by another of its addresses"
+            "the certificate of {server} is not valid for this address. If this is the \
+             master's address in a private network, the master uses another network: set \
+             `node-ip` to this address in the master's /etc/clusterd/config.yaml, run `clusterd \
+             reload` there, and join again. Use --tls-san instead only for a name, a load \
+             balancer or a NAT gateway"
         ),
         _ => format!("{server}: {error}"),
     };

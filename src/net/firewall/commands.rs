@@ -3,9 +3,15 @@
 use std::fmt;
 
 use super::Requirements;
-use super::packet::{HOOK_FORWARD, Packet};
+use super::packet::{HOOK_FORWARD, Packet, UDP};
 use crate::net::nft::family_keyword;
-use crate::stdx::net::ip::IpCidr;
+use crate::net::options::PodNetworkBackend;
+use crate::stdx::limits::TUNNEL_PORT;
+use crate::stdx::net::ip::{Family, IpCidr};
+
+/// The ranges that are not routed on the internet.
+const PRIVATE_RANGES: [&str; 5] =
+    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
 
 /// The program that manages the rules which drop a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +31,12 @@ pub(super) struct DroppedPacket {
     pub(super) chain: String,
     /// The firewalld zone that it belongs to.
     pub(super) zone: Option<String>,
+}
+
+impl DroppedPacket {
+    fn zone_flag(&self) -> String {
+        self.zone.as_ref().map(|zone| format!(" --zone={}", quote(zone))).unwrap_or_default()
+    }
 }
 
 impl fmt::Display for Firewall {
@@ -53,6 +65,7 @@ impl Firewall {
                 (Some(pods), Some(services)) if pods.contains(dropped.packet.source) => {
                     self.allow_pods(dropped, pods, services)
                 }
+                _ if is_vxlan(&dropped.packet, needs) => vec![self.open_vxlan(dropped)],
                 _ => vec![self.open_port(dropped)],
             };
             for command in needed {
@@ -65,6 +78,11 @@ impl Firewall {
         if *self == Self::Firewalld {
             commands.push("firewall-cmd --reload".to_owned());
         }
+
+        // The log has all commands on one line, where a comment would swallow those after it.
+        let comments: Vec<_> =
+            commands.extract_if(.., |command| command.starts_with('#')).collect();
+        commands.extend(comments);
         commands
     }
 
@@ -103,6 +121,47 @@ impl Firewall {
         }
     }
 
+    /// Whoever reaches the VXLAN port can send packets to any pod, so it is never opened to the internet.
+    fn open_vxlan(&self, dropped: &DroppedPacket) -> String {
+        let has_host = |range: &&str| {
+            range.parse::<IpCidr>().is_ok_and(|range| range.contains(dropped.packet.destination))
+        };
+
+        match PRIVATE_RANGES.into_iter().find(has_host) {
+            Some(range) => self.open_vxlan_to(dropped, range),
+            None => format!(
+                "# For each other node, since VXLAN is not authenticated: {}",
+                self.open_vxlan_to(dropped, "ADDRESS")
+            ),
+        }
+    }
+
+    fn open_vxlan_to(&self, dropped: &DroppedPacket, source: &str) -> String {
+        let chain = &dropped.chain;
+
+        match self {
+            Self::Ufw => format!("ufw allow from {source} to any port {TUNNEL_PORT} proto udp"),
+            Self::Firewalld => format!(
+                "firewall-cmd --permanent{} --add-rich-rule='rule family={} source address={source} \
+                 port port={TUNNEL_PORT} protocol=udp accept'",
+                dropped.zone_flag(),
+                if dropped.packet.family() == Family::V4 { "ipv4" } else { "ipv6" }
+            ),
+            Self::Iptables(program) => {
+                format!("{program} -I {chain} -s {source} -p udp --dport {TUNNEL_PORT} -j ACCEPT")
+            }
+            Self::Nftables(family, table) => {
+                let ip = family_keyword(dropped.packet.family());
+                insert_nft_rule(
+                    family,
+                    table,
+                    chain,
+                    &format!("{ip} saddr {source} udp dport {TUNNEL_PORT}"),
+                )
+            }
+        }
+    }
+
     fn open_port(&self, dropped: &DroppedPacket) -> String {
         let port = dropped.packet.port;
         let protocol = dropped.packet.protocol_name();
@@ -111,8 +170,7 @@ impl Firewall {
         match self {
             Self::Ufw => format!("ufw allow {port}/{protocol}"),
             Self::Firewalld => {
-                let zone = dropped.zone.as_ref().map(|zone| format!(" --zone={}", quote(zone)));
-                let zone = zone.unwrap_or_default();
+                let zone = dropped.zone_flag();
                 format!("firewall-cmd --permanent{zone} --add-port={port}/{protocol}")
             }
             Self::Iptables(program) => {
@@ -123,6 +181,12 @@ impl Firewall {
             }
         }
     }
+}
+
+fn is_vxlan(packet: &Packet, needs: &Requirements) -> bool {
+    needs.pod_network == PodNetworkBackend::Vxlan
+        && packet.protocol == UDP
+        && packet.port == TUNNEL_PORT
 }
 
 fn insert_nft_rule(family: &str, table: &str, chain: &str, matches: &str) -> String {

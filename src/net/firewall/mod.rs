@@ -93,8 +93,8 @@ pub(crate) async fn log_findings(requirements: Requirements) {
         Ok(findings) => {
             for Finding { summary, blocks_pods, commands } in findings {
                 match blocks_pods {
-                    true => tracing::warn!("{summary} {}", commands.join(" && ")),
-                    false => tracing::info!("{summary} {}", commands.join(" && ")),
+                    true => tracing::warn!("{summary} {}", commands.join("; ")),
+                    false => tracing::info!("{summary} {}", commands.join("; ")),
                 }
             }
         }

@@ -182,7 +182,9 @@ impl Survey {
         } else {
             let message = format!(
                 "{TUNNEL_PORT}/udp to or from {names} does not arrive, but other packets do: open \
-                 that port in the firewalls of the hosts and of their provider"
+                 that port in the firewalls of the hosts and of their provider, but only for the \
+                 other nodes' addresses. If the hosts have a private network, give each its \
+                 private address as --node-ip instead"
             );
             Fault { reason: "TunnelBlocked", message }
         };

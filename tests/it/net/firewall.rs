@@ -101,7 +101,11 @@ fn ufw_gets_its_own_commands_and_closed_ports_are_a_warning() {
     {
         iptables(line);
     }
-    let ports = ["ufw allow 6443/tcp", "ufw allow 8472/udp", "ufw allow 10250/tcp"];
+    let ports = [
+        "ufw allow 6443/tcp",
+        "ufw allow from 192.168.0.0/16 to any port 8472 proto udp",
+        "ufw allow 10250/tcp",
+    ];
     let pods = [
         "ufw allow from 10.42.0.0/16",
         "ufw allow from 10.43.0.0/16",
