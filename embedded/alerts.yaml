@@ -219,7 +219,10 @@ groups:
       summary: A host answers no packets.
       description: No master reaches the host of node {{ $labels.node }}. Check its power and its network.
   - alert: NodeCheckFailing
-    expr: max by (node, check) (clusterd_node_check_failing{namespace=""}) == 1
+    # A host whose disk hangs stores no samples, so the leader's series about its Node stands in.
+    expr: >-
+      max by (node, check) (clusterd_node_check_failing{namespace=""} or label_replace(
+      kube_node_status_condition{namespace="", condition="DiskStalled", status="true"}, "check", "disk", "", "")) == 1
     for: 30s
     keep_firing_for: 1m
     labels: {severity: critical}

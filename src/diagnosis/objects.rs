@@ -142,6 +142,9 @@ fn failed_check(node: &Item, check: Check) -> Option<Finding> {
         Check::Forwarding => "does not forward its pods' packets",
         Check::PodNetwork => "cannot reach the pods of other nodes",
         Check::Address => "has lost its address",
+        Check::Clock => "has a clock that disagrees with the masters",
+        Check::Disk => "has a data disk that hangs",
+        Check::Log => "cannot write its log",
     };
     // The message has the form "what fails: what to do", and names the blocked port.
     let summary = match (check, condition.message.split_once(": ")) {

@@ -15,6 +15,8 @@
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`store_fitness`] | whether this master's store can serve |
 //! | [`hosts`] | probes that find dead hosts within seconds |
+//! | [`clocks`] | measuring each host's clock against the masters' |
+//! | [`expired_certificate`] | renewing the certificate of an agent that was off for months |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
 //!
 //! A master is identified by a member ID and not by its address, because addresses change and two
@@ -30,11 +32,13 @@ pub mod addresses;
 pub mod admin_kubeconfig;
 pub mod agent;
 pub mod alarms;
+pub(crate) mod clocks;
 pub(crate) mod clones;
 pub mod control_plane_label;
 pub mod discovery;
 pub mod encryption;
 pub mod endpoints;
+pub(crate) mod expired_certificate;
 pub(crate) mod hosts;
 pub mod join;
 pub mod leader;

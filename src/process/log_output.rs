@@ -54,6 +54,11 @@ pub(crate) fn flush() {
     }
 }
 
+/// Returns how long the current write to standard error has been waiting.
+pub(super) fn blocked_for() -> Duration {
+    QUEUE.get().map_or(Duration::ZERO, |queue| queue.blocked_for())
+}
+
 /// Prints text for the operator, after the lines that were logged before it.
 pub(crate) fn print_line(text: &str) {
     // There is nowhere to report that standard error has failed.

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -25,6 +25,7 @@ struct State {
     /// Includes the line that is being written.
     unwritten_bytes: usize,
     dropped_lines: u64,
+    writing_since: Option<Instant>,
 }
 
 impl LogQueue {
@@ -64,9 +65,14 @@ impl LogQueue {
         self.state.lock().dropped_lines
     }
 
+    pub fn blocked_for(&self) -> Duration {
+        self.state.lock().writing_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     fn next_line(&self) -> Vec<u8> {
         let mut state = self.state.lock();
         self.added.wait_while(&mut state, |state| state.lines.is_empty());
+        state.writing_since = Some(Instant::now());
         state.lines.pop_front().unwrap_or_default()
     }
 
@@ -79,6 +85,7 @@ impl LogQueue {
             let is_written = destination.write_all(&line).is_ok();
 
             let mut state = self.state.lock();
+            state.writing_since = None;
             state.unwritten_bytes -= line.len();
             state.dropped_lines += u64::from(!is_written);
             if state.unwritten_bytes > 0 {

@@ -1,6 +1,7 @@
 //! Signal handling, process limits and systemd notification, shared by servers and agents.
 
 pub(crate) mod exit_code;
+pub(crate) mod health;
 pub(crate) mod log_output;
 mod log_queue;
 pub(crate) mod watchdog;

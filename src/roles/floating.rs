@@ -11,6 +11,7 @@ use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
 use crate::membership::store_fitness::{Health, OtherMasters, StoreFitness};
 use crate::model::fitness::HostFitness;
+use crate::model::fitness::{Check, HostFitness};
 use crate::model::floating::Purpose;
 use crate::net::Network;
 use crate::net::floating::{self, Candidate, Fitness, FitnessCheck, Hook};
@@ -37,8 +38,10 @@ pub(super) fn start_api(
             return Fitness::Idle;
         }
 
+        let has_skewed_clock = HostFitness::of_process().fault(Check::Clock).is_some();
         match store_fitness.health() {
             _ if leadership.borrow().leader_id.is_none() => Fitness::CutOff,
+            Health::Answers if has_skewed_clock => Fitness::CutOff,
             Health::Answers => Fitness::Serving,
             Health::DiskFull => Fitness::CutOff,
             Health::Silent => Fitness::Idle,

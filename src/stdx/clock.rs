@@ -14,6 +14,12 @@ pub trait Clock: Send + Sync + 'static {
     fn now(&self) -> Timestamp;
     /// Returns the monotonic time since an arbitrary origin, for deadlines.
     fn monotonic(&self) -> Duration;
+
+    /// Returns whether history may be deleted for its age. That is false while this host's clock disagrees
+    /// with the masters', and for a while after a jump ahead, which may be a mistake.
+    fn is_settled(&self) -> bool {
+        true
+    }
 }
 
 /// A reference-counted [`Clock`].
@@ -59,6 +65,10 @@ impl SystemClock {
 impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
         Timestamp::now()
+    }
+
+    fn is_settled(&self) -> bool {
+        super::cluster_time::ClusterTime::of_process().is_settled()
     }
     fn monotonic(&self) -> Duration {
         self.start.elapsed()

@@ -10,6 +10,7 @@
 //! | `regex` | the only place that compiles users' regular expressions |
 //! | `limits` | the limits and ports that clients see, or that components share |
 //! | `clock`, `ids` | time that tests can control; UIDs and generated names |
+//! | `cluster_time` | the time on which the masters agree, for metrics and alerts |
 //! | `metrics`, `progress` | the Prometheus text format; progress bars |
 //! | `build_info`, `sort` | this executable's version; sorts that add little code |
 //! | `testing` | the fuzzer, and the record of skipped tests |
@@ -17,6 +18,7 @@
 pub(crate) mod budget;
 pub(crate) mod build_info;
 pub mod clock;
+pub(crate) mod cluster_time;
 mod compat;
 pub(crate) mod crypto;
 pub(crate) mod encoding;

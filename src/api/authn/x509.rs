@@ -87,6 +87,20 @@ impl Certificates {
         all.insert(digest, Arc::new(verified));
         Ok(Some(user))
     }
+
+    /// Returns the user of a certificate whose only fault is that it has expired.
+    pub(crate) fn authenticate_expired(&self, chain: &[CertificateDer<'_>]) -> Option<User> {
+        let (leaf, intermediates) = chain.split_first()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
+        let end = parsed.validity().not_after.timestamp();
+        if self.clock.now().as_second() < end {
+            return None;
+        }
+
+        let at = UnixTime::since_unix_epoch(Duration::from_secs(end.try_into().ok()?));
+        self.verifier.verify_client_cert(leaf, intermediates, at).ok()?;
+        user_from_certificate(&parsed, &Sha256::digest(leaf)).ok()?
+    }
 }
 
 fn user_from_certificate(

@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::queue::{Batch, Record};
 use crate::stdx::budget::{KIB, MIB};
+use crate::stdx::clock::Clock;
 use crate::stdx::crypto::aead::{self, Key, SALT_BYTES, Salt, Secret, TAG_BYTES};
 use crate::stdx::ids;
 use crate::stdx::os::files;
@@ -160,12 +161,13 @@ impl Files {
     /// `evicted` gets the records of the latter.
     pub(super) fn prune(
         &mut self,
-        now: Timestamp,
+        clock: &dyn Clock,
         evicted: &mut dyn FnMut(Record),
     ) -> io::Result<()> {
+        let now = clock.now();
         let mut by_author: HashMap<String, Vec<Segment>> = HashMap::new();
         for segment in self.segments()? {
-            if now.duration_since(segment.modified) > RETENTION {
+            if now.duration_since(segment.modified) > RETENTION && clock.is_settled() {
                 fs::remove_file(&segment.path)?;
             } else {
                 by_author.entry(segment.author_hash.clone()).or_default().push(segment);

@@ -201,7 +201,7 @@ impl History {
             }
         }
         if should_prune {
-            result = result.and(files.prune(now, &mut count_lost));
+            result = result.and(files.prune(&*self.clock, &mut count_lost));
         }
 
         let directory = files.directory.display();

@@ -58,11 +58,13 @@ fn a_noisy_author_loses_only_their_own_files_and_all_expire() {
     }
 
     let mut queue = Queue::default();
-    files.prune(second(10), &mut |record| queue.count_lost(&record)).unwrap();
+    let clock = crate::stdx::clock::ManualClock::at(second(10));
+    files.prune(&*clock, &mut |record| queue.count_lost(&record)).unwrap();
     assert_eq!(names(&files)[..2], ["kept", "3"]);
     assert!(matches!(&queue.gaps()[..], [gap] if gap.author == "noisy" && gap.count == 2));
 
-    files.prune(second(9) + RETENTION, &mut |_| panic!("expiry is no gap")).unwrap();
+    clock.set(second(9) + RETENTION);
+    files.prune(&*clock, &mut |_| panic!("expiry is no gap")).unwrap();
     assert_eq!(names(&files), ["9"]);
 }
 

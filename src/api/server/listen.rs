@@ -101,6 +101,11 @@ pub struct Listener {
 pub trait Protocol: Send + Sync {
     /// Returns the protocol's ALPN identifier, which the TLS configuration must offer.
     fn name(&self) -> &'static [u8];
+    /// Returns the user of a connection, if the protocol has its own rules for client certificates. With
+    /// `None`, the connection needs a certificate that the API accepts.
+    fn identify(&self, _chain: &[CertificateDer<'_>]) -> Option<User> {
+        None
+    }
     /// Serves one connection until it closes. `user` was authenticated by client certificate.
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr);
 }
@@ -149,6 +154,10 @@ async fn serve_tls_connection(
     if let Some(protocol) = protocols.iter().find(|one| Some(one.name()) == alpn) {
         // Masters and nodes connect again by themselves, so a handover need not wait for them.
         drop(late);
+        if let Some(user) = protocol.identify(&certificates) {
+            return protocol.serve(user, stream, from).await;
+        }
+
         match certificate_user(&api, certificates).await {
             Some(user) => {
                 let _peer = api.flow_control.register_peer();

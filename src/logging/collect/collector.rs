@@ -122,7 +122,9 @@ impl Collector {
 
     /// Returns the store's job that is due after a round, unless one is running.
     pub(super) fn next_job(&mut self) -> Option<Job> {
-        self.writer.next_job(self.logs.now())
+        let now = self.logs.now();
+        self.writer.is_clock_settled = self.logs.0.clock.is_settled();
+        self.writer.next_job(now)
     }
 
     pub(super) fn finish_job(&mut self, outcome: Outcome) {

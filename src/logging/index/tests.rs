@@ -313,6 +313,11 @@ fn old_entries_are_removed_and_positions_stay() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::with_every_kind_of_block(directory.path());
     let first = fixture.store.read_from(0, 1).entries[0].sequence;
+    fixture.writer.is_clock_settled = false;
+    fixture.maintain(NOW + 10 * DAY);
+    assert_eq!(fixture.store.read_from(first, 1).skipped, 0);
+
+    fixture.writer.is_clock_settled = true;
     for day in 2..=10 {
         fixture.maintain(NOW + day * DAY);
     }

@@ -65,6 +65,8 @@ pub(crate) struct Writer {
     has_free_space: bool,
     free_space_checked: Option<i64>,
     has_running_job: bool,
+    /// Whether segments may be removed for their age.
+    pub(crate) is_clock_settled: bool,
     /// When and why the last job failed.
     failure: Option<(i64, String)>,
 }
@@ -107,6 +109,7 @@ impl Writer {
             has_free_space: true,
             free_space_checked: None,
             has_running_job: false,
+            is_clock_settled: true,
             failure: None,
         })
     }
@@ -316,7 +319,8 @@ impl Writer {
         let needs_checkpoint = settled < closed.len() || self.journal.is_long();
 
         let is_too_large = !self.has_free_space || self.disk_bytes() > self.limits.bytes;
-        let is_excess = |it: &&Arc<Segment>| is_too_large || it.newest < now - self.limits.age;
+        let oldest = if self.is_clock_settled { now - self.limits.age } else { i64::MIN };
+        let is_excess = |segment: &&Arc<Segment>| is_too_large || segment.newest < oldest;
         if let Some(excess) = closed[..settled].iter().find(is_excess) {
             return Ok(Some(Work::Remove(excess.clone())));
         }

@@ -19,6 +19,7 @@ use crate::certificates::request::key_id;
 use crate::certificates::{self, ClientTlsOptions};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
+use crate::membership::expired_certificate;
 use crate::object::Status;
 use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
@@ -40,6 +41,9 @@ pub(super) const CLOCKS_DIFFER: &str =
 /// The advice for a certificate that the masters refuse, which therefore cannot request its successor.
 const REJOIN: &str =
     "restart the agent with a join token in --token-file or $CLUSTERD_TOKEN; pods keep running";
+
+/// The reason in [`CertificateState::Unusable`] for a certificate that the node's key can still renew.
+pub(super) const EXPIRED: &str = "the stored certificate has expired";
 
 /// The files that hold an agent's private key, client certificate and CA, readable only by their owner.
 #[derive(Clone, Debug)]
@@ -102,7 +106,7 @@ impl Files {
             return unusable(format!("the stored certificate belongs to {}", info.user));
         }
         if now.as_second() >= info.end {
-            return unusable("the stored certificate has expired".to_owned());
+            return unusable(EXPIRED.to_owned());
         }
         Ok(CertificateState::Valid)
     }
@@ -256,7 +260,8 @@ impl Identity {
     ) -> anyhow::Result<()> {
         loop {
             if self.certificate_info()?.until_renewal(clock.now()).is_none()
-                && let Err(error) = job.fail_if_slow(RENEWAL_PATIENCE, self.renew(&http)).await
+                && let Err(error) =
+                    job.fail_if_slow(RENEWAL_PATIENCE, self.renew(&http, clock.now())).await
             {
                 job.failed(&error);
                 if let Some(reason) = self.rejection_reason(&error, clock.now()) {
@@ -274,10 +279,31 @@ impl Identity {
         }
     }
 
-    async fn renew(&self, http: &Http) -> anyhow::Result<()> {
-        let pem = join::certificate(http, &self.node, &self.key).await?;
-        certificates::write_secret(&self.files.path("node.crt"), &pem)?;
-        self.current.write().certificate_pem = pem;
+    /// Replaces an expired certificate, through any of `masters`.
+    pub(super) async fn renew_expired(&self, masters: &[String]) -> anyhow::Result<()> {
+        let expired = self.client_tls_options();
+        self.store(expired_certificate::renew(masters, &expired, &self.node, &self.key).await?)
+    }
+
+    fn store(&self, certificate_pem: String) -> anyhow::Result<()> {
+        certificates::write_secret(&self.files.path("node.crt"), &certificate_pem)?;
+        self.current.write().certificate_pem = certificate_pem;
+        Ok(())
+    }
+
+    async fn renew(&self, http: &Http, now: Timestamp) -> anyhow::Result<()> {
+        match join::certificate(http, &self.node, &self.key).await {
+            Ok(pem) => self.store(pem)?,
+            // The host was suspended, or could not reach a master for months.
+            Err(error) if self.rejection_reason(&error, now).is_some() => {
+                let servers = http.servers().all();
+                let masters: Vec<String> =
+                    servers.iter().map(|server| server.url.clone()).collect();
+                self.renew_expired(&masters).await.map_err(|refusal| error.context(refusal))?;
+            }
+            Err(error) => return Err(error),
+        }
+
         http.set_credentials(&self.api_client_credentials())?;
 
         tracing::info!("renewed the node's client certificate");

@@ -41,7 +41,8 @@ const CLOCK_SKEW_MAX_SECONDS: i64 = 4 * 60;
 /// How long a CertificateSigningRequest may be pending before a hint about manual approval is logged.
 const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// The User-Agent header of the requests made during TLS bootstrap.
-pub(super) const USER_AGENT: &str = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
+pub(in crate::membership) const USER_AGENT: &str =
+    concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
 
 /// The error of one join attempt.
 enum JoinError {
@@ -237,7 +238,14 @@ pub(crate) fn csr_gvr() -> Gvr {
 
 /// Creates a CertificateSigningRequest for `node` and waits for the certificate.
 pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Result<String> {
-    let request = identity::request(node, key)?;
+    submit_request(http, &identity::request(node, key)?).await
+}
+
+/// Like [`certificate`], for a request in PEM.
+pub(in crate::membership) async fn submit_request(
+    client: &dyn Client,
+    request: &str,
+) -> anyhow::Result<String> {
     let request = base64::engine::general_purpose::STANDARD.encode(request);
     let body = json!({
         "apiVersion": "certificates.k8s.io/v1",
@@ -251,18 +259,18 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
     });
 
     let all = Target::all(&csr_gvr(), "");
-    let result = http.create(&all, body, &WriteOptions::default()).await?;
-    wait_for_certificate(http, meta::name(&result), meta::resource_version(&result).to_owned())
+    let result = client.create(&all, body, &WriteOptions::default()).await?;
+    wait_for_certificate(client, meta::name(&result), meta::resource_version(&result).to_owned())
         .await
 }
 
 /// Waits until the CertificateSigningRequest `name` is signed, watching from resource version `revision`.
 pub(super) async fn wait_for_certificate(
-    http: &Http,
+    client: &dyn Client,
     name: &str,
     revision: String,
 ) -> anyhow::Result<String> {
-    let waiting = wait_for_csr_result(http, name, revision);
+    let waiting = wait_for_csr_result(client, name, revision);
     tokio::pin!(waiting);
     tokio::select! {
         decided = &mut waiting => return decided,
@@ -277,7 +285,7 @@ pub(super) async fn wait_for_certificate(
 
 /// Watches a CertificateSigningRequest until it is issued, denied, failed or deleted.
 async fn wait_for_csr_result(
-    http: &Http,
+    client: &dyn Client,
     name: &str,
     mut revision: String,
 ) -> anyhow::Result<String> {
@@ -288,7 +296,7 @@ async fn wait_for_csr_result(
             resource_version: revision.clone(),
             ..ListOptions::default()
         };
-        let mut watch = http.watch(&all, &options).await?;
+        let mut watch = client.watch(&all, &options).await?;
         while let Some(event) = watch.next().await {
             let object: Value = match event? {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {

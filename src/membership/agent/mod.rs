@@ -16,7 +16,7 @@ use anyhow::Context as _;
 use rcgen::KeyPair;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
-use self::identity::{CertificateState, Files, Identity};
+use self::identity::{CertificateState, EXPIRED, Files, Identity};
 use self::masters::MasterList;
 use super::token::JoinToken;
 use crate::certificates::read_key_pair;
@@ -49,7 +49,7 @@ pub async fn load_or_bootstrap(
 ) -> anyhow::Result<Arc<Identity>> {
     rotation::install_pending_key(directory)?;
 
-    if let CertificateState::Unusable(reason) = files.check_certificate(name, clock.now())? {
+    if let CertificateState::Unusable(reason) = check_or_renew(files, masters, name, clock).await? {
         let token = identity::read_token(token_file)?.with_context(|| {
             format!(
                 "{reason}: a join token is needed in --token-file or $CLUSTERD_TOKEN (create one with \
@@ -102,6 +102,27 @@ pub async fn load_or_bootstrap(
     }
 
     Identity::load(files, name)
+}
+
+/// Checks the stored certificate, and renews one that has expired.
+async fn check_or_renew(
+    files: &Files,
+    masters: &MasterList,
+    name: &str,
+    clock: &SharedClock,
+) -> anyhow::Result<CertificateState> {
+    let state = files.check_certificate(name, clock.now())?;
+    if state != CertificateState::Unusable(EXPIRED.to_owned()) {
+        return Ok(state);
+    }
+
+    tracing::info!("the node's certificate has expired, renewing it with the node's key");
+    Ok(match Identity::load(files, name)?.renew_expired(&masters.all()?).await {
+        Ok(()) => CertificateState::Valid,
+        Err(error) => {
+            CertificateState::Unusable(format!("{EXPIRED}, and was not renewed ({error:#})"))
+        }
+    })
 }
 
 /// A cluster that was restored from an older snapshot knows the node by the key that it had then.

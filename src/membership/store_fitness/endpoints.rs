@@ -1,5 +1,5 @@
-//! Keeps masters whose stores do not serve out of the `kubernetes` Service, by which pods and
-//! agents find the API. The leader decides that, and always stays in it.
+//! Keeps masters whose stores do not serve, or whose clocks are skewed, out of the `kubernetes` Service, by which
+//! pods and agents find the API. The leader decides that, and always stays in it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,9 +46,10 @@ async fn publish(
         // The lead goes to a master with room. So if the leader has none, no master is better.
         let has_room = store.disk_room() == Room::Everything;
         for (id, record) in records::list(&store) {
-            let has_fault =
-                nodes.get("", &record.name).is_some_and(|node| Check::Store.fails_on(&node));
-            let is_unfit = lags.is_stalled(id) || (has_fault && has_room);
+            let node = nodes.get("", &record.name);
+            let fails = |check: Check| node.as_ref().is_some_and(|node| check.fails_on(node));
+            let is_unfit =
+                lags.is_stalled(id) || fails(Check::Clock) || (fails(Check::Store) && has_room);
             if is_unfit && !record.removed && id != store.member_id() {
                 addresses.retain(|address| Some(*address) != record.ip());
             }

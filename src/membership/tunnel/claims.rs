@@ -128,13 +128,16 @@ impl Protocol for ClaimAcceptor {
     }
 }
 
-async fn read_line(stream: &mut Connection) -> std::io::Result<Value> {
+pub(in crate::membership) async fn read_line(stream: &mut Connection) -> std::io::Result<Value> {
     let mut line = String::new();
     BufReader::new(stream.take(MESSAGE_BYTES_MAX as u64)).read_line(&mut line).await?;
     Ok(serde_json::from_str(&line)?)
 }
 
-async fn write_line(stream: &mut Connection, message: &Value) -> std::io::Result<()> {
+pub(in crate::membership) async fn write_line(
+    stream: &mut Connection,
+    message: &Value,
+) -> std::io::Result<()> {
     let line = format!("{message}\n");
     stream.write_all(line.as_bytes()).await?;
     stream.flush().await

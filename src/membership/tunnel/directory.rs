@@ -42,6 +42,12 @@ impl ClusterDirectory {
         others.map(|(id, master)| self.unique_name(id, master.name)).collect()
     }
 
+    /// Returns the ID of the master with one of the [`Self::master_names`].
+    pub(crate) fn member_id(&self, name: &str) -> Option<u64> {
+        let mut masters = self.masters().into_iter();
+        masters.find_map(|(id, master)| (self.unique_name(id, master.name) == name).then_some(id))
+    }
+
     fn stored_node(&self, name: &str) -> Option<Arc<Entry>> {
         self.store.view(Keyspace::Kubernetes).get(&storage::key("nodes", "", "", name))
     }

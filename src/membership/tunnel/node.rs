@@ -198,7 +198,7 @@ async fn serve_http2(service: TunnelRequestHandler, stream: Connection) -> hyper
         .await
 }
 
-pub(super) async fn connect_to_master(
+pub(in crate::membership) async fn connect_to_master(
     url: &str,
     credentials: &ClientTlsOptions,
     protocols: &[&[u8]],

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::unreachable_pods::UnreachablePods;
 use crate::client::node_feed::projection::FORWARDING_CONDITION;
+use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// The reason of a false Ready condition while Docker is down, and containers may still run.
@@ -31,11 +32,22 @@ pub(crate) enum Check {
     Forwarding,
     PodNetwork,
     Address,
+    Clock,
+    Disk,
+    Log,
 }
 
 impl Check {
-    pub(crate) const ALL: &[Self] =
-        &[Self::Store, Self::Docker, Self::Forwarding, Self::PodNetwork, Self::Address];
+    pub(crate) const ALL: &[Self] = &[
+        Self::Store,
+        Self::Docker,
+        Self::Forwarding,
+        Self::PodNetwork,
+        Self::Address,
+        Self::Clock,
+        Self::Disk,
+        Self::Log,
+    ];
 
     /// The type of the condition that a Node has while the check fails.
     pub(crate) fn condition(self) -> &'static str {
@@ -45,6 +57,9 @@ impl Check {
             Self::Forwarding => FORWARDING_CONDITION,
             Self::PodNetwork => "PodNetworkUnavailable",
             Self::Address => "NodeAddressGone",
+            Self::Clock => "ClockSkewed",
+            Self::Disk => "DiskStalled",
+            Self::Log => "LogBlocked",
         }
     }
 
@@ -65,6 +80,9 @@ impl Check {
             Self::Forwarding => "forwarding",
             Self::PodNetwork => "pod-network",
             Self::Address => "address",
+            Self::Clock => "clock",
+            Self::Disk => "disk",
+            Self::Log => "log",
         }
     }
 }
@@ -168,6 +186,11 @@ pub(crate) fn write_metrics(out: &mut String) {
         family.add_sample(&[("check", check.name())], f64::from(is_failing));
     }
     family.write(out);
+
+    let help = "Seconds by which this host's clock is ahead of the masters' time.";
+    ScrapeTimeFamily::new("clusterd_clock_offset_seconds", help)
+        .with_sample(&[], ClusterTime::of_process().offset().as_secs_f64().round())
+        .write(out);
 }
 
 /// Returns the reason that a node gives for not being ready. Every release rewrites it, so it does not

@@ -19,6 +19,7 @@ use crate::monitoring::compiler::shorten;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, Storage, Writer};
 use crate::stdx::budget::{Charge, Turn};
+use crate::stdx::cluster_time::SKEW_MAX;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// Groups start at random times within this period, so that they do not all run at once.
@@ -28,6 +29,10 @@ const START_SPREAD: i64 = 5000;
 pub(super) const RESTORE_INTERVALS: i64 = 4;
 /// For this long after a node stops answering, no alert is resolved. By then its series would be stale.
 const PARTIAL_GRACE: i64 = 5 * 60_000;
+/// After a step of the clock, no alert is resolved until the queries' windows have filled again. After a step
+/// back, old and new samples overlap for as long as the step was, so the wait grows up to the second limit.
+const CLOCK_STEP_GRACE_MIN: i64 = 5 * 60_000;
+const CLOCK_STEP_GRACE_MAX: i64 = 60 * 60_000;
 /// The number of rules whose samples are fetched with one request per node.
 const PREFETCH_RULES_MAX: usize = 32;
 /// An untrusted group waits this long for room to prefetch, and then lets each rule fetch its own samples.
@@ -106,6 +111,10 @@ struct Slice {
     end: Instant,
 }
 
+fn clock_origin(shared: &Shared, now: i64) -> i64 {
+    now - shared.context.clock.monotonic().as_millis() as i64
+}
+
 type Updates = watch::Receiver<Arc<GroupDefinition>>;
 
 pub(super) struct Group {
@@ -114,8 +123,10 @@ pub(super) struct Group {
     /// The state of each rule of `definition`.
     rules: Vec<RuleState>,
     last_evaluation: Evaluation,
-    /// Until when restored alerts are kept without a result.
+    /// Until when alerts are kept without a result, after a change of the leader or a step of the clock.
     restored_until: i64,
+    /// The wall-clock time at which the monotonic clock showed zero. Only a step changes it.
+    clock_origin: i64,
     partial_since: Option<i64>,
     /// The values of [`COUNTERS`].
     counts: [f64; 3],
@@ -141,6 +152,7 @@ impl Group {
         let group = Self {
             rules: definition.rules.iter().map(restore).collect(),
             restored_until: if grace == 0 { i64::MIN } else { shared.now() + grace },
+            clock_origin: clock_origin(&shared, shared.now()),
             shared,
             definition,
             last_evaluation: Evaluation::default(),
@@ -230,6 +242,7 @@ impl Group {
         let scope = scope_of(&definition.origin, &shared.context.trusted_namespaces);
         let lane = if definition.origin.is_trusted { &shared.trusted } else { &shared.untrusted };
         let now = shared.now();
+        self.follow_clock_step(now);
         let started = Instant::now();
 
         let mut is_any_partial = false;
@@ -263,6 +276,24 @@ impl Group {
         self.last_evaluation = Evaluation { time: Some(now), duration: started.elapsed() };
         self.counts[2] += (started.elapsed().as_millis() as i64 / definition.interval) as f64;
         self.write_counters(now).await;
+    }
+
+    /// Keeps the alerts, and their ages, if the clock has been set since the last evaluation.
+    fn follow_clock_step(&mut self, now: i64) {
+        let origin = clock_origin(&self.shared, now);
+        let step = origin - std::mem::replace(&mut self.clock_origin, origin);
+        if u128::from(step.unsigned_abs()) <= SKEW_MAX.as_millis() {
+            return;
+        }
+
+        self.restored_until = now + (-step).clamp(CLOCK_STEP_GRACE_MIN, CLOCK_STEP_GRACE_MAX);
+        self.partial_since = None;
+        for rule in &mut self.rules {
+            for alert in Arc::make_mut(&mut rule.report.alerts) {
+                alert.active_at += step;
+                alert.absent_since = None;
+            }
+        }
     }
 
     async fn write_counters(&mut self, now: i64) {

@@ -21,6 +21,7 @@ use crate::monitoring::storage::{
     Batch, Labels, METRIC_NAME, NAMESPACE, Slot, Storage, WriteError, Writer,
 };
 use crate::stdx::budget::{Charge, Exceeded, KIB};
+use crate::stdx::cluster_time::ClusterTime;
 
 /// The series that describe each scrape.
 const REPORT_METRICS: [&str; 5] = [
@@ -345,7 +346,7 @@ impl Parser {
             if series.slot != DROPPED {
                 counts.kept += 1;
                 let own_time = own_time.filter(|_| self.rules.honor_timestamps);
-                batch.set(series.slot, value, own_time.unwrap_or(time));
+                batch.set(series.slot, value, own_time.map_or(time, to_cluster_time));
             }
             if let Some(limit) = self.rules.sample_limit.filter(|limit| counts.kept > *limit) {
                 return Err(ScrapeError::TooManySamples(limit));
@@ -526,4 +527,10 @@ fn comment_lines(text: &str) -> String {
         }
     }
     comments
+}
+
+/// Converts a timestamp that a target on this host has given to its sample.
+fn to_cluster_time(milliseconds: i64) -> i64 {
+    let offset_seconds = ClusterTime::of_process().offset().as_secs_f64().round() as i64;
+    milliseconds.saturating_sub(offset_seconds * 1000)
 }

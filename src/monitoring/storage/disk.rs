@@ -233,7 +233,7 @@ impl Shared {
         let mut count = 0;
         while count < frames.len() && bytes.len() as u64 <= bytes_max {
             let frame = frames[count].frame.read();
-            if frame.range.max >= self.oldest_retained_time() {
+            if !self.has_expired(frame.range) {
                 bytes.append(&mut block::encode(&frame)?);
                 range = range.union(frame.range);
             }
@@ -304,12 +304,11 @@ impl Shared {
 
     fn delete_old_segments(&self) -> io::Result<()> {
         let segments = self.segments.list();
-        let oldest_time = self.oldest_retained_time();
         let mut bytes = segments.iter().map(|segment| segment.length).sum::<u64>();
         let bytes_max = self.config.max_bytes.saturating_sub(self.log_bytes.load(Relaxed));
 
         for segment in segments {
-            let counter = match segment.range.max < oldest_time {
+            let counter = match self.has_expired(segment.range) {
                 true => &self.counters.deleted_by_age,
                 false if bytes > bytes_max => &self.counters.deleted_by_size,
                 false => continue,
@@ -320,6 +319,10 @@ impl Shared {
             bytes -= segment.length;
         }
         Ok(())
+    }
+
+    fn has_expired(&self, range: TimeRange) -> bool {
+        range.max < self.oldest_retained_time() && self.clock.is_settled()
     }
 
     pub(super) fn oldest_retained_time(&self) -> i64 {

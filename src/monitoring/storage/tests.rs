@@ -518,3 +518,18 @@ fn series_with_compressed_labels_continue_and_are_stored() {
     fixture.storage.shared.maintain();
     check();
 }
+
+#[test]
+fn a_clock_that_jumps_ahead_deletes_nothing() {
+    let mut fixture = Fixture::new(|_| {});
+    let time = crate::stdx::cluster_time::ClusterTime::new(fixture.clock.clone());
+    fixture.storage = Storage::new(fixture.config.clone(), Arc::new(time), 0);
+    fixture.write_block("kept", 1);
+
+    let right_time = fixture.clock.now();
+    fixture.clock.set(right_time + 1000 * HOUR);
+    fixture.storage.shared.maintain();
+
+    fixture.clock.set(right_time);
+    assert_eq!(fixture.jobs(), ["kept"]);
+}

@@ -31,13 +31,14 @@ use crate::membership::agent::serving_certificate::Owner;
 use crate::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
 use crate::membership::clones::{Claimant, Subject};
 use crate::membership::tunnel::node::Credentials;
-use crate::membership::{discovery, tunnel};
+use crate::membership::{clocks, discovery, tunnel};
 use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::reload::node_address::NodeAddresses;
 use crate::reload::{self, Launch, Role, Service};
 use crate::stdx::clock::SystemClock;
+use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::background_job::Registry;
 
@@ -94,6 +95,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let files = Files::open(directory.clone())?;
     *lock.lock() = Some(hold_lock(&directory)?);
     reload::record_process(&options.data_dir);
+    crate::process::health::start(&options.data_dir, tasks);
 
     let masters = MasterList::open(&directory, &options.join)?;
     let join = &options.join;
@@ -213,7 +215,7 @@ async fn start_node(
         data_dir: base.data_dir.clone(),
         options: flags.monitoring.clone(),
         informers: base.informers.clone(),
-        clock: base.clock.clone(),
+        clock: ClusterTime::of_process(),
     };
 
     let client = base.client.clone();
@@ -229,6 +231,7 @@ async fn start_node(
     let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
     claimant.defend(&name, &served, recorder);
+    clocks::serve(&served);
     started.serve_request_path(&served);
     started.serve_volumes(&served);
     started.images.connect(&served, Arc::new(masters));

@@ -32,7 +32,7 @@ use crate::membership::discovery::MasterUrls;
 use crate::membership::store_fitness::endpoints::serving_masters;
 use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::registry::NodeRegistry;
-use crate::membership::{alarms, control_plane_label, hosts, token, tunnel};
+use crate::membership::{alarms, clocks, control_plane_label, hosts, token, tunnel};
 use crate::model::cluster_identity::Addresses;
 use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
@@ -520,6 +520,9 @@ async fn start_host_probes(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         clock: deps.clock.clone(),
         needs_probes: deps.options.failover.failover_after.is_some(),
     };
+
+    clocks::serve(&context.services);
+    clocks::start(context.directory.clone(), tasks);
     hosts::start(context, tasks);
     Ok(())
 }

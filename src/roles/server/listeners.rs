@@ -17,8 +17,15 @@ use crate::stdx::net::sockets::{self, Purpose};
 
 /// ALPN protocols of the kubelet port and of the API port.
 const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
-const API_PROTOCOLS: &[&[u8]] =
-    &[b"h2", b"http/1.1", tunnel::SESSIONS_ALPN, tunnel::ALPN, tunnel::claims::ALPN, peers::ALPN];
+const API_PROTOCOLS: &[&[u8]] = &[
+    b"h2",
+    b"http/1.1",
+    tunnel::SESSIONS_ALPN,
+    tunnel::ALPN,
+    tunnel::claims::ALPN,
+    crate::membership::expired_certificate::ALPN,
+    peers::ALPN,
+];
 
 /// Returns the TLS configuration of the API port. Raft peers, recognized by ALPN, are presented the
 /// member certificate; all other clients get the API serving certificate.

@@ -38,6 +38,7 @@ use crate::cluster_settings::{self, families};
 use crate::config::address::Choice;
 use crate::config::{self, ServerOptions};
 use crate::controllers::token_secrets::SignToken;
+use crate::membership::expired_certificate::RenewalAcceptor;
 use crate::membership::member_state::MemberState;
 use crate::membership::peers::Peers;
 use crate::membership::store_fitness::{Monitor, OtherMasters, StoreFitness};
@@ -243,6 +244,7 @@ async fn start(
     let Master { options, store, pki, peers, .. } = &master;
     let Ports { api: socket, kubelet } = ports.with_all_families(options)?;
     reload::record_process(&options.data_dir);
+    crate::process::health::start(&options.data_dir, tasks);
 
     let addresses = NodeAddresses::new(options.node_ips(), Choice::of_server(options)).await;
     let _ = chosen.send(addresses.clone());
@@ -262,7 +264,7 @@ async fn start(
 
     // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
-    let protocols = protocols(&master, tasks);
+    let protocols = protocols(&master, &api, tasks)?;
     server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
     start_api_address(&master, &state.cluster, &api, tasks);
 
@@ -304,15 +306,20 @@ async fn start(
 }
 
 /// Returns what the API port serves besides HTTP.
-fn protocols(master: &Master, tasks: &Tasks) -> Vec<Arc<dyn Protocol>> {
-    let Master { store, nodes, peers, .. } = master;
+fn protocols(
+    master: &Master,
+    api: &Arc<Api>,
+    tasks: &Tasks,
+) -> anyhow::Result<Vec<Arc<dyn Protocol>>> {
+    let Master { store, nodes, peers, pki, clock, .. } = master;
     let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
-    vec![
+    Ok(vec![
         Arc::new(TunnelAcceptor::with_sessions(nodes.clone(), tasks.clone())),
         Arc::new(TunnelAcceptor::new(nodes.clone(), tasks.clone())),
         Arc::new(ClaimAcceptor(directory)),
+        Arc::new(RenewalAcceptor::new(api, store, pki, clock, tasks)?),
         peers.clone(),
-    ]
+    ])
 }
 
 /// Tries `--api-vip` and `--join`, in case the other masters have new addresses.

@@ -34,6 +34,7 @@ use crate::reconcile::Informers;
 use crate::roles::node::Started;
 use crate::roles::scrape_targets;
 use crate::runtime::images::shared::{self as shared_images, ImageService};
+use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The monitoring and the log store of a master.
@@ -115,7 +116,7 @@ impl Telemetry {
             data_dir: options.data_dir.clone(),
             options: options.monitoring.clone(),
             informers: informers.clone(),
-            clock: clock.clone(),
+            clock: ClusterTime::of_process(),
         };
         let start = || Monitoring::start(context, settings.trusted_namespaces.clone(), tasks);
         let monitoring = settings.has_monitoring.then(start);
@@ -176,7 +177,8 @@ impl Telemetry {
         let options = &master.options;
         let key = Sha256::digest(master.pki.signing_key_pkcs8()).into();
         let dashboard = Dashboard::new(self.informers.client(), key, clock.clone());
-        let prometheus = PrometheusApi { querier: self.querier.clone(), clock: clock.clone() };
+        let prometheus =
+            PrometheusApi { querier: self.querier.clone(), clock: ClusterTime::of_process() };
         let logs =
             logging::api::service(self.fan_out.probing(), self.informers.clone(), clock.clone());
         let features: [(&'static str, SharedHttpService); 3] =
@@ -201,7 +203,7 @@ impl Telemetry {
                 true => monitoring::metrics_api::apis(
                     self.querier.for_controllers(),
                     self.informers.client(),
-                    clock.clone(),
+                    ClusterTime::of_process(),
                 ),
                 false => Vec::new(),
             },
@@ -273,7 +275,7 @@ fn new_diagnosis(
     access: Arc<dyn AccessReview>,
 ) -> Arc<Diagnosis> {
     let prometheus: SharedHttpService =
-        Arc::new(PrometheusApi { querier: querier.clone(), clock: master.clock.clone() });
+        Arc::new(PrometheusApi { querier: querier.clone(), clock: ClusterTime::of_process() });
 
     let cluster = ClusterSettings::of(&master.options);
     let network = diagnosis::Network {

@@ -39,7 +39,7 @@ fn uid(master: &Machine, node: &str) -> String {
 }
 
 #[test]
-fn certificates_are_renewed_and_an_expired_one_needs_a_token() {
+fn certificates_are_renewed_before_and_after_they_expire() {
     let Some((mut master, mut agent)) = pair("renew") else { return };
     master.start_server();
     let token = new_token(&master, &agent);
@@ -69,19 +69,30 @@ fn certificates_are_renewed_and_an_expired_one_needs_a_token() {
     master.ctl(&format!("wait node/{node} {ready}"));
     agent.process.as_mut().unwrap().assert_running();
 
-    // If the certificate expires while the agent is stopped, it needs a token again but keeps its Node.
+    // If the certificate expires while the agent is stopped, its key obtains a new one.
     agent.end(Signal::TERM);
     let now = OffsetDateTime::now_utc();
+    issue(&master, &agent, now - Span::days(2), now - Span::seconds(1));
+    agent.start_agent(&[]);
+    eventually("the certificate is renewed", || (expiry_of(&agent) > now).then_some(()));
+    eventually("the node is reachable", || master.try_ctl(&format!("logs {}", pods[0])).ok());
+    eventually("the renewal has an event", || {
+        master.ctl("get events").contains("ExpiredCertificateRenewed").then_some(())
+    });
+    assert_eq!(uid(&master, &node), own);
+
+    // Without its Node, the agent needs a token again.
+    agent.end(Signal::TERM);
+    master.ctl(&format!("delete node {node}"));
     issue(&master, &agent, now - Span::days(2), now - Span::seconds(1));
     let arguments = agent.agent_arguments();
     let rejected = agent.run(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(rejected.status.code(), Some(1));
     let message = text(&rejected);
-    assert!(message.contains("has expired: a join token is needed"), "{message}");
+    assert!(message.contains("not found): a join token is needed"), "{message}");
+
     agent.start_agent(&["--token-file", &token]);
     eventually("the certificate is renewed", || (expiry_of(&agent) > now).then_some(()));
-    eventually("the node is reachable", || master.try_ctl(&format!("logs {}", pods[0])).ok());
-    assert_eq!(uid(&master, &node), own);
 }
 
 #[test]

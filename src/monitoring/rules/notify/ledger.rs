@@ -125,6 +125,7 @@ pub(super) struct Ledger {
     /// When each source, and all tenants together, will have their whole burst again.
     refilled_at: BTreeMap<Source, i64>,
     tenants_refilled_at: i64,
+    last_time: i64,
     /// The sources whose last message failed. They go last, in case its text was the reason.
     refused: BTreeSet<Source>,
 }
@@ -179,6 +180,15 @@ impl Ledger {
         source.allowance().permits(refilled_at, now, is_new)
             && (source.rank == Rank::Cluster
                 || ALL_TENANTS.permits(self.tenants_refilled_at, now, is_new))
+    }
+
+    /// Forgets the waits if the clock has been set back. They would hold back messages for as long as the step.
+    pub(super) fn follow_clock(&mut self, now: i64) {
+        if now + MINUTE < std::mem::replace(&mut self.last_time, now) {
+            self.settled_at = self.settled_at.min(now + MINUTE);
+            self.refilled_at.clear();
+            self.tenants_refilled_at = now;
+        }
     }
 
     pub(super) fn record_refusal(&mut self, source: &Source) {

@@ -183,6 +183,7 @@ impl Notifier<'_> {
             changes.mark_unchanged();
             is_saved = is_saved || self.save(&ledger).await;
 
+            ledger.follow_clock(shared.now());
             while let Some(mut news) = ledger.due(&message::firing_topics(shared), shared.now()) {
                 let message = message::compose(&mut news, options, &*shared.context.diagnose).await;
                 if self.deliver(&message).await {

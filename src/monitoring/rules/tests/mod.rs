@@ -20,6 +20,7 @@ use crate::monitoring::promql::{Steps, parse_selector};
 use crate::monitoring::storage::{SelectLimits, Selection, Series, StorageConfig, Visibility};
 use crate::reconcile::Object;
 use crate::stdx::clock::TokioClock;
+use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The time of the first sample of every series.
@@ -417,4 +418,21 @@ fn flags_are_checked() {
     assert!(!format!("{:#}", options.validate().unwrap_err()).contains("secret"));
     std::fs::write(&file, "\u{feff}https://hooks.example.com/secret\r\n").unwrap();
     options.validate().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_of_the_clock_ends_no_alert() {
+    for hours in [24, -24] {
+        let mut fixture = Fixture::start(&["full 1 1 1 1 1 1"]);
+        let time = Arc::new(ClusterTime::new(fixture.context.clock.clone()));
+        fixture.context.clock = time.clone();
+        fixture.change_leader().await;
+        fixture.put_rules("monitoring", json!([{"alert": "Full", "expr": "full", "for": "1m"}]));
+        fixture.at(200).await;
+        assert_eq!(fixture.states(), ["Full:firing"]);
+
+        time.answer_measurement(jiff::SignedDuration::from_hours(hours));
+        tokio::time::sleep(Duration::from_secs(200)).await;
+        assert_eq!(fixture.states(), ["Full:firing"]);
+    }
 }
