@@ -65,7 +65,8 @@ pub(crate) fn adopt(options: &mut ServerOptions, recorded: &ClusterSettings) -> 
     ));
 
     let masquerades_ipv6 = options.flannel_ipv6_masq.unwrap_or(recorded.masquerades_ipv6);
-    ClusterSettings { masquerades_ipv6, ..ClusterSettings::of(options) }
+    let uses_external_ips = options.wireguard_external_ip.unwrap_or(recorded.uses_external_ips);
+    ClusterSettings { masquerades_ipv6, uses_external_ips, ..ClusterSettings::of(options) }
 }
 
 /// Records what this master's flags add, without waiting for it to become the leader.

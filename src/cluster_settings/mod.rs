@@ -56,6 +56,7 @@ const SECONDARY: StackKeys = StackKeys {
     dns: "secondaryClusterDNS",
 };
 const MASQUERADE_IPV6: &str = "masqueradeIPv6";
+const EXTERNAL_IPS: &str = "wireguardExternalIP";
 
 impl StackKeys {
     fn write(&self, stack: IpStack, data: &mut Value) {
@@ -91,6 +92,8 @@ pub struct ClusterSettings {
     /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
     pub pod_network: PodNetworkBackend,
+    /// True with `--wireguard-external-ip`.
+    pub uses_external_ips: bool,
     /// False with `--disable-kube-proxy`. Each master follows its own flag, so that it can be changed.
     pub has_proxy: bool,
     /// Likewise for `--disable coredns`.
@@ -106,6 +109,7 @@ impl ClusterSettings {
             masquerades_ipv6: options.flannel_ipv6_masq.unwrap_or(true),
             cluster_domain: options.cluster_domain.clone(),
             pod_network: options.pod_network,
+            uses_external_ips: options.wireguard_external_ip.unwrap_or(false),
             has_proxy: !options.disable.disable_kube_proxy,
             has_dns: !options.disable.contains(disable::CORE_DNS),
             is_rehearsal: options.is_rehearsal,
@@ -125,7 +129,7 @@ impl ClusterSettings {
         self.stacks.map(|stack| stack.service)
     }
 
-    /// Returns the keys that an IPv4 cluster does not have, and that any master may set.
+    /// Returns the keys that a cluster with default settings does not have, and that any master may set.
     pub fn added_keys(&self) -> Value {
         let mut data = json!({});
         if let Some(secondary) = self.stacks.secondary() {
@@ -133,6 +137,9 @@ impl ClusterSettings {
         }
         if self.stacks.get(Family::V6).is_some() {
             data[MASQUERADE_IPV6] = self.masquerades_ipv6.to_string().into();
+        }
+        if self.pod_network == PodNetworkBackend::Wireguard {
+            data[EXTERNAL_IPS] = self.uses_external_ips.to_string().into();
         }
         data
     }
@@ -160,6 +167,7 @@ impl ClusterSettings {
             masquerades_ipv6: data[MASQUERADE_IPV6] != "false",
             cluster_domain: crate::config::cluster_domain(required(data, "clusterDomain")?),
             pod_network: serde_json::from_value(rehearsal::pod_network(data).into())?,
+            uses_external_ips: data[EXTERNAL_IPS] == "true",
             // Earlier releases wrote neither key.
             has_proxy: data["builtInProxy"] != "false",
             has_dns: data["builtInDNS"] != "false",
@@ -239,7 +247,7 @@ pub fn apply_cluster_settings(
     options.set_stacks(with_secondary(cluster.stacks, stacks.secondary()));
     options.cluster_domain.clone_from(&cluster.cluster_domain);
     options.pod_network = cluster.pod_network;
-    Ok(())
+    Ok(options.check_external_ips()?)
 }
 
 /// Existing Services and Nodes have their first address in the primary family.
@@ -417,6 +425,7 @@ mod tests {
             masquerades_ipv6: false,
             cluster_domain: "cluster.local".to_owned(),
             pod_network: PodNetworkBackend::Wireguard,
+            uses_external_ips: true,
             has_proxy: false,
             has_dns: true,
             is_rehearsal: true,

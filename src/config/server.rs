@@ -116,6 +116,10 @@ pub(crate) struct ServerOptions {
     /// How pod traffic reaches other nodes
     #[arg(long, value_enum, default_value = "vxlan")]
     pub pod_network: PodNetworkBackend,
+    /// With --pod-network wireguard, send pod traffic to each node's --node-external-ip, for nodes behind
+    /// NAT [default: what the cluster has, at first false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub wireguard_external_ip: Option<bool>,
     /// Whether IPv6 traffic that leaves the cluster gets the node's address [default: what the cluster
     /// has, at first true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
@@ -270,6 +274,10 @@ impl ServerOptions {
     /// Checks the constraints that the flag parser cannot, such as those between flags.
     pub(crate) fn validate(&self, warnings: &mut Vec<String>) -> Result<(), Error> {
         self.check_addresses_and_paths()?;
+        // A master that joins takes its pod network from the cluster, and is checked then.
+        if self.join.is_none() {
+            self.check_external_ips()?;
+        }
 
         self.proxy_mode.validate(&self.network)?;
         ranges::check_node_masks(self, warnings)?;
@@ -329,5 +337,14 @@ impl ServerOptions {
         }
 
         checks::node_name(&self.node_name()?, self.node_name.is_some())
+    }
+
+    /// Refuses to send unauthenticated pod traffic across the internet.
+    pub(crate) fn check_external_ips(&self) -> Result<(), Error> {
+        let is_encrypted = self.pod_network == PodNetworkBackend::Wireguard;
+        if self.wireguard_external_ip == Some(true) && !is_encrypted {
+            return refuse("--wireguard-external-ip needs --pod-network wireguard");
+        }
+        Ok(())
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct NetworkConfig {
     pub(crate) resolv_conf: PathBuf,
     /// How pod traffic reaches other nodes. Must be the same on all nodes.
     pub(crate) pod_network: PodNetworkBackend,
+    /// Whether WireGuard sends to the other nodes' external addresses.
+    pub(crate) uses_external_ips: bool,
     pub(crate) cni: CniOptions,
     /// The directory for the records of CNI attachments, such as `DATA/cni`.
     pub(crate) cni_directory: PathBuf,

@@ -162,6 +162,8 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         directory: options.data_dir.join("network"),
         resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
         pod_network: cluster.pod_network,
+        uses_external_ips: cluster.uses_external_ips
+            && cluster.pod_network == PodNetworkBackend::Wireguard,
         cni: options.cni.clone(),
         cni_directory: options.data_dir.join(net::cni::DIRECTORY),
         conntrack: options.conntrack,

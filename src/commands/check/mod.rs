@@ -150,6 +150,7 @@ async fn check_node(options: &HostOptions, is_running: bool) -> Vec<CheckResult>
     for family in options.cluster_cidr.families().iter() {
         results.push(requirement("forwarding", kernel.check_forwarding(family, is_running)));
     }
+    results.extend(check_routing(options).map(|outcome| recommendation("routing", outcome)));
     results.extend(conntrack::check(Sysctls::of_host(), options.network.conntrack));
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
     results.extend(check_kernel_modules(options));
@@ -263,6 +264,12 @@ fn check_network(options: &HostOptions) -> Outcome {
         true => Met("nftables and veth work, the address ranges are free".to_owned()),
         false => Unmet(problems.join("; ")),
     }
+}
+
+/// Has a result only if there is something to report.
+fn check_routing(options: &HostOptions) -> Option<Outcome> {
+    let found = net::podnet::diversion::describe(options.cluster_cidr, options.service_cidr);
+    found.unwrap_or_else(|error| Some(error.to_string())).map(Unmet)
 }
 
 /// A missing configuration is no error, because a DaemonSet usually writes it once the node runs.

@@ -12,10 +12,13 @@ const KEYS: &[(&str, &str)] = &[
     ("apiserver-bind-address", "use bind-address"),
     ("lb-server-port", "remove it: agents connect to the masters directly"),
     ("tls-san-security", "remove it: the certificate has only the node's names and tls-san"),
-    ("flannel-ipv6-masq", "set it on the servers, which pass it on to the agents"),
+    (
+        "flannel-ipv6-masq flannel-external-ip",
+        "set it on the servers, which pass it on to the agents",
+    ),
     ("flannel-iface", "set node-ip to the address of that interface"),
     (
-        "flannel-conf flannel-cni-conf flannel-external-ip vpn-auth vpn-auth-file",
+        "flannel-conf flannel-cni-conf vpn-auth vpn-auth-file",
         "the pod network is built in: use pod-network and node-ip",
     ),
     ("egress-selector-mode", "remove it: masters always reach nodes through the nodes' tunnels"),

@@ -19,8 +19,9 @@ use crate::stdx::os::files::memory_file;
 pub(super) use snapshots::{Refusal, snapshot_location};
 
 /// k3s configuration keys that map directly to a clusterd flag with a different name.
-const RENAMED: [(&str, &str); 5] = [
+const RENAMED: [(&str, &str); 6] = [
     ("server", "join"),
+    ("flannel-external-ip", "wireguard-external-ip"),
     ("https-listen-port", "https-port"),
     ("flannel-backend", "pod-network"),
     ("etcd-snapshot-retention", "snapshot-retention"),

@@ -137,6 +137,7 @@ impl Config {
             directory: self.directory,
             resolv_conf: self.resolv_conf,
             pod_network,
+            uses_external_ips: false,
             ipvs: settings.ipvs,
             disable_network_policy: settings.disable_network_policy,
             client: settings.client.unwrap_or_else(|| informers.client()),

@@ -29,10 +29,11 @@ use self::survey::{Outcome, Path, Survey};
 use super::config::{DNS_SERVER_PORT, NetworkConfig};
 use super::podnet::attached::AttachedPods;
 use super::podnet::repairs::Repairs;
-use super::podnet::{self, PodSubnets};
+use super::podnet::{self, PodSubnets, diversion};
 use crate::model::fitness::{Check, Fault, HostFitness};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{Informers, Object};
+use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const ROUND_AT_REST: Duration = Duration::from_secs(2);
@@ -55,7 +56,7 @@ pub(super) fn start(
     informers: &Informers,
     tasks: &Tasks,
 ) {
-    let ring = Arc::new(Mutex::new(Ring::default()));
+    let ring = Arc::new(Mutex::new(Ring::new(config.uses_external_ips)));
 
     // A CNI plug-in gives nodes no known address in the pod network, and a rehearsal has the Nodes of
     // its original.
@@ -79,6 +80,19 @@ pub(super) fn start(
 }
 
 impl Checker {
+    /// Replaces a fault by its cause if that is a VPN, which the probes cannot tell from a firewall.
+    async fn explain(&self, fault: Option<Fault>) -> Option<Fault> {
+        let fault = fault?;
+        let clusters = self.config.stacks.map(|stack| stack.cluster);
+        let services = self.config.stacks.map(|stack| stack.service);
+
+        match spawn_blocking(move || diversion::describe(clusters, services)).await {
+            Ok(Ok(Some(message))) => Some(Fault { reason: "TrafficDiverted", message }),
+            // `clusterd check` reports routes that cannot be read.
+            _ => Some(fault),
+        }
+    }
+
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         let fitness = HostFitness::of_process();
         let clusters = self.config.stacks.map(|stack| stack.cluster);
@@ -91,7 +105,7 @@ impl Checker {
             forwarding.run_round(&self.pods, &self.config).await?;
             let failure = self.repairs.failure();
             let fault = failure.map(|message| Fault { reason: "RepairFailed", message });
-            fitness.report(Check::Forwarding, fault.or_else(|| forwarding.fault()));
+            fitness.report(Check::Forwarding, fault.or(self.explain(forwarding.fault()).await));
 
             let own = *self.subnets.borrow();
             let Some(own) = own else {
@@ -107,7 +121,7 @@ impl Checker {
 
             // A tunnel that has lost its address looks like a blocked one.
             let has_address = fitness.fault(Check::Address).is_none();
-            let fault = survey.fault(self.config.pod_network, own.mtu);
+            let fault = self.explain(survey.fault(self.config.pod_network, own.mtu)).await;
             fitness.report(Check::PodNetwork, fault.filter(|_| has_address));
 
             let sent =

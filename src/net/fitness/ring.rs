@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::client::node_feed::projection::SUSPECTS_ANNOTATION;
 use crate::model::fitness::Check;
-use crate::net::peers::plan::{IpPeer, internal_ips, pod_cidrs};
+use crate::net::peers::plan::{IpPeer, peer_ips, pod_cidrs};
 use crate::reconcile::Object;
 use crate::stdx::net::ip::{DualStack, HasFamily, IpCidr};
 
@@ -31,13 +31,13 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    fn of(node: &Node, clusters: DualStack<IpCidr>) -> Option<Self> {
+    fn of(node: &Node, clusters: DualStack<IpCidr>, uses_external_ips: bool) -> Option<Self> {
         let status = node.status.as_ref()?;
         let ready = status.conditions.iter().flatten().find(|it| it.type_ == "Ready")?;
         let kubelet = status.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref();
         let port = kubelet.and_then(|it| u16::try_from(it.port).ok()).unwrap_or(0);
 
-        let addresses = internal_ips(node)?;
+        let addresses = peer_ips(node, uses_external_ips)?;
         let address = addresses.get(clusters.primary().family()).unwrap_or(addresses.primary());
 
         Some(Self {
@@ -66,6 +66,7 @@ impl Position {
 /// The other nodes.
 #[derive(Default)]
 pub(super) struct Ring {
+    uses_external_ips: bool,
     peers: BTreeMap<Position, Arc<Peer>>,
     /// The nodes that each node says it cannot reach.
     reports: BTreeMap<Position, Vec<Position>>,
@@ -74,6 +75,10 @@ pub(super) struct Ring {
 }
 
 impl Ring {
+    pub(super) fn new(uses_external_ips: bool) -> Self {
+        Self { uses_external_ips, ..Self::default() }
+    }
+
     pub(super) fn set(&mut self, name: &str, node: Option<&Node>, clusters: DualStack<IpCidr>) {
         let position = Position::of(name);
         self.peers.remove(&position);
@@ -81,7 +86,7 @@ impl Ring {
         self.unforwarded.remove(&position);
 
         let Some(node) = node else { return };
-        let Some(peer) = Peer::of(node, clusters) else { return };
+        let Some(peer) = Peer::of(node, clusters, self.uses_external_ips) else { return };
 
         if let Some(names) = node.annotation(SUSPECTS_ANNOTATION).filter(|_| peer.sends_heartbeats)
         {

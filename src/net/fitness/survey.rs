@@ -19,6 +19,8 @@ const PEERS_MAX: usize = 24;
 const ROUNDS: u32 = 3;
 /// A booting host answers for a while before it has its pod network.
 const ROUNDS_AFTER_SILENCE: u32 = 40;
+/// These take two minutes, by which the masters have long noticed the missing heartbeats of a dead host.
+const ROUNDS_UNTIL_OUT_OF_REACH: u32 = 60;
 
 /// What one round of probes says about a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub(super) struct Path {
     is_neighbour: bool,
     pub(super) last: Option<Outcome>,
     repeats: u32,
+    /// The rounds in a row in which the peer has answered nothing, although it sends heartbeats.
+    unexplained_silences: u32,
     has_answered: bool,
     verdict: Outcome,
 }
@@ -56,6 +60,10 @@ impl Path {
         if outcome == Outcome::Blocked && !self.peer.sends_heartbeats {
             outcome = Outcome::Silent;
         }
+
+        let is_unexplained = outcome == Outcome::Silent && self.peer.sends_heartbeats;
+        self.unexplained_silences =
+            if is_unexplained { self.unexplained_silences.saturating_add(1) } else { 0 };
 
         self.has_answered |= outcome.works();
         let is_repeated = self.last.replace(outcome) == Some(outcome);
@@ -96,6 +104,7 @@ impl Survey {
                     is_neighbour,
                     last: None,
                     repeats: 0,
+                    unexplained_silences: 0,
                     has_answered: false,
                     verdict: Outcome::Works,
                 },
@@ -162,8 +171,26 @@ impl Survey {
         Reach { isolation, unreachable: UnreachablePods { ranges, except }, suspects }
     }
 
+    /// Reports a live peer that answers nothing at its address. That changes no routing, because a node without
+    /// a master cannot know whether the peer still lives.
+    fn peer_out_of_reach(&self) -> Option<Fault> {
+        let is_out_of_reach = |path: &&Path| path.unexplained_silences >= ROUNDS_UNTIL_OUT_OF_REACH;
+        let Peer { name, host, .. } = &*self.paths.iter().find(is_out_of_reach)?.peer;
+
+        let message = format!(
+            "{name} reaches the masters, but does not answer this host at {}: give each host its \
+             address in a private network or VPN as --node-ip. Behind one-to-one NAT, use \
+             --wireguard-external-ip and open {TUNNEL_PORT}/udp between the hosts",
+            host.ip()
+        );
+        Some(Fault { reason: "PeerOutOfReach", message })
+    }
+
     pub(super) fn fault(&self, backend: PodNetworkBackend, mtu: u32) -> Option<Fault> {
-        let verdict = self.reported().next()?.verdict;
+        let Some(&Path { verdict, .. }) = self.reported().next() else {
+            return self.peer_out_of_reach();
+        };
+
         let alike = self.reported().filter(|path| path.verdict == verdict);
         let names = alike.map(|path| path.peer.name.as_str()).collect::<Vec<_>>().join(", ");
 

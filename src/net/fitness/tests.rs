@@ -135,3 +135,13 @@ fn the_probes_are_bounded_among_5000_nodes() {
     cluster.run(1, &|_| Outcome::Blocked);
     assert_eq!(cluster.survey.paths.len(), 24);
 }
+
+#[test]
+fn a_live_peer_that_never_answers_is_reported_and_not_avoided() {
+    let mut cluster = Cluster::of(2);
+    cluster.run(50, &|_| Outcome::Silent);
+    assert_eq!(cluster.fault(), None);
+
+    assert_eq!(cluster.run(10, &|_| Outcome::Silent), Reach::default());
+    assert_eq!(cluster.fault().unwrap().reason, "PeerOutOfReach");
+}

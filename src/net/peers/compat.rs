@@ -61,7 +61,12 @@ impl Settings {
     fn into_route_settings(self) -> RouteSettings {
         let Self { node_name, cluster, service, dns, mode } = self;
         let stack = IpStack { cluster: cluster.into(), service: service.into(), dns: dns.into() };
-        RouteSettings { node_name, stacks: DualStack::single(stack), backend: mode.backend() }
+        RouteSettings {
+            node_name,
+            stacks: DualStack::single(stack),
+            backend: mode.backend(),
+            uses_external_ips: false,
+        }
     }
 }
 

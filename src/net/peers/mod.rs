@@ -64,6 +64,7 @@ pub(super) struct RouteSettings {
     pub(super) node_name: String,
     pub(super) stacks: DualStack<IpStack>,
     pub(super) backend: PodNetworkBackend,
+    pub(super) uses_external_ips: bool,
 }
 
 impl RouteSettings {
@@ -72,6 +73,7 @@ impl RouteSettings {
             node_name: config.node_name.clone(),
             stacks: config.node_link_stacks(),
             backend: config.pod_network,
+            uses_external_ips: config.uses_external_ips,
         }
     }
 
@@ -110,7 +112,7 @@ impl Pending {
             return;
         }
 
-        let remote = event.new.and_then(|node| RemoteNode::of(node, settings.clusters()));
+        let remote = event.new.and_then(|node| RemoteNode::of(node, settings));
         if self.others.lock().set(name, remote) {
             self.has_node_changes.store(true, Ordering::Relaxed);
             self.wake.notify_one();

@@ -48,9 +48,25 @@ impl IpPeer {
 
 /// Returns a Node's first InternalIP of each family.
 pub(in crate::net) fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
+    ips_of_type(node, "InternalIP")
+}
+
+/// Returns the addresses to which other nodes send a Node's pod traffic. IPv6 has no NAT, so only an external
+/// IPv4 address can replace the internal one.
+pub(in crate::net) fn peer_ips(node: &Node, uses_external_ips: bool) -> Option<DualStack<IpAddr>> {
+    let internal = internal_ips(node)?;
+    match ips_of_type(node, "ExternalIP").and_then(|ips| ips.get(Family::V4)) {
+        Some(external) if uses_external_ips => {
+            Some(internal.map(|ip| if ip.is_ipv4() { external } else { ip }))
+        }
+        _ => Some(internal),
+    }
+}
+
+fn ips_of_type(node: &Node, kind: &str) -> Option<DualStack<IpAddr>> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    let internal = addresses.iter().filter(|entry| entry.type_ == "InternalIP");
-    let parsed = internal.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+    let matching = addresses.iter().filter(|entry| entry.type_ == kind);
+    let parsed = matching.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
     DualStack::first_of_each(parsed.map(|address| address.to_canonical()))
 }
 
@@ -356,5 +372,18 @@ mod tests {
     #[test]
     fn the_tunnel_mac_of_an_ipv6_node_is_fixed() {
         assert_eq!(vxlan_mac("fd00::1".parse().unwrap()), [0x02, 0x68, 0x46, 0x5f, 0x2b, 0xde]);
+    }
+
+    #[test]
+    fn the_external_address_is_used_only_on_request() {
+        let addresses = serde_json::json!({"status": {"addresses": [
+            {"type": "InternalIP", "address": "10.0.0.5"},
+            {"type": "InternalIP", "address": "fd00::5"},
+            {"type": "ExternalIP", "address": "198.51.100.5"},
+        ]}});
+        let node: Node = serde_json::from_value(addresses).unwrap();
+
+        assert_eq!(peer_ips(&node, false), Some("10.0.0.5,fd00::5".parse().unwrap()));
+        assert_eq!(peer_ips(&node, true), Some("198.51.100.5,fd00::5".parse().unwrap()));
     }
 }

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::plan::{IpPeer, internal_ips, pod_cidrs, tunnel_neighbour};
+use super::RouteSettings;
+use super::plan::{IpPeer, peer_ips, pod_cidrs, tunnel_neighbour};
 use super::wireguard::PublicKey;
 use crate::net::multiset::Multiset;
 use crate::stdx::net::ip::{DualStack, Family, IpCidr};
@@ -26,10 +27,10 @@ pub(super) struct RemoteNode {
 
 impl RemoteNode {
     /// Returns `None` until the node has an address and a pod CIDR.
-    pub(super) fn of(node: &Node, clusters: DualStack<IpCidr>) -> Option<Self> {
+    pub(super) fn of(node: &Node, settings: &RouteSettings) -> Option<Self> {
         Some(Self {
-            addresses: internal_ips(node)?,
-            ranges: pod_cidrs(node, clusters)?,
+            addresses: peer_ips(node, settings.uses_external_ips)?,
+            ranges: pod_cidrs(node, settings.clusters())?,
             key: PublicKey::of(node),
         })
     }

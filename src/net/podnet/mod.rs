@@ -7,6 +7,7 @@ pub(super) mod attached;
 pub(crate) mod changes;
 mod compat;
 pub mod connection;
+pub(crate) mod diversion;
 pub mod docker_user;
 pub(super) mod forwarding;
 pub(super) mod hairpin;
