@@ -8,8 +8,8 @@ from typing import Protocol
 from host import Host
 
 # clusterd's embedded images, which every stack runs.
-SAMPLE_IMAGE = "clusterd/sample:v1"
-PAUSE_IMAGE = "clusterd/pause:0.1.0"
+SAMPLE_IMAGE = "clusterd.invalid/sample:v1"
+PAUSE_IMAGE = "clusterd.invalid/pause:0.1.0"
 RUNTIME = ["containerd", "containerd-shim-runc-v2", "runc"]
 # A rollout starts this many replicas before it stops as many.
 SURGE = 5

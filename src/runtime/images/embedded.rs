@@ -2,6 +2,9 @@
 //!
 //! They let pods start without access to a registry. `build.rs` compiles the programs, and this module
 //! packs them into archives in `docker save` format, which the engine loads once.
+//!
+//! Docker knows them under the reserved domain `clusterd.invalid`, so that no program, such as Watchtower, can
+//! replace them from a public registry.
 
 use bytes::Bytes;
 use serde_json::json;
@@ -13,11 +16,13 @@ pub use crate::runtime::compat::engine::{ensure_pause_image, ensure_sample_image
 
 /// The image of pod sandboxes. Its tag changes only with `embedded/pause`, not with each release, so that
 /// upgrades leave no old copies on a node.
-pub const PAUSE_IMAGE: &str = "clusterd/pause:0.1.0";
+pub const PAUSE_IMAGE: &str = "clusterd.invalid/pause:0.1.0";
 /// The names and versions of the embedded sample server images. There are two versions, to demonstrate a
 /// rollout.
 pub const SAMPLE_IMAGES: [(&str, &str); 2] =
     [("clusterd/sample:v1", "v1"), ("clusterd/sample:v2", "v2")];
+/// The names that Docker has for the [`SAMPLE_IMAGES`].
+const SAMPLES_IN_DOCKER: [&str; 2] = ["clusterd.invalid/sample:v1", "clusterd.invalid/sample:v2"];
 
 const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 const SAMPLE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sample"));
@@ -98,12 +103,22 @@ pub(crate) async fn load_pause_image(engine: &dyn ContainerEngine) -> Result<()>
     ensure_loaded(engine, &image).await
 }
 
-/// Loads a sample image instead of pulling it. Returns `false` if `name` is not a sample image.
-pub(crate) async fn load_sample_image(engine: &dyn ContainerEngine, name: &str) -> Result<bool> {
+/// Returns the name under which Docker has a sample image, or `None` for any other image.
+pub(super) fn sample_name_in_docker(name: &str) -> Option<&'static str> {
+    Some(SAMPLES_IN_DOCKER[sample_index(name)?])
+}
+
+fn sample_index(name: &str) -> Option<usize> {
     let short = name.strip_prefix("docker.io/").unwrap_or(name);
-    let Some((name, version)) = SAMPLE_IMAGES.iter().find(|(image, _)| *image == short) else {
-        return Ok(false);
-    };
+    let for_pods = SAMPLE_IMAGES.iter().position(|(image, _)| *image == short);
+    for_pods.or_else(|| SAMPLES_IN_DOCKER.iter().position(|image| *image == name))
+}
+
+/// Loads a sample image under `name` instead of pulling it. Returns `false` if `name` is not a sample image.
+pub(crate) async fn load_sample_image(engine: &dyn ContainerEngine, name: &str) -> Result<bool> {
+    let Some(index) = sample_index(name) else { return Ok(false) };
+    let (_, version) = SAMPLE_IMAGES[index];
+    let name = name.strip_prefix("docker.io/").unwrap_or(name);
     let env = vec![format!("SAMPLE_VERSION={version}")];
     let image =
         EmbeddedImage { name, program: SAMPLE_PROGRAM, path: "/sample", env, user: "65534:65534" };
@@ -112,7 +127,10 @@ pub(crate) async fn load_sample_image(engine: &dyn ContainerEngine, name: &str) 
 
 /// Returns the names of all embedded images.
 pub fn names() -> Vec<&'static str> {
-    std::iter::once(PAUSE_IMAGE).chain(SAMPLE_IMAGES.map(|(name, _)| name)).collect()
+    std::iter::once(PAUSE_IMAGE)
+        .chain(SAMPLE_IMAGES.map(|(name, _)| name))
+        .chain(SAMPLES_IN_DOCKER)
+        .collect()
 }
 
 pub use crate::runtime::compat::names::embedded::*;
@@ -129,6 +147,8 @@ mod tests {
         load_pause_image(&engine).await.unwrap();
         for (name, _) in SAMPLE_IMAGES {
             assert!(load_sample_image(&engine, name).await.unwrap());
+            let in_docker = sample_name_in_docker(name).unwrap();
+            assert!(load_sample_image(&engine, in_docker).await.unwrap());
         }
         assert!(!load_sample_image(&engine, "nginx:latest").await.unwrap());
         for name in names() {

@@ -291,6 +291,7 @@ async fn pull_listed_images(host: &Host, path: PathBuf) -> bool {
 }
 
 async fn pull_listed_image(host: &Host, name: &str) -> Result<()> {
+    let name = embedded::sample_name_in_docker(name).unwrap_or(name);
     let _lock = host.images.lock_pull(name).await;
     let is_sample = embedded::load_sample_image(host.engine(), name).await?;
     if !is_sample && pull::find_local_image(host, name).await?.is_none() {

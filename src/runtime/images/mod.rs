@@ -148,6 +148,9 @@ impl<'a> ImageRequest<'a> {
         // A pushed image has no registry, so no pull policy applies to it.
         let pushed = shared::resolve(self.host, &self.model.pod, &name).await;
         let pushed = pushed.map_err(|error| self.inspection_error(&name, &error))?;
+        let sample = embedded::sample_name_in_docker(&name);
+        let name = sample.map_or(name, str::to_owned);
+
         let found = match &pushed {
             Some(PushedImage { images, id }) => images.find(self.host, id).await,
             None if policy == "Always" => return self.pull(&name, Origin::Registry).await,
@@ -164,7 +167,7 @@ impl<'a> ImageRequest<'a> {
                 Ok(image)
             }
             // As upstream, an image that the pod lacks credentials for is reported as not present.
-            Ok(None) if policy == "Never" && pushed.is_none() => {
+            Ok(None) if policy == "Never" && pushed.is_none() && sample.is_none() => {
                 let reason = "ErrImageNeverPull";
                 let message = format!(
                     "Container image {reference:?} is not present with pull policy of Never"

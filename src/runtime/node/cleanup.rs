@@ -9,8 +9,9 @@ use crate::runtime::labels;
 
 pub use crate::runtime::volumes::host::{is_mount_point, mounts_below, remove};
 
-/// The name prefix of the embedded images.
-const IMAGE_PREFIX: &str = "clusterd/";
+/// The name prefixes of the embedded images. The first is that of earlier releases.
+const IMAGE_PREFIXES: [&str; 3] =
+    ["clusterd/", "clusterd.invalid/pause:", "clusterd.invalid/sample:"];
 /// The grace period before a container is killed.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -36,7 +37,9 @@ impl CreatedContainersAndImages {
         // Keep the images if another node on this host may need them.
         if others.is_empty() {
             let tags = engine.images().await?.into_iter().flat_map(|image| image.tags);
-            images.extend(tags.filter(|tag| tag.starts_with(IMAGE_PREFIX)));
+            let is_embedded =
+                |tag: &String| IMAGE_PREFIXES.iter().any(|prefix| tag.starts_with(prefix));
+            images.extend(tags.filter(is_embedded));
         }
         Ok(Self { containers, images })
     }
