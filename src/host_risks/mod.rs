@@ -62,6 +62,7 @@ impl NodeService for HostRisks {
         observations.extend(failing_job(JobKind::VOLUME_VERIFICATION, Risk::VolumeBackupFailing));
         observations.extend(failing_job(JobKind::SNAPSHOT_VERIFICATION, Risk::BackupsMissing));
         observations.extend(failing_job(JobKind::BACKUP_SETTINGS, Risk::VolumeBackupFailing));
+        observations.extend(failing_job(JobKind::MASTER_PROMOTION, Risk::MasterStaysLearner));
         observations.extend(outdated_snapshot());
         if self.store.is_some() {
             observations.extend(local_time_zone());

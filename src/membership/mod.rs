@@ -15,6 +15,7 @@
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`store_fitness`] | whether this master's store can serve |
 //! | [`hosts`] | probes that find dead hosts within seconds |
+//! | [`learners`] | reporting a master that does not become a voter |
 //! | [`clocks`] | measuring each host's clock against the masters' |
 //! | [`expired_certificate`] | renewing the certificate of an agent that was off for months |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
@@ -42,6 +43,7 @@ pub(crate) mod expired_certificate;
 pub(crate) mod hosts;
 pub mod join;
 pub mod leader;
+pub(crate) mod learners;
 pub mod lifecycle;
 pub mod member_state;
 pub(crate) mod node_name;

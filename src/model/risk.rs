@@ -29,6 +29,7 @@ pub(crate) enum Risk {
     HostCertificateExpiring,
     TlsSecretExpiring,
     MasterLowOnMemory,
+    MasterStaysLearner,
     NoSnapshots,
     NoVolumeBackups,
     LocalSnapshots,

@@ -121,6 +121,13 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl top pods -A",
     },
     Wording {
+        risk: Risk::MasterStaysLearner,
+        summary: "A master has joined, but does not vote",
+        advice: "The masters must reach each other at the addresses that the next command lists. \
+                 Set node-ip to addresses in one network, or use `clusterd member remove`.",
+        command: "sudo clusterd member list",
+    },
+    Wording {
         risk: Risk::NoSnapshots,
         summary: "snapshot-schedule is off",
         advice: "Remove that setting on every master, and run `clusterd reload`.",

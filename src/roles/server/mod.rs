@@ -380,6 +380,7 @@ fn start_store_check(master: &Master, informers: &Informers, tasks: &Tasks) {
         others,
     };
     monitor.start(tasks);
+    crate::membership::learners::start(store.clone(), tasks);
 }
 
 /// Until a restored cluster has taken over, the API's floating address may lead to its original.

@@ -243,6 +243,7 @@ const REASONS: Titles = {
   SnapshotFailing: "快照失败或过期",
   StandbyFailing: "备用副本失败或过期",
   TlsSecretExpiring: "证书即将过期",
+  MasterStaysLearner: "主节点已加入，但没有投票权",
   TwoMasters: "只有两个主节点",
   UnconfinedTenant: "租户不受限制",
   UnencryptedPodTraffic: "Pod 流量经过公网",
