@@ -11,7 +11,8 @@ pub(crate) const EXIT_FAILURE: i32 = 1;
 
 /// The server does not tell why it refuses credentials.
 const LOGIN_HINT: &str = "hint: the credentials may have expired or been withdrawn; an \
-                          administrator can issue new ones with `clusterd ctl access grant`";
+                          administrator can issue new ones with `clusterd ctl access grant`. A \
+                          copy of a master's own kubeconfig lasts a year at most: copy it again";
 
 /// An API error about an object from a manifest file.
 #[derive(Debug, thiserror::Error)]

@@ -2,10 +2,11 @@
 //!
 //! No connection is kept, because messages are rare. Neither answers nor errors contain a credential.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, bail};
 use http::header::CONTENT_TYPE;
 use lettre::message::SinglePart;
 use lettre::transport::smtp::authentication::Credentials;
@@ -28,6 +29,8 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// Some mail servers delay their greeting on purpose.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for connecting to one address of a mail server, which may have several.
+const MAIL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCORD_SUPPRESS_EMBEDS: u32 = 1 << 2;
 
 /// Returns the receiver's answer. If an HTTP service refuses the message, the error is an [`Answer`].
@@ -136,6 +139,16 @@ pub(super) fn letter(mail: &Mail, message: &Message) -> anyhow::Result<lettre::M
     Ok(builder.singlepart(SinglePart::plain(message.body.clone()))?)
 }
 
+/// Only the last address's error is known. On a host without IPv6, that is often an unreachable network.
+fn is_unanswered(error: &lettre::transport::smtp::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref());
+    let kind = cause.map(std::io::Error::kind);
+    matches!(
+        kind,
+        Some(ErrorKind::TimedOut | ErrorKind::NetworkUnreachable | ErrorKind::HostUnreachable)
+    )
+}
+
 async fn send_mail(
     settings: &ReceiverSettings,
     mail: &Mail,
@@ -150,8 +163,10 @@ async fn send_mail(
     };
 
     let server = addresses.first().map_or_else(|| host.to_owned(), |first| first.ip().to_string());
+    let port = settings.url.port().unwrap_or(default_port);
     let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(server)
-        .port(settings.url.port().unwrap_or(default_port))
+        .port(port)
+        .timeout(Some(MAIL_CONNECT_TIMEOUT))
         .hello_name(ClientId::Domain(mail.from.email.domain().to_owned()))
         .tls(tls);
     if let Some(Login { username, password }) = &mail.login {
@@ -160,7 +175,16 @@ async fn send_mail(
 
     let password = mail.login.as_ref().map_or("", |login| &login.password);
     let letter = letter(mail, message)?;
-    let reply = builder.build::<Tokio1Executor>().send(letter).await;
-    let reply = reply.map_err(|error| anyhow!(redact(&error.to_string(), password)))?;
+    let transport = builder.build::<Tokio1Executor>();
+    let reply =
+        match tokio::time::timeout(TIMEOUT - MAIL_CONNECT_TIMEOUT, transport.send(letter)).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(error)) if !is_unanswered(&error) => bail!(redact(&error.to_string(), password)),
+            _ => bail!(
+                "{host} does not answer on port {port}. Many hosting providers block outgoing mail \
+             ports: ask yours to open this one, or use another port of the mail service, such as \
+             587 or 2525"
+            ),
+        };
     Ok(redact(&format!("{} {}", reply.code(), reply.first_line().unwrap_or("")), password))
 }
