@@ -19,7 +19,7 @@ mod etcd;
 mod file;
 mod flags;
 mod floating;
-mod interfaces;
+pub(crate) mod interfaces;
 mod k3s;
 mod keys;
 mod machine;

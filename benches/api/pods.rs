@@ -26,7 +26,7 @@ const ROUNDS: usize = 5;
 /// The numbers of pods started concurrently. The last is a node's pod limit.
 const WIDTHS: [usize; 4] = [1, 10, 50, 110];
 const PAUSE: &str = clusterd::runtime::images::embedded::PAUSE_IMAGE;
-const SAMPLE: &str = clusterd::runtime::images::embedded::SAMPLE_IMAGES[0].0;
+const SAMPLE: &str = "clusterd.invalid/sample:v1";
 /// The timeout for pods to start or to be removed.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of containers removed concurrently between rounds.

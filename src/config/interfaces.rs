@@ -167,6 +167,13 @@ pub(super) fn on_same_link(known: IpAddr, family: Family) -> Option<IpAddr> {
     external_addresses(family).iter().find(|own| own.link == link).map(|own| own.address)
 }
 
+/// Returns the private IPv4 address of a host whose default route has a public one, as rented servers do.
+pub(crate) fn private_beside_public() -> Option<IpAddr> {
+    let is_private = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_private());
+    on_default_route(Family::V4).filter(|ip| !is_private(ip))?;
+    external_addresses(Family::V4).into_iter().map(|own| own.address).find(is_private)
+}
+
 pub(super) fn has_external_link() -> bool {
     read_network_table("dev")
         .lines()

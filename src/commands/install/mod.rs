@@ -17,6 +17,7 @@ use super::host_options::CheckOptions;
 use super::{check, host};
 use crate::commands::configuration::{self, Configuration, RoleOptions};
 use crate::config;
+use crate::config::{ServerOptions, interfaces};
 use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
 use crate::net::firewall;
@@ -196,17 +197,29 @@ fn next_steps(role: RoleOptions, checks: &CheckOptions) -> String {
     };
 
     let url = server.quoted_join_url();
+    let network = private_network_advice(&server).unwrap_or_default();
     format!(
         "\nThe server is ready. As root, run a sample that needs no registry:\n    \
          export KUBECONFIG={}\n    \
          clusterd sample | clusterd ctl apply -f -\n    \
          clusterd ctl rollout status deployment/sample\n    \
          curl -sS {sample_url}\n\
-         To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
+         {network}To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
          clusterd install agent --join {url} --token-file token\n\
          {logs}",
         shell_quote(&server.write_kubeconfig.to_string_lossy())
     )
+}
+
+/// Names the choice of a first master that has taken its public address, and has a private one too.
+fn private_network_advice(server: &ServerOptions) -> Option<String> {
+    let private = interfaces::private_beside_public()?;
+    (server.node_ip.is_none() && server.join.is_none()).then(|| {
+        format!(
+            "This master uses its public address. If you will add nodes in its private network, \
+             first run:\n    clusterd install server --node-ip {private}\n"
+        )
+    })
 }
 
 fn shell_quote(text: &str) -> String {
