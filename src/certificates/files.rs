@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Error, Result};
 use crate::stdx::os::files::replace;
+use crate::stdx::tasks::blocking::run_in_place;
 
 fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     let path = path.to_owned();
@@ -23,7 +24,7 @@ pub fn make_dir(path: &Path) -> Result<()> {
 
 /// Reads a file, or returns `None` if it does not exist.
 pub fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match run_in_place(|| fs::read_to_string(path)) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(file_error(path)(error)),

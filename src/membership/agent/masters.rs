@@ -64,11 +64,20 @@ impl MasterList {
     ) -> watch::Receiver<Vec<String>> {
         let (sender, tunnels) = watch::channel(self.join.clone());
         let sender = std::sync::Arc::new(sender);
+
+        // The file has a task of its own, so that the agent follows the masters while its disk hangs.
+        let (unsaved, texts) = watch::channel(String::new());
+        let file = self.file.clone();
+        tasks.spawn_loop("list of masters", RESTART, move || {
+            keep_saved(file.clone(), texts.clone())
+        });
+
         tasks.spawn_loop("masters", RESTART, move || {
             let this = self.clone();
             let http = http.clone();
             let mut known = known.clone();
             let sender = sender.clone();
+            let unsaved = unsaved.clone();
             async move {
                 loop {
                     let masters = known.borrow_and_update().clone();
@@ -79,9 +88,7 @@ impl MasterList {
                         let others = unlisted_join_urls(&masters, &this.join).await;
                         tracing::info!(masters = masters.join(" "), "discovered masters");
                         sender.send_replace([masters, others].concat());
-                        if certificates::read_secret(&this.file)?.as_ref() != Some(&text) {
-                            certificates::write_secret(&this.file, &text)?;
-                        }
+                        unsaved.send_replace(text);
                     }
 
                     known.changed().await?;
@@ -90,6 +97,16 @@ impl MasterList {
         });
         tunnels
     }
+}
+
+async fn keep_saved(file: PathBuf, mut texts: watch::Receiver<String>) -> anyhow::Result<()> {
+    while texts.changed().await.is_ok() {
+        let text = texts.borrow_and_update().clone();
+        if certificates::read_secret(&file)?.as_ref() != Some(&text) {
+            certificates::write_secret(&file, &text)?;
+        }
+    }
+    Ok(())
 }
 
 async fn resolve_url_addresses(url: &str) -> HashSet<SocketAddr> {

@@ -10,6 +10,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::stdx::tasks::blocking::run_in_place;
+
 /// This process's executable, even after its file has been replaced.
 pub(crate) const RUNNING_EXECUTABLE: &str = "/proc/self/exe";
 
@@ -71,11 +73,13 @@ impl Drop for AtomicFile {
     }
 }
 
-/// Atomically replaces a file with `bytes` and mode 0600.
+/// Atomically replaces a file with `bytes` and mode 0600. A disk that hangs stops no other task of the runtime.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = AtomicFile::create(path)?;
-    file.write_all(bytes)?;
-    file.commit()
+    run_in_place(|| {
+        let mut file = AtomicFile::create(path)?;
+        file.write_all(bytes)?;
+        file.commit()
+    })
 }
 
 /// Returns whether both paths lead to one existing file.

@@ -23,11 +23,13 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::budget::{Charge, KIB};
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::sort::StableSort;
+use crate::stdx::tasks::blocking::run_in_place;
 
 /// The cost of a policy's TLS configuration, and of the watch for each of its ConfigMaps.
 const PART_BYTES: usize = 16 * KIB;
 
-static SYSTEM_CAS: LazyLock<TrustedCertificates> = LazyLock::new(TrustedCertificates::of_system);
+static SYSTEM_CAS: LazyLock<TrustedCertificates> =
+    LazyLock::new(|| run_in_place(TrustedCertificates::of_system));
 
 /// A Service, or one of its ports.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
