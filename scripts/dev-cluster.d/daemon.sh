@@ -40,6 +40,7 @@ start_clusterd() {
     role+=(--join "$(cat "$dir/join")" --token-file "$dir/token")
   fi
   [ -e "$dir/detects-address" ] || role+=(--node-ip "$(node_ips_of "$host")")
+  [ "$(network)" != nat ] || role+=(--node-external-ip "$(address_of "$host")")
   # The hosts share this machine's disk and logind, so by default no node acts on either. These are
   # variables and not flags, because older releases must ignore them.
   background "$host" "$dir/clusterd" env \

@@ -1,4 +1,4 @@
-# The hosts of scripts/dev-cluster: their namespaces and their power. Sourced, never run.
+# The hosts of scripts/dev-cluster: their namespaces, their power and their clocks. Sourced, never run.
 # shellcheck shell=bash
 
 hosts() { find "$DIR/hosts" -mindepth 1 -maxdepth 1 -regex '.*/host[0-9]+' -printf '%f\n' 2>/dev/null | sort -V; }
@@ -35,11 +35,13 @@ on() {
   dir=$(dir_of "$host")
   local kubeconfig=$dir/kubeconfig.yaml
   [ -e "$dir/master" ] || kubeconfig=$DIR/hosts/host1/for-agents.yaml
+  local preload=()
+  [ ! -L "$dir/clock" ] || preload=("LD_PRELOAD=$DIR/clock.so" "DEV_CLUSTER_CLOCK=$dir/clock")
   nsenter --target "$(cat "$dir/pid")" --mount --uts --ipc --net --pid -- \
     env KUBECONFIG="$kubeconfig" CLUSTERD_CONFIG="$dir/config.yaml" \
     CLUSTERD_DATA_DIR="$dir/data" CLUSTERD_WRITE_KUBECONFIG="$dir/kubeconfig.yaml" \
     CLUSTERD_CGROUP_ROOT="/clusterd-dev-$NAME/$host" \
-    PATH="$dir/bin:$PATH" "$@"
+    PATH="$dir/bin:$PATH" "${preload[@]}" "$@"
 }
 # background HOST FILE COMMAND…: the same beside us; FILE.log and FILE.pid are about it.
 background() {
@@ -82,11 +84,32 @@ first_process() {
   while :; do wait -n || true; done
 }
 
+# Prints its argument if that is a whole number, and fails otherwise.
+seconds() {
+  [[ $1 =~ ^[-+]?[0-9]+$ ]] || fail "give the clock's shift in whole seconds, such as 0 or -420"
+  echo "$1"
+}
+
+# make_clocks SECONDS: builds the library that `on` preloads. Each new host starts with this shift.
+make_clocks() {
+  cc -O2 -Wall -shared -fPIC -o "$DIR/clock.so" "$ROOT/scripts/dev-cluster.d/clock.c"
+  echo "$1" >"$DIR/first-clock"
+}
+
+# set_clock HOST SECONDS
+set_clock() {
+  local target
+  [ -e "$DIR/clock.so" ] || fail "the hosts of $NAME have no clocks of their own; make the cluster with --clock 0"
+  target=$(seconds "$2")
+  ln -sfn -- "$target" "$(dir_of "$1")/clock"
+}
+
 make_host() {
   local host=$1 dir
   dir=$(dir_of "$host")
   mkdir -p "$dir/bin"
   : >"$dir/config.yaml"
+  [ ! -e "$DIR/clock.so" ] || set_clock "$host" "$(cat "$DIR/first-clock")"
   boot_host "$host"
 }
 
@@ -107,6 +130,7 @@ power_off() {
 
   # The kernel closes the sockets of a killed process, and nobody may hear that.
   switch ip link set "$host" nomaster
+  [ "$(network)" != rented ] || switch ip link delete "$host-public"
   kill -KILL "$pid"
 
   # The link may have gone with the host's namespace already.

@@ -11,7 +11,11 @@ addresses_of() {
     if [ "$family" = ipv4 ]; then echo "$LINK.${1#host}"; else echo "$LINK6:${1#host}"; fi
   done
 }
-address_of() { addresses_of "$1" | sed -n 1p; }
+
+# address_of HOST: where the other hosts reach it.
+address_of() {
+  if [ "$(network)" = nat ]; then echo "$PUBLIC.${1#host}"; else addresses_of "$1" | sed -n 1p; fi
+}
 node_ips_of() { addresses_of "$1" | paste -sd,; }
 api_of() { address_of "$1" | sed 's/.*:.*/[&]/; s/$/:6443/'; }
 
@@ -33,6 +37,10 @@ make_network() {
   make_namespace switch
   switch ip link add bridge type bridge
   switch ip link set bridge up
+  case $(network) in
+  rented) make_public_network ;;
+  nat) make_nat ;;
+  esac
 
   make_namespace client
   client ip link set lo up
@@ -47,6 +55,11 @@ plug_in() {
 
   switch ip link add "$port" type veth peer name eth0 address "$mac" netns "$pid"
   switch ip link set "$port" master bridge up
+  case $(network) in
+  rented) plug_in_public "$@" ;;
+  nat) add_routed_address "$pid" eth0 "$LINK" "$number"; return ;;
+  esac
+
   for address in $(addresses_of "$number"); do
     if [[ $address = *:* ]]; then
       # An IPv4 address also survives a link that goes down.
@@ -74,11 +87,11 @@ cut_link() {
   --api)
     on "$1" nft "add table inet dev-cluster-api
       add chain inet dev-cluster-api hear { type filter hook prerouting priority -500; }
-      add rule inet dev-cluster-api hear iifname eth0 ip saddr != $LINK.$CLIENT tcp dport 6443 drop
+      add rule inet dev-cluster-api hear iifname eth0 ip saddr != { $LINK.$CLIENT, $PUBLIC.$CLIENT } tcp dport 6443 drop
       add rule inet dev-cluster-api hear iifname eth0 ip6 saddr != $LINK6:$CLIENT tcp dport 6443 drop
       add rule inet dev-cluster-api hear iifname eth0 tcp sport 6443 drop
       add chain inet dev-cluster-api speak { type filter hook postrouting priority 500; }
-      add rule inet dev-cluster-api speak oifname eth0 ip daddr != $LINK.$CLIENT tcp sport 6443 drop
+      add rule inet dev-cluster-api speak oifname eth0 ip daddr != { $LINK.$CLIENT, $PUBLIC.$CLIENT } tcp sport 6443 drop
       add rule inet dev-cluster-api speak oifname eth0 ip6 daddr != $LINK6:$CLIENT tcp sport 6443 drop
       add rule inet dev-cluster-api speak oifname eth0 tcp dport 6443 drop"
     ;;

@@ -18,8 +18,8 @@ lint_scripts() {
 
   shellcheck --external-sources scripts/{audit,build-rocksdb,cargo,install.sh,manual,minimum-rust,package,release} \
     scripts/{public-api,public-api.d/rustdoc-json,schema,test,up,verify} scripts/{bench,lib,test,up}.d/* \
-    scripts/package.d/{*.sh,training/run,deb/{postinst,prerm,postrm}} scripts/dev-cluster{,.d/*} benches/node/boot.sh \
-    tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
+    scripts/package.d/{*.sh,training/run,deb/{postinst,prerm,postrm}} scripts/dev-cluster{,.d/*.sh} \
+    benches/node/boot.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
   grep -rlE '^#!.*sh$|^# shellcheck' tests/{harness,suites} | xargs shellcheck --external-sources
 
   for program in tests/suites/soak/workload.rs embedded/sample/main.rs; do
