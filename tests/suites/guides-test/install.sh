@@ -5,8 +5,6 @@ set -eu
 [ "$1 $2 $3 $4" = '--from release --unsigned server' ]
 shift 4
 
-# The host has no default route from which to take its address.
-echo "node-ip: 10.97.0.$(hostname | tr -dc 0-9)" >>/etc/clusterd/config.yaml
 while [ $# != 0 ]; do
   value=$2
   if [ "$1" = --token-file ]; then
