@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::log_output;
 use crate::model::fitness::{Check, Fault, HostFitness};
-use crate::stdx::cluster_time::ClusterTime;
+use crate::stdx::cluster_time::{ClusterTime, SavedTime};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -31,14 +31,23 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Starts the checks. Call this before any history can be deleted for its age.
 pub(crate) fn start(data_dir: &Path, tasks: &Tasks) {
-    // A new host has no file, and a power cut may leave an empty one.
-    let path = data_dir.join(TIME_FILE);
-    if let Ok(saved) = serde_json::from_slice(&fs::read(&path).unwrap_or_default()) {
+    if let Some(saved) = read_time(data_dir) {
         ClusterTime::of_process().resume(saved);
     }
 
+    let path = data_dir.join(TIME_FILE);
     tasks.spawn_loop("disk check", RESTART, move || check_disk(path.clone()));
     tasks.spawn_loop("clock and log checks", RESTART, check_clock_and_log);
+}
+
+/// Returns what the process that runs on `data_dir` has last found wrong with its clock.
+pub(crate) fn saved_clock_fault(data_dir: &Path) -> Option<Fault> {
+    Some(clock_fault(SignedDuration::from_secs(read_time(data_dir)?.skew_seconds?)))
+}
+
+/// A new host has no file, and a power cut may leave an empty one.
+fn read_time(data_dir: &Path) -> Option<SavedTime> {
+    serde_json::from_slice(&fs::read(data_dir.join(TIME_FILE)).ok()?).ok()
 }
 
 async fn check_disk(path: PathBuf) -> anyhow::Result<()> {

@@ -60,6 +60,8 @@ pub(crate) struct Reading {
 pub(crate) struct SavedTime {
     time: Timestamp,
     unsettled_seconds: u32,
+    /// How far the wall clock is ahead, if it is skewed. `clusterd check` reads this.
+    pub(crate) skew_seconds: Option<i64>,
 }
 
 impl State {
@@ -126,7 +128,8 @@ impl ClusterTime {
     pub(crate) fn save(&self) -> SavedTime {
         let time = self.now();
         let left = self.state.lock().unsettled_until.saturating_sub(self.monotonic());
-        SavedTime { time, unsettled_seconds: left.as_secs() as u32 }
+        let skew_seconds = self.is_skewed().then(|| self.offset().as_secs());
+        SavedTime { time, unsettled_seconds: left.as_secs() as u32, skew_seconds }
     }
 
     pub(crate) fn resume(&self, saved: SavedTime) {

@@ -122,7 +122,11 @@ pub(super) async fn check_prerequisites(
         }
     }
 
-    results.push(requirement("clock", check_clock(jiff::Timestamp::now().as_second())));
+    let clock = match crate::process::health::saved_clock_fault(&options.data_dir) {
+        Some(fault) if running && purpose == Purpose::Inspection => Unmet(fault.message),
+        _ => check_clock(jiff::Timestamp::now().as_second()),
+    };
+    results.push(requirement("clock", clock));
     results.push(requirement("disk", check_disk_space(&options.data_dir)));
     let encryption = check_store_encryption(&options.data_dir);
     results.extend(encryption.map(|outcome| requirement("encryption", outcome)));
