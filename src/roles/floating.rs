@@ -10,7 +10,6 @@ use crate::api::server::Api;
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
 use crate::membership::store_fitness::{Health, OtherMasters, StoreFitness};
-use crate::model::fitness::HostFitness;
 use crate::model::fitness::{Check, HostFitness};
 use crate::model::floating::Purpose;
 use crate::net::Network;
