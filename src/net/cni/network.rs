@@ -230,7 +230,7 @@ impl CniNetwork {
         let result = result.context("the CNI plug-ins returned no address for eth0")?;
 
         for address in &addresses {
-            if let Some(other) = self.registry.ipam().lock().leases().get(address) {
+            if let Some(other) = self.registry.leases().lock().get(address) {
                 let uid = &other.uid;
                 anyhow::bail!("the CNI plug-ins returned {address}, which the pod {uid} has");
             }

@@ -18,7 +18,7 @@ use crate::model::network_policy::PodView;
 use crate::net::Network;
 use crate::net::cni::CniNetwork;
 use crate::net::podnet::connection::on_new_thread;
-use crate::net::podnet::ipam::Allocator;
+use crate::net::podnet::ipam::SharedLeases;
 use crate::net::podnet::links::{Links, pod_link_name};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
@@ -26,7 +26,7 @@ use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 const RULES_TTL: Duration = Duration::from_secs(2);
 
 struct FirewallView {
-    ipam: Arc<Mutex<Allocator>>,
+    leases: SharedLeases,
     cni: Option<CniNetwork>,
     cluster_cidr: DualStack<IpCidr>,
     service_cidr: DualStack<IpCidr>,
@@ -49,9 +49,9 @@ impl Network {
         service_cidr: DualStack<IpCidr>,
         node_ips: DualStack<IpAddr>,
     ) -> Arc<dyn PodView> {
-        let ipam = self.pods.ipam();
+        let leases = self.pods.leases();
         Arc::new(FirewallView {
-            ipam,
+            leases,
             cni: self.cni.clone(),
             cluster_cidr,
             service_cidr,
@@ -63,7 +63,7 @@ impl Network {
 
 impl PodView for FirewallView {
     fn is_pod_of(&self, namespace: &str, address: IpAddr) -> bool {
-        self.ipam.lock().leases().get(&address).is_some_and(|lease| lease.namespace == namespace)
+        self.leases.lock().get(&address).is_some_and(|lease| lease.namespace == namespace)
     }
 
     fn is_open_to_pods(&self, address: SocketAddr) -> bool {

@@ -9,7 +9,9 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::interfaces::node::{IpPortMapping, PodRef};
@@ -103,11 +105,16 @@ pub(crate) enum AllocationError {
     Full(IpCidr),
 }
 
+/// A copy of an allocator's leases. Unlike the allocator, it is never locked during a write to the disk, so the
+/// Service proxy and the ingress can read it while the disk hangs.
+pub(crate) type SharedLeases = Arc<Mutex<BTreeMap<IpAddr, PodLease>>>;
+
 /// The pod address allocator. A dual-stack pod has two leases.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Allocator {
     directory: PathBuf,
     leases: BTreeMap<IpAddr, PodLease>,
+    pub(super) shared: SharedLeases,
     /// The most recently allocated addresses. Allocation is round-robin from here, to delay address reuse.
     last: BTreeMap<Family, IpAddr>,
 }
@@ -130,11 +137,7 @@ impl Allocator {
         let io = |source| AllocationError::Io { path: directory.to_owned(), source };
         fs::create_dir_all(directory).map_err(io)?;
 
-        let mut ipam = Self {
-            directory: directory.to_owned(),
-            leases: BTreeMap::new(),
-            last: BTreeMap::new(),
-        };
+        let mut ipam = Self { directory: directory.to_owned(), ..Self::default() };
         let mut newest = BTreeMap::new();
         for entry in fs::read_dir(directory).map_err(io)? {
             let entry = entry.map_err(io)?;
@@ -170,12 +173,8 @@ impl Allocator {
             }
         }
 
+        ipam.shared.lock().clone_from(&ipam.leases);
         Ok(ipam)
-    }
-
-    /// Returns a view of addresses that CNI plug-ins have allocated. It is only for reading.
-    pub(super) fn external(leases: BTreeMap<IpAddr, PodLease>) -> Self {
-        Self { directory: PathBuf::new(), leases, last: BTreeMap::new() }
     }
 
     /// Returns the addresses, IPv4 first, and the lease of the pod with this UID.
@@ -241,6 +240,7 @@ impl Allocator {
         }
 
         self.leases.remove(&address);
+        self.shared.lock().remove(&address);
         Ok(())
     }
 
@@ -265,6 +265,7 @@ impl Allocator {
         let path = self.directory.join(address.to_string());
         self.write_lease_file(&path, &lease)
             .map_err(|source| AllocationError::Io { path, source })?;
+        self.shared.lock().insert(address, lease.clone());
         self.leases.insert(address, lease);
         Ok(())
     }

@@ -46,7 +46,7 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 use attached::{AttachedPod, AttachedPods};
 use hooks::{PolicyHooks, ResolverHooks};
-use ipam::{Allocator, PodLease, recorded_addresses};
+use ipam::{Allocator, PodLease, SharedLeases, recorded_addresses};
 use links::{Links, is_pod_link_name, naming_address, pod_link_name};
 use veth::VethPair;
 
@@ -91,7 +91,9 @@ pub(crate) fn gateway_of(range: IpCidr) -> Option<IpAddr> {
 /// The pod network of this node.
 #[derive(Clone)]
 pub struct Network {
+    /// Locked during writes to the disk, so only on blocking threads.
     ipam: Arc<Mutex<Allocator>>,
+    leases: SharedLeases,
     subnet: Arc<dyn SubnetSource>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
@@ -127,9 +129,9 @@ impl Network {
         let ipam = Allocator::open(directory, &live)?;
         tracing::info!(addresses = ipam.leases().len(), "pod network initialized");
 
-        let ipam = Arc::new(Mutex::new(ipam));
         Ok(Self {
-            ipam,
+            leases: ipam.shared.clone(),
+            ipam: Arc::new(Mutex::new(ipam)),
             subnet,
             ports_changed: Arc::default(),
             attached: Arc::default(),
@@ -142,7 +144,8 @@ impl Network {
     /// Returns a pod network that only passes on the addresses of pods that CNI plug-ins have attached.
     pub(super) fn external() -> Self {
         Self {
-            ipam: Arc::new(Mutex::new(Allocator::external(BTreeMap::new()))),
+            ipam: Arc::default(),
+            leases: Arc::default(),
             subnet: Arc::new(watch::channel(None::<PodSubnets>).1),
             ports_changed: Arc::default(),
             attached: Arc::default(),
@@ -155,7 +158,7 @@ impl Network {
     /// Replaces the addresses of a network from [`Self::external`].
     pub(super) fn set_external_leases(&self, leases: BTreeMap<IpAddr, PodLease>) {
         let old_ports = Family::ALL.map(|family| self.host_ports_in(family));
-        *self.ipam.lock() = Allocator::external(leases);
+        *self.leases.lock() = leases;
 
         if let Some(policies) = &self.policies {
             policies.addresses_changed();
@@ -175,14 +178,14 @@ impl Network {
         Self { resolvers: Some(resolvers), ..self }
     }
 
-    pub(super) fn ipam(&self) -> Arc<Mutex<Allocator>> {
-        self.ipam.clone()
+    pub(super) fn leases(&self) -> SharedLeases {
+        self.leases.clone()
     }
 
     /// Returns the host port mappings of the pods that have an address of `family`, each with that address.
     pub(crate) fn host_ports_in(&self, family: Family) -> Vec<(IpAddr, IpPortMapping)> {
-        let ipam = self.ipam.lock();
-        let leases = ipam.leases().iter().filter(|(address, _)| address.family() == family);
+        let all = self.leases.lock();
+        let leases = all.iter().filter(|(address, _)| address.family() == family);
         leases
             .flat_map(|(address, lease)| lease.ports.iter().map(|port| (*address, port.clone())))
             .collect()
@@ -373,9 +376,9 @@ impl SandboxNetwork for Network {
     }
 
     async fn list(&self) -> Vec<String> {
-        let ipam = self.ipam.lock();
+        let leases = self.leases.lock();
         let mut seen = BTreeSet::new();
-        let uids = ipam.leases().values().map(|lease| &lease.uid);
+        let uids = leases.values().map(|lease| &lease.uid);
         uids.filter(|uid| seen.insert(*uid)).cloned().collect()
     }
 

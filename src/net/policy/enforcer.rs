@@ -25,7 +25,7 @@ use crate::net::netlink::Notifications;
 use crate::net::nft::{self, NFTABLES_GROUP};
 use crate::net::peers::plan::IpPeer;
 use crate::net::podnet::hooks::PolicyHooks;
-use crate::net::podnet::ipam::Allocator;
+use crate::net::podnet::ipam::SharedLeases;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Informers, Object};
@@ -72,7 +72,7 @@ pub(super) struct Enforcer {
     nodes: Informer<Node>,
     dependencies: Arc<Mutex<Dependencies>>,
     kubelet_pods: watch::Sender<KubeletPods>,
-    ipam: Arc<Mutex<Allocator>>,
+    leases: SharedLeases,
     /// Locked during a sync, so only on blocking threads.
     applied: Mutex<AppliedState>,
     has_table: AtomicBool,
@@ -89,7 +89,7 @@ impl Enforcer {
     pub(super) fn new(
         settings: Settings,
         informers: &Informers,
-        ipam: Arc<Mutex<Allocator>>,
+        leases: SharedLeases,
         has_table: bool,
     ) -> Self {
         let policies: Informer<NetworkPolicy> =
@@ -134,7 +134,7 @@ impl Enforcer {
             nodes,
             dependencies,
             kubelet_pods: watch::Sender::default(),
-            ipam,
+            leases,
             applied: Mutex::default(),
             has_table: AtomicBool::new(has_table),
             own_port: AtomicU32::new(0),
@@ -357,7 +357,7 @@ impl Enforcer {
     /// Returns the pods that have an address. One that was deleted but still runs keeps the labels that
     /// it had in `previous`.
     fn local_pods(&self, previous: &BTreeMap<IpAddr, LocalPod>) -> BTreeMap<IpAddr, LocalPod> {
-        let leases = self.ipam.lock().leases().clone();
+        let leases = self.leases.lock().clone();
         let kubelet_pods = self.kubelet_pods.borrow().pods.clone();
 
         let all = previous.values().flat_map(|pod| &pod.object).chain(&kubelet_pods);

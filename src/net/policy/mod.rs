@@ -63,7 +63,7 @@ pub(crate) async fn start(
     tasks: &Tasks,
 ) -> anyhow::Result<podnet::Network> {
     let has_table = !spawn_blocking(inventory).await??.is_empty();
-    let enforcer = Arc::new(Enforcer::new(settings, informers, pods.ipam(), has_table));
+    let enforcer = Arc::new(Enforcer::new(settings, informers, pods.leases(), has_table));
 
     let pods = pods.with_policies(enforcer.clone());
     tasks.spawn_loop("network policies", RESTART, move || enforcer.clone().run());
