@@ -13,6 +13,7 @@
 //!
 //! Before step 1, a node's watch may wait for a turn on the CPU.
 //! After step 5, a request to monitoring, log search or the dashboard continues in `service`.
+//! For a grantee's long request, `revocation` repeats steps 4, 5 and 7 for as long as the request lasts.
 //!
 //! The server's security depends on this order, so the steps are called in sequence in this file.
 
@@ -20,6 +21,7 @@ mod audit;
 mod constrained;
 pub mod identity;
 pub mod impersonate;
+pub(super) mod revocation;
 mod service;
 
 use std::net::IpAddr;
@@ -195,6 +197,9 @@ async fn run_filters(
         }
     })?;
     span.record("user", user.name.as_str());
+    if long_running {
+        revocation::watch(api, peer, &parts, &route, impersonator.as_ref().unwrap_or(&user.name));
+    }
 
     if let Some(service) = service {
         let credential = identity::presented_credential(peer, &parts.headers);

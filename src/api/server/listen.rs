@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use crate::api::audit::AuditRecord;
 use crate::api::authn::Credentials;
 use crate::api::authz::node::node_of;
 use crate::api::body::Reply;
+use crate::api::chain::revocation::{OpenRequest, Switch, SwitchedStream};
 use crate::api::chain::{self, Peer};
 use crate::api::flow_control::{RejectionDelay, Throttle};
 use crate::client::{REVISION, User};
@@ -198,8 +199,9 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
     let mut stopped = Box::pin(api.tasks.stop_token().child_token().cancelled_owned()).fuse();
     let address = peer.address;
 
-    let service =
-        service_fn(move |request| respond(api.clone(), peer.clone(), None, None, None, request));
+    let service = service_fn(move |request| {
+        respond(api.clone(), peer.clone(), None, None, None, None, request)
+    });
     // A node's requests are small and most of its watches are idle, so they need no tasks of their own.
     let streams = InlineExecutor::default();
     let mut running = with_http2_limits!(http2::Builder::new(streams.clone()))
@@ -248,10 +250,14 @@ async fn client_connection(
     });
 
     let (stream, throttle) = api.flow_control.throttle(stream);
+    let stream = SwitchedStream { stream, switch: Arc::default() };
+    let switch = Arc::downgrade(&stream.switch);
     let service = service_fn(move |request| {
         throttle.count_request();
         let upgraded = Some(upgraded.clone());
-        respond(api.clone(), peer.clone(), upgraded, Some(throttle.clone()), late.clone(), request)
+        let throttle = Some(throttle.clone());
+        let switch = Some(switch.clone());
+        respond(api.clone(), peer.clone(), upgraded, throttle, switch, late.clone(), request)
     });
 
     let builder = http_server_builder();
@@ -268,6 +274,7 @@ fn respond(
     peer: Arc<Peer>,
     upgraded: Option<Arc<OnceLock<Arc<AuditRecord>>>>,
     throttle: Option<Arc<Throttle>>,
+    switch: Option<Weak<Switch>>,
     late: Option<LateConnection>,
     request: http::Request<Incoming>,
 ) -> Pin<Box<impl Future<Output = Result<Reply, Infallible>> + Send>> {
@@ -277,7 +284,15 @@ fn respond(
         let is_http2 = request.version() == http::Version::HTTP_2;
         let is_head = request.method() == http::Method::HEAD;
 
+        let open = switch.map(|switch| Arc::new(OpenRequest(switch)));
+        if let Some(open) = &open {
+            request.extensions_mut().insert(open.clone());
+        }
+
         let mut reply = chain::handle(api, peer, request).await;
+        if let Some(open) = open {
+            reply = open.last_for(reply);
+        }
         if is_head && is_http2 {
             omit_body(&mut reply);
         }

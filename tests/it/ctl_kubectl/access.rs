@@ -1,5 +1,8 @@
 //! `ctl access`, with kubectl as the grantee's client, and what else a user of one namespace needs.
 
+use std::io::Read as _;
+use std::process::Stdio;
+
 use super::{Tool, Tools};
 
 pub(super) fn check(tools: &Tools) {
@@ -46,9 +49,20 @@ fn granting_again_replaces_the_grant(tools: &Tools) {
     ctl.must("--kubeconfig=view.yaml get pods");
     ctl.fails("--kubeconfig=view.yaml auth can-i create images.clusterd.io");
 
-    ctl.must("access revoke robin");
+    revoking_ends_an_open_watch(tools);
     assert!(ctl.fails("--kubeconfig=view.yaml get pods").contains("logged in"));
     assert!(!ctl.must("get serviceaccounts,roles,rolebindings -A -o name").contains("robin"));
+}
+
+fn revoking_ends_an_open_watch(tools: &Tools) {
+    let path = "/api/v1/namespaces/ours/configmaps?watch=1&timeoutSeconds=120";
+    let mut command = tools.kubectl.command(&format!("--kubeconfig=view.yaml get --raw {path}"));
+    let mut watch = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    watch.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    tools.ctl.must("access revoke robin");
+    let end = watch.wait_with_output().unwrap();
+    assert!(!end.status.success(), "the watch lasted until its own time limit");
 }
 
 fn foreign_objects_are_left_alone(ctl: &Tool) {
