@@ -11,6 +11,7 @@
 //! | `claims`, `sets` | pure: where each claim's data comes from |
 //! | `write`, `fill` | the requests that carry the plan out |
 
+mod access;
 mod claims;
 mod copy;
 mod fields;
@@ -81,6 +82,7 @@ pub(crate) async fn run(
     if existing.is_some() {
         writer.note_existing(&mut objects.items).await?;
     }
+    access::restrict(&mut objects, request, is_new);
     let claims = plan_claims(&session.http, request, &saved, chosen).await?;
 
     output::print(&describe(request, &saved, &objects, &claims))?;

@@ -17,6 +17,10 @@ pub(crate) struct Request {
     /// Also reset the objects and the data that still exist [default: add only what is missing]
     #[arg(long, conflicts_with = "to")]
     pub(super) overwrite: bool,
+    /// Also restore the Roles and RoleBindings of a namespace that still exists, and give a copy the
+    /// original's users
+    #[arg(long)]
+    pub(super) with_access: bool,
     /// Take this copy from `volume ls` for its claim (repeatable)
     #[arg(long = "backup", value_name = "ID")]
     pub(super) backups: Vec<String>,

@@ -12,11 +12,12 @@ use super::fields::{self, group_kind};
 use super::objects::{Item, Stage, is_finished_job};
 use super::request::Request;
 use crate::client::http::{list_path, object_path, path_with_write_options};
-use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
+use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::ctl::output::notice;
 use crate::ctl::session::Session;
 use crate::model::volume_operations::RESTORE_FROM;
 use crate::object::helm::{self, Author};
+use crate::object::well_known::RBAC_GROUP;
 use crate::object::{Status, Value, meta};
 use crate::stdx::encoding::percent;
 
@@ -95,10 +96,18 @@ impl Writer<'_> {
         let mut attempts = 0;
 
         loop {
-            let present = self.get(&self.target(item)).await?;
+            let mut present = self.get(&self.target(item)).await?;
             if present.is_some() && !is_overwritten {
                 return Ok(());
             }
+
+            // The role of a RoleBinding cannot change.
+            if group_kind(&object) == (RBAC_GROUP, "RoleBinding")
+                && present.take_if(|present| present["roleRef"] != object["roleRef"]).is_some()
+            {
+                self.session.http.delete(&self.target(item), &DeleteOptions::default()).await?;
+            }
+
             let Err(status) = self.send(item, object.clone(), present, author.as_ref()).await
             else {
                 return Ok(());
