@@ -1,6 +1,6 @@
 # The built-in alerts. Names that kube-prometheus also has mean the same, so that routes and runbooks apply.
 #
-# Selectors for nodes and masters require an empty namespace, which no pod or namespaced rule can produce.
+# Apart from TargetDown, these rules cannot read the series that a namespace's pods and rules write.
 #
 # A process that restarts has no series of a job or check until that runs again. `keep_firing_for`, or a `last_over_time`
 # shorter than `for`, bridges the gap, so that a reload resolves no alert.

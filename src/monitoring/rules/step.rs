@@ -28,22 +28,30 @@ const SERIES_BYTES: usize = 64;
 const ALERT_BYTES: usize = 2 * KIB;
 /// An alert's labels are also in its two series, and in the notifications for each receiver.
 const ALERT_COPIES: usize = 4;
-/// The built-in rules are about what clusterd measures. They read this many look-alike series of a namespace.
+/// The only built-in rule that reads what namespaces write, because a pod's `up` is stored with its other series.
+/// The rule groups by `namespace`, a label that no namespace can choose.
+const RULE_ABOUT_TARGETS: &str = "TargetDown";
+/// That rule reads this many look-alike series of a namespace.
 const BUILT_IN_SERIES_PER_WRITER_MAX: usize = 1000;
 const NAMESPACES_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Samples = Vec<(Labels, f64)>;
 
-/// Returns the scope of the queries of a group.
+/// Returns the scope of the queries of a group. The built-in group reads only what clusterd has produced.
 pub(super) fn scope_of(origin: &Origin, trusted_namespaces: &[String]) -> Scope {
     if let Some(namespace) = origin.confinement() {
         return Scope::namespace(namespace);
     }
 
-    let writers = WriterFilter {
-        trusted: trusted_namespaces.iter().cloned().collect(),
-        admitted: None,
-        series_max: origin.namespace.is_none().then_some(BUILT_IN_SERIES_PER_WRITER_MAX),
+    let writers = if origin.namespace.is_some() {
+        let trusted = trusted_namespaces.iter().cloned().collect();
+        WriterFilter { trusted, ..WriterFilter::default() }
+    } else {
+        WriterFilter {
+            trusted: BTreeSet::new(),
+            admitted: Some(BTreeSet::new()),
+            series_max: Some(BUILT_IN_SERIES_PER_WRITER_MAX),
+        }
     };
     Scope { writers, ..Scope::cluster() }
 }
@@ -86,6 +94,25 @@ impl RuleStep {
     /// Evaluates the rule. A rule over all namespaces leaves out those that make it fail, and keeps their
     /// names in `exclusion`.
     pub(super) async fn run(
+        &self,
+        querier: &dyn Querier,
+        scope: &Scope,
+        exclusion: &mut Option<Exclusion>,
+    ) -> Result<Results, RuleError> {
+        if self.group.origin.namespace.is_some() {
+            return self.run_isolating(querier, scope, exclusion).await;
+        }
+        if self.rule.name != RULE_ABOUT_TARGETS {
+            return self.attempt(querier, scope).await;
+        }
+
+        // The prefetched samples have none of a namespace.
+        let mut scope = scope.clone();
+        scope.writers.admitted = None;
+        self.run_isolating(&*self.shared.context.querier, &scope, exclusion).await
+    }
+
+    async fn run_isolating(
         &self,
         querier: &dyn Querier,
         scope: &Scope,
