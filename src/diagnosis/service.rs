@@ -2,7 +2,8 @@
 //!
 //! Only a few diagnoses run at once, and tenants take turns. Alerts never wait for users.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,7 +85,9 @@ impl HttpService for Diagnosis {
 
         let answer = tokio::time::timeout(TIMEOUT, answer(&inquiry, &path, &parameters)).await;
         let json = answer.map_err(|_| {
-            Status::timeout("the diagnosis took too long: check that most masters are up")
+            Status::timeout(
+                "the diagnosis took too long: name a namespace, or check that most masters are up",
+            )
         })??;
         Ok(json_response(StatusCode::OK, json))
     }
@@ -272,8 +275,34 @@ fn ranked(mut report: Report) -> Report {
     });
 
     report.omitted += report.findings.len().saturating_sub(FINDINGS_MAX);
-    report.findings.truncate(FINDINGS_MAX);
+    keep_fair_share(&mut report.findings);
     report
+}
+
+/// Limits sorted findings. Namespaces take turns for the places, and so do the objects of a namespace. The
+/// findings about the cluster and its risks take their turn like one more namespace.
+fn keep_fair_share(findings: &mut Vec<Finding>) {
+    let mut order: Vec<usize> = (0..findings.len()).collect();
+    take_turns(&mut order, |index| &findings[index].subject);
+    take_turns(&mut order, |index| {
+        findings[index].subject.as_ref().map(|subject| &subject.namespace)
+    });
+
+    let kept: HashSet<usize> = order.into_iter().take(FINDINGS_MAX).collect();
+    let mut indexes = 0..;
+    findings.retain(|_| indexes.next().is_some_and(|index| kept.contains(&index)));
+}
+
+/// Puts each owner's first entry before any owner's second, and so on.
+fn take_turns<Owner: Eq + Hash>(order: &mut [usize], owner_of: impl Fn(usize) -> Owner) {
+    let mut counts: HashMap<Owner, usize> = HashMap::new();
+    let mut turns = vec![0; order.len()];
+    for &index in &*order {
+        let count = counts.entry(owner_of(index)).or_default();
+        *count += 1;
+        turns[index] = *count;
+    }
+    order.sort_by_key(|&index| turns[index]);
 }
 
 fn remove_repeats(findings: &mut Vec<Finding>) {
@@ -428,4 +457,23 @@ fn forbidden(inquiry: &Inquiry, verb: &str, target: &Target) -> Status {
     let user = &inquiry.caller.user.name;
     let text = format!("User {user:?} cannot {verb} resource {:?} {scope}", target.gvr.resource);
     Status::forbidden(&target.gvr, &target.name, &text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_object_does_not_push_the_others_out_of_a_report() {
+        let about = |namespace, name, number: usize| {
+            Finding::broken("Broken", number.to_string()).about(Kind::POD.subject(namespace, name))
+        };
+        let others = [about("a", "quiet", 0), about("b", "quiet", 0)];
+        let flood = (0..1000).map(|number| about("a", "wide", number));
+
+        let findings = flood.chain(others.clone()).collect();
+        let report = ranked(Report { findings, ..Report::default() });
+        assert_eq!(report.findings[FINDINGS_MAX - 2..], others);
+        assert_eq!(report.omitted, 802);
+    }
 }

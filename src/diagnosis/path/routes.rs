@@ -13,6 +13,8 @@ pub(super) const NO_TABLE: &str =
     "No node has listed routes that it serves. Nodes of release 0.2.0 cannot.";
 /// From this share of 5xx responses, a route is broken and not only degraded.
 const BROKEN_PERCENT: u64 = 50;
+/// Each finding about a missing port reads all ports of its Service, so a route gets only so many.
+const BACKEND_FINDINGS_MAX: usize = 20;
 
 pub(super) fn follow(facts: &Facts, route: &Item, trace: &mut Trace) {
     if facts.purpose == Purpose::Why && route.kind != GATEWAY {
@@ -121,6 +123,10 @@ pub(super) fn follow_backends(
 
     let earlier = trace.findings.len();
     for backend in &served.backends {
+        if trace.findings.len() - earlier >= BACKEND_FINDINGS_MAX {
+            trace.not_checked.insert("further backends of routes with many faults".to_owned());
+            break;
+        }
         services::follow_backend(facts, route, backend, trace);
     }
     if trace.findings[earlier..].iter().any(|it| it.severity == Severity::Broken) {
