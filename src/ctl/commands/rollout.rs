@@ -361,6 +361,7 @@ async fn print_history(
     out.write_line(0, &format!("REVISION\t{headers}CHANGE-CAUSE"));
     for (number, set) in &revisions {
         let cause = meta::text(set, &["metadata", "annotations", CHANGE_CAUSE]);
+        let cause = &cause.replace(['\n', '\t'], " ");
         let cells = if is_wide { time_and_author(set, &changes) } else { String::new() };
         out.write_line(0, &format!("{number}\t{cells}{}", none_placeholder_if_empty(cause)));
     }

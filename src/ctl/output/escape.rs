@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 
 fn is_unsafe(letter: char) -> bool {
-    letter.is_control() && !matches!(letter, '\n' | '\t')
+    let reorders_text = matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    reorders_text || (letter.is_control() && !matches!(letter, '\n' | '\t'))
 }
 
 /// Replaces control characters, except line feeds and tabs. As in kubectl, ESC becomes `^[` and a carriage
@@ -72,5 +73,10 @@ mod tests {
                 assert!(!prints, "{}: use `notice!` or `output::print`", path.display());
             }
         }
+    }
+
+    #[test]
+    fn text_cannot_reverse_its_line() {
+        assert_eq!(escape("a\u{202e}b"), "a\\u{202e}b");
     }
 }
