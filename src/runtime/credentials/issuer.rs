@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base64::Engine;
@@ -22,6 +22,7 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
+use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::crypto::generate::{KeyError, NewKey, generate_key};
 use crate::stdx::crypto::keys::certificate_blocks;
 use crate::stdx::ids;
@@ -40,7 +41,8 @@ const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Held while an RSA key is generated, so that pods can occupy only one core with that.
-static RSA_TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Namespaces take turns, so that one cannot delay the keys of the others.
+static RSA_TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::new(1));
 
 /// The messages name no request, so that the events of repeated attempts are counted as one.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +124,9 @@ impl Issuer {
 
     async fn new_key(&self) -> anyhow::Result<NewKey> {
         let key_type = self.certificate.source.key_type.clone();
-        let turn = if key_type.starts_with("RSA") { Some(RSA_TURN.lock().await) } else { None };
+        let tenant = Tenant::namespace(self.model.pod.namespace());
+        let turn =
+            if key_type.starts_with("RSA") { Some(RSA_TURNS.acquire(&tenant).await) } else { None };
 
         // The thread keeps the turn even if the pod is deleted meanwhile.
         let key = spawn_blocking(move || {
