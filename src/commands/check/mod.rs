@@ -27,6 +27,7 @@ use crate::net::{self, firewall};
 use crate::process::exit_code::EXIT_FAILURE;
 use crate::stdx::net::sockets;
 use crate::stdx::os::sysctl::Sysctls;
+use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
@@ -154,7 +155,7 @@ async fn check_node(options: &HostOptions, is_running: bool) -> Vec<CheckResult>
     for family in options.cluster_cidr.families().iter() {
         results.push(requirement("forwarding", kernel.check_forwarding(family, is_running)));
     }
-    results.extend(check_routing(options).map(|outcome| recommendation("routing", outcome)));
+    results.extend(check_routing(options).await.map(|outcome| recommendation("routing", outcome)));
     results.extend(conntrack::check(Sysctls::of_host(), options.network.conntrack));
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
     results.extend(check_kernel_modules(options));
@@ -271,9 +272,11 @@ fn check_network(options: &HostOptions) -> Outcome {
 }
 
 /// Has a result only if there is something to report.
-fn check_routing(options: &HostOptions) -> Option<Outcome> {
-    let found = net::podnet::diversion::describe(options.cluster_cidr, options.service_cidr);
-    found.unwrap_or_else(|error| Some(error.to_string())).map(Unmet)
+async fn check_routing(options: &HostOptions) -> Option<Outcome> {
+    let HostOptions { cluster_cidr, service_cidr, .. } = *options;
+    let search =
+        spawn_blocking(move || net::podnet::diversion::describe(cluster_cidr, service_cidr));
+    search.await.ok()?.unwrap_or_else(|error| Some(error.to_string())).map(Unmet)
 }
 
 /// A missing configuration is no error, because a DaemonSet usually writes it once the node runs.
