@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -15,6 +16,7 @@ use super::isolation::Exclusion;
 use super::status::{Evaluation, GroupReport, RuleReport};
 use super::step::{Results, RuleStep, scope_of};
 use super::{Lane, Querier, Shared};
+use crate::model::fitness::Check;
 use crate::monitoring::compiler::shorten;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, Storage, Writer};
@@ -115,6 +117,16 @@ fn clock_origin(shared: &Shared, now: i64) -> i64 {
     now - shared.context.clock.monotonic().as_millis() as i64
 }
 
+/// Whether a live node stores no samples because its disk hangs. A missing series then proves nothing.
+fn has_stalled_disk(shared: &Shared) -> bool {
+    let nodes = shared.context.informers.of::<Node>().list("");
+    nodes.iter().filter(|node| Check::Disk.fails_on(node)).any(|node| {
+        let mut conditions =
+            node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
+    })
+}
+
 type Updates = watch::Receiver<Arc<GroupDefinition>>;
 
 pub(super) struct Group {
@@ -123,7 +135,7 @@ pub(super) struct Group {
     /// The state of each rule of `definition`.
     rules: Vec<RuleState>,
     last_evaluation: Evaluation,
-    /// Until when alerts are kept without a result, after a change of the leader or a step of the clock.
+    /// Until when alerts are kept without a result, after a new leader, a step of the clock or a hung disk.
     restored_until: i64,
     /// The wall-clock time at which the monotonic clock showed zero. Only a step changes it.
     clock_origin: i64,
@@ -243,6 +255,11 @@ impl Group {
         let lane = if definition.origin.is_trusted { &shared.trusted } else { &shared.untrusted };
         let now = shared.now();
         self.follow_clock_step(now);
+        if has_stalled_disk(&shared) {
+            self.restored_until =
+                self.restored_until.max(now + RESTORE_INTERVALS * definition.interval);
+        }
+
         let started = Instant::now();
 
         let mut is_any_partial = false;

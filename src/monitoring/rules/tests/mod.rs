@@ -436,3 +436,23 @@ async fn a_step_of_the_clock_ends_no_alert() {
         assert_eq!(fixture.states(), ["Full:firing"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_alert_ends_while_the_disk_of_a_live_node_hangs() {
+    let fixture = Fixture::start(&["full 1"]);
+    let put_node = |ready: &str| {
+        let conditions =
+            json!([{"type": "Ready", "status": ready}, {"type": "DiskStalled", "status": "True"}]);
+        let node = json!({"metadata": {"name": "n"}, "status": {"conditions": conditions}});
+        fixture.api.put(&k8s_openapi::api::core::v1::Node::gvr(), node);
+    };
+
+    put_node("True");
+    fixture.put_rules("monitoring", json!([{"alert": "Full", "expr": "full"}]));
+    fixture.at(900).await;
+    assert_eq!(fixture.states(), ["Full:firing"]);
+
+    put_node("Unknown");
+    fixture.at(1300).await;
+    assert!(fixture.states().is_empty());
+}
