@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::log_output;
 use crate::model::fitness::{Check, Fault, HostFitness};
+use crate::stdx::clock::{CLOCK_WAS_SET, SystemClock, wait_until_clock_is_set};
 use crate::stdx::cluster_time::{ClusterTime, SavedTime};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -38,6 +39,15 @@ pub(crate) fn start(data_dir: &Path, tasks: &Tasks) {
     let path = data_dir.join(TIME_FILE);
     tasks.spawn_loop("disk check", RESTART, move || check_disk(path.clone()));
     tasks.spawn_loop("clock and log checks", RESTART, check_clock_and_log);
+    tasks.spawn_loop("steps of the clock", RESTART, announce_clock_steps);
+}
+
+async fn announce_clock_steps() -> anyhow::Result<()> {
+    let clock = SystemClock::shared();
+    loop {
+        wait_until_clock_is_set(&*clock).await;
+        CLOCK_WAS_SET.notify_waiters();
+    }
 }
 
 /// Returns what the process that runs on `data_dir` has last found wrong with its clock.

@@ -20,6 +20,7 @@ use super::errors::log_failure;
 use super::informer::{CacheSync, Subscription};
 use super::queue::Queue;
 use crate::object::status::{Result, Status};
+use crate::stdx::clock::CLOCK_WAS_SET;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Default number of keys that a controller reconciles concurrently (upstream's default).
@@ -101,7 +102,11 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
     let periodic = async {
         let mut ticks = tokio::time::interval(controller.period());
         loop {
-            ticks.tick().await;
+            // The delays that a controller has asked for were computed from the former time.
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = CLOCK_WAS_SET.notified() => {}
+            }
             queue.resync(controller.keys());
         }
     };

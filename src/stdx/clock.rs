@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
@@ -29,6 +30,9 @@ pub type SharedClock = Arc<dyn Clock>;
 const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A smaller step of the wall clock does not count as setting it.
 const JUMP_MIN: Duration = Duration::from_secs(60);
+
+/// Wakes its waiters soon after the host's wall clock has been set. One task watches the clock for all of them.
+pub(crate) static CLOCK_WAS_SET: Notify = Notify::const_new();
 
 /// Sleeps for `longest`, but ends early if the wall clock is set meanwhile, in either direction.
 pub(crate) async fn sleep_until_clock_is_set(clock: &dyn Clock, longest: Duration) {
