@@ -24,8 +24,8 @@ use crate::stdx::cluster_time::{ClusterTime, PRECISION, Reading, SKEW_MAX};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const SERVICE: &str = "clock";
-/// The request is a correction in milliseconds, usually 0, and the response is a [`Reading`]. A request of null
-/// only asks for a master's vote.
+/// The request is a correction in milliseconds, usually 0, and the response is a [`Reading`]. A request of
+/// null only asks for a master's vote.
 const PATH: &str = "/v1/measure";
 const RESPONSE_BYTES_MAX: usize = 1024;
 
@@ -177,7 +177,8 @@ mod tests {
     use crate::interfaces::fan_out::testing::local_fan_out;
     use crate::stdx::clock::ManualClock;
 
-    /// Sets the clocks of four hosts, of which the first leads, and returns the offset that each then reports.
+    /// Sets the clocks of four hosts, of which the first leads, and returns the offset that each then
+    /// reports.
     async fn offsets_after(steps: [i64; 4], masters: &[&str]) -> [i64; 4] {
         let start = Timestamp::constant(1_800_000_000, 0);
         let clocks = [(); 4].map(|()| ManualClock::at(start));

@@ -12,27 +12,23 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::agent::{identity, join};
-use super::outage::MasterOutageTracker;
+use super::agent::join;
+use super::agent::late_renewal::{ALPN, Answer, CONNECT_TIMEOUT, EXCHANGE_TIMEOUT};
 use super::tunnel::claims::{read_line, write_line};
-use super::tunnel::node::connect_to_master;
 use crate::api::authn::x509::Certificates;
 use crate::api::authz::node::node_of;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::local::LocalClient;
 use crate::api::masters::ca_rotation;
 use crate::api::server::{Api, Protocol};
-use crate::certificates::{ClientTlsOptions, Pki};
+use crate::certificates::Pki;
 use crate::client::{Client as _, Target, User};
 use crate::interfaces::node::Connection;
 use crate::object::csr::{SigningRequest, key_id};
@@ -42,70 +38,12 @@ use crate::reconcile::job_events::node_reference;
 use crate::reconcile::{EventType, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
-use crate::stdx::tasks::backoff::Backoff;
-use crate::stdx::tasks::retry::Retry;
 use crate::store::Store;
-
-pub(crate) const ALPN: &[u8] = b"clusterd-renewal/1";
 
 /// The key in the user's `extra` that holds the hash of the expired certificate's key.
 const EXPIRED_KEY: &str = "clusterd.io/expired-certificate-key";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-enum Answer {
-    Certificate(String),
-    Refused(String),
-}
-
-/// Returns a new certificate in PEM. Waits while no master answers, and fails if one refuses.
-pub(super) async fn renew(
-    masters: &[String],
-    expired: &ClientTlsOptions,
-    node: &str,
-    key: &KeyPair,
-) -> anyhow::Result<String> {
-    let request = Value::from(identity::request(node, key)?);
-    let mut retry = Retry::new(RETRY);
-    let mut outage = MasterOutageTracker::default();
-
-    loop {
-        let mut refusal = None;
-        for url in masters {
-            match ask(url, expired, &request).await {
-                Ok(Answer::Certificate(pem)) => return Ok(pem),
-                Ok(Answer::Refused(reason)) => refusal = Some(reason),
-                // The master runs an earlier release, belongs to another cluster or has another date.
-                Err(error) if is_tls_error(&error) => refusal = Some(format!("{url}: {error}")),
-                Err(error) => outage.log("failed to renew the expired certificate", url, &error),
-            }
-        }
-
-        match refusal {
-            Some(reason) => anyhow::bail!(reason),
-            None => retry.sleep().await,
-        }
-    }
-}
-
-fn is_tls_error(error: &anyhow::Error) -> bool {
-    let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-    inner.is_some_and(|inner| inner.is::<rustls::Error>())
-}
-
-async fn ask(url: &str, expired: &ClientTlsOptions, request: &Value) -> anyhow::Result<Answer> {
-    let stream = timeout(CONNECT_TIMEOUT, connect_to_master(url, expired, &[ALPN])).await??;
-    let mut stream: Connection = Box::new(stream);
-
-    write_line(&mut stream, request).await?;
-    let answer = timeout(EXCHANGE_TIMEOUT, read_line(&mut stream)).await??;
-    Ok(serde_json::from_value(answer)?)
-}
-
-/// The master's end of [`renew`].
+/// Answers the agents' requests on the API port.
 pub(crate) struct RenewalAcceptor {
     api: Weak<Api>,
     store: Store,
@@ -215,11 +153,15 @@ impl Protocol for RenewalAcceptor {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use rcgen::KeyPair;
     use rustls::pki_types::pem::PemObject as _;
 
     use super::*;
     use crate::certificates::tests::temporary_pki;
     use crate::certificates::{Leaf, read_key_pair};
+    use crate::membership::agent::identity;
 
     #[test]
     fn only_the_bound_key_of_an_expired_certificate_from_this_ca_is_renewed() {

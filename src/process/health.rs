@@ -1,7 +1,8 @@
 //! Health checks of what the process itself depends on: its clock, its data disk and its standard error.
 //!
 //! Traffic goes on when one of these fails, so only the check tells the operator. No check waits for the
-//! disk or the log. The disk's check is one small write, which also saves the cluster's time for the next start.
+//! disk or the log. The disk's check is one small write, which also saves the cluster's time for the next
+//! start.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};

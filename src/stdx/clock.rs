@@ -31,7 +31,8 @@ const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A smaller step of the wall clock does not count as setting it.
 const JUMP_MIN: Duration = Duration::from_secs(60);
 
-/// Wakes its waiters soon after the host's wall clock has been set. One task watches the clock for all of them.
+/// Wakes its waiters soon after the host's wall clock has been set. One task watches the clock for all of
+/// them.
 pub(crate) static CLOCK_WAS_SET: Notify = Notify::const_new();
 
 /// Sleeps for `longest`, but ends early if the wall clock is set meanwhile, in either direction.

@@ -203,7 +203,8 @@ fn next_steps(role: RoleOptions, checks: &CheckOptions) -> String {
          clusterd sample | clusterd ctl apply -f -\n    \
          clusterd ctl rollout status deployment/sample\n    \
          curl -sS {sample_url}\n\
-         {network}To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
+         {network}\
+         To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
          clusterd install agent --join {url} --token-file token\n\
          {logs}",
         shell_quote(&server.write_kubeconfig.to_string_lossy())

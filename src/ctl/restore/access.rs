@@ -1,8 +1,8 @@
 //! Keeps a restore from giving anybody rights that were taken away, or that were meant for another namespace.
 //!
 //! A namespace that still exists keeps its present Roles and RoleBindings. A copy gets no person's access. A
-//! deleted namespace gets its rights back, apart from its grants, which ended with it. `--with-access` restores
-//! everything. The plan names each right that is written.
+//! deleted namespace gets its rights back, apart from its grants, which ended with it. `--with-access`
+//! restores everything. The plan names each right that is written.
 
 use super::fields::group_kind;
 use super::objects::{Item, ObjectPlan};
@@ -65,8 +65,8 @@ fn describe_rights(item: &Item) -> Option<String> {
 mod tests {
     use serde_json::json;
 
-    use super::super::objects::Stage;
     use super::*;
+    use crate::ctl::restore::objects::Stage;
     use crate::object::Gvr;
 
     /// Returns the subjects of the RoleBindings that are written.

@@ -19,13 +19,12 @@ use crate::certificates::request::key_id;
 use crate::certificates::{self, ClientTlsOptions};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
-use crate::membership::expired_certificate;
 use crate::object::Status;
 use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-use super::join;
+use super::{join, late_renewal};
 
 /// Maximum interval between checks of the client certificate's expiry, in case the system clock is
 /// adjusted.
@@ -282,7 +281,7 @@ impl Identity {
     /// Replaces an expired certificate, through any of `masters`.
     pub(super) async fn renew_expired(&self, masters: &[String]) -> anyhow::Result<()> {
         let expired = self.client_tls_options();
-        self.store(expired_certificate::renew(masters, &expired, &self.node, &self.key).await?)
+        self.store(late_renewal::renew(masters, &expired, request(&self.node, &self.key)?).await?)
     }
 
     fn store(&self, certificate_pem: String) -> anyhow::Result<()> {

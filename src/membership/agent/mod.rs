@@ -3,6 +3,7 @@
 pub(crate) mod authorities;
 pub mod identity;
 pub mod join;
+pub(crate) mod late_renewal;
 pub mod masters;
 mod rejoin;
 pub(crate) mod rotation;

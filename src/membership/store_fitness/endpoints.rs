@@ -1,5 +1,5 @@
-//! Keeps masters whose stores do not serve, or whose clocks are skewed, out of the `kubernetes` Service, by which
-//! pods and agents find the API. The leader decides that, and always stays in it.
+//! Keeps masters whose stores do not serve, or whose clocks are skewed, out of the `kubernetes` Service, by
+//! which pods and agents find the API. The leader decides that, and always stays in it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

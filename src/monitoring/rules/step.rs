@@ -28,8 +28,8 @@ const SERIES_BYTES: usize = 64;
 const ALERT_BYTES: usize = 2 * KIB;
 /// An alert's labels are also in its two series, and in the notifications for each receiver.
 const ALERT_COPIES: usize = 4;
-/// The only built-in rule that reads what namespaces write, because a pod's `up` is stored with its other series.
-/// The rule groups by `namespace`, a label that no namespace can choose.
+/// The only built-in rule that reads what namespaces write, because a pod's `up` is stored with its other
+/// series. The rule groups by `namespace`, a label that no namespace can choose.
 const RULE_ABOUT_TARGETS: &str = "TargetDown";
 /// That rule reads this many look-alike series of a namespace.
 const BUILT_IN_SERIES_PER_WRITER_MAX: usize = 1000;

@@ -171,8 +171,8 @@ impl Survey {
         Reach { isolation, unreachable: UnreachablePods { ranges, except }, suspects }
     }
 
-    /// Reports a live peer that answers nothing at its address. That changes no routing, because a node without
-    /// a master cannot know whether the peer still lives.
+    /// Reports a live peer that answers nothing at its address. That changes no routing, because a node
+    /// without a master cannot know whether the peer still lives.
     fn peer_out_of_reach(&self) -> Option<Fault> {
         let is_out_of_reach = |path: &&Path| path.unexplained_silences >= ROUNDS_UNTIL_OUT_OF_REACH;
         let Peer { name, host, .. } = &*self.paths.iter().find(is_out_of_reach)?.peer;

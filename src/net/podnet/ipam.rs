@@ -105,8 +105,8 @@ pub(crate) enum AllocationError {
     Full(IpCidr),
 }
 
-/// A copy of an allocator's leases. Unlike the allocator, it is never locked during a write to the disk, so the
-/// Service proxy and the ingress can read it while the disk hangs.
+/// A copy of an allocator's leases. Unlike the allocator, it is never locked during a write to the disk, so
+/// the Service proxy and the ingress can read it while the disk hangs.
 pub(crate) type SharedLeases = Arc<Mutex<BTreeMap<IpAddr, PodLease>>>;
 
 /// The pod address allocator. A dual-stack pod has two leases.

@@ -23,7 +23,7 @@ const API_PROTOCOLS: &[&[u8]] = &[
     tunnel::SESSIONS_ALPN,
     tunnel::ALPN,
     tunnel::claims::ALPN,
-    crate::membership::expired_certificate::ALPN,
+    crate::membership::agent::late_renewal::ALPN,
     peers::ALPN,
 ];
 

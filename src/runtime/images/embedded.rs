@@ -3,8 +3,8 @@
 //! They let pods start without access to a registry. `build.rs` compiles the programs, and this module
 //! packs them into archives in `docker save` format, which the engine loads once.
 //!
-//! Docker knows them under the reserved domain `clusterd.invalid`, so that no program, such as Watchtower, can
-//! replace them from a public registry.
+//! Docker knows them under the reserved domain `clusterd.invalid`, so that no program, such as Watchtower,
+//! can replace them from a public registry.
 
 use bytes::Bytes;
 use serde_json::json;

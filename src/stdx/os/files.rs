@@ -73,7 +73,8 @@ impl Drop for AtomicFile {
     }
 }
 
-/// Atomically replaces a file with `bytes` and mode 0600. A disk that hangs stops no other task of the runtime.
+/// Atomically replaces a file with `bytes` and mode 0600. A disk that hangs stops no other task of the
+/// runtime.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     run_in_place(|| {
         let mut file = AtomicFile::create(path)?;

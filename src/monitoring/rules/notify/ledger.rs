@@ -182,7 +182,8 @@ impl Ledger {
                 || ALL_TENANTS.permits(self.tenants_refilled_at, now, is_new))
     }
 
-    /// Forgets the waits if the clock has been set back. They would hold back messages for as long as the step.
+    /// Forgets the waits if the clock has been set back. They would hold back messages for as long as the
+    /// step.
     pub(super) fn follow_clock(&mut self, now: i64) {
         if now + MINUTE < std::mem::replace(&mut self.last_time, now) {
             self.settled_at = self.settled_at.min(now + MINUTE);
