@@ -10,11 +10,12 @@ use crate::api::server::Api;
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
 use crate::membership::store_fitness::{Health, OtherMasters, StoreFitness};
-use crate::model::fitness::{Check, HostFitness};
+use crate::model::fitness::HostFitness;
 use crate::model::floating::Purpose;
 use crate::net::Network;
 use crate::net::floating::{self, Candidate, Fitness, FitnessCheck, Hook};
 use crate::snapshots::identity;
+use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::Store;
 
@@ -37,7 +38,7 @@ pub(super) fn start_api(
             return Fitness::Idle;
         }
 
-        let has_skewed_clock = HostFitness::of_process().fault(Check::Clock).is_some();
+        let has_skewed_clock = ClusterTime::of_process().is_skewed();
         match store_fitness.health() {
             _ if leadership.borrow().leader_id.is_none() => Fitness::CutOff,
             Health::Answers if has_skewed_clock => Fitness::CutOff,
