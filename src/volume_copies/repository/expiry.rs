@@ -41,7 +41,8 @@ pub(super) async fn expired(
     let (revived, mut deleted): (BTreeMap<_, _>, BTreeMap<_, _>) =
         handles.into_iter().map(|handle| (handle, now)).partition(|it| past.contains(&it.0));
 
-    if retention.expires_deleted() {
+    // By a clock that may be wrong, every volume counts as deleted just now.
+    if retention.expires_deleted() && state.clock.is_settled() {
         records::date_deletions(state, &mut deleted).await?;
     }
     deleted.extend(revived);

@@ -64,7 +64,9 @@ async fn run(kubelet: SharedKubelet) -> Result<()> {
     let mut last_digest = None;
 
     loop {
+        // Nothing expires by a clock that may be wrong. The limits and a shortage of space still apply.
         let now = kubelet.clock.now();
+        let now = if kubelet.clock.is_settled() { now } else { Timestamp::UNIX_EPOCH };
         let swept = store.with_lock(move |store| sweep(store, now)).await?;
         for copy in &swept.surplus {
             space::report_removal(&kubelet, copy, "its namespace has too many on this node");
