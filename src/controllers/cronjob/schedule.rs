@@ -100,6 +100,11 @@ impl<'a> CronSchedule<'a> {
         let created = self.cron.metadata.creation_timestamp.as_ref();
         let last = status.and_then(|status| status.last_schedule_time.as_ref()).or(created);
         let mut since = last.map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        // A clock that was far ahead has written that time. Waiting for it would skip all runs until then.
+        if since.duration_since(now) > SignedDuration::from_hours(1) {
+            since = now - SignedDuration::from_mins(1);
+        }
+
         let deadline = self.cron.spec.starting_deadline_seconds;
         if let Some(seconds) = deadline.filter(|_| within_deadline) {
             since = since.max(now - duration::from_seconds(seconds));
@@ -180,6 +185,15 @@ mod tests {
         assert_eq!(due_time_for_schedule("30 2 * * *", Some(60), None), None);
         assert_eq!(due_time_for_schedule("0 * * * *", None, Some("2026-01-01T03:00:00Z")), None);
         assert_eq!(due_time_for_schedule("0 4 * * *", None, None), None);
+    }
+
+    #[test]
+    fn a_last_run_far_in_the_future_does_not_stop_the_schedule() {
+        let is_due = |schedule, last| due_time_for_schedule(schedule, None, Some(last)).is_some();
+
+        assert!(is_due("0 3 * * *", "2026-01-11T03:00:00Z"));
+        assert!(!is_due("0 2 * * *", "2026-01-11T02:00:00Z"));
+        assert!(!is_due("* * * * *", "2026-01-01T03:07:00Z"));
     }
 
     #[test]
