@@ -22,6 +22,7 @@ use crate::net::IpStack;
 use crate::net::options::PodNetworkBackend;
 use crate::object::{Gvr, Value, rehearsal};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
+use crate::stdx::net::sockets;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
@@ -300,6 +301,9 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 
 /// How long an agent with cached settings waits for the current ones.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same in a reload, whose purpose may be new settings. The previous process carries the traffic
+/// meanwhile, so there is time to try several masters.
+const RELOAD_FETCH_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Returns the cluster settings for an agent. If no master answers promptly, cached settings are used and
 /// verified in the background, so the agent can start without a master.
@@ -319,7 +323,9 @@ pub async fn load_agent_settings(
 
     let cluster = ClusterSettings::read(&cached)?;
 
-    let answer = tokio::time::timeout(FIRST_FETCH_TIMEOUT, client.get(&config_map())).await;
+    let is_reload = sockets::are_shared_with_predecessor();
+    let patience = if is_reload { RELOAD_FETCH_TIMEOUT } else { FIRST_FETCH_TIMEOUT };
+    let answer = tokio::time::timeout(patience, client.get(&config_map())).await;
     if let Ok(Ok(object)) = answer
         && let Ok(current) = ClusterSettings::read(&object["data"])
     {
