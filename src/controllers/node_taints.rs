@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
+use crate::model::fitness::Check;
 use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::object::status::Result;
 use crate::object::well_known::{NO_SCHEDULE, taint};
@@ -54,6 +55,11 @@ fn desired_taint_keys(node: &Node) -> Vec<&'static str> {
     };
     let of_conditions = CONDITIONS.iter().filter(|(kind, status, _)| has_condition(kind, status));
     let mut keys: Vec<&str> = of_conditions.map(|(_, _, key)| *key).collect();
+
+    // Such a node can start no pod.
+    if Check::Disk.fails_on(node) {
+        keys.push(taint::DISK_PRESSURE);
+    }
 
     // A node that has not yet reported a Ready condition gets the `not-ready` taint.
     if !conditions.iter().any(|one| one.type_ == "Ready") {
@@ -164,5 +170,13 @@ mod tests {
             planned_taint_keys(&node("Unknown", json!([]), true)).unwrap(),
             ["node.kubernetes.io/unreachable", taint::UNSCHEDULABLE]
         );
+    }
+
+    #[test]
+    fn a_node_whose_disk_hangs_gets_no_new_pods() {
+        let conditions =
+            ["Ready", "DiskStalled"].map(|kind| json!({"type": kind, "status": "True"}));
+        let node = serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap();
+        assert_eq!(desired_taint_keys(&node), [taint::DISK_PRESSURE]);
     }
 }
