@@ -32,7 +32,8 @@ pub(super) fn restrict(plan: &mut ObjectPlan, request: &Request, is_new: bool) {
     });
 }
 
-/// Takes the people out of a copy's RoleBinding. Returns a reason if the whole object must be left out.
+/// Leaves only a copy's own accounts in its RoleBinding. Returns a reason if the whole object must be left
+/// out.
 fn withhold(item: &mut Item, request: &Request, is_new: bool) -> Option<&'static str> {
     if !is_new {
         return Some("the namespace keeps the rights that it has now");
@@ -45,15 +46,25 @@ fn withhold(item: &mut Item, request: &Request, is_new: bool) -> Option<&'static
     }
 
     let subjects = item.manifest.get_mut("subjects")?.as_array_mut()?;
-    subjects.retain(|subject| {
-        subject["kind"] == "ServiceAccount" && subject["namespace"] != GRANTEES_NAMESPACE
+    let own_group = |namespace: &str| format!("system:serviceaccounts:{namespace}");
+    subjects.retain_mut(|subject| {
+        if subject["kind"] == "Group" && subject["name"] == own_group(&request.name) {
+            subject["name"] = own_group(request.target()).into();
+            return true;
+        }
+
+        let namespace = meta::text(subject, &["namespace"]);
+        subject["kind"] == "ServiceAccount" && ["", request.target()].contains(&namespace)
     });
-    subjects.is_empty().then_some("a copy gives no person access")
+    subjects.is_empty().then_some("a copy gives access only to its own ServiceAccounts")
 }
 
 fn describe_rights(item: &Item) -> Option<String> {
     let label = |reference: &Value| {
-        format!("{} {:?}", meta::text(reference, &["kind"]), meta::text(reference, &["name"]))
+        let [kind, namespace, name] =
+            ["kind", "namespace", "name"].map(|field| meta::text(reference, &[field]));
+        let separator = if namespace.is_empty() { "" } else { "/" };
+        format!("{kind} {:?}", [namespace, name].join(separator))
     };
 
     let subjects: Vec<String> = item.manifest["subjects"].as_array()?.iter().map(label).collect();
@@ -78,7 +89,7 @@ mod tests {
             let stage = Stage::Configuration;
             Item { name: name.into(), gvr, stage, manifest: saved.clone(), saved, exists: false }
         };
-        let app = json!({"kind": "ServiceAccount", "namespace": "shop", "name": "app"});
+        let app = json!({"kind": "ServiceAccount", "namespace": "trial", "name": "app"});
         let sam = json!({"kind": "ServiceAccount", "namespace": GRANTEES_NAMESPACE, "name": "sam"});
         let items = vec![
             binding("mixed", json!([app, {"kind": "User", "name": "lee"}])),
