@@ -227,7 +227,7 @@ groups:
     keep_firing_for: 1m
     labels: {severity: critical}
     annotations:
-      summary: A host cannot do one of its jobs.
+      summary: A health check of a host fails.
       description: >-
         The {{ $labels.check }} check fails on node {{ $labels.node }}.
         See why with: clusterd ctl describe node {{ $labels.node }}

@@ -88,7 +88,7 @@ const SUBJECTS: &[Subject] = &[
     Subject {
         heading: "Network",
         prefixes: "cluster- service- node-cidr- pod-network flannel- cni- proxy- ipvs- resolv- \
-                   conntrack- disable-kube-proxy",
+                   wireguard- conntrack- disable-kube-proxy",
     },
     Subject { heading: "Ingress", prefixes: "ingress-" },
     Subject { heading: "Automatic certificates", prefixes: "acme-" },

@@ -148,6 +148,9 @@ fn failed_check(node: &Item, check: Check) -> Option<Finding> {
     };
     // The message has the form "what fails: what to do", and names the blocked port.
     let summary = match (check, condition.message.split_once(": ")) {
+        (_, Some((fault, _))) if condition.reason == "TrafficDiverted" => {
+            format!("On node {}, {fault}.", node.metadata.name)
+        }
         (Check::PodNetwork, Some((fault, _))) => format!("The pod network fails: {fault}."),
         _ => format!("Node {} {problem}.", node.metadata.name),
     };

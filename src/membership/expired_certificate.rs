@@ -71,8 +71,8 @@ impl RenewalAcceptor {
     /// Fails with a `Status` if the API does, and with another error if the agent is refused.
     async fn issue(&self, user: User, request: &str, from: SocketAddr) -> anyhow::Result<String> {
         let name = node_of(&user).context(
-            "the masters do not know it as an expired certificate: the CAs have been rotated, or \
-             this host's clock is ahead",
+            "the masters do not accept this certificate: the CAs have been rotated, or this \
+             host's clock is ahead",
         )?;
 
         ca_rotation::catch_up(&self.store).await?;

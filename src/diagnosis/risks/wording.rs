@@ -122,7 +122,7 @@ pub(super) const ALL: &[Wording] = &[
     },
     Wording {
         risk: Risk::MasterStaysLearner,
-        summary: "A master has joined, but does not vote",
+        summary: "The leader has a new master that does not vote",
         advice: "The masters must reach each other at the addresses that the next command lists. \
                  Set node-ip to addresses in one network, or use `clusterd member remove`.",
         command: "sudo clusterd member list",

@@ -179,8 +179,8 @@ impl Survey {
 
         let message = format!(
             "{name} reaches the masters, but does not answer this host at {}: give each host its \
-             address in a private network or VPN as --node-ip. Behind one-to-one NAT, use \
-             --wireguard-external-ip and open {TUNNEL_PORT}/udp between the hosts",
+             address in a private network or VPN as --node-ip. For one-to-one NAT, see \
+             docs/reference/networking.md#nodes-behind-nat",
             host.ip()
         );
         Some(Fault { reason: "PeerOutOfReach", message })

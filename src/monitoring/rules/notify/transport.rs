@@ -182,8 +182,8 @@ async fn send_mail(
             Ok(Err(error)) if !is_unanswered(&error) => bail!(redact(&error.to_string(), password)),
             _ => bail!(
                 "{host} does not answer on port {port}. Many hosting providers block outgoing mail \
-             ports: ask yours to open this one, or use another port of the mail service, such as \
-             587 or 2525"
+             ports: ask yours to open this one, or use another port of the mail service, if it \
+             has one"
             ),
         };
     Ok(redact(&format!("{} {}", reply.code(), reply.first_line().unwrap_or("")), password))
