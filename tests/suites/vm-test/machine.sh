@@ -75,6 +75,8 @@ GUEST
 start_machine() {
   local STATE=$IMAGE/booted-$ACCELERATOR-$CPUS-$MEMORY
   ! is_running || fail "the machine is already running"
+  [ -z "${CLUSTERD_VM_DOCKER:-}" ] || [ -x "$CLUSTERD_VM_DOCKER/dockerd" ] ||
+    fail "$CLUSTERD_VM_DOCKER has no dockerd; set CLUSTERD_VM_DOCKER to the directory of Docker's executables"
   need qemu-system-x86_64:qemu-system-x86 ssh:openssh-client socat:socat
   # Separately, because installing the emulator removes a qemu-utils of another release.
   need qemu-img:qemu-utils
@@ -94,6 +96,26 @@ start_machine() {
   done
   wait_for_guest true
   guest "date -s @$(date +%s)" </dev/null >/dev/null
+  [ -z "${CLUSTERD_VM_DOCKER:-}" ] || replace_docker
+}
+
+# Installs the executables of CLUSTERD_VM_DOCKER over Debian's, whose systemd units then start them.
+replace_docker() {
+  local file
+  for file in "$CLUSTERD_VM_DOCKER"/*; do copy_in "$file" "/var/tmp/docker/${file##*/}"; done
+
+  guest bash -e <<'GUEST'
+docker save --output /run/busybox.tar busybox:local
+systemctl stop docker.socket docker containerd
+cd /var/tmp/docker
+for name in *; do mv "$name" "$(command -v "$name" || echo /usr/bin)"; done
+
+# Docker 29 chooses its default, the containerd image store, only if it finds no data of an earlier release.
+rm -r /var/lib/docker /var/lib/containerd
+systemctl start docker
+docker load --input /run/busybox.tar >/dev/null
+docker info --format 'Docker {{.ServerVersion}}: {{.Driver}}, cgroup v{{.CgroupVersion}} with {{.CgroupDriver}}'
+GUEST
 }
 
 stop_machine() {
@@ -123,6 +145,12 @@ copy_in() {
   guest "mountpoint -q /share || mount -t 9p -o ro,trans=virtio,msize=512000 share /share
     install -D -m $(stat -L -c %a "$1") /share/${staged##*/} ${2@Q}" </dev/null
   rm "$staged"
+}
+
+# load_image FILE: loads a `docker save` archive.
+load_image() {
+  copy_in "$1" /var/tmp/image.tar
+  guest 'docker load -i /var/tmp/image.tar && rm /var/tmp/image.tar'
 }
 
 print_kubeconfig() {

@@ -1,4 +1,4 @@
-# Runs the scenarios of scripts/vm-test. Sourced, never run.
+# Runs the scenarios and the node conformance specs of scripts/vm-test. Sourced, never run.
 #
 # A scenario is a file in scenarios/ whose first line describes it. Its function `scenario` runs in the
 # machine, with the helpers of guest.sh. If it also defines `after_reboot`, that runs after a reboot.
@@ -63,16 +63,19 @@ run_scenario() {
   fi
 }
 
+# Arranges to stop the machine that this run will start. Fails if another run has started one of that name.
+stop_machine_at_exit() {
+  ! is_running || fail "the machine $NAME is running: stop it, or pass --reuse or another --name"
+  trap stop_machine EXIT
+}
+
 run_scenarios() {
   local names=("$@") scenario began status results=() failed=0 index=0
   [ $# != 0 ] || mapfile -t names < <(scenario_names)
   for scenario in "${names[@]}"; do
     [ -f "$SCENARIOS/$scenario.sh" ] || fail "no scenario or subcommand $scenario; see scripts/vm-test list"
   done
-  if ! "$REUSE"; then
-    ! is_running || fail "the machine $NAME is running: stop it, or pass --reuse or another --name"
-    trap stop_machine EXIT
-  fi
+  "$REUSE" || stop_machine_at_exit
   if [ -z "${CLUSTERD_DEB:-}" ]; then
     CLUSTERD_DEB=$("$ROOT/scripts/package" --output "$CACHE/vm/packages-$NAME" \
       ${CLUSTERD_BIN:+--executable "$CLUSTERD_BIN"} amd64 | grep '\.deb$')
@@ -102,4 +105,26 @@ run_scenarios() {
   done
   printf '%s\n' "${results[@]}"
   return $failed
+}
+
+# run_node_conformance FOCUS: runs the specs that have both labels, Conformance and NodeConformance. They need only
+# the API, so e2e.test runs outside the machine, where it is not emulated.
+run_node_conformance() {
+  local label='\[NodeConformance\]'
+  hash e2e.test ginkgo || not_run "put e2e.test and ginkgo on PATH; they are in the test archive of Kubernetes 1.36"
+  need_path E2E_IMAGES "a 'docker save' archive of the specs' images"
+  need_kubectl
+  need_executable release
+
+  if ! "$REUSE"; then
+    stop_machine_at_exit
+    start_machine
+  fi
+  load_image "$E2E_IMAGES"
+  copy_in "$CLUSTERD_BIN" /usr/local/bin/clusterd
+  guest clusterd install server </dev/null >/dev/null
+  (umask 077 && print_kubeconfig >"$MACHINE/kubeconfig.yaml")
+
+  KUBECONFIG=$MACHINE/kubeconfig.yaml E2E_PROCESSES=${E2E_PROCESSES:-3} E2E_REPORTS=${E2E_REPORTS:-$CACHE/e2e/vm} \
+    "$ROOT/scripts/e2e" conformance "($1).*$label|$label.*($1)"
 }
