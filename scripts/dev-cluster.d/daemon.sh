@@ -72,7 +72,7 @@ clusterd_pid() {
 
   # A reload changes the id. This file may be left from before a reboot, and then names any process.
   # Only clusterd has this argument.
-  pid=$(cat "$dir/data/clusterd.pid" 2>/dev/null) || true
+  pid=$(cat "${proc%/proc}$dir/data/clusterd.pid" 2>/dev/null) || true
   if [ -n "$pid" ] && grep -qszxF -- --node-name "$proc/$pid/cmdline"; then
     echo "$pid"
     return

@@ -74,6 +74,7 @@ first_process() {
   # `clusterd uninstall` deletes restic's cache, which must not be that of another host.
   mkdir -p "$dir/cache"
   mount --bind "$dir/cache" /var/cache
+  [ ! -e "$dir/data.ext4" ] || mount -o loop "$dir/data.ext4" "$dir/data"
   mount --make-rshared /
   ip link set lo up
   echo "$pid" >"$dir/pid.new" && mv "$dir/pid.new" "$dir/pid"
@@ -137,6 +138,20 @@ power_off() {
   switch ip link delete "$host" 2>/dev/null || true
   until_true "$host is off" test ! -e "/proc/$pid"
   rm -f "$dir/pid" "$dir/clusterd.pid" "$dir/paused"
+}
+
+# Moves an agent's data directory into an image that each boot mounts. Only that host then sees the files.
+move_to_own_disk() {
+  local dir
+  dir=$(dir_of "$1")
+  [ ! -e "$dir/master" ] || fail "own-disk: $1 is a master; name an agent"
+  [ ! -e "$dir/data.ext4" ] || return 0
+  need mkfs.ext4:e2fsprogs
+
+  power_off "$1"
+  mkfs.ext4 -q -d "$dir/data" "$dir/data.ext4" 4G
+  find "$dir/data" -mindepth 1 -delete
+  power_on "$1"
 }
 
 power_on() {

@@ -85,13 +85,14 @@ cut_link() {
       add rule inet dev-cluster-cut hear iifname "eth0" drop'
     ;;
   --api)
+    local outside="{ $LINK.$CLIENT, $PUBLIC.$CLIENT }"
     on "$1" nft "add table inet dev-cluster-api
       add chain inet dev-cluster-api hear { type filter hook prerouting priority -500; }
-      add rule inet dev-cluster-api hear iifname eth0 ip saddr != { $LINK.$CLIENT, $PUBLIC.$CLIENT } tcp dport 6443 drop
+      add rule inet dev-cluster-api hear iifname eth0 ip saddr != $outside tcp dport 6443 drop
       add rule inet dev-cluster-api hear iifname eth0 ip6 saddr != $LINK6:$CLIENT tcp dport 6443 drop
       add rule inet dev-cluster-api hear iifname eth0 tcp sport 6443 drop
       add chain inet dev-cluster-api speak { type filter hook postrouting priority 500; }
-      add rule inet dev-cluster-api speak oifname eth0 ip daddr != { $LINK.$CLIENT, $PUBLIC.$CLIENT } tcp sport 6443 drop
+      add rule inet dev-cluster-api speak oifname eth0 ip daddr != $outside tcp sport 6443 drop
       add rule inet dev-cluster-api speak oifname eth0 ip6 daddr != $LINK6:$CLIENT tcp sport 6443 drop
       add rule inet dev-cluster-api speak oifname eth0 tcp dport 6443 drop"
     ;;
