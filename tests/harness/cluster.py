@@ -79,8 +79,9 @@ class Host:
 class Cluster:
     """The hosts, of which the first ones are the masters."""
 
-    def __init__(self, name: str, hosts: int) -> None:
+    def __init__(self, name: str, hosts: int, masters: int = len(MASTERS)) -> None:
         self.name = name
+        self.masters = masters
         self.directory = Path(os.environ["DEV_CLUSTER_DIR"]) / name
         numbers = range(1, hosts + 1)
         self.hosts = {number: Host(number, self.directory / f"hosts/host{number}") for number in numbers}
@@ -148,17 +149,27 @@ class Cluster:
         """The Raft leader's host. Fails unless the other masters follow it."""
         members = json.loads(self.clusterd(1, "member", "list", "-o", "json"))["members"]
         states = {member["name"]: member["state"] or "unknown" for member in members}
-        require(sorted(states.values()) == ["follower", "follower", "leader"], f"the masters are {states}")
+        require(sorted(states.values()) == ["follower"] * (self.masters - 1) + ["leader"], f"the masters are {states}")
         return next(number for number in MASTERS if states[f"host{number}"] == "leader")
 
 
 @contextmanager
-def running_cluster(name: str, config: dict[str, str], agents: int = 0, keep: bool = False) -> Iterator[Cluster]:
-    """Creates a cluster whose three masters have this configuration, and removes it."""
-    cluster = Cluster(f"{name}-{os.getpid()}", len(MASTERS) + agents)
+def running_cluster(
+    name: str,
+    config: dict[str, str],
+    agents: int = 0,
+    keep: bool = False,
+    *,
+    masters: int = len(MASTERS),
+    own_clocks: bool = False,
+) -> Iterator[Cluster]:
+    """Creates a cluster whose masters have this configuration, and removes it."""
+    cluster = Cluster(f"{name}-{os.getpid()}", masters + agents, masters)
     step(f"Creating the cluster {cluster.name}")
     lines = "".join(f"{key}: {value}\n" for key, value in config.items())
-    command = [str(DEV_CLUSTER), "--name", cluster.name, str(len(cluster.hosts)), "--masters", str(len(MASTERS))]
+    command = [str(DEV_CLUSTER), "--name", cluster.name, str(len(cluster.hosts)), "--masters", str(masters)]
+    if own_clocks:
+        command += ["--clock", "0"]
 
     try:
         run("env", "DEV_CLUSTER_CONFIG=/dev/stdin", *command, stdin=lines)

@@ -9,10 +9,10 @@ from .checks import require
 from .cluster import EXECUTABLE, Cluster
 
 
-def problems(cluster: Cluster) -> list[Any]:
+def problems(cluster: Cluster, master: int = 1) -> list[Any]:
     """The broken and degraded findings. A test cluster always has risks."""
     # The exit code is not 0 if there are problems.
-    report = cluster.do("exec", 1, "sh", "-c", '"$0" ctl status -o json || true', EXECUTABLE)
+    report = cluster.do("exec", master, "sh", "-c", '"$0" ctl status -o json || true', EXECUTABLE)
     require(report, "ctl status printed no report")
     return [finding for finding in json.loads(report)["findings"] if finding["severity"] != "risk"]
 

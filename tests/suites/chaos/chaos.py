@@ -14,12 +14,14 @@ from datetime import datetime
 from typing import Any
 
 import busy
+import disturbances
 import faults
 import half_broken
 from clients import Http, Load, api_request
 from faults import NO_FAULT, Fault, schedule
 from harness.checks import CheckFailed, eventually, require, run_main, step
 from harness.cluster import MASTERS, Host, running_cluster
+from harness.health import problems
 from owners import Owners
 from workload import (
     API_ADDRESS,
@@ -38,6 +40,7 @@ from workload import (
 )
 
 KINDS = faults.KINDS | half_broken.KINDS
+ALL_KINDS = [*KINDS, *disturbances.KINDS]
 
 # Each response fills several packets, so that a small MTU is noticed.
 PADDING_BYTES = 4000
@@ -56,6 +59,8 @@ MOVE_FAILURE_SECONDS = 3
 # For a half-broken host: by when every request must succeed again, and an event must name the cause.
 SERVED_AGAIN_SECONDS = 15
 NAMED_SECONDS = 60
+# An alert then needs a scrape, an evaluation and its `for`, which take up to 30 s each.
+ALERTED_SECONDS = NAMED_SECONDS + 90
 NODE_EVENTS = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode"
 
 
@@ -174,6 +179,13 @@ class Observer:
         request.tls = self.cluster.admin_tls
         return Load(self.cluster.client_namespace, request, API_RATE, API_TIMEOUT_SECONDS)
 
+    def token_requests(self) -> Load:
+        """These requests have a new token of one hour, which a master with a wrong clock refuses."""
+        token = self.cluster.directory / "client-token"
+        token.write_text(self.cluster.kubectl("create", "token", "default"))
+        request = api_request(API_ADDRESS, "/api", token=token)
+        return Load(self.cluster.client_namespace, request, API_RATE, API_TIMEOUT_SECONDS)
+
     def reports(self, fault: Fault, host: Host) -> list[str]:
         """The events about a host, or its log if it cannot write any. Each begins with its time."""
         if host.number in fault.isolated:
@@ -200,6 +212,26 @@ class Observer:
 
         raise CheckFailed(f"nothing about {host.name} matched {fault.cause!r} within {NAMED_SECONDS} s")
 
+    def has_condition(self, fault: Fault, host: Host) -> bool:
+        node = self.cluster.get(f"/api/v1/nodes/{host.name}", avoid=frozenset({host.number}))
+        return any((it["type"], it["status"]) == (fault.condition, "True") for it in node["status"]["conditions"])
+
+    def require_reported(self, fault: Fault, host: Host, began: float) -> None:
+        """Waits for a disturbance's condition, finding and alert. Their own times may come from a wrong clock."""
+        master = next(number for number in MASTERS if number != host.number)
+
+        def require_match(reports: list[Any]) -> None:
+            texts = [text for text in map(json.dumps, reports) if host.name in text]
+            is_named = any(re.search(fault.cause, text, re.IGNORECASE) for text in texts)
+            require(is_named, f"nothing about {host.name} matches {fault.cause!r}: {texts}")
+
+        def findings() -> list[Any]:
+            return [(finding.get("subject"), finding["summary"]) for finding in problems(self.cluster, master)]
+
+        within(NAMED_SECONDS, began, fault.condition, lambda: require(self.has_condition(fault, host), "not set"))
+        within(NAMED_SECONDS, began, "the finding", lambda: require_match(findings()))
+        within(ALERTED_SECONDS, began, "the alert", lambda: require_match(disturbances.firing_alerts(self.cluster)))
+
     def require_only_moves_failed(self, names: list[str], since: float, began: float) -> None:
         """Accepts failures only while the address of a Service leaves a host whose clusterd stopped at `began`."""
         for name in names:
@@ -219,6 +251,26 @@ class Observer:
     def describe(self, since: float) -> None:
         for name, address in self.addresses.items():
             print(f"    {name}: {self.loads[name].summary(since)}; owners {self.owners.changes(address, since)}")
+
+
+def within(seconds: float, began: float, what: str, check: Callable[[], object]) -> None:
+    """Repeats a check that must pass by so many seconds after `began`, and prints when it did."""
+    try:
+        eventually(check, began + seconds - time.monotonic())
+    except CheckFailed as failure:
+        raise CheckFailed(f"{what}, after {seconds} s: {failure}") from failure
+
+    elapsed = time.monotonic() - began
+    require(elapsed <= seconds, f"{what} was seen only after {elapsed:.0f} s")
+    print(f"    {what} after {elapsed:.0f} s")
+
+
+def failures_of(checks: list[Callable[[], object]]) -> Iterator[str]:
+    for check in checks:
+        try:
+            check()
+        except CheckFailed as failure:
+            yield str(failure)
 
 
 def require_recovered(name: str, load: Load, began: float) -> None:
@@ -299,8 +351,37 @@ def hold_half_broken(observer: Observer, fault: Fault, names: list[str], host: H
         observer.require_no_failure([name for name in names if name != "api"], began)
 
 
-def run_round(observer: Observer, fault: Fault, host: Host) -> list[str]:
+def hold_disturbed(observer: Observer, fault: Fault, names: list[str], host: Host) -> None:
+    """Like `hold`, for a host that must itself keep serving, whether or not it has a floating address."""
+    request = fault.direct_request or ingress_request(host.address)
+    direct = Load(observer.cluster.client_namespace, request, RATE, TIMEOUT_SECONDS)
+
+    with direct, observer.token_requests() as with_token:
+        began = time.monotonic()
+        for command in fault.inject:
+            observer.cluster.do(*command)
+
+        checks: list[Callable[[], object]] = [
+            lambda: observer.require_reported(fault, host, began) if fault.condition else None,
+            lambda: observer.check_state(names, fault),
+            lambda: time.sleep(max(0, began + fault.min_seconds - time.monotonic())),
+            lambda: observer.require_served_again(names, began),
+            lambda: observer.require_no_failure(names if fault.is_seamless else [], began),
+            lambda: require_recovered(f"the ingress of {host.name}", direct, began),
+            lambda: require_recovered("the API with a token", with_token, began),
+            lambda: disturbances.canaries(observer.cluster),
+            fault.last_check,
+        ]
+        failures = list(failures_of(checks))
+        print(f"    the ingress of {host.name}: {direct.summary(began)}")
+        print(f"    the API with a token: {with_token.summary(began)}")
+
+    require(not failures, "; ".join(failures))
+
+
+def run_round(observer: Observer, kind: str, fault: Fault, host: Host) -> list[str]:
     """Returns the failed checks. Raises if the cluster does not recover, since no round can follow."""
+    step(f"{kind}: {fault} (host{observer.cluster.leader()} leads)")
     site = observer.site
     containers = site.containers(except_on=fault.unhealthy | fault.without_pods if fault.has_quorum else frozenset())
     resource_version = site.cluster.get(PODS)["metadata"]["resourceVersion"]
@@ -309,7 +390,9 @@ def run_round(observer: Observer, fault: Fault, host: Host) -> list[str]:
     names = observer.expected_names(fault)
     began = time.monotonic()
     try:
-        if fault.cause:
+        if kind in disturbances.KINDS:
+            hold_disturbed(observer, fault, names, host)
+        elif fault.cause:
             hold_half_broken(observer, fault, names, host)
         else:
             hold(observer, fault, names)
@@ -330,13 +413,30 @@ def run_round(observer: Observer, fault: Fault, host: Host) -> list[str]:
         lambda: check_history(observer, fault, resource_version),
         lambda: site.require_containers(containers),
     ]
-    for check in checks:
-        try:
-            check()
-        except CheckFailed as failure:
-            failures.append(f"after the repair: {failure}")
+    failures += [f"after the repair: {failure}" for failure in failures_of(checks)]
     observer.describe(repaired)
     return failures
+
+
+def run_disturbed_round(observer: Observer, kind: str, host: Host) -> list[str]:
+    """Like `run_round`. In addition, no canary alert may end, and the Node's condition must end with the fault."""
+    cluster = observer.cluster
+
+    def require_canaries_kept() -> None:
+        after = disturbances.canaries(cluster)
+        require(after == before, f"a canary alert has ended: they fired since {before}, and now since {after}")
+
+    def require_condition_ended() -> None:
+        require(not observer.has_condition(fault, host), f"{fault.condition} has outlasted the repair")
+
+    with disturbances.KINDS[kind](cluster, host) as fault:
+        observer.settle()
+        eventually(lambda: disturbances.canaries(cluster))
+        before = disturbances.canaries(cluster)
+
+        failures = run_round(observer, kind, fault, host)
+        failures += failures_of([lambda: eventually(require_condition_ended, NAMED_SECONDS), require_canaries_kept])
+        return failures
 
 
 @contextmanager
@@ -354,6 +454,8 @@ def set_up_for(kind: str, observer: Observer) -> Iterator[None]:
 
 def choose_host(observer: Observer, kind: str, generator: random.Random) -> int:
     """Chooses by role, because a fault of a host without one shows little."""
+    if kind == "agent-disk":
+        return generator.choice([host for host in observer.cluster.hosts if host not in MASTERS])
     if kind.endswith("-disk"):
         return generator.choice([observer.owner_of("api"), observer.cluster.leader()])
 
@@ -364,43 +466,67 @@ def choose_host(observer: Observer, kind: str, generator: random.Random) -> int:
     return any_host if role == "any" else observer.owner_of(role)
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/chaos traffic", description=__doc__)
     parser.add_argument("rounds", nargs="?", type=int, help="default: two of each fault")
-    parser.add_argument("--faults", nargs="+", choices=KINDS, default=list(KINDS), help="default: all")
-    parser.add_argument("--agents", type=int, choices=range(4), default=1, help="beside three masters (default: 1)")
+    parser.add_argument("--faults", nargs="+", choices=ALL_KINDS, help="default: all")
+    parser.add_argument("--agents", type=int, choices=range(4), default=1, help="beside the masters (default: 1)")
     parser.add_argument("--keep", action="store_true", help="do not remove the cluster")
-    parser.add_argument("--busy", type=float, metavar="MINUTES", help="inject no fault, and saturate the cores instead")
+    parser.add_argument("--busy", type=float, metavar="MINUTES", help="inject no fault; saturate cores and disk")
     parser.add_argument("--spinners", type=int, default=4, help="for each core, with --busy (default: 4; 0 for none)")
+    parser.add_argument("--nice", type=int, default=0, help="the niceness of the spinners (default: 0)")
+    parser.add_argument("--masters", type=int, choices=(1, 3), default=3, help="with --busy (default: 3)")
     options = parser.parse_args()
+
+    if options.masters == 1 and not (options.busy and options.agents):
+        parser.error("--masters 1 needs --busy and an agent")
+    if options.faults is None:
+        options.faults = [kind for kind in ALL_KINDS if options.agents or kind != "agent-disk"]
+    if "agent-disk" in options.faults and not options.agents:
+        parser.error("the fault agent-disk needs an agent")
     if options.busy is not None and options.busy <= 0:
         parser.error("--busy must be more than 0")
     if options.rounds is None:
         options.rounds = 2 * len(options.faults)
     if options.rounds < 1:
         parser.error("there must be at least one round")
+    return options
 
+
+def main() -> None:
+    options = parse_options()
     seed = os.environ.get("CHAOS_SEED") or str(random.getrandbits(32))
     print(f"CHAOS_SEED={seed}")
     generator = random.Random(seed)
     failures = []
 
-    with running_cluster("traffic", CONFIG, options.agents, options.keep) as cluster, ExitStack() as stack:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(
+            running_cluster(
+                "traffic", CONFIG, options.agents, options.keep, masters=options.masters, own_clocks=not options.busy
+            )
+        )
         observer = Observer(Site(cluster, PADDING_BYTES), stack)
         observer.settle()
 
         if options.busy:
-            stack.callback(observer.describe, time.monotonic())
-            busy.observe(observer.site, observer.owners, options.busy, options.spinners)
+            began = time.monotonic()
+            stack.callback(observer.describe, began)
+            busy.observe(observer.site, observer.owners, options.busy, options.spinners, options.nice)
+            observer.require_no_failure(["ingress"], began)
             return
 
+        disturbances.prepare(cluster)
         for number, kind in enumerate(schedule(options.faults, options.rounds, generator), start=1):
             with set_up_for(kind, observer):
                 host = cluster.hosts[choose_host(observer, kind, generator)]
-                fault = KINDS[kind](host.number)
-                step(f"Round {number}, {kind}: {fault} (host{cluster.leader()} leads)")
+                step(f"Round {number}")
+                if kind in disturbances.KINDS:
+                    found = run_disturbed_round(observer, kind, host)
+                else:
+                    found = run_round(observer, kind, KINDS[kind](host.number), host)
 
-                for failure in run_round(observer, fault, host):
+                for failure in found:
                     print(f"  FAILED {failure}")
                     failures.append(f"round {number} ({kind} on {host.name}), {failure}")
 

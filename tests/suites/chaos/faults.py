@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from clients import Http
 from harness.cluster import MASTERS
 from workload import FAILOVER_AFTER_SECONDS
 
@@ -25,7 +26,7 @@ class Fault:
     stopped: frozenset[int] = frozenset()
     # Healthy hosts that cannot reach the API.
     isolated: frozenset[int] = frozenset()
-    # Masters whose store does not answer. They must give up the API's address, and nothing else.
+    # Masters whose store does not answer, or whose clock is wrong. They must give up only the API's address.
     without_store: frozenset[int] = frozenset()
     # Hosts whose pods have ended, while clusterd works.
     without_pods: frozenset[int] = frozenset()
@@ -33,6 +34,12 @@ class Fault:
     unreachable_pods: frozenset[int] = frozenset()
     # For a half-broken host: a pattern for "REASON: MESSAGE" of the event that must name the fault.
     cause: str = ""
+    # For a disturbance: the Node's condition. `cause` must then match a finding of `ctl status`, and an alert.
+    condition: str = ""
+    # For a disturbance: what the client requests at the host's own address, in place of the site.
+    direct_request: Http | None = None
+    # For a disturbance: a further check before the repair.
+    last_check: Callable[[], None] = lambda: None
     # Whether the repair is a fault of the same kind.
     has_disruptive_repair: bool = False
     # Whether the host does not notice that it is cut off, and still has its addresses at the repair.
@@ -57,7 +64,7 @@ class Fault:
         return self.without_pods | self.unreachable_pods
 
     def __str__(self) -> str:
-        return ", ".join(" ".join(map(str, command)) for command in self.inject)
+        return ", ".join(" ".join(word for part in command for word in str(part).split()) for command in self.inject)
 
 
 NO_FAULT = Fault([], [])

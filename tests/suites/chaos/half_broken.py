@@ -36,6 +36,12 @@ def shell(host: int, script: str) -> Command:
     return ("exec", host, "sh", "-ec", script)
 
 
+def guard(cluster: Cluster, host: int, script: str) -> subprocess.Popen[bytes]:
+    """Starts a process that runs the script when its input ends: after a `with` block, and also if we are killed."""
+    command = [str(word) for word in (DEV_CLUSTER, "--name", cluster.name, *shell(host, f"cat; {script}"))]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
+
+
 def restart_with(cluster: Cluster, host: int, script: str) -> None:
     cluster.do("stop", host)
     cluster.do(*shell(host, script))
@@ -49,12 +55,7 @@ def own_disks(cluster: Cluster) -> Iterator[None]:
     with ExitStack() as guards:
         for master in MASTERS:
             restart_with(cluster, master, MOVE_TO_OWN_DISK)
-
-            # This thaws the disk when its input ends, and so also if we are killed.
-            guard = [str(word) for word in (DEV_CLUSTER, "--name", cluster.name, *shell(master, f"cat; {THAW}"))]
-            guards.enter_context(
-                subprocess.Popen(guard, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
-            )
+            guards.enter_context(guard(cluster, master, THAW))
         yield
 
     for master in MASTERS:

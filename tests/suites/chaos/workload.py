@@ -65,11 +65,17 @@ def service(name: str, port: int, **fields: str) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
 
 
-def ingress() -> dict[str, Any]:
+def ingress(host: str = SITE_NAME) -> dict[str, Any]:
     backend = {"service": {"name": "web", "port": {"number": LOAD_BALANCER_PORTS["web"]}}}
-    rule = {"host": SITE_NAME, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}
+    rule = {"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}
     metadata = {"name": "web"}
     return {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": {"rules": [rule]}}
+
+
+def create(cluster: Cluster, items: list[dict[str, Any]], namespace: str = "default") -> None:
+    manifest = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
+    # On a busy machine, the download of the schemas can time out.
+    cluster.kubectl("create", "--validate=false", "--namespace", namespace, "-f", "-", stdin=manifest)
 
 
 def is_ready(item: Any) -> bool:
@@ -99,7 +105,7 @@ class Site:
         """`padding` is a number of bytes to add to each response."""
         self.cluster = cluster
         hosts = frozenset(cluster.hosts)
-        self.placement = {"web": hosts, "local": LOCAL_HOSTS}
+        self.placement = {"web": hosts, "local": LOCAL_HOSTS & hosts}
         self.placement |= {f"single-{host}": frozenset({host}) for host in hosts}
 
         items = [
@@ -111,9 +117,7 @@ class Site:
             *(single_pod_deployment(host) for host in hosts),
             *(service(f"single-{host}", 80) for host in hosts),
         ]
-        manifest = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
-        # On a busy machine, the download of the schemas can time out.
-        cluster.kubectl("create", "--validate=false", "-f", "-", stdin=manifest)
+        create(cluster, items)
         self.wait_until_complete()
 
     def wait_until_complete(self) -> None:
