@@ -91,7 +91,8 @@ seconds() {
   echo "$1"
 }
 
-# make_clocks SECONDS: builds the library that `on` preloads. Each new host starts with this shift.
+# make_clocks SECONDS: builds the library that `on` preloads. host1 starts with this shift, and each later host
+# with the one that host1 has by then.
 make_clocks() {
   cc -O2 -Wall -shared -fPIC -o "$DIR/clock.so" "$ROOT/scripts/dev-cluster.d/clock.c"
   echo "$1" >"$DIR/first-clock"
@@ -110,7 +111,7 @@ make_host() {
   dir=$(dir_of "$host")
   mkdir -p "$dir/bin"
   : >"$dir/config.yaml"
-  [ ! -e "$DIR/clock.so" ] || set_clock "$host" "$(cat "$DIR/first-clock")"
+  [ ! -e "$DIR/clock.so" ] || set_clock "$host" "$(readlink "$DIR/hosts/host1/clock" || cat "$DIR/first-clock")"
   boot_host "$host"
 }
 
