@@ -244,7 +244,8 @@ impl Writer {
             return Ok(());
         }
 
-        let age = now - *self.open_since.get_or_insert(now);
+        // A segment also ends when the clock has been set back.
+        let age = (now - *self.open_since.get_or_insert(now)).abs();
         let is_old = age > self.limits.age / SEGMENTS_MIN as i64;
         if is_old && !self.head.rows.is_empty() {
             self.write_block()?;
