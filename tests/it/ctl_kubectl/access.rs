@@ -57,7 +57,8 @@ fn granting_again_replaces_the_grant(tools: &Tools) {
 fn revoking_ends_an_open_watch(tools: &Tools) {
     let path = "/api/v1/namespaces/ours/configmaps?watch=1&timeoutSeconds=120";
     let mut command = tools.kubectl.command(&format!("--kubeconfig=view.yaml get --raw {path}"));
-    let mut watch = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    command.stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut watch = tools.kubectl.master.space.run(move || command.spawn().unwrap());
     watch.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
     tools.ctl.must("access revoke robin");
