@@ -34,6 +34,8 @@ def pool(directory: Path, files: int) -> Iterator[Path]:
         yield mount_point
     finally:
         subprocess.run(["umount", mount_point], check=True)
+        # Another mount namespace may still have this pool, so the next one needs a new file.
+        image.unlink()
 
 
 @contextmanager
