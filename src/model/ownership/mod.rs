@@ -13,6 +13,7 @@ pub(crate) mod services;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
 
 use super::network_policy::hash_name;
 use crate::object::well_known::annotation;
@@ -27,8 +28,40 @@ const KEY_CHARACTERS: usize = 16;
 const UNLISTED: &str = "unlisted";
 /// The entry with the earliest time that an object has inherited from before its creation.
 const INHERITED: &str = "inherited";
-/// The time of a claim that has no effect.
-const WITHHELD: i64 = i64::MAX;
+
+/// What a [`Record`] says about one key.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "i64", into = "i64")]
+enum Standing {
+    /// The object has had the key since this time, in milliseconds since the epoch.
+    Since(i64),
+    /// Another namespace or the hosts have the key, so nodes do not serve the object there.
+    Withheld,
+}
+
+impl Standing {
+    /// How the annotation writes [`Self::Withheld`]. Nodes of every release read this number.
+    const STORED_WITHHELD: i64 = i64::MAX;
+
+    fn time(self) -> Option<i64> {
+        match self {
+            Self::Since(time) => Some(time),
+            Self::Withheld => None,
+        }
+    }
+}
+
+impl From<i64> for Standing {
+    fn from(stored: i64) -> Self {
+        if stored == Self::STORED_WITHHELD { Self::Withheld } else { Self::Since(stored) }
+    }
+}
+
+impl From<Standing> for i64 {
+    fn from(standing: Standing) -> Self {
+        standing.time().unwrap_or(Standing::STORED_WITHHELD)
+    }
+}
 
 /// The digest of something that an object claims. It must be the same in all releases.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,16 +166,19 @@ impl Holding {
             let latest = entries.last().map(|(time, _)| *time);
             let is_complete = entries.len() == claims.keys.len();
             if let Some(latest) = latest.filter(|_| is_complete) {
-                record.times.insert(UNLISTED.to_owned(), latest);
+                record.times.insert(UNLISTED.to_owned(), Standing::Since(latest));
                 entries.retain(|(time, _)| *time < latest);
             }
             entries.truncate(ENTRIES_MAX);
         }
-        record.times.extend(entries.into_iter().map(|(time, key)| (key.0.clone(), time)));
+        let listed = entries.into_iter().map(|(time, key)| (key.0.clone(), Standing::Since(time)));
+        record.times.extend(listed);
 
         let has_inherited = !siblings.is_empty() || self.record.times.contains_key(INHERITED);
-        let earliest = record.times.values().copied().min().filter(|_| has_inherited);
-        record.times.extend(earliest.map(|time| (INHERITED.to_owned(), time)));
+        let earliest = record.times.values().filter_map(|standing| standing.time()).min();
+        if has_inherited && let Some(earliest) = earliest {
+            record.times.insert(INHERITED.to_owned(), Standing::Since(earliest));
+        }
         record
     }
 }
@@ -151,7 +187,7 @@ impl Holding {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Record {
     created: i64,
-    times: BTreeMap<String, i64>,
+    times: BTreeMap<String, Standing>,
 }
 
 impl Record {
@@ -176,22 +212,23 @@ impl Record {
 
     /// Returns the time of a claim, unless that is only implied by the object's creation.
     pub(crate) fn listed(&self, key: &ClaimKey) -> Option<i64> {
-        let time = *self.times.get(&key.0).or(self.times.get(UNLISTED))?;
+        let time = self.times.get(&key.0).or(self.times.get(UNLISTED))?.time()?;
 
         // A user may have written an early time before the masters guarded the annotation.
-        Some(time.max(self.times.get(INHERITED).copied().unwrap_or(self.created)))
+        let inherited = self.times.get(INHERITED).and_then(|standing| standing.time());
+        Some(time.max(inherited.unwrap_or(self.created)))
     }
 
     pub(crate) fn withhold(&mut self, key: ClaimKey) {
-        self.times.insert(key.0, WITHHELD);
+        self.times.insert(key.0, Standing::Withheld);
     }
 
     pub(crate) fn withholds_any(&self) -> bool {
-        self.times.values().any(|time| *time == WITHHELD)
+        self.times.values().any(|standing| *standing == Standing::Withheld)
     }
 
     fn withholds(&self, key: &ClaimKey) -> bool {
-        self.times.get(&key.0) == Some(&WITHHELD)
+        self.times.get(&key.0) == Some(&Standing::Withheld)
     }
 
     pub(crate) fn to_annotation(&self) -> Option<String> {
@@ -226,6 +263,19 @@ mod tests {
 
         let record = Holding { claims: many, record }.next(&claims(2), &[], Some(30));
         assert_eq!([0, 1].map(|it| record.since(&key(it))), [10, 20]);
+    }
+
+    #[test]
+    fn a_withheld_key_keeps_its_stored_form() {
+        let stored = format!(r#"{{"{}":9223372036854775807}}"#, key(0).0);
+        let annotations = BTreeMap::from([(RECORD_ANNOTATION.to_owned(), stored.clone())]);
+        let read =
+            Record::of(&ObjectMeta { annotations: Some(annotations), ..ObjectMeta::default() });
+        assert!(read.withholds(&key(0)));
+
+        let mut written = Record::default();
+        written.withhold(key(0));
+        assert_eq!(written.to_annotation(), Some(stored));
     }
 
     #[test]
