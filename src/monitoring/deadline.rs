@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::stdx::budget::is_abandoned;
 use crate::stdx::regex::Regex;
 
 /// Work is counted in bytes that are copied or compared.
@@ -34,8 +35,9 @@ impl Deadline {
         Self::at(Instant::now() + duration)
     }
 
+    /// Fails if the time is up, or if the request for which this thread works has ended.
     pub(crate) fn check(&self) -> Result<(), TooSlow> {
-        if Instant::now() < self.time { Ok(()) } else { Err(TooSlow::TimedOut) }
+        if Instant::now() < self.time && !is_abandoned() { Ok(()) } else { Err(TooSlow::TimedOut) }
     }
 
     /// Announces a step that handles this many bytes.

@@ -7,7 +7,7 @@
 const SHORT_STRING_BYTES: usize = 32;
 
 /// Returns the length of the string that starts `text`, with its quotes.
-fn string_length(text: &[u8]) -> Option<usize> {
+pub(super) fn string_length(text: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
 
     // The lowest set bit is in the first byte of `word` that equals `byte`.

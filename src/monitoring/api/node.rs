@@ -18,8 +18,7 @@ use crate::monitoring::rules::{RuleStatus, test_receivers};
 use crate::monitoring::scrape::Scraper;
 use crate::monitoring::storage::{SelectError, SelectLimits, Selected, Selection, Storage};
 use crate::object::status::{Result, Status};
-use crate::stdx::budget::{Charge, MIB, Resource, Turns};
-use crate::stdx::tasks::blocking::spawn_blocking;
+use crate::stdx::budget::{Charge, MIB, Resource, Turns, spawn_for_request};
 
 /// The number of requests that are served at a time. One tenant gets all but one of a queue's threads.
 const USER_THREADS: usize = 3;
@@ -58,7 +57,7 @@ impl NodeService for NodeQueries {
 
         let this = self.clone();
         let path = path.to_owned();
-        let answer = spawn_blocking(move || {
+        let answer = spawn_for_request(move || {
             let _turn = turn;
             this.answer(&path, &body)
         });

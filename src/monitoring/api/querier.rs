@@ -31,8 +31,7 @@ use crate::monitoring::storage::{
 use crate::object::Status;
 use crate::reconcile::Informers;
 use crate::reconcile::informer::CacheSync;
-use crate::stdx::budget::{Turn, Turns};
-use crate::stdx::tasks::blocking::spawn_blocking;
+use crate::stdx::budget::{Turn, Turns, spawn_for_request};
 
 type Result<T> = std::result::Result<T, QueryError>;
 
@@ -74,13 +73,13 @@ pub(super) struct NodeResponses {
 }
 
 impl RunningQuery {
-    /// Runs `work` on a blocking thread, which keeps the turn even if the caller gives up.
+    /// Runs `work` on a blocking thread, which stops if the caller gives up, and keeps the turn until then.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let running = self.clone();
-        let result = spawn_blocking(move || {
+        let result = spawn_for_request(move || {
             let _running = running;
             work()
         });

@@ -4,12 +4,12 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
-use std::time::Instant;
 
 use super::expression::{Expr, Grouping, Range, RangeSource, Selector};
 use super::plan::{Grid, LOOKBACK, Plan, RangeWindows};
 use super::tokens::Position;
 use super::{Error, Limits, Output, Query, Result, Value};
+use crate::monitoring::deadline::Deadline;
 use crate::monitoring::storage::{Labels, METRIC_NAME, STALE_NAN, Sample, Series};
 
 /// The value of a column at a step where its series is absent. No arithmetic produces these bits.
@@ -350,7 +350,7 @@ impl<'a> Evaluator<'a> {
         self.work_since_clock_reading += values + 1;
         if self.work_since_clock_reading >= WORK_PER_CLOCK_READING {
             self.work_since_clock_reading = 0;
-            if Instant::now() >= self.limits.deadline {
+            if Deadline::at(self.limits.deadline).check().is_err() {
                 return Err(Error::Timeout);
             }
         }

@@ -8,8 +8,10 @@
 //!
 //! Code that compiles, expands or multiplies a user's input takes a `&mut Charge`, and adds an estimate of
 //! each step's cost before it takes the step. What it builds keeps the charge, and returns it when dropped.
+//! Blocking work for a request runs in [`spawn_for_request`], and stops when the request has ended.
 
 mod pool;
+mod request;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -18,6 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub(crate) use self::pool::{Charge, Pool};
+pub(crate) use self::request::{is_abandoned, spawn_for_request};
 pub(crate) use self::turns::{Turn, Turns};
 
 pub(crate) const KIB: usize = 1024;

@@ -57,9 +57,14 @@ pub(crate) struct Turn {
 impl Turns {
     /// Creates `count` turns. If there are several, no tenant holds all of them.
     pub(crate) fn new(count: usize) -> Self {
+        Self::with_share(count, count.saturating_sub(1).max(1))
+    }
+
+    /// Creates `count` turns, of which a tenant holds at most `share`.
+    pub(crate) fn with_share(count: usize, share: usize) -> Self {
         Self(Arc::new(Mutex::new(State {
             free: count,
-            running_max: count.saturating_sub(1).max(1),
+            running_max: share,
             accounts: HashMap::new(),
             usage_floor: Duration::ZERO,
             next_ticket: 0,

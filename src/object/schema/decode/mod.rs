@@ -14,6 +14,7 @@ pub(crate) mod yaml_guard;
 use std::borrow::Cow;
 
 pub use self::protobuf::protobuf;
+pub(crate) use self::weight::decoded_size;
 
 use self::conform::{FieldPath, TypedDecoder};
 use self::scan::Node;

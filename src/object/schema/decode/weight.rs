@@ -4,6 +4,7 @@
 //! a map with defaults, managed fields and validation errors, and a write makes several copies of each.
 
 use super::scan::Node;
+use crate::object::raw_json::string_length;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The limit of one copy of an object, by the estimates below.
@@ -16,6 +17,25 @@ const CHECKED_SCALAR_BYTES: usize = 256;
 const CHECKED_ITEM_BYTES: usize = 768;
 /// A map with more entries is not a struct.
 const STRUCT_FIELDS_MAX: usize = 16;
+
+/// Estimates the memory of a JSON text after it is decoded to a `Value`, without building anything.
+pub(crate) fn decoded_size(json: &[u8]) -> usize {
+    let mut size = json.len();
+    let mut at = 0;
+    while at < json.len() {
+        match json[at] {
+            b'"' => at += string_length(&json[at..]).map_or(json.len(), |length| length - 1),
+            b'{' if json.get(at + 1) != Some(&b'}') => size += MAP_BYTES,
+            // A list has room for four items from the start.
+            b'[' => size += 2 * VALUE_BYTES,
+            b',' => size += VALUE_BYTES,
+            b':' => size += VALUE_BYTES / 2,
+            _ => {}
+        }
+        at += 1;
+    }
+    size
+}
 
 /// A body whose values would take more memory than one object may.
 #[derive(Debug, thiserror::Error)]
@@ -110,6 +130,14 @@ mod tests {
             (length >> 14) as u8,
         ];
         [&head[..], content].concat()
+    }
+
+    #[test]
+    fn structure_has_a_decoded_size_but_text_only_its_length() {
+        let text = br#""{[\",:""#;
+        assert_eq!(super::decoded_size(text), text.len());
+        assert_eq!(super::decoded_size(b"{}"), 2);
+        assert!(super::decoded_size(&pod(r#"{"a":1}"#, 1000)) > 1000 * super::MAP_BYTES);
     }
 
     #[test]
