@@ -48,6 +48,8 @@ struct ContinueToken {
     start: String,
 }
 
+/// A page that is held in memory ends after this size. The store compresses objects, so a page is a copy.
+const PAGE_BYTES: usize = 4 * 1024 * 1024;
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
     result. You can start a new list without the continue parameter, or use the continue token in \
@@ -55,9 +57,21 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
     results in an inconsistent list - objects that were created, modified, or deleted between the \
     time the first chunk was returned and now may show up in the list.";
 
-/// Reads one page of a list request.
+/// Reads one page of a list request. With a limit, a page of large objects may have fewer than that.
 pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
-    list_lazily(call, options).await?.into_page().await
+    let page = list_lazily(call, options).await?;
+    if options.limit == 0 {
+        return page.into_page().await;
+    }
+
+    let LazyPage { mut head, objects } = page;
+    let (items, last) = objects.into_first(PAGE_BYTES).await?;
+    if let Some(last) = last {
+        let filter = Filter::new(call, options)?;
+        head.continue_token = encode_continue_token(head.revision as i64, &filter, &last);
+        head.remaining = None;
+    }
+    Ok(Page { items, ..head })
 }
 
 /// Like [`list`], without copying the objects.

@@ -123,6 +123,25 @@ impl Selection {
         Ok(objects)
     }
 
+    /// Takes objects until they have `bytes_max`. If some are left, also returns the key of the last one.
+    pub(super) async fn into_first(
+        mut self,
+        bytes_max: usize,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
+        let mut objects = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(object) = self.next().await?
+        {
+            bytes += object.len();
+            objects.push(object);
+            tokio::task::coop::consume_budget().await;
+        }
+
+        let last = self.stored[..objects.len()].last().filter(|_| !self.is_empty());
+        Ok((objects, last.map(|it| it.entry().key.clone())))
+    }
+
     /// Converts the next objects, unless some are ready.
     async fn refill(&mut self) -> Result<()> {
         if !self.ready.is_empty() || self.is_empty() {
