@@ -92,7 +92,7 @@ impl Follower {
         let fan_out = self.fan_out.clone();
         let ask = async move {
             sleep(pause).await;
-            let replies = results::ask(&fan_out, vec![node.clone()], &request).await;
+            let replies = results::ask(&fan_out, vec![node.clone()], &request, None).await;
             (node, replies)
         };
         self.requests.push(ask.boxed());

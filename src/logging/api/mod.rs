@@ -18,7 +18,7 @@ use follow::Follower;
 use http::{Method, Response, StatusCode, header};
 use parameters::{Buckets, MILLISECOND, count};
 use protocol::{Access, Cursor, Operation, Request, Selection};
-use results::{Replies, render};
+use results::{Payer, Replies, render};
 use serde_json::{Value, json};
 
 use super::entry::{SECOND, unix_nanos};
@@ -30,7 +30,7 @@ use crate::interfaces::service::{
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Informers;
-use crate::stdx::budget::{Tenant, Turns};
+use crate::stdx::budget::{Pool, Tenant, Turns};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -50,12 +50,13 @@ pub(crate) fn service(
     informers: Informers,
     clock: SharedClock,
 ) -> SharedHttpService {
-    Arc::new(LogService { fan_out, informers, clock, parsers: Turns::new(PARSERS_MAX) })
+    let parsers = Turns::new(PARSERS_MAX);
+    Arc::new(LogService { fan_out, informers, clock, parsers, memory: results::memory_pool() })
 }
 
 /// Returns the revision of the last event that each reachable node has stored.
 pub(super) async fn stored_event_revisions(fan_out: &FanOut) -> Vec<u64> {
-    let replies = results::ask(fan_out, fan_out.nodes(), &Request::EventRevision).await;
+    let replies = results::ask(fan_out, fan_out.nodes(), &Request::EventRevision, None).await;
     replies.unwrap_or_default().by_node.iter().map(|(_, reply)| reply.event_revision).collect()
 }
 
@@ -68,6 +69,7 @@ struct LogService {
     informers: Informers,
     clock: SharedClock,
     parsers: Turns,
+    memory: Pool,
 }
 
 #[async_trait]
@@ -136,8 +138,17 @@ impl LogService {
     }
 
     async fn ask_all(&self, selection: Selection, operation: Operation) -> Result<Replies> {
-        results::ask(&self.fan_out, self.fan_out.nodes(), &Request::Read(selection, operation))
-            .await
+        self.ask(self.fan_out.nodes(), selection, operation).await
+    }
+
+    async fn ask(
+        &self,
+        nodes: Vec<String>,
+        selection: Selection,
+        operation: Operation,
+    ) -> Result<Replies> {
+        let payer = Payer { memory: self.memory.clone(), tenant: selection.tenant() };
+        results::ask(&self.fan_out, nodes, &Request::Read(selection, operation), Some(payer)).await
     }
 
     fn page(&self, is_forward: bool, after: Option<Cursor>, entries_max: usize) -> Operation {
@@ -230,9 +241,9 @@ impl LogService {
         let before = count(parameters, "before", 20, 0..=CONTEXT_ENTRIES_MAX)?;
         let after = count(parameters, "after", 20, 0..=CONTEXT_ENTRIES_MAX)?;
 
-        let request = Request::Read(selection, Operation::Context { sequence, before, after });
+        let operation = Operation::Context { sequence, before, after };
         let nodes = Vec::from_iter(self.fan_out.nodes().into_iter().filter(|known| *known == node));
-        let replies = results::ask(&self.fan_out, nodes, &request).await?;
+        let replies = self.ask(nodes, selection, operation).await?;
 
         if replies.warnings.is_empty()
             && replies.by_node.iter().all(|(_, it)| it.entries.is_empty())

@@ -2,17 +2,46 @@
 
 use std::collections::{HashMap, HashSet};
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::protocol::{Cursor, Reply, Request};
 use crate::interfaces::fan_out::{FanOut, NodeFailure, PARTIAL_RESULT, partial_warnings};
 use crate::logging::entry::{Entry, source};
+use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
+use crate::stdx::budget::{Charge, MIB, Pool, Resource, Tenant};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// Maximum number of the nodes' own warnings in a response.
 const WARNINGS_MAX: usize = 10;
+
+/// The memory for the replies that one user's requests are decoding and rendering, and that of all users.
+const MEMORY_SHARE: usize = 48 * MIB;
+const MEMORY_TOTAL: usize = 8 * MEMORY_SHARE;
+
+pub(super) fn memory_pool() -> Pool {
+    Pool::new(Resource::Bytes("memory for log searches"), MEMORY_TOTAL, MEMORY_SHARE)
+}
+
+/// Who pays for decoding replies.
+#[derive(Clone)]
+pub(super) struct Payer {
+    pub memory: Pool,
+    pub tenant: Tenant,
+}
+
+impl Payer {
+    /// Charges the replies twice: as entries, and as the response. A page is limited by the nodes, so a
+    /// request that runs alone is always served.
+    fn charge(&self, replies: &[(String, Bytes)]) -> Result<Charge> {
+        let bytes: usize = replies.iter().map(|(_, json)| 2 * decoded_size(json)).sum();
+        self.memory.charge(&self.tenant, bytes.min(MEMORY_SHARE)).map_err(|exceeded| {
+            Status::too_many_requests(format!("too many log searches are running: {exceeded}"), 1)
+        })
+    }
+}
 
 /// The replies of the nodes that responded.
 #[derive(Default)]
@@ -20,15 +49,20 @@ pub(super) struct Replies {
     pub by_node: Vec<(String, Reply)>,
     /// Why the result is incomplete.
     pub warnings: Vec<String>,
+    _charge: Option<Charge>,
 }
 
+/// Asks nodes, and decodes their replies. Only small replies may come without a `payer`.
 pub(super) async fn ask(
     fan_out: &FanOut,
     nodes: Vec<String>,
     request: &Request,
+    payer: Option<Payer>,
 ) -> Result<Replies> {
     let gathered = fan_out.gather_from(nodes, &request.to_call()?).await?;
-    let decode = move || {
+    let decode = move || -> Result<Replies> {
+        let charge = payer.map(|it| it.charge(&gathered.responses)).transpose()?;
+
         let mut by_node = Vec::new();
         let mut warnings = Vec::new();
         let mut failures = gathered.failures;
@@ -45,9 +79,9 @@ pub(super) async fn ask(
 
         warnings.truncate(WARNINGS_MAX);
         warnings.extend(partial_warnings(&failures));
-        Replies { by_node, warnings }
+        Ok(Replies { by_node, warnings, _charge: charge })
     };
-    spawn_blocking(decode).await.map_err(Status::internal)
+    spawn_blocking(decode).await.map_err(Status::internal)?
 }
 
 impl Replies {
@@ -132,7 +166,7 @@ mod tests {
     }
 
     fn merge(by_node: Vec<(String, Reply)>, limit: usize) -> (Vec<i64>, Option<i64>) {
-        let replies = Replies { by_node, warnings: Vec::new() };
+        let replies = Replies { by_node, ..Replies::default() };
         let (entries, next) = replies.merge(false, limit);
         (entries.iter().map(|(_, entry)| entry.time).collect(), next.map(|next| next.time))
     }

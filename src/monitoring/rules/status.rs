@@ -1,6 +1,7 @@
 //! The latest state of all groups, and its form in Prometheus' `/rules` and `/alerts`.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,9 +17,49 @@ use crate::monitoring::promql::format_with_exponent;
 use crate::monitoring::storage::NAMESPACE;
 use crate::object::Value;
 use crate::object::well_known::ZERO_TIME;
+use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 
 /// Go's zero time, which stands for "never".
 pub(super) const NEVER: &str = ZERO_TIME;
+
+/// The memory for the alerts of one namespace's own rules in an answer.
+const ANSWER_BYTES_SHARE: usize = 8 * MIB;
+/// What an alert takes in an answer without its labels and annotations, and what each of these adds.
+const ALERT_BYTES: usize = 2 * KIB;
+const PAIR_BYTES: usize = 128;
+
+/// Charges the alerts in an answer to the namespaces whose rules have raised them.
+#[derive(Default)]
+struct AlertShares {
+    charges: BTreeMap<String, Charge>,
+    truncated: BTreeSet<String>,
+}
+
+impl AlertShares {
+    /// Returns whether an alert fits. Those of built-in and trusted rules always do.
+    fn admit(&mut self, group: &GroupDefinition, alert: &Alert) -> bool {
+        let Some(namespace) = group.origin.confinement() else { return true };
+        let charge = self.charges.entry(namespace.to_owned()).or_insert_with(|| {
+            Charge::standalone(Resource::Bytes("memory for alerts"), ANSWER_BYTES_SHARE)
+        });
+
+        let pairs = alert.labels.iter().chain(alert.annotations.iter());
+        let texts: usize = pairs.map(|(name, value)| PAIR_BYTES + name.len() + value.len()).sum();
+        let fits = charge.add(ALERT_BYTES + texts).is_ok();
+        if !fits {
+            self.truncated.insert(namespace.to_owned());
+        }
+        fits
+    }
+
+    /// Names the namespaces whose alerts did not all fit, if there are any.
+    fn annotate(self, mut data: Value) -> Value {
+        if !self.truncated.is_empty() {
+            data["truncatedNamespaces"] = json!(self.truncated);
+        }
+        data
+    }
+}
 
 /// A parameter of `/rules` that cannot be applied.
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +174,7 @@ struct RuleFilter<'a> {
     kind: String,
     excludes_alerts: bool,
     visible: Visible<'a>,
+    shares: RefCell<AlertShares>,
 }
 
 impl RuleFilter<'_> {
@@ -159,14 +201,16 @@ impl RuleFilter<'_> {
             .map(|(rule, report)| self.rule_json(group, rule, report))
             .collect();
 
-        let json = json!({
+        let mut json = json!({
             "name": group.name,
             "file": group.origin.file,
             "interval": group.interval as f64 / 1000.0,
             "limit": group.limit,
-            "rules": rules,
         });
-        (!rules.is_empty()).then(|| with_evaluation(json, report.last_evaluation))
+        (!rules.is_empty()).then(|| {
+            json["rules"] = rules.into();
+            with_evaluation(json, report.last_evaluation)
+        })
     }
 
     fn rule_json(&self, group: &GroupDefinition, rule: &Rule, report: &RuleReport) -> Value {
@@ -204,8 +248,11 @@ impl RuleFilter<'_> {
             json["duration"] = (pending_for as f64 / 1000.0).into();
             json["keepFiringFor"] = (keep_firing_for as f64 / 1000.0).into();
             json["annotations"] = json!(rule.annotations);
-            json["alerts"] =
-                alerts.into_iter().filter(|_| !self.excludes_alerts).map(alert_json).collect();
+
+            let mut shares = self.shares.borrow_mut();
+            let alerts =
+                alerts.into_iter().filter(|it| !self.excludes_alerts && shares.admit(group, it));
+            json["alerts"] = alerts.map(alert_json).collect();
         }
 
         with_evaluation(json, report.last_evaluation)
@@ -256,20 +303,24 @@ impl RuleStatus {
 
         let excludes_alerts =
             ["true", "t", "1"].contains(&lowercase_value(parameters, "exclude_alerts").as_str());
-        let filter = RuleFilter { parameters, kind, excludes_alerts, visible };
+        let filter =
+            RuleFilter { parameters, kind, excludes_alerts, visible, shares: RefCell::default() };
         let groups: Value =
             self.groups().iter().filter_map(|group| filter.group_json(group)).collect();
-        Ok(json!({"groups": groups}))
+        Ok(filter.shares.into_inner().annotate(Value::from_iter([("groups", groups)])))
     }
 
     /// Returns the `data` of `/alerts`, with only the alerts in `state` if one is given.
     pub(crate) fn alerts(&self, state: Option<&str>, visible: Visible<'_>) -> Value {
         let silences = self.running().map(|shared| shared.silences()).unwrap_or_default();
 
+        let mut shares = AlertShares::default();
         let mut alerts = Vec::new();
         for group in self.groups() {
             for (_, alert) in group.alerts().filter(|(_, alert)| is_visible(alert, visible)) {
-                if state.is_some_and(|state| state != alert.state()) {
+                if state.is_some_and(|state| state != alert.state())
+                    || !shares.admit(&group.definition, alert)
+                {
                     continue;
                 }
 
@@ -280,7 +331,7 @@ impl RuleStatus {
                 alerts.push(json);
             }
         }
-        Value::from_iter([("alerts", alerts)])
+        shares.annotate(Value::from_iter([("alerts", alerts)]))
     }
 
     /// Returns the `data` of `/alertmanagers`.
