@@ -8,7 +8,7 @@ use super::key::{Key, Resource};
 use crate::federation::hub::CopyError;
 use crate::federation::view::{Counter, WorkloadSpec, spec_of};
 use crate::model::storage::BOUND_BY_CONTROLLER;
-use crate::object::federation::{HUB_LABEL, workload};
+use crate::object::federation::{HUB_LABEL, Patch, workload};
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
 use crate::object::well_known::{annotation, finalizer, label};
 use crate::object::{Map, Value, meta, patch};
@@ -86,15 +86,15 @@ impl Manifest {
     pub(super) fn new(
         resource: &Resource,
         object: &Value,
-        patches: &[(&str, &[Value])],
+        patches: &[(&str, &Patch)],
     ) -> Result<Self, OverrideError> {
         let origin = meta::uid(object).to_owned();
         let value = portable(resource, object.clone());
         let total = replicas(&value);
 
-        let mut operations = patches.iter().flat_map(|(_, operations)| *operations);
-        let sets_replicas = operations.any(|it| it["path"] == "/spec/replicas");
-        let mut value = apply_overrides(value, patches)?;
+        let overrides = Overrides::decode(patches)?;
+        let sets_replicas = overrides.operations.iter().any(|it| it["path"] == "/spec/replicas");
+        let mut value = overrides.apply(value)?;
 
         let fixed_replicas = replicas(&value).filter(|own| sets_replicas || Some(*own) != total);
         let references = dependencies::references(resource, &value);
@@ -121,38 +121,63 @@ impl Manifest {
     }
 }
 
-/// Applies all overrides as one JSON patch, so that the limits of a patch hold for them together.
-fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value, OverrideError> {
-    let mut charge = Charge::standalone(budget::Resource::Bytes("overrides"), OVERRIDE_BYTES_MAX);
-    let mut operations = Vec::new();
-    let mut policies = Vec::new();
-    for (policy, own) in patches {
-        let charged = charge.add(json_size(*own));
-        charged.map_err(|exceeded| OverrideError::PatchTooLarge {
-            policy: (*policy).to_owned(),
-            exceeded,
-        })?;
-        operations.extend_from_slice(own);
-        policies.resize(operations.len(), *policy);
-    }
-    let Some(last_policy) = policies.last() else { return Ok(object) };
+/// All overrides of a copy as one JSON patch, so that the limits of a patch hold for them together.
+struct Overrides<'a> {
+    operations: Vec<Value>,
+    /// The OverridePolicy of each operation.
+    policies: Vec<&'a str>,
+}
 
-    let apply_first = |count: usize| patch::json::apply(&object, &operations[..count].into());
-    let Ok(patched) = apply_first(operations.len()) else {
-        // The API's own message does not name the operation.
-        let counts = Vec::from_iter(1..operations.len());
-        let failed = counts.partition_point(|count| apply_first(*count).is_ok());
-        return Err(OverrideError::OperationFailed {
-            policy: policies[failed].to_owned(),
-            op: meta::text(&operations[failed], &["op"]).to_owned(),
-            path: meta::text(&operations[failed], &["path"]).to_owned(),
-        });
-    };
-
-    if json_size(&patched) > OBJECT_BYTES_MAX {
-        return Err(OverrideError::CopyTooLarge { policy: (*last_policy).to_owned() });
+impl<'a> Overrides<'a> {
+    fn decode(patches: &[(&'a str, &Patch)]) -> Result<Self, OverrideError> {
+        let mut charge =
+            Charge::standalone(budget::Resource::Bytes("overrides"), OVERRIDE_BYTES_MAX);
+        let mut operations = Vec::new();
+        let mut policies = Vec::new();
+        for (policy, own) in patches {
+            charge.add(own.size()).map_err(|exceeded| OverrideError::PatchTooLarge {
+                policy: (*policy).to_owned(),
+                exceeded,
+            })?;
+            operations.extend(own.operations());
+            policies.resize(operations.len(), *policy);
+        }
+        Ok(Self { operations, policies })
     }
-    Ok(patched)
+
+    /// Applies the first `count` operations, without copying them.
+    fn apply_first(&mut self, object: &Value, count: usize) -> Option<Value> {
+        let rest = self.operations.split_off(count);
+        let first = Value::Array(std::mem::take(&mut self.operations));
+        let patched = patch::json::apply(object, &first).ok();
+
+        if let Value::Array(first) = first {
+            self.operations = first;
+        }
+        self.operations.extend(rest);
+        patched
+    }
+
+    fn apply(mut self, object: Value) -> Result<Value, OverrideError> {
+        let Some(&last_policy) = self.policies.last() else { return Ok(object) };
+
+        let Some(patched) = self.apply_first(&object, self.operations.len()) else {
+            // The API's own message does not name the operation.
+            let counts = Vec::from_iter(1..self.operations.len());
+            let failed =
+                counts.partition_point(|count| self.apply_first(&object, *count).is_some());
+            return Err(OverrideError::OperationFailed {
+                policy: self.policies[failed].to_owned(),
+                op: meta::text(&self.operations[failed], &["op"]).to_owned(),
+                path: meta::text(&self.operations[failed], &["path"]).to_owned(),
+            });
+        };
+
+        if json_size(&patched) > OBJECT_BYTES_MAX {
+            return Err(OverrideError::CopyTooLarge { policy: last_policy.to_owned() });
+        }
+        Ok(patched)
+    }
 }
 
 pub(super) fn replicas(object: &Value) -> Option<i64> {

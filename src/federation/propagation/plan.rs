@@ -398,7 +398,7 @@ impl<'a> Manifests<'a> {
         let Snapshot { resource, object, overrides, namespace_labels, .. } = *self.snapshot;
         let matching = (0..overrides.len()).filter(|at| site.matches(&self.selectors[*at]));
         let built = self.built.entry(matching.collect()).or_insert_with_key(|matching| {
-            let patch = |at: &usize| (overrides[*at].0, overrides[*at].1.patch.as_slice());
+            let patch = |at: &usize| (overrides[*at].0, &overrides[*at].1.patch);
             let patches: Vec<_> = matching.iter().map(patch).collect();
             let manifest = Manifest::new(resource, object, &patches)?;
             hub::check_copy(object, &manifest.value, namespace_labels)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::GROUP;
 use super::conditions::Condition;
@@ -16,6 +16,15 @@ use crate::reconcile::{ObjectKey, custom_kind};
 
 /// The fields of an object that have no field in its struct.
 pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
+
+/// Decodes a list that is cached. It would otherwise keep room for four items, and most have one.
+fn without_spare_room<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    let mut list = Vec::deserialize(deserializer)?;
+    list.shrink_to_fit();
+    Ok(list)
+}
 
 /// Defines a struct that an informer can cache.
 macro_rules! resource {
@@ -234,6 +243,7 @@ pub(super) struct ListenerStatus {
 pub(super) struct RouteSpec {
     pub(super) parent_refs: Vec<Reference>,
     pub(super) hostnames: Vec<String>,
+    #[serde(deserialize_with = "without_spare_room")]
     pub(super) rules: Vec<Rule>,
     #[serde(flatten)]
     pub(super) other: OtherFields,
@@ -250,8 +260,11 @@ impl RouteSpec {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Rule {
     pub(super) name: Option<String>,
+    #[serde(deserialize_with = "without_spare_room")]
     pub(super) matches: Vec<Match>,
+    #[serde(deserialize_with = "without_spare_room")]
     pub(super) filters: Vec<Filter>,
+    #[serde(deserialize_with = "without_spare_room")]
     pub(super) backend_refs: Vec<BackendRef>,
     pub(super) timeouts: Timeouts,
     #[serde(flatten)]
@@ -304,6 +317,7 @@ pub(super) struct BackendRef {
     #[serde(flatten)]
     pub(super) target: Reference,
     pub(super) weight: Option<u32>,
+    #[serde(deserialize_with = "without_spare_room")]
     pub(super) filters: Vec<Filter>,
 }
 

@@ -69,8 +69,8 @@ fn credentials_for_clusters_stay_on_the_hub() {
 #[test]
 fn an_override_may_fix_the_replicas_and_names_a_missing_path() {
     let build = |path: &str| {
-        let patch = [json!({"op": "replace", "path": path, "value": 6})];
-        Manifest::new(&resource("apps", "Deployment"), &deployment(6), &[("east", &patch[..])])
+        let patch = vec![json!({"op": "replace", "path": path, "value": 6})].into();
+        Manifest::new(&resource("apps", "Deployment"), &deployment(6), &[("east", &patch)])
     };
     assert_eq!(build("/spec/replicas").unwrap().fixed_replicas, Some(6));
     assert!(
@@ -83,10 +83,11 @@ fn an_override_may_fix_the_replicas_and_names_a_missing_path() {
 
 #[test]
 fn overrides_cannot_multiply_an_object() {
-    let copy =
-        |number: usize| [json!({"op": "copy", "from": "/spec", "path": format!("/spec/{number}")})];
-    let doublings = Vec::from_iter((0..200).map(copy));
-    let patches = Vec::from_iter(doublings.iter().map(|patch| ("east", &patch[..])));
+    let copy = |number: usize| {
+        vec![json!({"op": "copy", "from": "/spec", "path": format!("/spec/{number}")})]
+    };
+    let doublings = Vec::from_iter((0..200).map(copy).map(crate::object::federation::Patch::from));
+    let patches = Vec::from_iter(doublings.iter().map(|patch| ("east", patch)));
 
     let error = Manifest::new(&resource("apps", "Deployment"), &deployment(6), &patches)
         .unwrap_err()
