@@ -29,6 +29,8 @@ pub(crate) enum Error {
     Output(#[from] serde_json::Error),
     #[error("the repository has no complete backup {0:?}; retention may have removed it")]
     NoSuchBackup(String),
+    #[error("{DAMAGE_FOUND}, because the snapshot of backup {0:?} is missing or cannot be read")]
+    NewestBackupLost(String),
     #[error("the new snapshot is not in the repository; check that nothing else removes snapshots")]
     SnapshotLost,
     #[error("restic could not read {0:?} as it was at the time of the backup; try again")]

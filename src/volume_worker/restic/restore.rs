@@ -49,8 +49,14 @@ pub(crate) fn test_restore(
     let mut restic = Restic::new(repository)?;
     restic.bypass_cache();
 
+    // A test is of a volume's newest backup, which does not expire. restic lists no snapshot that it cannot
+    // read, and the leader's cache of the repository hides that.
+    let found = Found::look_up(&restic, id, false).map_err(|error| match error {
+        Error::NoSuchBackup(id) => Error::NewestBackupLost(id),
+        other => other,
+    })?;
+
     // The leader takes a known total as the sign that the download has begun, also for an empty volume.
-    let found = Found::look_up(&restic, id, false)?;
     output.report(Progress { total_bytes: found.backup.bytes.max(1), ..Progress::default() })?;
 
     let Some(target) = target else {

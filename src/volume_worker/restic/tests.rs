@@ -501,6 +501,19 @@ fn an_unreadable_lock_is_removed_once_no_job_runs() {
 }
 
 #[test]
+fn a_restore_test_reports_an_unreadable_or_missing_snapshot_as_damage() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shell("echo one >file");
+    let id = fixture.backup().unwrap().id;
+
+    for damage in ["chmod u+w $file && truncate --size=100 $file", "rm $file"] {
+        fixture.shell(&format!("file=../repository/snapshots/{id} && {damage}"));
+        let error = test_restore(&fixture.repository, &id, None, &fixture.output).unwrap_err();
+        assert!(error.to_string().contains(crate::volume_worker::job::DAMAGE_FOUND), "{error}");
+    }
+}
+
+#[test]
 fn a_restore_test_notices_changed_bytes_with_and_without_scratch_space() {
     let Some(fixture) = Fixture::new() else { return };
     fixture.shell("head -c 1M /dev/urandom >file");
