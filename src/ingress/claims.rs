@@ -10,13 +10,16 @@ use super::filters::server_aliases;
 use super::table::{
     ClaimTime, HostMatch, PathMatch, REGEX_OPERATORS, Route, RouteSet, literal_start,
 };
+use crate::model::ownership::sharing::{self, SHARED_WITH};
 use crate::model::ownership::{ClaimKey, Claims, Record};
 
 /// The endings with which a prefix is usually written as a regular expression.
 const PREFIX_ENDINGS: [&str; 4] = ["(/|$)(.*)", "/?(.*)", "(.*)", ".*"];
+/// The route table keeps only so much of [`SHARED_WITH`], because it compares the text between routes.
+const SHARED_WITH_BYTES_MAX: usize = 4096;
 
 pub(crate) fn host_key(host: &HostMatch) -> ClaimKey {
-    ClaimKey::new(&["host", &host.to_string()])
+    sharing::host_key(&host.to_string())
 }
 
 /// Adding `rewrite-target` to a prefix does not change its key.
@@ -126,8 +129,20 @@ pub(crate) fn with_named_hosts(mut claims: Claims, ingress: &Ingress) -> Claims 
     claims
 }
 
-/// Sets the times of an object's routes and certificates, which nothing else refers to yet.
+/// Returns the list of namespaces with which an object shares its hosts.
+pub(super) fn shared_with(metadata: &ObjectMeta) -> Option<Arc<str>> {
+    let list = metadata.annotations.as_ref()?.get(SHARED_WITH)?;
+    Some(list.get(..SHARED_WITH_BYTES_MAX).unwrap_or(list).into())
+}
+
+/// Sets the times and the sharing of an object's routes and certificates, which nothing else refers to yet.
 pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
+    if let Some(shared_with) = shared_with(metadata) {
+        for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
+            route.claim.shared_with = Some(shared_with.clone());
+        }
+    }
+
     let record = Record::of(metadata);
     if record.is_empty() {
         return;

@@ -207,7 +207,7 @@ impl<'a> Preview<'a> {
     fn add_conflicts(&self, findings: &mut Findings) {
         for conflict in self.router.table().conflicts() {
             let step = "Give each host and path to one object (docs/reference/ingress.md#hosts-that-namespaces-share).";
-            let finding = NeedsStep.because(conflict.message, step);
+            let finding = NeedsStep.because(conflict.message(), step);
             findings.add(&id_of(&conflict.source), [finding]);
         }
 

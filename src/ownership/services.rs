@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde::Deserialize;
 
@@ -13,17 +14,21 @@ use super::stored::{
 };
 use crate::api::admission::Request;
 use crate::model::floating::{CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER};
-use crate::model::ownership::holders::{Conflict, Holders, TooManyConflicts};
+use crate::model::ownership::holders::{
+    API_SLICE, Conflict, Holders, HostServices, Owner, TooManyConflicts, api_port_in,
+};
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::{self, Frontends};
 use crate::model::ownership::{Claims, Holding, Record};
 use crate::object::ingress::{CLASS_NAME, ports_in_use};
 use crate::object::status::Result;
 use crate::object::well_known::NETWORKING_GROUP;
 use crate::object::{Value, meta};
-use crate::reconcile::Object;
+use crate::reconcile::{Object, ObjectKey};
 
 pub(super) const PODS: Resource = Resource { name: "pods", group: "" };
 pub(super) const NODES: Resource = Resource { name: "nodes", group: "" };
+pub(super) const SLICES: Resource = Resource { name: "endpointslices", group: "discovery.k8s.io" };
 const SERVICE_RANGES: Resource = Resource { name: "servicecidrs", group: NETWORKING_GROUP };
 const LOAD_BALANCER: &str = "LoadBalancer";
 const WARNINGS_MAX: usize = 5;
@@ -54,11 +59,14 @@ pub(super) async fn next_record(
         new.status = None;
     }
 
-    let write = Write { old, new, may_assign: may_assign_addresses(request), now };
+    let may_assign = may_assign_addresses(request);
+    let write = Write { old, new, may_assign, now };
     let decision = reader.search(namespace, move |stored| write.decide(stored)).await?;
     let decision = decision.map_err(|error| request.forbidden(error.to_string()))?;
 
+    let tenant = (!may_assign).then_some(namespace.as_str());
     request.warnings.extend(decision.withheld.iter().take(WARNINGS_MAX).map(|conflict| {
+        let conflict = conflict.describe(tenant);
         format!("{conflict}, so the Service is not served there; use another address or port")
     }));
     Ok(decision.record)
@@ -179,11 +187,18 @@ fn find_holders<'a>(stored: &Stored, wanted: &'a Frontends, before: &'a Frontend
     });
     let class = stored.get::<IngressClass>(INGRESS_CLASSES, "", CLASS_NAME);
     let listeners = class.as_ref().map(ports_in_use).unwrap_or_default();
-    let mut holders = Holders::new(wanted, before, &nodes, &stored.floating_settings(), &listeners);
+    let api = stored.get::<EndpointSlice>(SLICES, API_SLICE.0, API_SLICE.1);
+    let hosts = HostServices {
+        nodes: &nodes,
+        floating: &stored.floating_settings(),
+        listeners: &listeners,
+        api_port: api.as_ref().and_then(api_port_in),
+    };
+    let mut holders = Holders::new(wanted, before, &hosts);
 
     stored.scan(SERVICE_RANGES, Scope::All, &mut |text| {
         for range in items(&decode(text)["spec"]["cidrs"]).filter_map(Value::as_str) {
-            holders.add_range(range, "the range of cluster IPs");
+            holders.add_range(range, &Owner::cluster("the range of cluster IPs"));
         }
     });
 
@@ -217,7 +232,8 @@ fn add_gateways(stored: &Stored, scope: Scope<'_>, holders: &mut Holders<'_>) {
             let name = meta::name(&class);
             let pool = meta::text(&class, &["metadata", "annotations", CLASS_POOL_ANNOTATION]);
             for range in pool.split(',') {
-                holders.add_range(range.trim(), &format!("the GatewayClass {name}"));
+                holders
+                    .add_range(range.trim(), &Owner::cluster(format!("the GatewayClass {name}")));
             }
             classes.insert(name.to_owned());
         }
@@ -235,7 +251,8 @@ fn add_gateways(stored: &Stored, scope: Scope<'_>, holders: &mut Holders<'_>) {
             let protocol = listener["protocol"].as_str().filter(|name| *name == "UDP");
             Some(services::port(protocol, listener["port"].as_i64()?.try_into().ok()?))
         });
-        let holder = format!("the Gateway {}/{}", meta::namespace(&gateway), meta::name(&gateway));
+        let key = ObjectKey::new(meta::namespace(&gateway), meta::name(&gateway));
+        let holder = Owner::Object(Holder::new("Gateway", key));
         holders.add_ports(&addresses.collect(), &ports.collect(), &holder);
     });
 }

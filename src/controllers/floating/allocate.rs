@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::model::floating::{POOL_ADDRESSES_MAX, Settings};
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::Port;
 use crate::stdx::net::ip::{Family, HasFamily};
 
@@ -23,8 +24,7 @@ pub(super) enum Sharing {
 /// A Service's or a Gateway's need for one address.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
-    /// Such as "Service default/web".
-    pub(super) claimant: String,
+    pub(super) claimant: Holder,
     pub(super) family: Family,
     pub(super) requested: Option<IpAddr>,
     pub(super) current: Option<IpAddr>,
@@ -51,7 +51,7 @@ pub(super) enum Refusal {
     OutsidePool(IpAddr),
     #[error("{address} is the address of {owner}")]
     Reserved { address: IpAddr, owner: String },
-    #[error("{address} is taken by the {claimant}: {obstacle}")]
+    #[error("{address} is taken by {claimant}: {obstacle}")]
     Taken { address: IpAddr, claimant: String, obstacle: Obstacle },
     #[error(
         "all {0} addresses of --load-balancer-pool are in use: add a range on the masters, or let \
@@ -76,7 +76,7 @@ pub(super) enum Obstacle {
 }
 
 impl Claim {
-    pub(super) fn new(claimant: String, family: Family, sharing: Sharing) -> Self {
+    pub(super) fn new(claimant: Holder, family: Family, sharing: Sharing) -> Self {
         Self {
             claimant,
             family,
@@ -131,7 +131,7 @@ impl<'a> Allocator<'a> {
             if let Some(obstacle) = claim.obstacle(holder) {
                 return Err(Refusal::Taken {
                     address,
-                    claimant: holder.claimant.clone(),
+                    claimant: holder.claimant.as_seen_from(&claim.claimant.key.namespace),
                     obstacle,
                 });
             }
@@ -194,6 +194,11 @@ pub(super) fn allocate(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reconcile::ObjectKey;
+
+    fn service(name: &str) -> Holder {
+        Holder::new("Service", ObjectKey::new("ns", name))
+    }
 
     fn ip(last: u8) -> Option<IpAddr> {
         Some(IpAddr::from([10, 0, 0, last]))
@@ -201,7 +206,7 @@ mod tests {
 
     fn on_port(port: i32, sharing: Sharing) -> Claim {
         let ports = [("TCP".to_owned(), port)].into();
-        Claim { ports, ..Claim::new(format!("Service ns/{port}"), Family::V4, sharing) }
+        Claim { ports, ..Claim::new(service(&port.to_string()), Family::V4, sharing) }
     }
 
     /// Allocates from 10.0.0.1 to 10.0.0.4, of which the first is a node's, and from fd00::/64.
@@ -260,7 +265,7 @@ mod tests {
     #[test]
     fn gateways_share_only_an_address_that_they_name() {
         let gateway =
-            Claim { current: ip(2), ..Claim::new(String::new(), Family::V4, Sharing::Gateway) };
+            Claim { current: ip(2), ..Claim::new(service("any"), Family::V4, Sharing::Gateway) };
         let naming = Claim { requested: ip(2), ..gateway.clone() };
         assert_eq!(
             outcome(&[gateway.clone(), gateway, naming]),

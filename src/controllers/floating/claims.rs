@@ -13,6 +13,7 @@ use crate::model::floating::{
     ADDRESS_REQUESTS, CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, KUBE_VIP_REQUEST,
     SHARING_KEYS, Settings,
 };
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::{Frontends, ports};
 use crate::reconcile::{Object, custom_kind};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily};
@@ -87,7 +88,7 @@ pub(super) fn service_claims(
     });
 
     let claims = needed.map(|family| Claim {
-        claimant: format!("Service {}", service.key()),
+        claimant: Holder::new("Service", service.key()),
         family,
         requested: requested.get(&family).copied(),
         current: first_in_pool(&published, family, settings),
@@ -163,7 +164,7 @@ pub(super) enum GatewayNeed {
 }
 
 fn gateway_claim(gateway: &Gateway, family: Family) -> Claim {
-    Claim::new(format!("Gateway {}", gateway.key()), family, Sharing::Gateway)
+    Claim::new(Holder::new("Gateway", gateway.key()), family, Sharing::Gateway)
 }
 
 pub(super) fn gateway_need(

@@ -35,6 +35,7 @@ use crate::model::floating::{
     GATEWAY_ANNOTATION, GatewayGrant, RESERVED_ANNOTATION, SettingsCache,
 };
 use crate::model::ownership;
+use crate::model::ownership::holders::API_SLICE;
 use crate::model::ownership::services::{is_managed, pool_key};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::meta;
@@ -54,8 +55,6 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The user of the controller, and of the masters when they record their flags.
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:clusterd-floating-addresses";
 const NAME: &str = "floating-addresses";
-/// The namespace and name of the EndpointSlice that lists the masters.
-const API_SLICE: (&str, &str) = ("default", "kubernetes");
 /// The interval at which a lasting problem is reported again. Events expire after an hour.
 const REPEAT_AFTER: Duration = Duration::from_secs(40 * 60);
 const CACHE_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::client::PatchKind;
 use crate::model::floating::Settings;
-use crate::model::ownership::holders::{Holders, addresses_of};
+use crate::model::ownership::holders::{Holders, HostServices, addresses_of};
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::{Frontends, node_ports, ports};
 use crate::model::predicates::host_ports;
 use crate::reconcile::change::reference_to;
@@ -49,11 +50,17 @@ pub(super) struct Snapshot {
     pub(super) settings: Settings,
     /// The ports that the ingress has in use.
     pub(super) listeners: BTreeSet<u16>,
+    pub(super) api_port: u16,
 }
 
 pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> Vec<Change> {
-    let mut holders =
-        Holders::new(own, own, &snapshot.nodes, &snapshot.settings, &snapshot.listeners);
+    let hosts = HostServices {
+        nodes: &snapshot.nodes,
+        floating: &snapshot.settings,
+        listeners: &snapshot.listeners,
+        api_port: Some(snapshot.api_port),
+    };
+    let mut holders = Holders::new(own, own, &hosts);
     snapshot.services.iter().for_each(|other| holders.add_service(other));
     for pod in &snapshot.pods {
         let mut held = host_ports(pod.shared()).into_iter();
@@ -71,10 +78,12 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
 
     let mut messages = Vec::new();
     if let Some(conflict) = withheld.first() {
+        let conflict = conflict.describe(Some(service.namespace()));
         messages.push(format!("Not served everywhere: {conflict}; use another address or port"));
     }
     // An earlier release has accepted such a claim, or the other came later and cannot be withheld.
     if let Some(conflict) = served.iter().find(|it| !own.published.contains(&it.address)) {
+        let conflict = conflict.describe(Some(service.namespace()));
         messages.push(format!(
             "spec.externalIPs may take the traffic of another: {conflict} too; use another address \
              or port"
@@ -110,9 +119,9 @@ pub(super) fn check_node_ports(
             let taken = claimed.intersection(&own).find(|it| other.has(address, Some(*it)));
             if let Some((protocol, number)) = taken {
                 let message = format!(
-                    "Not served everywhere: port {number}/{protocol} of {address} belongs to the \
-                     Service {}; use another nodePort",
-                    other.service
+                    "Not served everywhere: port {number}/{protocol} of {address} belongs to {}; \
+                     use another nodePort",
+                    Holder::new("Service", other.service.clone()).as_seen_from(service.namespace())
                 );
                 return Some(warning(service, message));
             }

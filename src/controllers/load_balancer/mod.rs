@@ -25,6 +25,7 @@ use super::common::node_addresses;
 use super::common::service_pods::ip_families;
 use crate::client::PatchKind;
 use crate::model::floating::SettingsCache;
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::{Frontends, Port, is_managed, node_ports, ports};
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
@@ -153,8 +154,8 @@ fn ports_taken_by_ingress(
 enum Refusal {
     #[error("port {port}/{protocol} is reserved by the nodes; use another port")]
     ReservedPort { protocol: String, port: i32 },
-    #[error("port {port}/{protocol} is taken by the Service {service}")]
-    TakenByService { protocol: String, port: i32, service: ObjectKey },
+    #[error("port {port}/{protocol} is taken by {holder}")]
+    TakenByService { protocol: String, port: i32, holder: String },
     #[error(
         "port {port}/TCP is taken by the built-in ingress; use an Ingress or another port, or \
          start the masters with --disable ingress"
@@ -195,11 +196,12 @@ fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
         common.map(move |port| (frontends.rank(family, port), port, &frontends.service))
     });
     let first = contested.filter(|(rank, port, _)| *rank < input.own.rank(family, port)).min();
-    first.map_or(Ok(()), |(_, port, service)| Err(taken_by(service, port)))
+    first.map_or(Ok(()), |(_, port, service)| Err(taken_by(input, service, port)))
 }
 
-fn taken_by(service: &ObjectKey, (protocol, port): &Port) -> Refusal {
-    Refusal::TakenByService { protocol: protocol.clone(), port: *port, service: service.clone() }
+fn taken_by(input: &PlanInput<'_>, service: &ObjectKey, (protocol, port): &Port) -> Refusal {
+    let holder = Holder::new("Service", service.clone()).as_seen_from(input.service.namespace());
+    Refusal::TakenByService { protocol: protocol.clone(), port: *port, holder }
 }
 
 /// Checks that no other namespace had one of the Service's ports at an address first, through `externalIPs`.
@@ -211,7 +213,7 @@ fn check_address(input: &PlanInput<'_>, address: IpAddr) -> std::result::Result<
             let taken =
                 common.find(|it| other.has(address, Some(it)) && !own.has(address, Some(it)));
             if let Some(port) = taken {
-                return Err(taken_by(&other.service, port));
+                return Err(taken_by(input, &other.service, port));
             }
         }
     }
@@ -490,6 +492,7 @@ impl LoadBalancerController {
             nodes: self.nodes.list(""),
             settings: self.floating.current(),
             listeners: self.ingress_listeners(),
+            api_port: self.api_port,
         };
         conflicts::plan(service, &own, &snapshot)
     }

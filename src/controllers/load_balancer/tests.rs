@@ -152,7 +152,11 @@ fn the_later_of_a_node_port_and_an_external_ip_is_reported() {
         nodes,
         settings: Settings::default(),
         listeners: BTreeSet::new(),
+        api_port: 6443,
     };
     let changes = conflicts::plan(&external[0], &own, &snapshot);
-    assert!(matches!(changes.as_slice(), [Change::Event { .. }, Change::Patch { .. }]));
+    let [Change::Event { message, .. }, Change::Patch { .. }] = changes.as_slice() else {
+        panic!("expected an event and a retry");
+    };
+    assert!(message.contains("belongs to a Service of another namespace;"), "{message}");
 }

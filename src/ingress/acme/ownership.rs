@@ -15,6 +15,7 @@ use crate::ingress::node::Classes;
 use crate::ingress::table::HostMatch;
 use crate::ingress::traefik::{IngressRoute, hosts_of};
 use crate::model::ownership::Record;
+use crate::model::ownership::naming::Holder;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Informer, Object};
 
@@ -97,7 +98,8 @@ impl Owners {
         dns: Option<&DnsSettings>,
     ) -> Option<String> {
         if let Some(owner) = self.0.get(host).filter(|claim| is_foreign(claim, namespace)) {
-            return Some(format!("{} {} was first to claim it", owner.kind, owner.object));
+            let owner = Holder::new(owner.kind, owner.object.clone()).as_seen_from(namespace);
+            return Some(format!("{owner} was first to claim it"));
         }
 
         // An exact host belongs to its namespace even below an older wildcard. But a namespace that the
@@ -110,9 +112,10 @@ impl Owners {
         })?;
 
         Some(format!(
-            "it covers {}, which belongs to {} {}, and acme-dns-file gives the zone to both \
+            "it covers {}, which belongs to {}, and acme-dns-file gives the zone to both \
              namespaces",
-            owner.host, owner.kind, owner.object
+            owner.host,
+            Holder::new(owner.kind, owner.object.clone()).as_seen_from(namespace)
         ))
     }
 }

@@ -93,7 +93,7 @@ fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
     let hosts = BTreeSet::from(["a.test".to_owned()]);
     let routes = Cluster::new().requesters.ingress_routes;
     let owners = Owners::find(&ingresses, &routes, &classes(), &gateway_caches(), &hosts);
-    let conflict = Some("Ingress owner/web was first to claim it");
+    let conflict = Some("an Ingress of another namespace was first to claim it");
     for (namespace, expected) in [("edited", conflict), ("later", conflict), ("owner", None)] {
         assert_eq!(owners.conflict(namespace, "a.test", None).as_deref(), expected, "{namespace}");
     }
@@ -218,7 +218,9 @@ fn a_wildcard_does_not_cover_the_hosts_of_another_namespace_of_the_zone() {
     cluster.add_ingress("blog", &["blog.a.test"]);
     let shared = cluster.request("shop", "'*'");
     assert!(shared.hosts.is_empty());
-    assert!(shared.conflict.unwrap().contains("blog.a.test, which belongs to Ingress blog/web"));
+    assert!(
+        shared.conflict.unwrap().contains("blog.a.test, which belongs to an Ingress of another")
+    );
     assert_eq!(cluster.request("shop", "shop").host_list(), "*.a.test");
 
     cluster.add_gateway("late", "ours", "*.a.test", json!({"name": "tls"}));

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::Caches;
 use super::nodes::ServingNode;
+use crate::model::ownership::naming::Holder;
 use crate::model::ownership::services::{self, Frontends};
 use crate::model::predicates::{self, HostPort};
 use crate::reconcile::informer::IndexBy;
@@ -43,17 +44,17 @@ pub(super) fn node_name(pod: &CachedPod) -> Option<&str> {
     Some(pod.node_name.as_str()).filter(|name| !name.is_empty())
 }
 
-/// Describes what receives the traffic for a listener's port on a node, if the ingress does not.
-pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<String> {
+/// Returns what receives the traffic for a listener's port on a node, if the ingress does not.
+pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<Holder> {
     let port = node.ports.host_port(listener);
     node.addresses.iter().find_map(|address| owner_at(caches, node, address, port))
 }
 
-fn owner_at(caches: &Caches, node: &ServingNode, address: IpAddr, port: u16) -> Option<String> {
+fn owner_at(caches: &Caches, node: &ServingNode, address: IpAddr, port: u16) -> Option<Holder> {
     let services = caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
     let tcp = services::port(None, port.into());
     if let Some(service) = services.iter().find(|it| Frontends::of(it).has(address, Some(&tcp))) {
-        return Some(format!("port {port} is taken by the Service {}", service.key()));
+        return Some(Holder::new("Service", service.key()));
     }
 
     let wanted =
@@ -63,7 +64,7 @@ fn owner_at(caches: &Caches, node: &ServingNode, address: IpAddr, port: u16) -> 
         node_name(pod) == Some(node.name.as_str())
             && host_ports(pod).iter().any(|host| host.conflicts(&wanted))
     })?;
-    Some(format!("port {port} is taken by a hostPort of the Pod {}", pod.key()))
+    Some(Holder::new("Pod", pod.key()))
 }
 
 /// Whether a Service asks the built-in load balancer for a listener's port on any of `nodes`.

@@ -53,9 +53,17 @@ pub(super) fn reachable_nodes(
     let ports: &[u16] = if has_tls { &[HTTP_PORT, HTTPS_PORT] } else { &[HTTP_PORT] };
     let mut conflicts = Vec::new();
     nodes.retain(|node| {
-        let owner = ports.iter().find_map(|port| port_owner(caches, node, *port));
-        conflicts.extend(owner.iter().map(|owner| format!("on node {}, {owner}", node.name)));
-        owner.is_none()
+        let conflict = ports.iter().find_map(|listener| {
+            let holder = port_owner(caches, node, *listener)?;
+            let how = if holder.kind == "Pod" { "a hostPort of " } else { "" };
+            let holder = holder.as_seen_from(ingress.namespace());
+            let port = node.ports.host_port(*listener);
+            Some(format!("on node {}, port {port} is taken by {how}{holder}", node.name))
+        });
+
+        let is_free = conflict.is_none();
+        conflicts.extend(conflict);
+        is_free
     });
 
     let problem = conflicts.first().map(|first| {

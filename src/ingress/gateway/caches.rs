@@ -13,6 +13,7 @@ use super::installation::Installation;
 use super::resources::{
     BackendTlsPolicy, Gateway, GatewayClass, ReferenceGrant, RouteKey, RouteKind, RouteObject,
 };
+use crate::model::ownership::sharing::SHARED_WITH;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, InformerEvent, Object, ObjectKey};
 
@@ -171,7 +172,9 @@ pub(super) fn differs<T>(event: InformerEvent<'_, T>, compare: fn(&T, &T) -> boo
 }
 
 fn has_new_spec(old: &RouteObject, new: &RouteObject) -> bool {
-    old.uid() != new.uid() || old.metadata.generation != new.metadata.generation
+    old.uid() != new.uid()
+        || old.metadata.generation != new.metadata.generation
+        || old.annotation(SHARED_WITH) != new.annotation(SHARED_WITH)
 }
 
 /// What changed since the last pass.

@@ -9,7 +9,7 @@ use super::claims::{parent_key, route_hosts};
 use super::cost::ITEM_BYTES;
 use super::resources::RouteObject;
 use super::rules::{TranslatedMatch, TranslatedRules};
-use crate::ingress::claims::host_key;
+use crate::ingress::claims::{host_key, shared_with};
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Claim, ClaimTime, Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_millis,
@@ -114,6 +114,7 @@ impl<'a> ServedHosts<'a> {
     ) -> RouteSet {
         let created = creation_millis(&object.metadata);
         let record = Record::of(&object.metadata);
+        let shared_with = shared_with(&object.metadata);
 
         let mut set = RouteSet::default();
         for (served, Presence { listeners, since }) in &self.0 {
@@ -139,6 +140,7 @@ impl<'a> ServedHosts<'a> {
                     path_since: ClaimTime::At(record.since(key).max(*since)),
                     placed: served.placed,
                     gateway_namespace: Some(gateway_namespace.clone()),
+                    shared_with: shared_with.clone(),
                 };
                 route.filters = filters.clone();
                 route.conditions =

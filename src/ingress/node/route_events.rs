@@ -105,13 +105,19 @@ fn find_problems(router: &Router) -> Vec<Problem> {
     }
 
     for conflict in table.conflicts() {
-        let message = conflict.message;
+        let message = conflict.message_for_tenant();
         problems.push(Problem {
             source: conflict.source,
             uid: None,
             reason: "HostConflict",
             message,
         });
+    }
+
+    for guest in table.guests() {
+        let message = guest.message_for_owner();
+        let uid = router.uid_of(&guest.owner);
+        problems.push(Problem { source: guest.owner, uid, reason: "HostJoined", message });
     }
 
     problems

@@ -14,7 +14,7 @@ use super::router::Warnings;
 use super::search_cost::Effort;
 use super::secret::Certificate;
 use crate::model::request_path::{
-    Backend, Matched, Offer, RouteId, RouteQuery, Served, Table, Url, rule_name,
+    Backend, Guest, Matched, Offer, RouteId, RouteQuery, Served, Table, Url, rule_name,
 };
 
 const NAMED_RULES_MAX: usize = 5;
@@ -52,7 +52,16 @@ impl RouteTable {
         }
 
         for conflict in self.conflicts() {
-            objects.entry(conflict.source).and_modify(|it| it.conflict = Some(conflict.message));
+            if let Some(served) = objects.get_mut(&conflict.source) {
+                served.conflict = Some(conflict.message());
+            }
+        }
+
+        for guest in self.guests() {
+            let described = Guest { id: route_id(&guest.source), rule: guest.rule };
+            if let Some(served) = objects.get_mut(&guest.owner) {
+                served.guest.get_or_insert(described);
+            }
         }
 
         let objects = objects.into_iter().map(|(source, it)| named(it, &source, warnings));
@@ -127,14 +136,17 @@ fn concerns(url: Option<&Url>, host: &HostMatch) -> bool {
     url.is_none_or(|url| host.matches(&url.host))
 }
 
-fn named(served: Served, source: &Source, warnings: &BTreeMap<Source, Warnings>) -> Served {
-    let id = RouteId {
+fn route_id(source: &Source) -> RouteId {
+    RouteId {
         kind: source.kind.to_owned(),
         namespace: source.namespace.to_string(),
         name: source.name.to_string(),
-    };
+    }
+}
+
+fn named(served: Served, source: &Source, warnings: &BTreeMap<Source, Warnings>) -> Served {
     let warnings = warnings.get(source).map(|it| it.messages.clone()).unwrap_or_default();
-    Served { id, warnings, ..served }
+    Served { id: route_id(source), warnings, ..served }
 }
 
 fn add_rule(served: &mut Served, route: &Route) {

@@ -7,6 +7,7 @@ mod backend;
 mod backlog;
 pub(crate) mod budget;
 mod description;
+mod guests;
 mod hosts;
 mod matches;
 mod names;

@@ -4,6 +4,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::model::ownership::naming::Holder;
+use crate::reconcile::ObjectKey;
+
 /// The namespace and name of a Service or Secret.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ObjectName {
@@ -32,6 +35,10 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    pub(crate) fn to_holder(&self) -> Holder {
+        Holder::new(self.kind, ObjectKey::new(&*self.namespace, &*self.name))
+    }
+
     pub(crate) fn new(kind: &'static str, namespace: &str, name: &str) -> Self {
         Self { kind, namespace: namespace.into(), name: name.into() }
     }

@@ -71,7 +71,36 @@ impl Owner<'_> {
 /// Something that an object asks for and does not get, because another namespace has it.
 pub(crate) struct Conflict {
     pub(crate) source: Source,
-    pub(crate) message: String,
+    loss: Loss,
+}
+
+/// A path, certificate or port, and the object that has it.
+pub(super) struct Loss {
+    what: String,
+    winner: Source,
+}
+
+impl Loss {
+    pub(super) fn new(what: &str, winner: &Source) -> Self {
+        Self { what: what.to_owned(), winner: winner.clone() }
+    }
+
+    fn message(&self, winner: &str) -> String {
+        format!("{winner} was first to claim {}; remove that from one of the two", self.what)
+    }
+}
+
+impl Conflict {
+    /// Returns the message for an administrator, which names the object that has won.
+    pub(crate) fn message(&self) -> String {
+        let Source { kind, namespace, name } = &self.loss.winner;
+        self.loss.message(&format!("{kind} {namespace}/{name}"))
+    }
+
+    /// Returns the message for the users of the namespace that has lost.
+    pub(crate) fn message_for_tenant(&self) -> String {
+        self.loss.message(&self.loss.winner.to_holder().as_seen_from(&self.source.namespace))
+    }
 }
 
 /// Whether a route has a longer claim on its path than a route of another namespace.
@@ -91,7 +120,7 @@ fn stem(route: &Route) -> &str {
     }
 }
 
-fn trimmed_stem(route: &Route) -> &str {
+pub(super) fn trimmed_stem(route: &Route) -> &str {
     stem(route).trim_end_matches('/')
 }
 
@@ -225,33 +254,33 @@ impl RouteTable {
 
     /// Returns one conflict for each object that loses a path, a certificate or a challenge.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
-        let mut messages = BTreeMap::new();
+        let mut losses = BTreeMap::new();
         for (host, routes) in self.routes.iter() {
             if routes.is_shared() {
-                find_path_conflicts(&host, routes, &mut messages);
+                find_path_conflicts(&host, routes, &mut losses);
             }
-            self.find_challenge_conflicts(&host, routes, &mut messages);
-            self.find_stream_conflicts(&host, routes, &mut messages);
+            self.find_challenge_conflicts(&host, routes, &mut losses);
+            self.find_stream_conflicts(&host, routes, &mut losses);
         }
         for (host, offers) in self.certificates.iter() {
-            find_certificate_conflicts(&host, offers, &mut messages);
+            find_certificate_conflicts(&host, offers, &mut losses);
         }
 
-        messages.into_iter().map(|(source, message)| Conflict { source, message }).collect()
+        losses.into_iter().map(|(source, loss)| Conflict { source, loss }).collect()
     }
 
     fn find_challenge_conflicts(
         &self,
         host: &HostMatch,
         routes: &HostRoutes,
-        messages: &mut BTreeMap<Source, String>,
+        losses: &mut BTreeMap<Source, Loss>,
     ) {
         let challenges = routes.main_routes().filter(|it| stem(it).starts_with(CHALLENGE_PATH));
         for route in challenges.take(COMPARISONS_MAX.isqrt()).filter(|_| *host != HostMatch::Any) {
             let owner = route.listeners.first().and_then(|it| self.owner_of_name(host, *it));
             if let Some(owner) = owner.filter(|owner| !owner.includes(&route.source)) {
                 let what = format!("the ACME challenges of {host}");
-                messages.insert(route.source.clone(), conflict_message(&what, owner.source));
+                losses.insert(route.source.clone(), Loss::new(&what, owner.source));
             }
         }
     }
@@ -260,7 +289,7 @@ impl RouteTable {
 fn find_certificate_conflicts(
     host: &HostMatch,
     offers: &[(Source, HostCertificate)],
-    messages: &mut BTreeMap<Source, String>,
+    losses: &mut BTreeMap<Source, Loss>,
 ) {
     let Some((first_source, first)) = offers.first() else { return };
     let Some(served) = first.secret.certificate() else { return };
@@ -270,16 +299,12 @@ fn find_certificate_conflicts(
         let is_copy = offer.secret.certificate().is_some_and(|it| it.key.cert == served.key.cert);
         if source.namespace != first_source.namespace && !is_copy {
             let what = format!("the certificate of {host}");
-            messages.entry(source.clone()).or_insert_with(|| conflict_message(&what, first_source));
+            losses.entry(source.clone()).or_insert_with(|| Loss::new(&what, first_source));
         }
     }
 }
 
-fn find_path_conflicts(
-    host: &HostMatch,
-    routes: &HostRoutes,
-    messages: &mut BTreeMap<Source, String>,
-) {
+fn find_path_conflicts(host: &HostMatch, routes: &HostRoutes, losses: &mut BTreeMap<Source, Loss>) {
     let mut by_stem: BTreeMap<&str, Vec<&Arc<Route>>> = BTreeMap::new();
     let mut all: Vec<&Arc<Route>> = routes.main_routes().collect();
     all.sort_stable_by(|a, b| seniority(a).cmp(&seniority(b)));
@@ -298,9 +323,7 @@ fn find_path_conflicts(
         if let Some(owner) = owner.or_else(|| expressions.owner_of(route)) {
             let path = Some(route.path.as_str()).filter(|path| !path.is_empty()).unwrap_or("/");
             let what = format!("the path {path:.200} of {host}");
-            messages
-                .entry(route.source.clone())
-                .or_insert_with(|| conflict_message(&what, &owner.source));
+            losses.entry(route.source.clone()).or_insert_with(|| Loss::new(&what, &owner.source));
         }
         same_stem.push(route);
     }
@@ -319,9 +342,4 @@ fn is_conflict(route: &Route, other: &Route) -> bool {
         && other.conditions.is_implied_by(&route.conditions)
         && (route.path.regex().is_some() || other.path.matches(stem(route)))
         && repeats(route, other)
-}
-
-pub(super) fn conflict_message(what: &str, owner: &Source) -> String {
-    let Source { kind, namespace, name } = owner;
-    format!("{kind} {namespace}/{name} was first to claim {what}; remove that from one of the two")
 }

@@ -36,6 +36,36 @@ fn losers(router: &Router) -> Vec<String> {
 }
 
 #[test]
+fn a_conflict_names_the_winner_only_to_an_administrator() {
+    let router = router_with([route("first", 1, "h", "/"), route("later", 2, "h", "/")]);
+    let conflict = &router.table().conflicts()[0];
+
+    assert!(conflict.message().starts_with("Ingress first/first was first"));
+    assert!(conflict.message_for_tenant().starts_with("an Ingress of another namespace was first"));
+}
+
+#[test]
+fn the_owner_learns_of_a_path_that_it_has_not_invited() {
+    for (shared_with, path, expected) in [
+        (None, "/login", Some("h/login")),
+        (Some("other"), "/login", Some("h/login")),
+        (Some("other, later"), "/login", None),
+        (Some("*"), "/login", None),
+        (None, "/", None),
+    ] {
+        let mut first = route("first", 1, "h", "/");
+        first.claim.shared_with = shared_with.map(Into::into);
+        let mut later = route("later", 2, "h", path);
+        later.claim.shared_with = Some("*".into());
+
+        let guests = router_with([first, later]).table().guests();
+        assert_eq!(guests.first().map(|guest| guest.rule.as_str()), expected, "{shared_with:?}");
+        assert!(guests.iter().all(|guest| &*guest.owner.namespace == "first"));
+        assert!(guests.iter().all(|guest| !guest.message_for_owner().contains("later")));
+    }
+}
+
+#[test]
 fn no_spelling_takes_the_path_of_another_namespace() {
     for (first, later, request) in [
         ("/", "/", "/x"),

@@ -57,11 +57,19 @@ pub(crate) struct Claim {
     pub(crate) placed: i64,
     /// The namespace of the Gateway through which the route is served.
     pub(crate) gateway_namespace: Option<Arc<str>>,
+    /// The namespaces with which the object shares its hosts, as its annotation lists them.
+    pub(crate) shared_with: Option<Arc<str>>,
 }
 
 impl Claim {
     pub(crate) fn since(time: ClaimTime) -> Self {
-        Self { host_since: time, path_since: time, placed: 0, gateway_namespace: None }
+        Self {
+            host_since: time,
+            path_since: time,
+            placed: 0,
+            gateway_namespace: None,
+            shared_with: None,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::RouteTable;
 use super::matches::HostMatch;
 use super::names::{Listener, Scheme, Source};
-use super::ownership::{Since, conflict_message};
+use super::ownership::{Loss, Since};
 use super::paths::HostRoutes;
 use super::route::Route;
 
@@ -127,7 +127,7 @@ impl RouteTable {
         &self,
         host: &HostMatch,
         routes: &HostRoutes,
-        messages: &mut BTreeMap<Source, String>,
+        losses: &mut BTreeMap<Source, Loss>,
     ) {
         let mut oldest: BTreeMap<Listener, &Arc<Route>> = BTreeMap::new();
         for route in routes.main_routes() {
@@ -154,7 +154,7 @@ impl RouteTable {
                     && route.source.namespace != winner.namespace
                     && route.listeners.iter().any(|it| is_same_socket(it, &listener));
                 if is_hidden || route.listeners.contains(&listener) {
-                    messages.insert(route.source.clone(), conflict_message(&what, winner));
+                    losses.insert(route.source.clone(), Loss::new(&what, winner));
                 }
             }
         }

@@ -11,12 +11,11 @@ use super::resources::{Middleware, MiddlewareRef};
 use crate::ingress::filters::{Chain, MiddlewareError, MiddlewareUse, STRICT_TRAEFIK};
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{ObjectName, References, creation_millis};
+use crate::model::ownership::sharing::{self, SHARED_WITH};
 use crate::object::Value;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::budget::{Charge, Exceeded};
 
-/// The annotation of a Middleware with the other namespaces that may use its credentials, or `*`.
-const SHARED_WITH: &str = "clusterd.io/shared-with";
 const PROVIDER_SUFFIX: &str = "@kubernetescrd";
 /// The limit for one route. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 32;
@@ -253,6 +252,6 @@ fn holds_credentials(kind: &str, settings: &Value) -> bool {
 }
 
 fn is_shared_with(middleware: &Middleware, namespace: &str) -> bool {
-    let mut listed = middleware.annotation(SHARED_WITH).unwrap_or_default().split(',');
-    middleware.namespace() == namespace || listed.any(|it| ["*", namespace].contains(&it.trim()))
+    let shared_with = middleware.annotation(SHARED_WITH).unwrap_or_default();
+    middleware.namespace() == namespace || sharing::includes(shared_with, namespace)
 }

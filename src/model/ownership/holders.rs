@@ -4,35 +4,93 @@
 //! conflict. The masters therefore mark what it adds and another has as withheld, and nodes leave that out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::services::{Frontends, Port, frontend_key, is_managed, node_ports, port};
+use super::naming::Holder;
+use super::services::{Frontends, Port, frontend_key, frontend_name, is_managed, node_ports, port};
 use super::{ClaimKey, ENTRIES_MAX, Record};
-use crate::model::floating::Settings;
+use crate::model::floating::{API_ELECTION_PORT, NODE_ELECTION_PORT, Settings};
+use crate::model::host_addresses::other_addresses;
 use crate::model::predicates::{host_ports, is_terminal};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, NodePorts, ServingNodes};
 use crate::reconcile::Object;
+use crate::stdx::limits::RESERVED_PORTS;
 use crate::stdx::net::ip::{HasFamily, IpCidr};
 
-const INGRESS: &str = "the built-in ingress";
+/// The namespace and name of the EndpointSlice that lists the masters.
+pub(crate) const API_SLICE: (&str, &str) = ("default", "kubernetes");
+
+/// Returns the API's port from the EndpointSlice [`API_SLICE`].
+pub(crate) fn api_port_in(slice: &EndpointSlice) -> Option<u16> {
+    slice.ports.as_ref()?.first()?.port?.try_into().ok()
+}
+
+/// Who has an address or a port.
+#[derive(Clone, Debug)]
+pub(crate) enum Owner {
+    /// A part of the cluster, such as "the pod network".
+    Cluster(String),
+    /// An object in a namespace.
+    Object(Holder),
+}
+
+impl Owner {
+    pub(crate) fn cluster(part: impl Into<String>) -> Self {
+        Self::Cluster(part.into())
+    }
+
+    fn object<T: Object>(object: &T) -> Self {
+        Self::Object(Holder::new(T::KIND, object.key()))
+    }
+}
+
+/// What the cluster itself serves on the hosts' addresses.
+pub(crate) struct HostServices<'a> {
+    pub(crate) nodes: &'a [Arc<Node>],
+    pub(crate) floating: &'a Settings,
+    /// The ports that the ingress has in use.
+    pub(crate) listeners: &'a BTreeSet<u16>,
+    pub(crate) api_port: Option<u16>,
+}
+
+impl HostServices<'_> {
+    /// Returns the ports on which a host serves SSH, the API, the kubelet's API and the pod network.
+    fn reserved_ports(&self, node: &Node) -> BTreeSet<Port> {
+        let endpoints = node.status.as_ref().and_then(|status| status.daemon_endpoints.as_ref());
+        let kubelet = endpoints.and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
+
+        let mut ports = BTreeSet::from_iter(self.api_port.map(tcp));
+        ports.extend(kubelet.map(|endpoint| port(None, endpoint.port)));
+        ports.extend(RESERVED_PORTS.map(|(protocol, number)| port(Some(protocol), number.into())));
+        if !self.floating.is_empty() {
+            let elections = [API_ELECTION_PORT, NODE_ELECTION_PORT];
+            ports.extend(elections.map(|number| port(Some("UDP"), number.into())));
+        }
+        ports
+    }
+}
 
 /// An address, or one port of it, that is not the Service's to take.
 pub(crate) struct Conflict {
     pub(crate) address: IpAddr,
     pub(crate) port: Option<Port>,
-    holder: String,
+    owner: Owner,
 }
 
-impl fmt::Display for Conflict {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((protocol, number)) = &self.port {
-            write!(out, "port {number}/{protocol} of ")?;
-        }
-        write!(out, "{} belongs to {}", self.address, self.holder)
+impl Conflict {
+    /// Describes the conflict to the users of `namespace`, or to an administrator if there is none.
+    pub(crate) fn describe(&self, namespace: Option<&str>) -> String {
+        let owner = match (&self.owner, namespace) {
+            (Owner::Cluster(part), _) => part.clone(),
+            (Owner::Object(holder), Some(namespace)) => holder.as_seen_from(namespace),
+            (Owner::Object(holder), None) => holder.to_string(),
+        };
+
+        format!("{} belongs to {owner}", frontend_name(self.address, self.port.as_ref()))
     }
 }
 
@@ -49,50 +107,65 @@ pub(crate) struct Holders<'a> {
     /// The stored version of the Service.
     before: &'a Frontends,
     has_pool: bool,
+    /// The addresses in the Nodes' statuses.
     node_addresses: BTreeSet<IpAddr>,
+    /// Those addresses, and the Service's external IPs that are floating or are a host's other addresses.
+    host_addresses: BTreeSet<IpAddr>,
     /// The addresses of each node at which the Service asks to be served, by the node's name.
     wanted_nodes: BTreeMap<String, BTreeSet<IpAddr>>,
     conflicts: BTreeMap<ClaimKey, Conflict>,
 }
 
 impl<'a> Holders<'a> {
-    /// Starts with what the nodes, the pool and the ingress have. `listeners` are the ingress's ports in use.
-    pub(crate) fn new(
-        wanted: &'a Frontends,
-        before: &'a Frontends,
-        nodes: &[Arc<Node>],
-        settings: &Settings,
-        listeners: &BTreeSet<u16>,
-    ) -> Self {
+    /// Starts with what the hosts, the pool and the ingress have.
+    pub(crate) fn new(wanted: &'a Frontends, before: &'a Frontends, hosts: &HostServices) -> Self {
+        let settings = hosts.floating;
         let mut this = Self {
             wanted,
             before,
             has_pool: settings.has_pool(),
             wanted_nodes: BTreeMap::new(),
             node_addresses: BTreeSet::new(),
+            host_addresses: BTreeSet::new(),
             conflicts: BTreeMap::new(),
         };
 
-        let serving = ServingNodes::new(nodes);
+        let ingress = Owner::cluster("the built-in ingress");
+        let serving = ServingNodes::new(hosts.nodes);
         let mut floating_ports = BTreeSet::from([tcp(HTTP_PORT), tcp(HTTPS_PORT)]);
-        for node in nodes {
-            let addresses = addresses_of(node);
+        for node in hosts.nodes {
+            let mut addresses = addresses_of(node);
+            this.node_addresses.extend(&addresses);
+
+            // The nodes' proxies keep the reserved ports of the listed and the floating addresses free.
+            let mut others = &other_addresses(node) & &wanted.external;
+            others.retain(|address| !addresses.contains(address));
+            this.add_ports(
+                &others,
+                &hosts.reserved_ports(node),
+                &Owner::cluster("the host itself"),
+            );
+
+            // Any host may get a floating address.
+            let floating = settings.api.union(&settings.ingress);
+            addresses.extend(floating.filter(|address| wanted.external.contains(address)));
+            addresses.extend(others);
             if !addresses.is_disjoint(&wanted.external) || !addresses.is_disjoint(&wanted.published)
             {
                 this.wanted_nodes.insert(node.name().to_owned(), addresses.clone());
             }
 
             if let Some(own) = NodePorts::from_node(node).filter(|_| serving.contains(node)) {
-                let bound = listeners.iter().map(|it| tcp(own.host_port(*it))).collect();
-                this.add_ports(&addresses, &bound, INGRESS);
+                let bound = hosts.listeners.iter().map(|it| tcp(own.host_port(*it))).collect();
+                this.add_ports(&addresses, &bound, &ingress);
                 floating_ports.extend(bound);
             }
             for range in node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten()) {
-                this.add_range(range, "the pod network");
+                this.add_range(range, &Owner::cluster("the pod network"));
             }
-            this.node_addresses.extend(addresses);
+            this.host_addresses.extend(addresses);
         }
-        this.add_ports(&settings.ingress, &floating_ports, INGRESS);
+        this.add_ports(&settings.ingress, &floating_ports, &ingress);
 
         // A free address of the pool counts too, or a Service could wait there for the next to get it.
         for address in wanted.addresses() {
@@ -100,16 +173,16 @@ impl<'a> Holders<'a> {
                 || settings.ingress.contains(&address)
                 || settings.api.contains(&address);
             if address.is_unspecified() || address.is_loopback() {
-                this.add(address, None, "the nodes");
+                this.add(address, None, &Owner::cluster("the nodes"));
             } else if settings.is_in_pool(address) && !is_shared {
-                this.add(address, None, "--load-balancer-pool");
+                this.add(address, None, &Owner::cluster("--load-balancer-pool"));
             }
         }
         this
     }
 
     /// Adds a CIDR or a single address, with all its ports.
-    pub(crate) fn add_range(&mut self, text: &str, holder: &str) {
+    pub(crate) fn add_range(&mut self, text: &str, holder: &Owner) {
         let single = text.parse().ok().map(IpCidr::host);
         let Some(range) = single.or_else(|| text.parse().ok()) else { return };
 
@@ -125,7 +198,7 @@ impl<'a> Holders<'a> {
         &mut self,
         addresses: &BTreeSet<IpAddr>,
         ports: &BTreeSet<Port>,
-        holder: &str,
+        holder: &Owner,
     ) {
         self.add_ports_if(addresses, ports, holder, &|_, _| true);
     }
@@ -134,14 +207,14 @@ impl<'a> Holders<'a> {
         if service.namespace() == self.wanted.service.namespace {
             return;
         }
-        let holder = format!("the Service {}", service.key());
+        let holder = Owner::object(service);
         let other = Frontends::of(service);
         let addresses = other.addresses().filter(|address| other.has(*address, None)).collect();
         self.add_ports_if(&addresses, &other.ports, &holder, &|at, it| other.has(at, Some(it)));
 
         // A load balancer on the nodes also has the addresses behind NAT, and those of nodes that are down.
-        let nodes = std::mem::take(&mut self.node_addresses);
-        let on_nodes: Vec<IpAddr> = other.published.intersection(&nodes).copied().collect();
+        let nodes = std::mem::take(&mut self.host_addresses);
+        let on_nodes = &other.published & &self.node_addresses;
         if !on_nodes.is_empty() {
             self.add_ports_if(&nodes, &other.ports, &holder, &|at, it| {
                 on_nodes.iter().any(|own| own.family() == at.family() && other.has(*own, Some(it)))
@@ -162,7 +235,7 @@ impl<'a> Holders<'a> {
         }
 
         self.add_unrecorded(&nodes, &node_ports(service), &holder, other.record.created);
-        self.node_addresses = nodes;
+        self.host_addresses = nodes;
     }
 
     /// Whether any pod can have what the Service asks for.
@@ -180,7 +253,7 @@ impl<'a> Holders<'a> {
             return;
         };
 
-        let holder = format!("the Pod {}", pod.key());
+        let holder = Owner::object(pod);
         let created = Record::of(&pod.metadata).created;
         for held in host_ports(pod) {
             let only = held.ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified());
@@ -198,7 +271,7 @@ impl<'a> Holders<'a> {
         &mut self,
         addresses: &BTreeSet<IpAddr>,
         ports: &BTreeSet<Port>,
-        holder: &str,
+        holder: &Owner,
         created: i64,
     ) {
         let wanted = self.wanted;
@@ -212,7 +285,7 @@ impl<'a> Holders<'a> {
         &mut self,
         addresses: &BTreeSet<IpAddr>,
         ports: &BTreeSet<Port>,
-        holder: &str,
+        holder: &Owner,
         is_held: &dyn Fn(IpAddr, &Port) -> bool,
     ) {
         let wanted = self.wanted;
@@ -232,9 +305,9 @@ impl<'a> Holders<'a> {
         }
     }
 
-    fn add(&mut self, address: IpAddr, port: Option<&Port>, holder: &str) {
+    fn add(&mut self, address: IpAddr, port: Option<&Port>, holder: &Owner) {
         if !self.is_full() {
-            let conflict = Conflict { address, port: port.cloned(), holder: holder.to_owned() };
+            let conflict = Conflict { address, port: port.cloned(), owner: holder.clone() };
             self.conflicts.entry(frontend_key(address, port)).or_insert(conflict);
         }
     }

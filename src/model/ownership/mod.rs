@@ -8,6 +8,8 @@
 //! which an earlier release has written, and spares most objects the annotation.
 
 pub(crate) mod holders;
+pub(crate) mod naming;
+pub(crate) mod sharing;
 pub(crate) mod services;
 
 use std::collections::{BTreeMap, BTreeSet};

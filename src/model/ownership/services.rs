@@ -11,6 +11,9 @@ use crate::model::floating::{ADDRESS_REQUESTS, SHARING_KEYS};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::net::ip::{Family, HasFamily};
 
+/// So many pairs of an address and a port are tried to name one that is withheld. Each costs a digest.
+const WITHHELD_SEARCH_MAX: usize = 1000;
+
 /// Protocol and port number.
 pub(crate) type Port = (String, i32);
 
@@ -73,6 +76,14 @@ pub(super) fn frontend_key(address: IpAddr, port: Option<&Port>) -> ClaimKey {
     ClaimKey::new(&["frontend", &address.to_string(), &port])
 }
 
+/// Returns words such as "port 80/TCP of 192.0.2.1", or only the address.
+pub(crate) fn frontend_name(address: IpAddr, port: Option<&Port>) -> String {
+    match port {
+        Some((protocol, number)) => format!("port {number}/{protocol} of {address}"),
+        None => address.to_string(),
+    }
+}
+
 impl Record {
     /// Whether a Service must not be served at an address, or at one port of it.
     pub(crate) fn withholds_at(&self, address: IpAddr, port: Option<&Port>) -> bool {
@@ -126,6 +137,22 @@ impl Frontends {
         (self.external.contains(&address) || self.published.contains(&address))
             && port.is_none_or(|port| self.ports.contains(port))
             && !self.record.withholds_at(address, port)
+    }
+
+    /// Names the first address or port at which the Service asks to be served and is not.
+    pub(crate) fn first_withheld(&self) -> Option<String> {
+        if !self.record.withholds_any() {
+            return None;
+        }
+
+        let ports = || [None].into_iter().chain(self.ports.iter().map(Some));
+        let frontends =
+            self.addresses().flat_map(|address| ports().map(move |port| (address, port)));
+        let mut searched = frontends.take(WITHHELD_SEARCH_MAX);
+        let found = searched.find(|(address, port)| self.record.withholds_at(*address, *port));
+
+        let name = found.map(|(address, port)| frontend_name(address, port));
+        Some(name.unwrap_or_else(|| "some of its addresses".to_owned()))
     }
 
     /// Whether the Service has no load balancer's address, but has asked for a port since before `time`.
