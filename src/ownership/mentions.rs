@@ -101,7 +101,7 @@ impl Words {
 }
 
 /// Takes the next word with a dot or an asterisk out of JSON, in the same form for all spellings of a host.
-fn next_word(json: &mut &[u8]) -> Option<String> {
+pub(super) fn next_word(json: &mut &[u8]) -> Option<String> {
     let is_boundary =
         |byte: &u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'*'));
     let text = *json;

@@ -147,7 +147,7 @@ impl RouteRecords {
     }
 
     /// An object has no claims if it is malformed or for another controller.
-    async fn claims(&self, resource: Resource, object: &Value) -> Claims {
+    pub(super) async fn claims(&self, resource: Resource, object: &Value) -> Claims {
         match resource {
             INGRESSES => self.ingress_claims(object).await,
             INGRESS_ROUTES => run_in_place(|| traefik::claims_of(object)),
@@ -222,7 +222,7 @@ impl RouteRecords {
     }
 }
 
-fn has_same_routes(old: &Value, new: &Value) -> bool {
+pub(super) fn has_same_routes(old: &Value, new: &Value) -> bool {
     old["spec"] == new["spec"] && meta::annotations(old) == meta::annotations(new)
 }
 

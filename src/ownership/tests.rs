@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use super::services::{NODES, PODS};
+use super::services::{NODES, PODS, SLICES};
 use super::stored::{INGRESS_CLASSES, INGRESSES, Resource, Scope};
 use super::*;
 use crate::api::admission::tests::request;
@@ -285,6 +285,86 @@ async fn no_sequence_of_edits_takes_what_another_namespace_has() {
             assert_eq!(first.service.namespace, "shop", "seed {seed}");
         }
     }
+}
+
+#[tokio::test]
+async fn every_address_of_a_host_has_the_protection_of_its_first() {
+    const SECOND_ADDRESS: &str = "198.51.100.5";
+    const API_ADDRESS: &str = "198.51.100.6";
+    let cluster = Cluster::with_node().await;
+    let is_served = async |address: &str, number: u16| {
+        cluster.write(SERVICES, "rival/a", service("ClusterIP", address, number)).await;
+        let stored = cluster.plugin.reader.stored.get(SERVICES, "rival", "a").unwrap();
+        Frontends::of(&stored).first_withheld().is_none()
+    };
+    assert!(is_served(SECOND_ADDRESS, 22).await);
+
+    let annotations = json!({crate::model::host_addresses::ANNOTATION: SECOND_ADDRESS});
+    cluster.write(NODES, "/n", json!({"metadata": {"annotations": annotations}})).await;
+    cluster
+        .write(
+            SLICES,
+            "default/kubernetes",
+            json!({"addressType": "IPv4", "endpoints": [], "ports": [{"port": 6443}]}),
+        )
+        .await;
+    let flags = json!({"version": 1, "api": [API_ADDRESS]}).to_string();
+    let maps = Resource { name: "configmaps", group: "" };
+    cluster.write(maps, &format!("{NAMESPACE}/{CONFIG_MAP}"), json!({"data": {"m": flags}})).await;
+    let node_port =
+        json!({"spec": {"type": "NodePort", "ports": [{"port": 1, "nodePort": 30080}]}});
+    cluster.write(SERVICES, "shop/web", node_port).await;
+
+    assert!(is_served(SECOND_ADDRESS, 22).await, "what was served stays served");
+    assert!(is_served(SECOND_ADDRESS, 2222).await);
+    for number in [22, 6443, 30080] {
+        assert!(!is_served(SECOND_ADDRESS, number).await, "{number}");
+    }
+    assert!(!is_served(API_ADDRESS, 30080).await);
+}
+
+#[tokio::test]
+async fn a_confined_namespace_gets_no_route_on_the_host_of_another() {
+    let cluster = Cluster::new().await;
+    let namespaces = Resource { name: "namespaces", group: "" };
+    let labels = json!({"labels": {crate::model::confinement::LABEL: "true"}});
+    cluster.write(namespaces, "/tenant", json!({"metadata": labels})).await;
+    cluster.write(INGRESSES, "shop/web", ingress("www.shop.test", "/", "Prefix")).await;
+    let is_admitted = async |resource: Resource, namespace: &str, mut object: Value| {
+        object["metadata"]["name"] = "login".into();
+        let request = request(resource.name, resource.group, namespace, object);
+        cluster.plugin.validate(&request).await.is_ok()
+    };
+
+    let annotated = |name: &str, value: &str| {
+        let mut object = ingress(SHOP, "/login", "Prefix");
+        object["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")] =
+            value.into();
+        object
+    };
+    let http_routes = Resource { name: "httproutes", group: crate::ingress::gateway::GROUP };
+    let rule = |rule: &str| json!({"spec": {"routes": [{"match": rule, "services": []}]}});
+    let login = ingress("www.shop.test", "/login", "Prefix");
+    for (resource, object) in [
+        (INGRESSES, login.clone()),
+        (INGRESSES, ingress("*.shop.test", "/login", "Prefix")),
+        (INGRESSES, ingress("", "/login", "Prefix")),
+        (INGRESSES, annotated("server-alias", "www.shop.test")),
+        (INGRESSES, annotated("from-to-www-redirect", "true")),
+        (http_routes, json!({"spec": {"hostnames": ["www.shop.test"]}})),
+        (http_routes, json!({"spec": {}})),
+        (stored::INGRESS_ROUTES, rule("Host(`own.test`) || Host(`WWW.shop.test`)")),
+        (stored::INGRESS_ROUTES, rule("HostRegexp(`.+`) && PathPrefix(`/login`)")),
+    ] {
+        assert!(is_admitted(resource, "other", object.clone()).await, "{object}");
+        assert!(!is_admitted(resource, "tenant", object.clone()).await, "{object}");
+    }
+    assert!(is_admitted(INGRESSES, "tenant", ingress("own.test", "/", "Prefix")).await);
+
+    let mut shared = ingress("www.shop.test", "/", "Prefix");
+    shared["metadata"]["annotations"]["clusterd.io/shared-with"] = "tenant".into();
+    cluster.write(INGRESSES, "shop/web", shared).await;
+    assert!(is_admitted(INGRESSES, "tenant", login).await);
 }
 
 #[tokio::test]

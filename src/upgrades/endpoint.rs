@@ -50,9 +50,21 @@ pub(crate) enum Command {
     /// The response is the [`Upgrade`].
     Rollback {
         policy: Policy,
-        #[serde(default, rename = "allowHiddenData")]
-        allow_hidden_data: bool,
+        #[serde(flatten)]
+        accepted: AcceptedLosses,
     },
+}
+
+/// What the operator accepts to lose by going back to an earlier release.
+#[derive(clap::Args, Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct AcceptedLosses {
+    /// Go on although the earlier release would hide data that pods keep below an image's VOLUME
+    #[arg(long)]
+    allow_hidden_data: bool,
+    /// Go on although the earlier release would not enforce the confinement of namespaces
+    #[arg(long)]
+    allow_unconfined: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -114,8 +126,8 @@ impl Endpoint for UpgradeEndpoint {
             Command::Start { release, policy } => {
                 to_value(self.start(release, policy, user).await?)
             }
-            Command::Rollback { policy, allow_hidden_data } => {
-                to_value(self.roll_back(policy, allow_hidden_data, user).await?)
+            Command::Rollback { policy, accepted } => {
+                to_value(self.roll_back(policy, accepted, user).await?)
             }
         }
     }
@@ -244,7 +256,7 @@ impl UpgradeEndpoint {
     async fn roll_back(
         &self,
         policy: Policy,
-        allow_hidden_data: bool,
+        accepted: AcceptedLosses,
         user: &str,
     ) -> Result<Upgrade> {
         let store = &self.hosts.store;
@@ -261,7 +273,10 @@ impl UpgradeEndpoint {
         }
         ca_rotation::check_not_running(store)?;
         check_cluster_version(&latest, store.cluster_version())?;
-        if !allow_hidden_data {
+        if !accepted.allow_unconfined {
+            super::confinement::check_rollback(&self.hosts, &latest)?;
+        }
+        if !accepted.allow_hidden_data {
             super::hidden_data::check(&self.hosts, &latest).await?;
         }
 

@@ -47,6 +47,7 @@
 //! Archives stay out of Raft. Every master has a copy, so that any leader can continue.
 
 mod archives;
+pub(crate) mod confinement;
 pub(crate) mod driver;
 pub(crate) mod endpoint;
 pub(crate) mod executable;

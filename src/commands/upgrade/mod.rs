@@ -15,7 +15,7 @@ use self::source::Source;
 use super::output::Output;
 use crate::ctl::GlobalFlags;
 use crate::stdx::encoding::duration;
-use crate::upgrades::endpoint::{Checked, Command};
+use crate::upgrades::endpoint::{AcceptedLosses, Checked, Command};
 use crate::upgrades::installer::Installer;
 use crate::upgrades::protocol::Description;
 use crate::upgrades::release::{Trust, parse_key};
@@ -68,9 +68,8 @@ enum UpgradeSubcommand {
     Rollback {
         #[command(flatten)]
         flags: PolicyFlags,
-        /// Go on although the earlier release would hide data that pods keep below an image's VOLUME
-        #[arg(long)]
-        allow_hidden_data: bool,
+        #[command(flatten)]
+        accepted: AcceptedLosses,
     },
     /// Print what another release must know to install this executable
     #[command(hide = true)]
@@ -111,11 +110,10 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
             let latest = UpgradeClient::new(&command.global)?.latest().await?;
             status::print(latest.as_ref(), command.output)?;
         }
-        Some(UpgradeSubcommand::Rollback { flags, allow_hidden_data }) => {
+        Some(UpgradeSubcommand::Rollback { flags, accepted }) => {
             let client = UpgradeClient::new(&command.global)?;
-            let rollback = client
-                .send(&Command::Rollback { policy: flags.policy(), allow_hidden_data })
-                .await?;
+            let rollback =
+                client.send(&Command::Rollback { policy: flags.policy(), accepted }).await?;
             finish(&client, rollback, &flags, command.output).await?;
         }
         None => {

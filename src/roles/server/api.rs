@@ -22,9 +22,10 @@ use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
 use crate::membership::endpoints::{join, members, version};
 use crate::membership::{encryption, endpoints};
+use crate::model::confinement_rules;
 use crate::networking_warnings::NetworkingWarnings;
 use crate::object::Gvk;
-use crate::ownership::Ownership;
+use crate::ownership::{Confinement, Ownership};
 use crate::snapshots;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
@@ -55,6 +56,8 @@ pub(super) fn build_api(
         objects: objects.clone(),
         disabled: options.disable.clone(),
     }));
+    plugins
+        .push(Arc::new(Confinement { objects: objects.clone(), authorizer: authorizer.clone() }));
     plugins.push(Arc::new(Ownership::new(objects.clone(), store.clone(), clock.clone())));
 
     let api = Api::new(Parts {
@@ -95,7 +98,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 12] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 13] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -110,12 +113,15 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 12] 
     };
     let rotation = RotationEndpoint { master: state.clone(), clock: master.clock.clone() };
     let node_rotation = NodeEndpoint { master: state.clone(), clock: master.clock.clone() };
+    let upgrade = super::open::upgrade_endpoint(master);
+    let confinement_support = upgrades::confinement::SupportEndpoint(upgrade.hosts.clone());
 
     [
         (ca_rotation::PATH, Arc::new(rotation)),
         (node_endpoint::PATH, Arc::new(node_rotation)),
         (version::PATH, Arc::new(super::open::version_endpoint(master))),
-        (upgrades::endpoint::PATH, Arc::new(super::open::upgrade_endpoint(master))),
+        (upgrades::endpoint::PATH, Arc::new(upgrade)),
+        (confinement_rules::SUPPORT_PATH, Arc::new(confinement_support)),
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
         (snapshots::identity::endpoint::PATH, Arc::new(super::lookout(master))),
