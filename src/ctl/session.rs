@@ -3,6 +3,7 @@
 //! Commands send their reads through it, so that pagination, impersonation and namespace defaulting are
 //! consistent.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use http::{Request, header};
 use http_body_util::Full;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::client::credentials::CredentialSource;
@@ -168,7 +170,12 @@ impl GlobalFlags {
 }
 
 fn warn(text: &str) {
-    notice!("Warning: {text}");
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+    // Like kubectl, print each warning once. A dry run and the write after it get the same ones.
+    if PRINTED.lock().insert(text.to_owned()) {
+        notice!("Warning: {text}");
+    }
 }
 
 impl Session {

@@ -9,6 +9,7 @@ pub(super) fn check(tools: &Tools) {
     a_grant_is_confined_to_its_namespace(tools);
     granting_again_replaces_the_grant(tools);
     foreign_objects_are_left_alone(&tools.ctl);
+    no_role_in_a_namespace_lifts_its_confinement(tools);
 
     tools.ctl.must("create role pusher --verb=create --resource=images.clusterd.io");
 }
@@ -24,6 +25,8 @@ fn a_grant_is_confined_to_its_namespace(tools: &Tools) {
     grant(tools, "edit");
     tools.kubectl.must("--kubeconfig=edit.yaml create configmap by-robin");
     tools.ctl.must("--kubeconfig=edit.yaml auth can-i create images.clusterd.io");
+    tools.ctl.must("--kubeconfig=edit.yaml auth can-i create middlewares.traefik.io");
+    tools.ctl.must("--kubeconfig=edit.yaml auth can-i create httproutes.gateway.networking.k8s.io");
 
     for line in [
         "get pods -n default",
@@ -64,6 +67,43 @@ fn revoking_ends_an_open_watch(tools: &Tools) {
     tools.ctl.must("access revoke robin");
     let end = watch.wait_with_output().unwrap();
     assert!(!end.status.success(), "the watch lasted until its own time limit");
+}
+
+fn no_role_in_a_namespace_lifts_its_confinement(tools: &Tools) {
+    let ctl = &tools.ctl;
+    ctl.must("create namespace tenant");
+    ctl.must("create ingress live --rule=live.test/*=web:80");
+    ctl.must("create ingress early -n tenant --rule=live.test/login*=web:80");
+
+    let plan = ctl.run("access confine tenant --dry-run");
+    assert!(
+        String::from_utf8_lossy(&plan.stderr).contains("ingresses/early stays served"),
+        "{plan:?}"
+    );
+    ctl.fails("get resourcequota clusterd-confinement -n tenant");
+
+    ctl.must("access confine tenant --pods 3 --allow namespace/ours");
+    tools.write("tenant.yaml", ctl.must("access grant ci --role cluster-admin -n tenant"));
+    for line in [
+        "label namespace tenant clusterd.io/confined-",
+        "label namespace tenant --overwrite pod-security.kubernetes.io/enforce=privileged",
+        "annotate namespace tenant --overwrite clusterd.io/confined-allow=0.0.0.0/0",
+        "delete resourcequota clusterd-confinement",
+        "delete --raw /api/v1/namespaces/tenant/limitranges",
+        r#"patch quota clusterd-confinement --subresource=status -p {"status":{"hard":{"pods":"9"}}}"#,
+        "create ingress login --rule=live.test/admin*=web:80",
+    ] {
+        let error = tools.kubectl.fails(&format!("--kubeconfig=tenant.yaml -n tenant {line}"));
+        assert!(error.contains("confine"), "{line}: {error}");
+    }
+    ctl.must("--kubeconfig=tenant.yaml create ingress own --rule=own.test/*=web:80");
+    ctl.must("--kubeconfig=tenant.yaml delete ingress early");
+
+    ctl.must("access confine tenant --undo");
+    ctl.must("--kubeconfig=tenant.yaml create ingress login --rule=live.test/admin*=web:80");
+    ctl.fails("get resourcequota clusterd-confinement -n tenant");
+    ctl.must("delete ingress live");
+    ctl.must("delete namespace tenant --wait=false");
 }
 
 fn foreign_objects_are_left_alone(ctl: &Tool) {

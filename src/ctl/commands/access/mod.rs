@@ -1,8 +1,9 @@
-//! `ctl access`: gives a person or a CI job an expiring kubeconfig for one namespace.
+//! `ctl access`: gives a person or a CI job an expiring kubeconfig for one namespace, and confines it.
 //!
 //! A grant consists of ordinary objects, so it needs no support from the server. Its arguments are
 //! checked before the grant that it replaces is touched.
 
+mod confine;
 mod kubeconfig;
 mod objects;
 
@@ -13,12 +14,15 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 
 use crate::ctl::output::{self, ColumnWidths, notice};
+use crate::ctl::prompt;
 use crate::ctl::session::{GlobalFlags, Session};
+use crate::model::confinement_rules::{forbids_privileged_pods, has_label};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Value, meta, time};
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::stdx::encoding::duration;
+use confine::Confine;
 use kubeconfig::Destination;
 use objects::Grantee;
 
@@ -39,6 +43,11 @@ pub(crate) struct Access {
 
 #[derive(Debug, Subcommand)]
 enum Action {
+    /// Keep a namespace's users from harming the hosts and other namespaces
+    #[command(
+        after_help = "Example:\n  clusterd ctl access confine shop --allow namespace/database"
+    )]
+    Confine(Confine),
     /// Print an expiring kubeconfig for a namespace; an earlier one of that name stops working
     #[command(after_help = "Example:\n  clusterd ctl access grant ci --role edit -n shop >ci.yaml")]
     Grant(Grant),
@@ -86,6 +95,7 @@ impl Access {
         let session = Session::open(global)?;
 
         match &self.action {
+            Action::Confine(confine) => confine.run(&session, output::print).await?,
             Action::Grant(grant) => grant.run(global, &session).await?,
             Action::Ls { all_namespaces } => list(&session, *all_namespaces).await?,
             Action::Revoke { name } => revoke(&session, name).await?,
@@ -118,20 +128,42 @@ impl Grant {
         if issued.replaces_earlier {
             notice!("The earlier kubeconfig of {name} no longer works.");
         }
-        if role != VIEW && !confines_pods(&owner) {
-            notice!(
-                "Warning: whoever may create pods in {namespace} can become root on a node. To \
-                 prevent that:\n  clusterd ctl label --overwrite namespace {namespace} \
-                 {POD_SECURITY}=baseline"
-            );
+        if role != VIEW {
+            offer_confinement(session, &owner).await;
         }
         Ok(())
     }
 }
 
-fn confines_pods(namespace: &Value) -> bool {
-    let level = meta::text(namespace, &["metadata", "labels", POD_SECURITY]);
-    matches!(level, "baseline" | "restricted")
+/// Offers to confine a namespace at a terminal, and warns if its users can still become root on a node.
+///
+/// The grant has been issued, so nothing here fails the command.
+async fn offer_confinement(session: &Session, namespace: &Value) {
+    let name = meta::name(namespace);
+    if has_label(namespace) {
+        return;
+    }
+
+    if prompt::can_ask() {
+        notice!("The namespace {name} is not confined, so its users can harm other namespaces.");
+        match Confine::with_defaults(name).run(session, print_as_notice).await {
+            Ok(()) => return,
+            Err(error) => notice!("{error:#}"),
+        }
+    }
+
+    if !forbids_privileged_pods(meta::text(namespace, &["metadata", "labels", POD_SECURITY])) {
+        notice!(
+            "Warning: whoever may create pods in {name} can become root on a node. To prevent \
+             that:\n  clusterd ctl access confine {name}"
+        );
+    }
+}
+
+/// Prints to standard error, because the standard output of `grant` is the kubeconfig.
+fn print_as_notice(text: &str) -> Result<()> {
+    notice!("{}", text.trim_end());
+    Ok(())
 }
 
 async fn revoke(session: &Session, name: &str) -> Result<()> {

@@ -269,7 +269,7 @@ async fn create(
     Ok(())
 }
 
-async fn find(client: &dyn Client, target: &Target) -> Result<Option<Value>> {
+pub(super) async fn find(client: &dyn Client, target: &Target) -> Result<Option<Value>> {
     match client.get(target).await {
         Err(status) if status.is_not_found() => Ok(None),
         other => Ok(Some(other?)),

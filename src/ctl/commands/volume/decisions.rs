@@ -7,10 +7,10 @@ use clap::Args;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 
-use super::questions;
 use super::request::parse_claim;
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::output::{self, notice};
+use crate::ctl::prompt;
 use crate::ctl::volumes::objects;
 use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};
@@ -60,7 +60,7 @@ impl DiscardBranch {
              to go on:"
         );
         let is_confirmed =
-            self.yes || (questions::can_ask() && questions::ask(&question).await? == "yes");
+            self.yes || (prompt::can_ask() && prompt::ask(&question).await? == "yes");
         if !is_confirmed {
             return Err(Error::NotConfirmed.into());
         }

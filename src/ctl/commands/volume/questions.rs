@@ -1,12 +1,11 @@
 //! What a restore asks at a terminal.
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal};
 
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::client::Client;
-use crate::ctl::output::notice;
+use crate::ctl::prompt::ask;
 use crate::ctl::volumes::{claims, objects};
 use crate::model::volume_operations::{
     BackupKind, OperationKind, OperationSpec, OperationStatus, VolumeBackup,
@@ -16,19 +15,6 @@ use crate::model::{predicates, storage};
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was restored")]
 struct Declined;
-
-pub(super) fn can_ask() -> bool {
-    !cfg!(test) && io::stdin().is_terminal() && io::stderr().is_terminal()
-}
-
-pub(super) async fn ask(question: &str) -> anyhow::Result<String> {
-    notice!("{question}");
-
-    // After Ctrl-C, the runtime would wait for one of its own blocking threads.
-    let (sender, answer) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().spawn(|| sender.send(io::stdin().lines().next()).ok())?;
-    Ok(answer.await?.transpose()?.unwrap_or_default().trim().to_lowercase())
-}
 
 /// Returns the ID of one of the copies between which an operation could not decide.
 pub(super) async fn which_copy(status: &OperationStatus) -> anyhow::Result<Option<String>> {

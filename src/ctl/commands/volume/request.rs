@@ -5,6 +5,7 @@ use clap::Args;
 use super::questions;
 use crate::client::WriteOptions;
 use crate::ctl::output::{self, OutputFormat, notice};
+use crate::ctl::prompt;
 use crate::ctl::volumes::objects;
 use crate::ctl::volumes::operations::{self, Operations};
 use crate::model::volume_operations::{OperationSpec, VolumeOperation};
@@ -70,7 +71,7 @@ pub(super) async fn conclude(
     operations: &Operations<'_>,
     operation: &mut VolumeOperation,
 ) -> anyhow::Result<()> {
-    if !operation.status.choices.is_empty() && questions::can_ask() {
+    if !operation.status.choices.is_empty() && prompt::can_ask() {
         notice!("Claim {}/{}:", operation.namespace(), operation.spec.claim);
 
         if let Some(id) = questions::which_copy(&operation.status).await? {

@@ -9,6 +9,7 @@ use super::request::{RequestFlags, conclude, format_list, parse_claim};
 use crate::client::{Client, Target, WriteOptions};
 use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::output::{self, notice};
+use crate::ctl::prompt;
 use crate::ctl::volumes::operations::{self, Operations};
 use crate::ctl::volumes::{claims, objects};
 use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
@@ -95,7 +96,7 @@ impl Destination {
         namespace: &str,
         spec: &mut OperationSpec,
     ) -> anyhow::Result<()> {
-        if !self.all_claims && !self.only && self.to.is_none() && questions::can_ask() {
+        if !self.all_claims && !self.only && self.to.is_none() && prompt::can_ask() {
             spec.all_claims = questions::wants_all_claims(client, namespace, spec).await?;
         }
 
