@@ -87,7 +87,7 @@ impl NodeService for HostRisks {
             }
         }
 
-        let report = HostReport { observations, not_checked };
+        let report = HostReport { observations, not_checked, confines_namespaces: true };
         Ok(full_body(serde_json::to_vec(&report).map_err(Status::internal)?))
     }
 }

@@ -52,6 +52,8 @@ pub(crate) enum Risk {
     SlowFailover,
     NoStandbyCopy,
     UnconfinedTenant,
+    ExternalIpTakesPort,
+    PodsPassAllowLists,
     NoUpgradeKey,
     NoReservedResources,
     SdCardWear,
@@ -96,4 +98,6 @@ impl Risk {
 pub(crate) struct HostReport {
     pub observations: Vec<Observation>,
     pub not_checked: Vec<String>,
+    /// Whether the host's release enforces the confinement of a namespace.
+    pub confines_namespaces: bool,
 }

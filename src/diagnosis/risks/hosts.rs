@@ -8,7 +8,7 @@ use crate::diagnosis::inquiry::Inquiry;
 use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::interfaces::fan_out::NodeCall;
 use crate::interfaces::service::Permission;
-use crate::model::risk::{HostReport, NODE_SERVICE, Observation};
+use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};
 use crate::object::well_known::label::CONTROL_PLANE;
 use crate::stdx::budget::MIB;
 
@@ -84,7 +84,13 @@ pub(super) fn add(all: &mut HostReport, host: &str, body: &[u8]) {
         ..HostReport::default()
     });
 
-    for observation in report.observations {
+    let mut observations = report.observations;
+    if !report.confines_namespaces {
+        observations
+            .push(Risk::UnconfinedTenant.seen("a host's release does not enforce confinement"));
+    }
+
+    for observation in observations {
         all.observations.push(Observation { place: host.to_owned(), ..observation });
     }
     for note in report.not_checked {

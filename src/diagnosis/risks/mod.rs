@@ -7,6 +7,7 @@ mod hosts;
 mod objects;
 mod restores;
 mod stray_data;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod wording;
@@ -81,6 +82,7 @@ fn master_token(json: &[u8]) -> Option<Observation> {
 fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Report {
     let mut observations = objects::assess(inventory, hosts.observations);
     stray_data::attribute(inventory, &mut observations);
+    observations.extend(tenants::assess(inventory));
     observations.extend(restores::assess(inventory, annotations));
 
     let mut report = Report {

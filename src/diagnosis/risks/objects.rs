@@ -8,9 +8,10 @@ use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
-use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, POLICY};
+use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use crate::diagnosis::settings::unmounted_volumes;
 use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
+use crate::model::confinement;
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_copies::origin_of;
 use crate::model::volume_operations::{
@@ -18,13 +19,16 @@ use crate::model::volume_operations::{
 };
 use crate::object::schedule::{Schedule, means_off};
 use crate::object::well_known::RBAC_V1;
-use crate::object::well_known::label::{POD_SECURITY, SERVICE_NAME};
+use crate::object::well_known::label::SERVICE_NAME;
 use crate::object::{Value, meta, time};
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::volume_worker::job::Origin;
 
-const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
-const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
+pub(super) const LIMIT_RANGE: Kind = Kind::namespaced("v1", "LimitRange", "limitranges");
+pub(super) const MIDDLEWARE: Kind =
+    Kind::namespaced("traefik.io/v1alpha1", "Middleware", "middlewares");
+pub(super) const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
+pub(super) const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
 const CLUSTER_BINDING: Kind = Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
 
 pub(in crate::diagnosis) const KINDS: &[Kind] = &[
@@ -36,15 +40,23 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
     Kind::ENDPOINT_SLICE,
     Kind::VOLUME,
     Kind::CRON_JOB,
+    Kind::SERVICE,
     QUOTA,
+    LIMIT_RANGE,
     INGRESS,
-    POLICY,
+    INGRESS_CLASS,
+    INGRESS_ROUTE,
+    MIDDLEWARE,
     HTTP_ROUTE,
     BINDING,
     CLUSTER_BINDING,
 ];
 
 const CERTIFICATE_WARNING_SECONDS: i64 = 21 * 86_400;
+
+pub(super) fn is_confined(namespace: &Item) -> bool {
+    namespace.metadata.labels.get(confinement::LABEL).is_some_and(|value| value == "true")
+}
 
 /// A claim with a local-path volume.
 struct LocalClaim<'a> {
@@ -84,7 +96,6 @@ pub(super) fn assess(inventory: &Inventory, mut seen: Vec<Observation>) -> Vec<O
     }
     seen.extend(unmounted_claims(inventory));
     seen.extend(inventory.all(Kind::SECRET).iter().filter_map(|it| expiring(it, inventory)));
-    seen.extend(inventory.all(Kind::NAMESPACE).iter().filter_map(|it| unconfined(it, inventory)));
 
     if has_people(inventory) == Some(false) {
         seen.push(Risk::OnlyAdministrator.seen("no role is bound to a user, group or grantee"));
@@ -130,6 +141,7 @@ fn applies(observation: &Observation, inventory: &Inventory, claims: &[LocalClai
             let mut cron_jobs = inventory.all(Kind::CRON_JOB).iter();
             inventory.cron_job_zone.is_none() && cron_jobs.any(uses_the_clusters_time_zone)
         }
+        Risk::UnconfinedTenant => inventory.all(Kind::NAMESPACE).iter().any(is_confined),
         Risk::NoAuditLog => has_people(inventory) == Some(true),
         _ => true,
     }
@@ -152,7 +164,10 @@ fn local_claims(inventory: &Inventory) -> Vec<LocalClaim<'_>> {
 /// Finds the running pods that have a PVC among their volumes, and mount it in no container.
 fn unmounted_claims(inventory: &Inventory) -> Vec<Observation> {
     let mut seen = Vec::new();
-    for pod in inventory.all(Kind::POD).iter().filter(|pod| pod.text("/status/phase") == "Running")
+    for pod in inventory
+        .all(Kind::POD)
+        .iter()
+        .filter(|pod| pod.status.phase == "Running" && pod.mentions("claimName"))
     {
         let claims = unmounted_volumes(pod)
             .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
@@ -199,7 +214,7 @@ fn expiring(secret: &Item, inventory: &Inventory) -> Option<Observation> {
     })
 }
 
-fn binds_people(binding: &Item) -> bool {
+pub(super) fn binds_people(binding: &Item) -> bool {
     binding.items("/subjects").iter().any(|subject| match text(subject, "/kind") {
         "ServiceAccount" => subject["namespace"] == GRANTEES_NAMESPACE,
         _ => !text(subject, "/name").starts_with("system:"),
@@ -209,29 +224,6 @@ fn binds_people(binding: &Item) -> bool {
 fn has_people(inventory: &Inventory) -> Option<bool> {
     let bindings = [inventory.list(BINDING, "")?, inventory.list(CLUSTER_BINDING, "")?];
     Some(bindings.into_iter().flatten().any(binds_people))
-}
-
-/// A tenant's namespace is one in which somebody has been given a role that may write.
-fn unconfined(namespace: &Item, inventory: &Inventory) -> Option<Observation> {
-    let name = &namespace.metadata.name;
-    let mut bindings = inventory.list(BINDING, name)?.iter();
-    let has_tenant = bindings.any(|it| it.text("/roleRef/name") != "view" && binds_people(it));
-    if !has_tenant || name.starts_with("kube-") {
-        return None;
-    }
-
-    let mut missing = Vec::new();
-    for kind in [QUOTA, POLICY] {
-        if inventory.list(kind, name).is_some_and(<[Item]>::is_empty) {
-            missing.push(format!("no {}", kind.name));
-        }
-    }
-    if !namespace.metadata.labels.contains_key(POD_SECURITY) {
-        missing.push(format!("no label {POD_SECURITY}"));
-    }
-
-    let observation = Risk::UnconfinedTenant.seen(missing.join(", "));
-    (!missing.is_empty()).then(|| Observation { place: name.clone(), ..observation })
 }
 
 /// Returns `NAMESPACE/NAME` of the Services behind Ingresses and HTTPRoutes.

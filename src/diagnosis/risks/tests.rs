@@ -132,6 +132,88 @@ fn only_a_namespace_with_users_needs_limits() {
     assert_eq!(reasons(1, &["NoAuditLog"], &objects), "UnconfinedTenant NoAuditLog");
 }
 
+/// Returns the evidence of the only risk of these objects.
+fn evidence(objects: &[Value]) -> Vec<String> {
+    let findings = assess(0, &[], objects, KINDS).findings;
+    assert!(findings.len() <= 1, "{findings:?}");
+    findings.into_iter().flat_map(|finding| finding.evidence).collect()
+}
+
+fn limits(kind: &str) -> Value {
+    json!({"kind": kind, "metadata": {"namespace": "shop", "name": "clusterd-confinement"}})
+}
+
+#[test]
+fn limits_that_a_tenant_can_override_do_not_count() {
+    let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
+    let objects = [
+        json!({"kind": "Namespace", "metadata": {"name": "shop", "labels": labels}}),
+        object("RoleBinding", json!({"subjects": [{"kind": "User", "name": "alice"}]})),
+        object("NetworkPolicy", json!({})),
+        limits("ResourceQuota"),
+    ];
+
+    let open = "reach other namespaces, use system priority classes, run privileged pods";
+    assert_eq!(evidence(&objects), [format!("its users can {open} (shop)")]);
+}
+
+#[test]
+fn a_confined_namespace_is_at_risk_while_a_rule_does_not_hold() {
+    let labels =
+        json!({"clusterd.io/confined": "true", "pod-security.kubernetes.io/enforce": "baseline"});
+    let confined = [
+        json!({"kind": "Namespace", "metadata": {"name": "shop", "labels": labels}}),
+        json!({"kind": "Ingress", "spec": {"rules": [{"host": "live.test"}]}, "metadata": {
+            "namespace": "live", "name": "site", "creationTimestamp": "1969-01-01T00:00:00Z",
+        }}),
+        limits("LimitRange"),
+        limits("ResourceQuota"),
+    ];
+    assert_eq!(evidence(&confined), [""; 0]);
+    assert_eq!(reasons(1, &[], &confined), "UnconfinedTenant", "the host has an earlier release");
+    assert!(evidence(&confined[..3])[0].starts_with("the ResourceQuota clusterd-confinement is"));
+
+    for (kind, spec, expected) in [
+        ("Pod", json!({"hostPID": true}), "exceeds the Pod Security level"),
+        ("Pod", json!({"priorityClassName": "system-node-critical"}), "has the PriorityClass"),
+        ("Service", json!({"externalIPs": ["192.0.2.1"]}), "has externalIPs"),
+        ("Ingress", json!({"rules": [{"host": "live.test"}]}), "a route is on live.test"),
+        ("HTTPRoute", json!({"rules": [{}]}), "no full host name"),
+        ("IngressRoute", json!({"routes": [{"match": "Host(`live.test`)"}]}), "is on live.test"),
+    ] {
+        let objects = [&confined[..], &[object(kind, json!({"spec": spec}))]].concat();
+        assert!(evidence(&objects).concat().contains(expected), "{kind} {spec}");
+    }
+}
+
+#[test]
+fn an_upgraded_cluster_is_offered_to_recognize_pods_if_it_has_an_allow_list() {
+    let annotations = json!({"nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24"});
+    let mut objects = [
+        json!({"kind": "IngressClass", "metadata": {"name": "clusterd"}}),
+        object("Ingress", json!({"metadata": {"annotations": annotations}})),
+    ];
+    assert_eq!(reasons(2, &[], &objects), "PodsPassAllowLists");
+    assert_eq!(reasons(1, &[], &objects), "");
+    assert_eq!(reasons(2, &[], &objects[..1]), "");
+
+    objects[0]["metadata"]["annotations"] = json!({"clusterd.io/recognize-pods": "true"});
+    assert_eq!(reasons(2, &[], &objects), "");
+}
+
+#[test]
+fn an_external_ip_that_still_takes_a_hosts_port_is_a_risk() {
+    let annotations = json!({"clusterd.io/other-addresses": "192.0.2.9"});
+    let node = json!({"kind": "Node", "metadata": {"name": "n", "annotations": annotations}});
+    let on_port = |port: u16| {
+        let spec = json!({"externalIPs": ["192.0.2.9"], "ports": [{"port": port}]});
+        evidence(&[node.clone(), object("Service", json!({"apiVersion": "v1", "spec": spec}))])
+    };
+
+    assert_eq!(on_port(22), ["port 22/TCP of 192.0.2.9 belongs to the host itself (shop/web)"]);
+    assert_eq!(on_port(2222), [""; 0]);
+}
+
 #[test]
 fn a_certificate_is_at_risk_once_its_renewal_is_overdue() {
     for (issued_in_month, expected) in [(1, "TlsSecretExpiring"), (2, "")] {

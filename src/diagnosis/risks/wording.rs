@@ -265,10 +265,24 @@ pub(super) const ALL: &[Wording] = &[
     },
     Wording {
         risk: Risk::UnconfinedTenant,
-        summary: "A tenant's namespace lacks limits",
-        advice: "Add what is missing, so that its users cannot exhaust a host, take it over or be \
-                 reached by other tenants.",
-        command: "clusterd ctl get resourcequotas,networkpolicies -A",
+        summary: "A tenant's namespace is not fully confined",
+        advice: "Confine the namespace, so that its users cannot take over a host or reach other \
+                 namespaces. Then delete or change the objects that are older than that.",
+        command: "clusterd ctl access confine NAMESPACE",
+    },
+    Wording {
+        risk: Risk::ExternalIpTakesPort,
+        summary: "A Service's external IP takes a port of the hosts",
+        advice: "The Service had the address before that was refused, and gets the port's traffic. \
+                 Remove the address from its externalIPs, or use another port.",
+        command: "clusterd ctl get services -A",
+    },
+    Wording {
+        risk: Risk::PodsPassAllowLists,
+        summary: "Pods of any namespace can pass an allow list that admits the nodes",
+        advice: "Let the ingress recognize other nodes' pods. First add the cluster CIDR to each \
+                 allow list that is meant to admit pods.",
+        command: "clusterd ctl annotate --overwrite ingressclass clusterd clusterd.io/recognize-pods=true",
     },
     Wording {
         risk: Risk::NoUpgradeKey,
