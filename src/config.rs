@@ -22,6 +22,7 @@ mod floating;
 pub(crate) mod interfaces;
 mod k3s;
 mod keys;
+pub(crate) mod last_address;
 mod machine;
 pub(crate) mod merge;
 mod oidc;

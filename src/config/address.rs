@@ -1,9 +1,10 @@
 //! Chooses the node's IP addresses at startup, and checks that configured addresses are this machine's.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use super::last_address::LastAddress;
 use super::{AgentOptions, Error, ServerOptions, checks, interfaces};
 use crate::client::servers;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily};
@@ -15,6 +16,8 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const SECOND_ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The uptime after which a host is taken to have all its families, so that restarts do not wait.
 const BOOT_SECONDS: f64 = 120.0;
+/// The time that a network manager gets to add the routes of a new address.
+const ROUTES_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the source address of the route to the first master that has one.
@@ -59,10 +62,7 @@ async fn wait_for<T: Send + 'static>(
 
 /// Fails unless a network interface of this machine has the address.
 async fn require_local(flag: &str, ip: IpAddr) -> Result<(), Error> {
-    let is_local = move || match UdpSocket::bind((ip, 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => None,
-        _ => Some(()),
-    };
+    let is_local = move || interfaces::is_local(ip).then_some(());
     wait_for(&format!("the address {ip}"), ADDRESS_TIMEOUT, is_local).await.ok_or_else(|| {
         Error::Value(format!(
             "{flag} {ip}: no network interface of this machine has this address (see `ip address`); \
@@ -79,6 +79,8 @@ struct Hints {
     bound: Option<IpAddr>,
     /// An agent's master on loopback is a local load balancer, which says nothing about its address.
     is_agent: bool,
+    /// The directory that has the node's last address.
+    data_dir: PathBuf,
 }
 
 enum Found {
@@ -92,11 +94,17 @@ impl Hints {
             masters: server.join.iter().cloned().collect(),
             bound: Some(server.bind_address).filter(|ip| !ip.is_unspecified()),
             is_agent: false,
+            data_dir: server.data_dir.clone(),
         }
     }
 
     fn of_agent(agent: &AgentOptions) -> Self {
-        Self { masters: agent.join.clone(), bound: None, is_agent: true }
+        Self {
+            masters: agent.join.clone(),
+            bound: None,
+            is_agent: true,
+            data_dir: agent.data_dir.clone(),
+        }
     }
 
     fn routed(&self, family: Family) -> Option<IpAddr> {
@@ -140,6 +148,17 @@ impl Choice {
         (self.hints.bound == Some(ip)).then_some("--bind-address")
     }
 
+    /// Records the node's first address for the next start. Returns the address for which `ip` is only a
+    /// fallback, if any.
+    pub(crate) async fn record(&self, ip: IpAddr) -> Option<IpAddr> {
+        if ip.is_loopback() {
+            return None;
+        }
+
+        let data_dir = self.hints.data_dir.clone();
+        spawn_blocking(move || LastAddress::record(&data_dir, ip)).await.ok()?
+    }
+
     /// Returns the address that a start would choose now: the first, or the one `beside` the first.
     pub(crate) async fn repeat(&self, family: Family, beside: Option<IpAddr>) -> Option<IpAddr> {
         let hints = self.given.is_none().then(|| self.hints.clone());
@@ -151,11 +170,34 @@ impl Choice {
     }
 }
 
+/// Waits until the link that had the node's last address has an address again. Any address ends the wait,
+/// because DHCP may have assigned another one.
+async fn wait_for_last_link(data_dir: PathBuf, families: DualStack<Family>) {
+    let missing = spawn_blocking(move || {
+        let last = LastAddress::read(&data_dir)?;
+        let family = families.iter().find(|family| *family == last.address.family())?;
+        let link = last.link.filter(|link| !interfaces::has_address(link, family))?;
+        Some((link, family))
+    });
+    let Ok(Some((link, family))) = missing.await else { return };
+
+    let what = format!("an address on {link}, which had the node's last one");
+    let is_up = move || interfaces::has_address(&link, family).then_some(());
+    match wait_for(&what, ADDRESS_TIMEOUT, is_up).await {
+        Some(()) => tokio::time::sleep(ROUTES_DELAY).await,
+        None => tracing::warn!("the node starts without {what}, and moves if that address returns"),
+    }
+}
+
 /// Chooses one node IP, in the first of `families` that the host has.
 async fn choose(hints: Hints, families: DualStack<Family>) -> IpAddr {
+    let started_at = Instant::now();
+    wait_for_last_link(hints.data_dir.clone(), families).await;
+
+    let timeout = ADDRESS_TIMEOUT.saturating_sub(started_at.elapsed());
     let find = move || families.iter().find_map(|family| hints.find(family));
 
-    match wait_for("a network address", ADDRESS_TIMEOUT, find).await {
+    match wait_for("a network address", timeout, find).await {
         Some(Found::Routed(ip)) if !ip.is_loopback() => ip,
         Some(Found::FirstInterface(ip)) => {
             tracing::warn!(%ip, "there is no default route, so the node uses the first interface's address; set --node-ip to choose");

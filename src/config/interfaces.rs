@@ -1,6 +1,7 @@
 //! Finds this machine's addresses that are fit to be a node's.
 
 use std::cmp::Reverse;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use crate::net;
@@ -155,6 +156,21 @@ pub(super) fn on_link(name: &str) -> Option<IpAddr> {
     all.find(|own| own.link == name).map(|own| own.address)
 }
 
+/// Whether a network interface of this host has the address.
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Returns the name of the external link that has the address.
+pub(super) fn link_of(ip: IpAddr) -> Option<String> {
+    external_addresses(ip.family()).into_iter().find(|own| own.address == ip).map(|own| own.link)
+}
+
+/// Whether the external link with this name has an address of `family`.
+pub(super) fn has_address(link: &str, family: Family) -> bool {
+    external_addresses(family).iter().any(|own| own.link == link)
+}
+
 /// Returns the address of the first external link that has one.
 pub(super) fn on_external_link(family: Family) -> Option<IpAddr> {
     external_addresses(family).first().map(|own| own.address)
@@ -162,8 +178,7 @@ pub(super) fn on_external_link(family: Family) -> Option<IpAddr> {
 
 /// Returns an address of `family` on the link that has `known`.
 pub(super) fn on_same_link(known: IpAddr, family: Family) -> Option<IpAddr> {
-    let link =
-        external_addresses(known.family()).into_iter().find(|own| own.address == known)?.link;
+    let link = link_of(known)?;
     external_addresses(family).iter().find(|own| own.link == link).map(|own| own.address)
 }
 

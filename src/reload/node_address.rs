@@ -2,7 +2,8 @@
 //!
 //! A node moves only when its address has left the host, and only to the address that a start would choose,
 //! which is never a floating one. If it cannot move, it reports that its address is gone. A node that fell
-//! back to loopback, because it started before its network, moves as soon as the host has an address.
+//! back to loopback, because it started before its network, moves as soon as the host has an address. A node
+//! that took another address because its last one was missing returns once a start would choose that again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,6 +35,7 @@ type LinksByAddress = BTreeMap<IpAddr, u32>;
 pub(crate) struct Move {
     from: IpAddr,
     to: IpAddr,
+    leaves_fallback: bool,
 }
 
 /// A node's addresses, and how they were chosen.
@@ -41,14 +43,17 @@ pub(crate) struct Move {
 pub(crate) struct NodeAddresses {
     ips: DualStack<IpAddr>,
     choice: Choice,
+    /// The address for which the first of `ips` is only a fallback.
+    awaited: Option<IpAddr>,
     /// The host's addresses when none of the node's was last missing.
     before: LinksByAddress,
 }
 
 impl NodeAddresses {
     pub(crate) async fn new(ips: DualStack<IpAddr>, choice: Choice) -> Self {
+        let awaited = choice.record(ips.primary()).await;
         // `follow` reports a lasting failure.
-        Self { ips, choice, before: host_addresses().await.unwrap_or_default() }
+        Self { ips, choice, awaited, before: host_addresses().await.unwrap_or_default() }
     }
 
     /// Whether the host has lost one of the node's addresses.
@@ -74,6 +79,10 @@ impl NodeAddresses {
                 loop {
                     let change = this.next_move().await?;
                     tracing::warn!("{change}: reloading");
+                    if change.from == this.ips.primary() {
+                        // Otherwise the reload would wait for the link of the old address.
+                        this.choice.record(change.to).await;
+                    }
 
                     if let Err(error) = self_reload::reload(&data_dir).await {
                         let message = format!("{change}, but the reload failed: {error}");
@@ -94,7 +103,7 @@ impl NodeAddresses {
             let now = host_addresses().await?;
             let missing = self.missing_from(&now);
 
-            if let Some(change) = self.leave_loopback().await {
+            if let Some(change) = self.leave_fallback(&now).await {
                 return Ok(change);
             }
 
@@ -119,16 +128,18 @@ impl NodeAddresses {
         }
     }
 
-    async fn leave_loopback(&self) -> Option<Move> {
+    async fn leave_fallback(&self, now: &LinksByAddress) -> Option<Move> {
         let from = self.ips.primary();
-        if !from.is_loopback() || self.choice.fixing_flag(from).is_some() {
+        let returned = self.awaited.filter(|ip| now.contains_key(ip));
+        if (!from.is_loopback() && returned.is_none()) || self.choice.fixing_flag(from).is_some() {
             return None;
         }
 
         // The routes, which decide among several addresses, come after the address.
         self.choice.repeat(from.family(), None).await?;
         sleep(SETTLING_TIME).await;
-        Some(Move { from, to: self.choice.repeat(from.family(), None).await? })
+        let to = self.choice.repeat(from.family(), None).await?;
+        returned.is_none_or(|ip| ip == to).then_some(Move { from, to, leaves_fallback: true })
     }
 
     async fn find_move(&self, from: IpAddr, now: &LinksByAddress) -> Option<Move> {
@@ -138,7 +149,8 @@ impl NodeAddresses {
 
         let beside = Some(self.ips.primary()).filter(|first| *first != from);
         let to = self.choice.repeat(from.family(), beside).await?;
-        Some(Move { from, to }).filter(|change| change.is_replacement(&self.before, now))
+        Some(Move { from, to, leaves_fallback: false })
+            .filter(|change| change.is_replacement(&self.before, now))
     }
 
     fn fault(&self, gone: IpAddr, host: &HostFitness) -> Fault {
@@ -161,7 +173,7 @@ impl NodeAddresses {
 
 impl Move {
     fn cause(&self) -> &'static str {
-        if self.from.is_loopback() { "was only a fallback" } else { "is gone" }
+        if self.leaves_fallback { "was only a fallback" } else { "is gone" }
     }
 
     /// An address that another link had all along, such as a public one or a VPN's, replaces nothing. The
@@ -203,7 +215,7 @@ mod tests {
         let now = LinksByAddress::from([(ip(2), 1), (ip(3), 2), (ip(4), 3)]);
 
         for (to, is_replacement) in [(2, true), (3, false), (4, true), (5, false)] {
-            let change = Move { from: ip(1), to: ip(to) };
+            let change = Move { from: ip(1), to: ip(to), leaves_fallback: false };
             assert_eq!(change.is_replacement(&before, &now), is_replacement, "{to}");
         }
     }
@@ -213,7 +225,7 @@ mod tests {
         let ips = DualStack::single(ip(1));
         let options = ServerOptions { node_ip: Some(ips), ..ServerOptions::defaults().unwrap() };
         let choice = Choice::of_server(&options);
-        let master = NodeAddresses { ips, choice, before: LinksByAddress::new() };
+        let master = NodeAddresses { ips, choice, awaited: None, before: LinksByAddress::new() };
 
         let host = HostFitness::default();
         assert_eq!(master.fault(ip(1), &host).reason, "AddressGone");
@@ -229,7 +241,7 @@ mod tests {
         let choice = Choice::of_server(&options);
         let now = LinksByAddress::from([(ip(2), 1)]);
 
-        let mut node = NodeAddresses { ips, choice, before: now.clone() };
+        let mut node = NodeAddresses { ips, choice, awaited: None, before: now.clone() };
         assert!(node.missing_from(&now).is_empty());
 
         node.before.insert(ip(1), 1);
