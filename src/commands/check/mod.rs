@@ -21,10 +21,12 @@ use super::host_options::{CheckOptions, HostOptions};
 use super::inventory::HostInventory;
 use crate::cluster_settings::ClusterSettings;
 use crate::commands::configuration::RoleOptions;
+use crate::config::last_address::LastAddress;
 use crate::membership::agent;
 use crate::net::options::PodNetworkBackend;
 use crate::net::{self, firewall};
 use crate::process::exit_code::EXIT_FAILURE;
+use crate::stdx::net::ip::DualStack;
 use crate::stdx::net::sockets;
 use crate::stdx::os::sysctl::Sysctls;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -229,10 +231,13 @@ fn read_cached_cluster_settings(data_dir: &Path) -> Option<ClusterSettings> {
 pub(super) fn firewall_requirements(check: &CheckOptions) -> firewall::Requirements {
     let options = &check.host;
     let ingress_ports = [options.ingress_http_port, options.ingress_https_port];
+    // A joined host has chosen the address that leads to the masters, which need not be the default route's.
+    let chosen = LastAddress::read(&options.data_dir).map(|last| DualStack::single(last.address));
+
     firewall::Requirements {
         cluster_cidr: options.cluster_cidr,
         service_cidr: options.service_cidr,
-        node_ip: options.node_ip,
+        node_ip: options.node_ip.or(chosen),
         api_port: (!is_agent(check)).then_some(options.https_port),
         kubelet_port: options.kubelet_port,
         pod_network: options.pod_network,

@@ -1,9 +1,10 @@
 //! The commands that make each kind of firewall accept the cluster's traffic.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use super::Requirements;
-use super::packet::{HOOK_FORWARD, Packet, UDP};
+use super::packet::{HOOK_FORWARD, Packet, TCP, UDP};
 use crate::net::nft::family_keyword;
 use crate::net::options::PodNetworkBackend;
 use crate::stdx::limits::TUNNEL_PORT;
@@ -57,7 +58,12 @@ impl Firewall {
     }
 
     /// Returns the shell commands that make the firewall accept the dropped packets.
-    pub(super) fn commands(&self, dropped: &[&DroppedPacket], needs: &Requirements) -> Vec<String> {
+    pub(super) fn commands(
+        &self,
+        dropped: &[&DroppedPacket],
+        needs: &Requirements,
+        has_public_address: bool,
+    ) -> Vec<String> {
         let mut commands = Vec::new();
         for dropped in dropped {
             let family = dropped.packet.family();
@@ -66,6 +72,9 @@ impl Firewall {
                     self.allow_pods(dropped, pods, services)
                 }
                 _ if is_vxlan(&dropped.packet, needs) => vec![self.open_vxlan(dropped)],
+                _ if has_public_address && is_api_or_kubelet(&dropped.packet, needs) => {
+                    vec![self.open_to_private_range(dropped)]
+                }
                 _ => vec![self.open_port(dropped)],
             };
             for command in needed {
@@ -123,32 +132,38 @@ impl Firewall {
 
     /// Whoever reaches the VXLAN port can send packets to any pod, so it is never opened to the internet.
     fn open_vxlan(&self, dropped: &DroppedPacket) -> String {
-        let has_host = |range: &&str| {
-            range.parse::<IpCidr>().is_ok_and(|range| range.contains(dropped.packet.destination))
-        };
-
-        match PRIVATE_RANGES.into_iter().find(has_host) {
-            Some(range) => self.open_vxlan_to(dropped, range),
+        match private_range(dropped.packet.destination) {
+            Some(range) => self.open_port_to(dropped, range),
             None => format!(
                 "# For each other node, since VXLAN is not authenticated: {}",
-                self.open_vxlan_to(dropped, "ADDRESS")
+                self.open_port_to(dropped, "ADDRESS")
             ),
         }
     }
 
-    fn open_vxlan_to(&self, dropped: &DroppedPacket, source: &str) -> String {
+    /// Opens the port to the private range of the node's address, or to everyone if that address is public.
+    fn open_to_private_range(&self, dropped: &DroppedPacket) -> String {
+        match private_range(dropped.packet.destination) {
+            Some(range) => self.open_port_to(dropped, range),
+            None => self.open_port(dropped),
+        }
+    }
+
+    fn open_port_to(&self, dropped: &DroppedPacket, source: &str) -> String {
+        let port = dropped.packet.port;
+        let protocol = dropped.packet.protocol_name();
         let chain = &dropped.chain;
 
         match self {
-            Self::Ufw => format!("ufw allow from {source} to any port {TUNNEL_PORT} proto udp"),
+            Self::Ufw => format!("ufw allow from {source} to any port {port} proto {protocol}"),
             Self::Firewalld => format!(
                 "firewall-cmd --permanent{} --add-rich-rule='rule family={} source address={source} \
-                 port port={TUNNEL_PORT} protocol=udp accept'",
+                 port port={port} protocol={protocol} accept'",
                 dropped.zone_flag(),
                 if dropped.packet.family() == Family::V4 { "ipv4" } else { "ipv6" }
             ),
             Self::Iptables(program) => {
-                format!("{program} -I {chain} -s {source} -p udp --dport {TUNNEL_PORT} -j ACCEPT")
+                format!("{program} -I {chain} -s {source} -p {protocol} --dport {port} -j ACCEPT")
             }
             Self::Nftables(family, table) => {
                 let ip = family_keyword(dropped.packet.family());
@@ -156,7 +171,7 @@ impl Firewall {
                     family,
                     table,
                     chain,
-                    &format!("{ip} saddr {source} udp dport {TUNNEL_PORT}"),
+                    &format!("{ip} saddr {source} {protocol} dport {port}"),
                 )
             }
         }
@@ -181,6 +196,27 @@ impl Firewall {
             }
         }
     }
+}
+
+fn private_range(address: IpAddr) -> Option<&'static str> {
+    let contains =
+        |range: &&str| range.parse::<IpCidr>().is_ok_and(|range| range.contains(address));
+    PRIVATE_RANGES.into_iter().find(contains)
+}
+
+/// Whether the internet can route packets to the address.
+pub(super) fn is_public(address: IpAddr) -> bool {
+    !address.is_loopback()
+        && private_range(address).is_none()
+        && match address {
+            IpAddr::V4(address) => !address.is_link_local(),
+            IpAddr::V6(address) => !address.is_unicast_link_local(),
+        }
+}
+
+fn is_api_or_kubelet(packet: &Packet, needs: &Requirements) -> bool {
+    packet.protocol == TCP
+        && (needs.api_port == Some(packet.port) || needs.kubelet_port == packet.port)
 }
 
 fn is_vxlan(packet: &Packet, needs: &Requirements) -> bool {

@@ -23,6 +23,7 @@ use super::nft::ruleset::{self, FAMILY_INET, TableId};
 use super::options::PodNetworkBackend;
 use super::podnet::connection::on_new_thread;
 use super::podnet::docker_user;
+use super::podnet::links::Links;
 use crate::stdx::net::ip::{DualStack, Family, IpCidr};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -68,6 +69,7 @@ impl fmt::Display for Finding {
 pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding>> {
     on_new_thread(|| {
         let all = required_traffic(requirements)?;
+        let has_public_address = has_public_address()?;
 
         let mut findings = Vec::new();
         for family in Family::ALL {
@@ -77,12 +79,22 @@ pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding
             }
 
             for table in read_filter_tables(family)? {
-                findings.extend(table.evaluate(&traffic, requirements));
+                findings.extend(table.evaluate(&traffic, requirements, has_public_address));
             }
         }
 
         Ok(findings)
     })
+}
+
+fn has_public_address() -> anyhow::Result<bool> {
+    let mut links = Links::open()?;
+    for family in Family::ALL {
+        if links.ip_addresses(family)?.iter().any(|own| commands::is_public(own.address)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Logs the firewall problems that [`inspect`] finds. Blocked ports are not logged as warnings, because a
@@ -209,7 +221,12 @@ fn firewalld_zone(chain: &str) -> Option<&str> {
 }
 
 impl FilterTable {
-    fn evaluate(&self, traffic: &[&Traffic], requirements: &Requirements) -> Option<Finding> {
+    fn evaluate(
+        &self,
+        traffic: &[&Traffic],
+        requirements: &Requirements,
+        has_public_address: bool,
+    ) -> Option<Finding> {
         let dropped = traffic.iter().map(|traffic| (traffic, self.find_drops(&traffic.packet)));
         let dropped: Vec<_> = dropped.filter(|(_, drops)| !drops.is_empty()).collect();
 
@@ -230,7 +247,7 @@ impl FilterTable {
         Some(Finding {
             summary: format!("{} blocks {list}{over}; to allow this, {action}:", self.firewall),
             blocks_pods: dropped.iter().any(|(traffic, _)| traffic.essential),
-            commands: self.firewall.commands(&packets, requirements),
+            commands: self.firewall.commands(&packets, requirements, has_public_address),
         })
     }
 

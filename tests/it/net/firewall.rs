@@ -120,6 +120,32 @@ fn ufw_gets_its_own_commands_and_closed_ports_are_a_warning() {
 }
 
 #[test]
+fn a_host_with_a_public_address_opens_its_ports_only_to_the_private_network() {
+    let Some(node) = Node::new() else { return };
+    let (host, outside) = (&node.host.space, Namespace::new().unwrap());
+    link(host, &outside);
+    let setup = [
+        "ip link add public0 up type veth peer name public1",
+        "ip address add 198.51.100.1/24 dev public0",
+        "iptables-nft -P INPUT DROP",
+        "iptables-nft -N ufw-user-input",
+        "iptables-nft -A INPUT -j ufw-user-input",
+        "iptables-nft -A ufw-user-input -s 10.0.0.0/8 -j ACCEPT",
+    ];
+    run_all(host, setup.map(str::to_owned).into());
+
+    let expected = [
+        "ufw allow from 192.168.0.0/16 to any port 6443 proto tcp",
+        "ufw allow from 192.168.0.0/16 to any port 8472 proto udp",
+        "ufw allow from 192.168.0.0/16 to any port 10250 proto tcp",
+    ];
+    assert_eq!(check(host).1, expected);
+
+    let (_, commands) = check_with(host, "--node-ip=198.51.100.1");
+    assert_eq!(commands[0], "ufw allow 6443/tcp");
+}
+
+#[test]
 fn firewalld_ports_are_opened_in_the_zone_of_the_uplink() {
     let Some(node) = Node::new() else { return };
     let (host, outside) = (&node.host.space, Namespace::new().unwrap());
