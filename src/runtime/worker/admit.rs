@@ -41,8 +41,9 @@ impl Worker {
         }
     }
 
-    /// Restores the state of an earlier resize, then finishes the pod's admission.
+    /// Restores saved exits and the state of an earlier resize, then finishes the pod's admission.
     pub(super) async fn restore_and_admit(&mut self) {
+        self.restore_saved_exits().await;
         self.restore_resize_checkpoint().await;
         if !self.is_admission_done {
             self.try_admit_from_cache();

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::plan::{self, Health, POD_KEY};
 use super::{
-    OperationResult, RETRY, ReadySandbox, StartError, Worker, removed, termination_message,
+    OperationResult, RETRY, ReadySandbox, StartError, Worker, removed, saved_exits,
+    termination_message,
 };
-use crate::reconcile::EventType;
+use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
 use crate::runtime::pod::container_spec;
 use crate::runtime::pod::model::{PodContainer, PodModel};
@@ -124,10 +125,11 @@ impl Worker {
 
                 let host = self.kubelet.host.clone();
                 let model = self.model.clone();
-                self.spawn_operation(
-                    POD_KEY,
-                    termination_message::read(host, model, unit, container),
-                );
+                let file = saved_exits::file_of(&host.config.pod_dir(model.pod.uid()), unit.name());
+                self.spawn_operation(POD_KEY, async move {
+                    saved_exits::save(file, container.clone()).await;
+                    termination_message::read(host, model, unit, container).await
+                });
             }
         }
     }
@@ -164,6 +166,7 @@ impl Worker {
             }
             if let Some(last) = last {
                 removed::keep_last_exit(&mut self.attempts, name, last);
+                removed::add_reported_exits(&mut self.attempts, &self.model, self.sandbox.as_ref());
             }
         }
 

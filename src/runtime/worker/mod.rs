@@ -52,6 +52,7 @@ pub(super) mod registry;
 mod removed;
 mod report;
 mod resize;
+mod saved_exits;
 mod setup;
 pub mod start_limiter;
 pub mod status;

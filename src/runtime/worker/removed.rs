@@ -2,12 +2,15 @@
 //!
 //! Many hosts run `docker system prune` every night. The planner takes a container that it does not see for
 //! one that has never run, so the last exit of each container stays among the worker's instances. After a
-//! restart of clusterd, that exit is taken from the pod's status.
+//! restart of clusterd, that exit is taken from the pod's status or from `saved_exits`.
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
+
 use super::plan;
 use crate::runtime::engine::{Container, State};
+use crate::runtime::engine_outage::was_running;
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
@@ -15,6 +18,10 @@ use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 const REMOVED: &str = "removed";
 const SEEN: &str = "seen";
 const REPORTED: &str = "reported";
+const LOST: &str = "lost";
+
+/// The exit code that upstream reports for a container that has disappeared while it ran.
+pub(super) const LOST_EXIT_CODE: i32 = 137;
 
 type Attempts = BTreeMap<String, Vec<Container>>;
 
@@ -24,7 +31,7 @@ pub(super) fn is_removed(container: &Container) -> bool {
 
 /// Whether the container is known only from the pod's status, which therefore has more details.
 pub(super) fn is_from_status(container: &Container) -> bool {
-    container.labels.get(REMOVED).is_some_and(|source| source == REPORTED)
+    container.labels.get(REMOVED).is_some_and(|source| source == REPORTED || source == LOST)
 }
 
 /// Adds a container that may have left the engine to the instances of its name, if it has the last exit.
@@ -39,6 +46,24 @@ pub(super) fn keep_last_exit(attempts: &mut Attempts, name: &str, mut container:
     }
 }
 
+/// Adds an exit from the pod's directory, unless the pod's status knows of a later instance.
+pub(super) fn add_saved_exit(
+    attempts: &mut Attempts,
+    model: &PodModel,
+    name: &str,
+    saved: Container,
+) {
+    let reported_attempt = model.old_status(name).map_or(0, |status| status.restart_count);
+    if i64::from(plan::attempt_of(&saved)) < i64::from(reported_attempt) {
+        return;
+    }
+
+    if let Some(list) = attempts.get_mut(name) {
+        list.retain(|known| known.labels.get(REMOVED).is_none_or(|source| source != LOST));
+    }
+    keep_last_exit(attempts, name, saved);
+}
+
 /// Adds the exits that only the pod's status has.
 pub(super) fn add_reported_exits(
     attempts: &mut Attempts,
@@ -50,10 +75,41 @@ pub(super) fn add_reported_exits(
     }
 
     for unit in &model.units {
-        if let Some(container) = reported_exit(attempts, model, unit, sandbox) {
+        let exit = reported_exit(attempts, model, unit, sandbox);
+        if let Some(container) = exit.or_else(|| unknown_exit(attempts, model, unit)) {
             keep_last_exit(attempts, unit.name(), container);
         }
     }
+}
+
+/// Returns a failure for a container that has run and must not restart, but whose exit nobody has seen.
+fn unknown_exit(attempts: &Attempts, model: &PodModel, unit: &PodContainer) -> Option<Container> {
+    let status = model.old_status(unit.name())?;
+    let state = status.state.as_ref()?;
+    let is_reported_lost = state.terminated.as_ref().is_some_and(|exit| exit.finished_at.is_none());
+    if !(was_running(state) || is_reported_lost) || model.restarts(unit, LOST_EXIT_CODE) {
+        return None;
+    }
+
+    let round = attempts.values().flatten().map(plan::round_of).max();
+    let labels = [
+        (REMOVED, LOST.to_owned()),
+        (labels::ATTEMPT, status.restart_count.to_string()),
+        (labels::ROUND, round.unwrap_or(0).to_string()),
+    ];
+    Some(Container {
+        id: status.container_id.as_deref()?.strip_prefix("docker://")?.to_owned(),
+        labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
+        image_id: status.image_id.clone(),
+        created_at: Timestamp::UNIX_EPOCH,
+        state: State::Exited {
+            code: LOST_EXIT_CODE,
+            started_at: None,
+            finished_at: Timestamp::UNIX_EPOCH,
+            oom: false,
+            error: String::new(),
+        },
+    })
 }
 
 fn reported_exit(

@@ -64,3 +64,55 @@ async fn a_pruned_container_does_not_run_again_even_after_a_restart_of_the_node(
     }
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_exit_that_no_master_has_seen_outlasts_a_prune_and_a_restart() {
+    for policy in ["Never", "OnFailure"] {
+        let fixture = Fixture::with_simulated_clock();
+        let host = fixture.start_node_with_flags("");
+        fixture.start_pod("bill", |spec| spec["restartPolicy"] = json!(policy)).await;
+        let running = fixture.wait_for_pod("bill", |pod| pod_phase(pod) == "Running").await;
+
+        let id = fixture.container_of("bill").unwrap();
+        fixture.engine.exit(&id, 0);
+        sleep_seconds(5).await;
+        host.tasks.shutdown().await;
+        fixture.engine.remove(&id).await.unwrap();
+
+        // Put back the pod as it was before the exit.
+        let target = Target::object(&core::Pod::gvr(), "default", "bill").sub("status");
+        let patch = json!({"status": running["status"]});
+        fixture
+            .client
+            .patch(&target, PatchKind::Merge, patch, &WriteOptions::default())
+            .await
+            .unwrap();
+
+        let host = fixture.start_node_with_flags("");
+        let pod = fixture.wait_for_pod("bill", |pod| pod_phase(pod) != "Running").await;
+        assert_eq!(pod_phase(&pod), "Succeeded", "{policy}");
+        assert_eq!(first_container_status(&pod)["containerID"], format!("docker://{id}"));
+        host.tasks.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_container_that_never_restarts_fails_if_its_exit_is_unknown() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = fixture.start_node_with_flags("");
+    fixture.start_pod("bill", |spec| spec["restartPolicy"] = json!("Never")).await;
+    fixture.wait_for_pod("bill", |pod| pod_phase(pod) == "Running").await;
+    host.tasks.shutdown().await;
+
+    let id = fixture.container_of("bill").unwrap();
+    fixture.engine.exit(&id, 0);
+    fixture.engine.remove(&id).await.unwrap();
+
+    let host = fixture.start_node_with_flags("");
+    sleep_seconds(30).await;
+    let pod = fixture.wait_for_pod("bill", |pod| pod_phase(pod) == "Failed").await;
+    let status = first_container_status(&pod);
+    assert_eq!(status["state"]["terminated"]["reason"], "ContainerStatusUnknown");
+    assert_eq!(status["containerID"], format!("docker://{id}"));
+    host.tasks.shutdown().await;
+}

@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use super::plan::{Health, Round, attempt_of, is_pod_completed, newest};
+use super::removed::LOST_EXIT_CODE;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::engine_outage::was_running;
 use crate::runtime::labels;
@@ -242,13 +243,13 @@ fn missing_container_status(
         let message = "The container could not be located when the pod was deleted.  The container \
                        used to be Running";
         let lost = core::ContainerStateTerminated {
-            exit_code: 137,
+            exit_code: LOST_EXIT_CODE,
             message: Some(message.to_owned()),
             reason: Some("ContainerStatusUnknown".to_owned()),
             ..core::ContainerStateTerminated::default()
         };
         let terminated = Some(lost);
-        if inputs.ended {
+        if inputs.ended || !inputs.model.restarts(unit, LOST_EXIT_CODE) {
             status.container_id = old.container_id.clone();
             status.state =
                 Some(core::ContainerState { terminated, ..core::ContainerState::default() });
