@@ -130,18 +130,21 @@ download_package() {
   [ "${checksum%% *}" = "${entries%% *}" ] || refuse "$name has the wrong checksum: it is damaged or incomplete"
 }
 
-# A new host may still be installing its own updates, so wait for the lock.
-apt_get() { DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o DPkg::Lock::Timeout=600 "$@" </dev/null; }
-
-# apt does not wait for the lock of its lists, which cloud-init holds in a new server's first minutes. Any other failure
-# may concern only a source that is not needed, so the installation that follows decides.
-update_apt_lists() {
+# A new host may still be installing its own updates. apt waits for dpkg's locks, but not for those of its lists and
+# its downloads, which cloud-init and apt-daily hold in a new server's first minutes.
+apt_get() {
   waits=0
-  until problems=$(export LC_ALL=C && apt_get update 2>&1); do
-    if [ "$waits" = 300 ] || ! echo "$problems" | grep -q 'Could not get lock'; then
-      printf '%s\n' "$problems" >&2
-      step "Going on with the package lists that apt has"
-      return
+  while :; do
+    apt_status=0
+    {
+      problems=$(LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o DPkg::Lock::Timeout=600 "$@" \
+        </dev/null 2>&1 >&3 3>&-) || apt_status=$?
+    } 3>&1
+
+    if [ "$apt_status" = 0 ] || [ "$waits" = 300 ] ||
+      ! echo "$problems" | grep 'Could not get lock' | grep -qv dpkg/lock; then
+      [ -z "$problems" ] || printf '%s\n' "$problems" >&2
+      return "$apt_status"
     fi
 
     [ "$waits" != 0 ] || step "Waiting for another program that uses apt"
@@ -149,6 +152,9 @@ update_apt_lists() {
     command -p sleep 2
   done
 }
+
+# A failure may concern only a source that is not needed, so the installation that follows decides.
+update_apt_lists() { apt_get update || step "Going on with the package lists that apt has"; }
 
 # Sets EXECUTABLE. From a tarball, `clusterd install` copies it into place.
 install_package() {

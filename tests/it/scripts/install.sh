@@ -100,7 +100,7 @@ waits_for_apt_and_ignores_a_broken_source() {
   make_release
   make_host
   stand_in host/apt-get "
-    if [ -s calls ]; then echo 'E: Failed to fetch'; else echo 'E: Could not get lock'; fi
+    if [ -s calls ]; then echo 'E: Failed to fetch'; else echo 'E: Could not get lock'; fi >&2
     echo \"\$*\" >>calls
     case \$* in *update) exit 100 ;; esac"
   run_installer --from release --unsigned server 2>error
@@ -108,6 +108,20 @@ waits_for_apt_and_ignores_a_broken_source() {
   [ "$(grep -c 'update$' calls)" = 2 ]
   grep 'Failed to fetch' error
   [[ $(cat calls) = *'install docker.io'*'<install><server>' ]]
+}
+
+waits_while_apt_downloads() {
+  make_release
+  make_host
+  stand_in host/apt-get "
+    echo \"\$*\" >>calls
+    [ \"\$(grep -c 'docker.io' calls)\" = 1 ] || exit 0
+    echo 'E: Could not get lock /var/cache/apt/archives/lock' >&2
+    exit 100"
+  run_installer --from release --unsigned server
+
+  [ "$(grep -c 'install docker.io$' calls)" = 2 ]
+  [[ $(cat calls) = *'<install><server>' ]]
 }
 
 gives_its_docker_the_proxy() {

@@ -180,6 +180,11 @@ fn the_installer_installs_docker_only_where_it_is_needed() {
 }
 
 #[test]
+fn the_installer_waits_while_apt_downloads() {
+    case_succeeds("install.sh", "waits_while_apt_downloads", &["minisign"]);
+}
+
+#[test]
 fn the_installer_waits_for_apt_and_ignores_a_broken_source() {
     case_succeeds("install.sh", "waits_for_apt_and_ignores_a_broken_source", &["minisign"]);
 }
