@@ -11,6 +11,9 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 pub(super) const RESTARTS: &str = "restarts";
 pub(super) const IMAGE_DISK: &str = "image disk";
+/// The warning for a host in a swarm, whose operator cannot do anything about it.
+pub(super) const RESTARTS_IN_SWARM: &str = "a restart or upgrade of Docker restarts all pods. Do not set \
+    \"live-restore\" until this host has left its swarm: Docker does not start with both";
 
 /// It brought API 1.41, with cgroup v2, a container's cgroup namespace and one-shot statistics.
 const VERSION_MIN: &str = "20.10";
@@ -121,11 +124,7 @@ fn check_restarts(features: &EngineFeatures) -> CheckResult {
 fn check_live_restore(features: &EngineFeatures) -> Outcome {
     match features.live_restore {
         true => Met("pods keep running while Docker restarts (live-restore)".to_owned()),
-        false if features.is_in_swarm => Unmet(
-            "a restart or upgrade of Docker restarts all pods. Do not set \"live-restore\" until \
-            this host has left its swarm: Docker does not start with both"
-                .to_owned(),
-        ),
+        false if features.is_in_swarm => Unmet(RESTARTS_IN_SWARM.to_owned()),
         false => Unmet(
             "a restart or upgrade of Docker restarts all pods: set \"live-restore\": true \
             in /etc/docker/daemon.json, then run systemctl reload docker"
@@ -155,6 +154,7 @@ fn check_image_disk(root: &Path) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::check::running::observations;
 
     #[test]
     fn cgroupfs_is_reported_only_beside_systemd() {
@@ -176,6 +176,17 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(check_engine("socket", &info, &kernel).is_met(), works, "{version}");
+        }
+    }
+
+    #[test]
+    fn a_swarm_does_not_raise_the_risk_that_advises_live_restore() {
+        for (is_in_swarm, live_restore, risks) in
+            [(false, false, 1), (true, false, 0), (true, true, 1)]
+        {
+            let features =
+                EngineFeatures { is_in_swarm, live_restore, ..EngineFeatures::default() };
+            assert_eq!(observations(&[check_restarts(&features)]).len(), risks);
         }
     }
 

@@ -44,9 +44,11 @@ pub(crate) fn examine_kernel(role: &RoleOptions) -> anyhow::Result<Vec<Observati
     Ok(observations(&results))
 }
 
-fn observations(results: &[CheckResult]) -> Vec<Observation> {
+pub(super) fn observations(results: &[CheckResult]) -> Vec<Observation> {
     let problems = results.iter().filter_map(|result| {
         let risk = match result.what {
+            // The risk advises live-restore, with which this Docker would not start.
+            docker::RESTARTS if result.problem() == Some(docker::RESTARTS_IN_SWARM) => return None,
             docker::RESTARTS => Risk::NoLiveRestore,
             docker::IMAGE_DISK => Risk::DiskFilling,
             conntrack::TABLE => Risk::ConntrackTableFilling,
