@@ -72,10 +72,12 @@ impl Approver {
             ));
         }
 
-        // Another CSR for this name was approved, and that machine has not registered its Node yet.
+        // Another CSR for this name was approved, and that machine has not registered its Node yet. A
+        // renewal reserves nothing, because it comes from a node that had registered before.
         let others = self.requests.by_index(&CLIENTS_BY_COMMON_NAME, &request.common_name);
         let reserved = others.iter().any(|other| {
             other.uid() != own.uid()
+                && other.spec.username.as_ref() != Some(&request.common_name)
                 && has_condition(other, "Approved")
                 && parse(other).is_some_and(|other| other.key_id() != key)
         });
@@ -246,6 +248,18 @@ mod tests {
             "status": {"conditions": conditions},
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn the_renewal_of_a_deleted_node_does_not_reserve_its_name() {
+        let approver = Approver { requests: Informer::detached(), nodes: Informer::detached() };
+        approver.requests.add_index(&CLIENTS_BY_COMMON_NAME);
+        let mut renewal = csr("old", "a", &KeyPair::generate().unwrap(), true);
+        renewal.spec.username = Some("system:node:a".to_owned());
+        approver.requests.upsert(Bytes::from(renewal.to_value().to_string()));
+
+        let new = csr("new", "a", &KeyPair::generate().unwrap(), false);
+        assert_eq!(approver.node_name_conflict_message(&new, &parse(&new).unwrap()), None);
     }
 
     #[test]
