@@ -25,7 +25,8 @@
 //! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
 //! | `changes` | reading and printing who changed what |
-//! | `names`, `prompt`, `temp_dir` | shared field paths; questions at a terminal; private files for editors and diff programs |
+//! | `prompt` | questions at a terminal |
+//! | `names`, `temp_dir` | shared field paths; private files for editors and diff programs |
 //!
 //! A new command is a file in `commands/` and its line in `commands!`. Stacks exist only here: they become
 //! ordinary objects, whose annotations `controllers::deployment::rollback` and `scheduler::rebalance` follow.

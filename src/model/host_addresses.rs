@@ -1,7 +1,7 @@
 //! The addresses that a host has besides those in its Node's status.
 //!
-//! A rented server often has a private address, which is the node's, and a public one. The hosts' own services
-//! listen on both, so the rules that protect those services must know both.
+//! A rented server often has a private address, which is the node's, and a public one. The hosts' own
+//! services listen on both, so the rules that protect those services must know both.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -68,9 +68,9 @@ pub(super) fn check_rollback(cluster: &Hosts, upgrade: &Upgrade) -> Result<()> {
     }
 
     let message = format!(
-        "nothing was changed, because the earlier release does not enforce the confinement of these \
-         namespaces: {}. Their pods could reach other namespaces and the hosts. Revoke their grants \
-         and stop their pods, or accept that; then pass --allow-unconfined",
+        "nothing was changed, because the earlier release does not enforce the confinement of \
+         these namespaces: {}. Their pods could reach other namespaces and the hosts. Revoke \
+         their grants and stop their pods, or accept that; then pass --allow-unconfined",
         list_names(&names)
     );
     Err(Status::failure(409, "Conflict", message))

@@ -1,4 +1,4 @@
-//! The risks that come from a namespace's users: limits that are not enforced, and ports taken from the hosts.
+//! The risks that come from a namespace's users, such as limits that are not enforced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -178,7 +178,7 @@ fn allow_lists_that_admit_pods(inventory: &Inventory) -> Vec<Observation> {
     all.filter(filters_clients).map(|item| at(item, Risk::PodsPassAllowLists, detail)).collect()
 }
 
-/// Finds the external IPs that are served at a port of the hosts, because they came before the rule against it.
+/// Finds the external IPs that are served at a port of the hosts, because they are older than the rule.
 fn external_ips_on_host_ports(inventory: &Inventory) -> Vec<Observation> {
     let services = inventory.all(Kind::SERVICE).iter();
     let services = Vec::from_iter(services.filter(|service| service.mentions("\"externalIPs\"")));

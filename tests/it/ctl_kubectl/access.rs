@@ -25,8 +25,11 @@ fn a_grant_is_confined_to_its_namespace(tools: &Tools) {
     grant(tools, "edit");
     tools.kubectl.must("--kubeconfig=edit.yaml create configmap by-robin");
     tools.ctl.must("--kubeconfig=edit.yaml auth can-i create images.clusterd.io");
-    tools.ctl.must("--kubeconfig=edit.yaml auth can-i create middlewares.traefik.io");
-    tools.ctl.must("--kubeconfig=edit.yaml auth can-i create httproutes.gateway.networking.k8s.io");
+    let rights = tools.kubectl.must("--kubeconfig=edit.yaml auth can-i --list");
+    for resource in ["middlewares.traefik.io", "httproutes.gateway.networking.k8s.io"] {
+        let mut lines = rights.lines().filter(|line| line.starts_with(resource));
+        assert!(lines.any(|line| line.contains("create")), "{resource}: {rights}");
+    }
 
     for line in [
         "get pods -n default",

@@ -1,7 +1,7 @@
 //! `ctl access confine`: sets all limits of a tenant's namespace, or removes them.
 //!
-//! The command writes a LimitRange, a ResourceQuota and, last, the Namespace's labels. So a namespace that has
-//! the label also has its quota, and an interrupted command can simply be run again.
+//! The command writes a LimitRange, a ResourceQuota and, last, the Namespace's labels. So a namespace that
+//! has the label also has its quota, and an interrupted command can simply be run again.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
