@@ -229,6 +229,10 @@ pub(crate) struct Directory {
     pub origin: Origin,
     /// A recent change that is cheap to find, for people. Deeper files may have changed later.
     pub modified: Timestamp,
+    /// The lineage that was stored for earlier files in this place, if the data has no description. For
+    /// example, the data directory was put back from a file-level backup.
+    #[serde(rename = "staleLineage", skip_serializing_if = "Option::is_none")]
+    pub stale_lineage: Option<Box<Lineage>>,
 }
 
 /// The copies on a node.

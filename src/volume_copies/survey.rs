@@ -151,7 +151,8 @@ pub(super) async fn ask(
 }
 
 fn merge(inventory: &mut Inventory, volume: &Origin, answer: &LiveData) {
-    let undescribed = Directory { origin: volume.clone(), modified: Default::default() };
+    let undescribed =
+        Directory { origin: volume.clone(), modified: Default::default(), stale_lineage: None };
     let directory = answer.directory.clone().unwrap_or(undescribed);
 
     inventory.knows_lineage = answer.knows_lineage;

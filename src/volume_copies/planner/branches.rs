@@ -109,12 +109,14 @@ impl Planner {
 
     /// Returns the branches that this cluster has made, and of which the live data knows nothing.
     pub(super) fn unlisted_branches(&self, volume: &Volume) -> Vec<Branch> {
-        let Some(live) = self.live_data(volume).and_then(DataCopy::lineage) else {
-            return Vec::new();
-        };
+        let Some(data) = self.live_data(volume) else { return Vec::new() };
+
+        // Pods never wait for data whose record is stale, however old that record is.
+        let in_use = data.lineage().filter(|live| is_in_use(volume, live));
+        let Some(live) = in_use.or(data.stale_lineage.as_deref()) else { return Vec::new() };
 
         // Without a number, the node may run release 0.3.0, which could not store a list of branches.
-        if live.sequence.is_none() || !is_in_use(volume, live) {
+        if live.sequence.is_none() {
             return Vec::new();
         }
 

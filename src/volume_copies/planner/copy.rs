@@ -29,6 +29,8 @@ pub struct DataCopy {
     /// Its point in time. For data that was live, this only says when it was last seen so.
     pub time: Timestamp,
     pub is_reachable: bool,
+    /// See [`Directory::stale_lineage`].
+    pub stale_lineage: Option<Box<Lineage>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,12 +83,21 @@ impl DataCopy {
 
     pub fn directory(node: &str, directory: &Directory) -> Self {
         let id = derived_id("directory", node, &directory.origin);
-        Self::new(&id, node, Place::Directory, &directory.origin, directory.modified)
+        let copy = Self::new(&id, node, Place::Directory, &directory.origin, directory.modified);
+        Self { stale_lineage: directory.stale_lineage.clone(), ..copy }
     }
 
     fn new(id: &str, node: &str, place: Place, origin: &Origin, time: Timestamp) -> Self {
         let node = node.to_owned();
-        Self { id: short_id(id), origin: origin.clone(), place, node, time, is_reachable: true }
+        Self {
+            id: short_id(id),
+            origin: origin.clone(),
+            place,
+            node,
+            time,
+            is_reachable: true,
+            stale_lineage: None,
+        }
     }
 
     /// Returns the name of its VolumeBackup.

@@ -5,12 +5,13 @@ use jiff::Timestamp;
 use super::Planner;
 use super::copy::{DataCopy, Place};
 use super::facts::{NodeState, Volume};
+use super::live::Arrival;
 use super::promote::{Refusal, RestorePlan, RestoreRequest};
 use crate::model::cluster_identity::Identity;
-use crate::model::volume_copies::KeepReason;
+use crate::model::volume_copies::{Directory, KeepReason};
 use crate::model::volume_operations::{OperationKind, OperationSpec};
 use crate::volume_worker::job::{Backup, Origin};
-use crate::volume_worker::lineage::Lineage;
+use crate::volume_worker::lineage::{Branch, Lineage};
 
 /// Returns the last data of "data" or "log". Its ID and its handle are such as `data10`.
 fn deleted(claim: &str, second: i64) -> DataCopy {
@@ -30,6 +31,7 @@ fn deleted(claim: &str, second: i64) -> DataCopy {
         node: "a".to_owned(),
         time: Timestamp::from_second(second).unwrap(),
         is_reachable: true,
+        stale_lineage: None,
     }
 }
 
@@ -119,4 +121,26 @@ fn an_opted_out_claim_does_not_take_another_back_before_its_backup() {
     let backup = Backup { time, origin: copies[1].origin.clone(), ..Backup::default() };
     planner.copies.push(DataCopy::backup(&backup));
     assert_eq!(planner.plan_restore(&request).unwrap().unwrap().partners.len(), 0);
+}
+
+#[test]
+fn files_that_come_back_with_an_old_record_fork_the_history() {
+    let numbered =
+        |sequence| Some(Box::new(Lineage { sequence: Some(sequence), ..Lineage::default() }));
+    let origin = Origin { lineage: numbered(5), ..Origin::default() };
+    let backup = DataCopy::backup(&Backup { origin, ..Backup::default() });
+    let volume = Volume { recorded: Some(Lineage::default()), ..Volume::default() };
+
+    // A directory that a person has replaced has the current record beside it.
+    let other = Branch { after: Some(3), ..Branch::default() };
+    for (sequence, branches) in [(3, vec![other]), (5, Vec::new())] {
+        let directory = Directory {
+            origin: Origin::default(),
+            modified: Timestamp::UNIX_EPOCH,
+            stale_lineage: numbered(sequence),
+        };
+        let planner = planner(vec![DataCopy::directory("", &directory), backup.clone()]);
+        let next = planner.next_lineage(&volume, Arrival::Found, "next".to_owned());
+        assert_eq!(next.branches, branches);
+    }
 }

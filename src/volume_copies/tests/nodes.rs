@@ -46,7 +46,7 @@ impl Data {
     }
 
     fn as_directory(&self) -> Directory {
-        Directory { origin: self.origin.clone(), modified: self.time }
+        Directory { origin: self.origin.clone(), modified: self.time, stale_lineage: None }
     }
 
     fn as_standby(&self) -> StandbyCopy {

@@ -17,6 +17,7 @@ use super::store::{self, LIVE, PROMOTED, Provenance, Store};
 use crate::runtime::volumes::presence;
 use crate::runtime::volumes::system::remove_file;
 use crate::volume_worker::job::Origin;
+use crate::volume_worker::lineage::Lineage;
 
 #[derive(Deserialize, Serialize)]
 struct Record {
@@ -58,18 +59,31 @@ fn generation_id(volume: &Origin) -> Option<&str> {
     volume.lineage.as_ref().map(|lineage| lineage.generation.id.as_str())
 }
 
-/// Returns the description of the data that is now in the place of `volume`.
-pub(in crate::runtime::volumes) fn read(store: &Store, volume: &Origin) -> Result<Option<Origin>> {
+fn load(store: &Store, volume: &Origin) -> Result<Option<Record>> {
     let path = record_path(store, volume);
-    let record = match store::read_record::<Record>(&path) {
+    match store::read_record::<Record>(&path) {
         // One that is damaged, or of a later release, says nothing, and the leader replaces it.
         Err(error) if error.kind() == ErrorKind::NotFound || error.raw_os_error().is_none() => {
-            return Ok(None);
+            Ok(None)
         }
-        record => record.with_context(|| format!("cannot read {}", path.display()))?,
-    };
+        record => record.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
 
+/// Returns the description of the data that is now in the place of `volume`.
+pub(in crate::runtime::volumes) fn read(store: &Store, volume: &Origin) -> Result<Option<Origin>> {
+    let Some(record) = load(store, volume)? else { return Ok(None) };
     Ok((identify(store, volume)? == Some(record.data)).then_some(record.origin))
+}
+
+/// Returns the lineage in a record whose data has been replaced other than by a promotion. If the record has
+/// come back from a file-level backup together with the data, it shows how far the host was set back.
+pub(super) fn stale_lineage(store: &Store, volume: &Origin) -> Result<Option<Box<Lineage>>> {
+    let Some(record) = load(store, volume)? else { return Ok(None) };
+    let found = identify(store, volume)?;
+
+    let is_stale = found.is_some_and(|data| data != record.data && data.token == record.data.token);
+    Ok(record.origin.lineage.filter(|_| is_stale))
 }
 
 pub(super) fn provenance(store: &Store, volume: &Origin) -> Result<Provenance> {

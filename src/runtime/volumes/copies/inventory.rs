@@ -63,11 +63,8 @@ fn list(store: &Store) -> Result<Inventory> {
     }
 
     for place in store::entries(&store.storage)?.iter().filter_map(|path| place_of(path)) {
-        match live_origin(store, &place) {
-            Ok(Some(origin)) => {
-                inventory.directories.push(Directory { origin, modified: Timestamp::UNIX_EPOCH });
-            }
-            Ok(None) => {}
+        match undated_directory(store, &place) {
+            Ok(found) => inventory.directories.extend(found),
             Err(error) => tracing::debug!("failed to list a volume's data: {error:#}"),
         }
     }
@@ -91,7 +88,7 @@ pub(super) fn standby_in(dir: &Path) -> Option<StandbyCopy> {
 
 pub(super) fn directory(store: &Store, volume: &Origin) -> Result<Option<Directory>> {
     let modified = recent_change(&store.live_path(volume));
-    Ok(live_origin(store, volume)?.map(|origin| Directory { origin, modified }))
+    Ok(undated_directory(store, volume)?.map(|found| Directory { modified, ..found }))
 }
 
 /// Returns what an entry of the storage directory says about itself, if it can be a volume's data.
@@ -109,12 +106,16 @@ fn place_of(path: &Path) -> Option<Origin> {
 }
 
 /// Returns what is known of the data in a volume's place, if there is any.
-fn live_origin(store: &Store, volume: &Origin) -> Result<Option<Origin>> {
+fn undated_directory(store: &Store, volume: &Origin) -> Result<Option<Directory>> {
     let path = store.live_path(volume);
-    match description::read(store, volume)? {
-        None if presence::is_intact(&path)? => Ok(place_of(&path)),
-        described => Ok(described),
-    }
+    let (origin, stale_lineage) = match description::read(store, volume)? {
+        None if presence::is_intact(&path)? => {
+            (place_of(&path), description::stale_lineage(store, volume)?)
+        }
+        described => (described, None),
+    };
+
+    Ok(origin.map(|origin| Directory { origin, modified: Timestamp::UNIX_EPOCH, stale_lineage }))
 }
 
 fn recent_change(data: &Path) -> Timestamp {

@@ -12,6 +12,7 @@ use super::upkeep::{self, NAMESPACE_COPIES_MAX, NODE_COPIES_MAX};
 use super::{description, inventory};
 use crate::model::volume_copies::{Keep, KeepReason, KeptCopy};
 use crate::volume_worker::job::Origin;
+use crate::volume_worker::lineage::Lineage;
 
 fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
@@ -91,6 +92,25 @@ fn a_description_counts_only_for_the_data_that_it_was_written_for() {
     description::forget_orphans(&store).unwrap();
     store.remove_empty_areas().unwrap();
     assert!(!store.area("live").exists() && !store.area("promoted").exists());
+}
+
+#[test]
+fn data_under_a_new_inode_is_reported_with_the_stale_lineage() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path().to_owned());
+    let [mut volume, _] = description::places("pvc-1");
+    volume.lineage = Some(Box::new(Lineage { sequence: Some(3), ..Lineage::default() }));
+    let live = store.live_path(&volume);
+
+    fill(&live, "monday");
+    description::write(&store, &volume, None).unwrap();
+    assert_eq!(inventory::directory(&store, &volume).unwrap().unwrap().stale_lineage, None);
+
+    fs::rename(&live, dir.path().join(".away")).unwrap();
+    fill(&live, "monday");
+    let found = inventory::directory(&store, &volume).unwrap().unwrap();
+    assert_eq!(found.origin.lineage, None);
+    assert_eq!(found.stale_lineage, volume.lineage);
 }
 
 #[test]

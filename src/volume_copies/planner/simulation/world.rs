@@ -219,6 +219,7 @@ impl World {
                     node: node.clone(),
                     time: *standby_time,
                     is_reachable: false,
+                    stale_lineage: None,
                 });
             }
         }
@@ -249,7 +250,15 @@ impl World {
         origin.lineage.take_if(|_| self.runs_old_release);
         let error = if place == Place::Directory { SignedDuration::ZERO } else { self.clock_error };
         let time = self.planner.now + error;
-        let copy = DataCopy { id, origin, place, node: node.to_owned(), time, is_reachable: true };
+        let copy = DataCopy {
+            id,
+            origin,
+            place,
+            node: node.to_owned(),
+            time,
+            is_reachable: true,
+            stale_lineage: None,
+        };
         self.trace(format_args!("  + {copy} has {:#x}", data.writes));
         self.planner.copies.push(copy);
     }
