@@ -111,10 +111,6 @@ impl Catalog {
         backups.max_by_key(|backup| backup.time).map(|backup| backup.origin.clone())
     }
 
-    pub fn handles_in_repository(&self) -> Vec<String> {
-        self.repository.lock().backups.values().flat_map(HashMap::keys).cloned().collect()
-    }
-
     pub fn inventory_of(&self, node: &str) -> Inventory {
         self.nodes.lock().get(node).map(|known| known.inventory.clone()).unwrap_or_default()
     }

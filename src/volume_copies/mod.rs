@@ -163,7 +163,7 @@ pub(crate) fn start(context: Context, tasks: &Tasks) {
         caches: StorageInformers::new(&informers),
         operations: watch_when_defined(informers.client(), tasks),
         namespaces: informers.of(),
-        download_count: tokio::sync::Mutex::default(),
+        record_updates: tokio::sync::Mutex::default(),
         nodes: calls::Nodes::new(directory),
         catalog: catalog::Catalog::default(),
         damage: damage::Damage::default(),

@@ -21,6 +21,8 @@ use crate::reconcile::{Object, ObjectKey};
 const NAMESPACES: &str = "volume-namespaces";
 /// For the handle of each deleted volume that has backups, when the cluster first found it gone.
 const DELETIONS: &str = "volume-deletions";
+/// The handles of the volumes that this datastore has known, for as long as they or their backups exist.
+pub(super) const HANDLES: &str = "volume-handles";
 /// For the current month, such as `2027-01`, the bytes that scheduled restore tests have downloaded.
 const DOWNLOADS: &str = "volume-test-downloads";
 /// The annotation with the ID of the cluster that has kept a record. After a restore, the record has a gap.
@@ -88,12 +90,43 @@ pub(super) async fn date_deletions(
     }
 }
 
+/// Adds `known` to the recorded handles, and returns them all. With `in_use`, it drops those that are not in
+/// that set and have no volume.
+pub(super) async fn remember_handles(
+    state: &State,
+    known: BTreeSet<String>,
+    in_use: Option<&BTreeSet<String>>,
+) -> Result<BTreeSet<String>> {
+    let _updating = state.record_updates.lock().await;
+    let mut handles: BTreeSet<String> =
+        read(state, HANDLES, &Entries::new).await?.into_keys().collect();
+
+    let mut changes = BTreeMap::new();
+    for handle in &handles {
+        if in_use.is_some_and(|used| !used.contains(handle))
+            && state.volume_with_handle(handle).is_none()
+        {
+            changes.insert(handle.clone(), None);
+        }
+    }
+    for handle in known {
+        if handles.insert(handle.clone()) {
+            changes.insert(handle, Some(String::new()));
+        }
+    }
+
+    if !changes.is_empty() {
+        patch(state, HANDLES, json!({"data": changes})).await?;
+    }
+    Ok(handles)
+}
+
 /// Changes the bytes that scheduled restore tests have downloaded this month, unless `change` fails.
 pub(super) async fn count_downloads(
     state: &State,
     change: impl FnOnce(u64) -> Result<u64>,
 ) -> Result<()> {
-    let _counting = state.download_count.lock().await;
+    let _counting = state.record_updates.lock().await;
     let month = state.clock.now().strftime("%Y-%m").to_string();
     let old = read(state, DOWNLOADS, &Entries::new).await?;
     let bytes = change(old.get(&month).and_then(|text| text.parse().ok()).unwrap_or(0))?;

@@ -57,8 +57,8 @@ pub(super) struct State {
     pub backups: Option<BackupSettings>,
     /// Backups and restores share the repository. Removing backups needs it alone.
     pub repository_use: RwLock<()>,
-    /// Held while the downloads of restore tests are counted.
-    pub download_count: Mutex<()>,
+    /// Held while a record that several tasks write is read and changed.
+    pub record_updates: Mutex<()>,
 }
 
 impl State {

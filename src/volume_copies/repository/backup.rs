@@ -11,7 +11,7 @@ use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::state::State;
 use crate::volume_copies::unit::Unit;
 use crate::volume_copies::volume::LocalVolume;
-use crate::volume_copies::{generations, survey};
+use crate::volume_copies::{generations, records, survey};
 use crate::volume_worker::job::{Backup, BackupOptions, Origin};
 
 /// An unchanged volume gets a new backup this often, which shows that its node can still make one.
@@ -42,6 +42,12 @@ pub(in crate::volume_copies) async fn back_up(
     let volumes = LocalVolume::fetch_all(&state.client, claims).await?;
     let origins = generations::begin_copies(state, &volumes, Lane::Backup).await?;
     let Some(Origin { node, namespace, .. }) = origins.first() else { return Ok(Vec::new()) };
+
+    // If this fails, the next round of the repository's maintenance makes up for it.
+    let handles = origins.iter().map(|origin| origin.handle.clone()).collect();
+    if let Err(error) = records::remember_handles(state, handles, None).await {
+        tracing::debug!(%error, "failed to record the handles of the volumes to back up");
+    }
 
     let doubt = origins.iter().find_map(|origin| state.damage.doubt_about(origin));
     let options = BackupOptions { is_manual, read_back: doubt.is_some(), previous: Vec::new() };

@@ -85,6 +85,8 @@ struct Maintenance {
     settings: BackupSettings,
     upkeep: BackgroundJob,
     verification: BackgroundJob,
+    /// Fails while the repository has backups of volumes that a rollback has made the cluster forget.
+    unknown_volumes: Option<BackgroundJob>,
     /// The IDs of the backups that have left the catalog, but not yet the repository.
     expired: HashSet<String>,
     /// Those backups, as of the last listing.
@@ -106,6 +108,7 @@ pub(in crate::volume_copies) fn start(state: Arc<State>, tasks: &Tasks) {
             settings: settings.clone(),
             upkeep: BackgroundJob::new(JobKind::VOLUME_REPOSITORY),
             verification: BackgroundJob::new(JobKind::VOLUME_VERIFICATION),
+            unknown_volumes: None,
             expired: HashSet::new(),
             hidden: Vec::new(),
             tidy_at: Instant::now(),
@@ -348,13 +351,14 @@ impl Maintenance {
     }
 
     /// Asks the planner which backups may go. None may while damage is suspected.
-    async fn decide_expiry(&self) -> Result<HashSet<String>> {
+    async fn decide_expiry(&mut self) -> Result<HashSet<String>> {
         if self.state.damage.awaits_check() {
             return Ok(HashSet::new());
         }
 
+        let Self { state, settings, hidden, unknown_volumes, .. } = self;
         let ids =
-            super::expiry::expired(&self.state, &self.settings.retention, &self.hidden).await?;
+            super::expiry::expired(state, &settings.retention, hidden, unknown_volumes).await?;
         Ok(ids.into_iter().collect())
     }
 
