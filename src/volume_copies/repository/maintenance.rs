@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::RwLockWriteGuard;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::repaired::{Repaired, is_expected};
 use super::{access, read_settings, report_damage};
@@ -30,6 +30,7 @@ use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::volume_copies::calls::run_here;
+use crate::volume_copies::damage::Suspicions;
 use crate::volume_copies::error::Result;
 use crate::volume_copies::lanes::Lane;
 use crate::volume_copies::settings::{BackupSettings, time_between};
@@ -78,6 +79,8 @@ struct Record {
     damaged_at: Option<Timestamp>,
     pruned_at: Timestamp,
     repaired: Repaired,
+    /// Every save replaces them by the current ones.
+    suspicions: Suspicions,
 }
 
 struct Maintenance {
@@ -129,7 +132,7 @@ impl Maintenance {
             match result {
                 Ok(next_round) => {
                     retry.reset();
-                    sleep_until(next_round).await;
+                    _ = timeout_at(next_round, self.state.damage.next_suspicion()).await;
                 }
                 Err(error) => {
                     self.state.catalog.fail_listing(&error);
@@ -192,6 +195,14 @@ impl Maintenance {
             Some(record) => record,
             None => self.begin_record(repository, location).await?,
         };
+
+        // Backups wait for the first listing, so none of them misses an earlier leader's suspicions.
+        if self.repaired.is_none() {
+            self.state.damage.recall(record.suspicions.clone());
+        }
+        if record.suspicions != self.state.damage.suspicions() {
+            self.save(&record).await?;
+        }
 
         if let Some(seed) = record.seed.take() {
             creation::plant(&*read_settings(&self.state).await?.files, &seed).await?;
@@ -431,11 +442,12 @@ impl Maintenance {
     }
 
     async fn save(&self, record: &Record) -> Result<()> {
+        let record = Record { suspicions: self.state.damage.suspicions(), ..record.clone() };
         let map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"namespace": SYSTEM_NAMESPACE, "name": RECORD},
-            "data": {RECORD_KEY: serde_json::to_string(record)?},
+            "data": {RECORD_KEY: serde_json::to_string(&record)?},
         });
 
         let target = Target::object(&ConfigMap::gvr(), SYSTEM_NAMESPACE, RECORD);
