@@ -24,6 +24,7 @@ pub mod s3;
 mod chunks;
 pub mod format;
 pub(crate) mod identity;
+mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod passphrase;
 pub mod restore;

@@ -10,6 +10,7 @@
 //! The storage is listed as well. The directory may be shared, and a store with a full disk cannot record
 //! anything, so a snapshot at every restart would otherwise evict all older ones.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use jiff::tz::TimeZone;
 use tracing::Instrument as _;
 
 use super::format::{Passphrase, read_passphrase_file};
+use super::ledger::Ledger;
 use super::passphrase;
 use super::source::Source;
 use super::storage::{Name, Storage};
@@ -110,6 +112,16 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
         jobs.saving.succeeded_at(time);
     }
 
+    // The running branch soon overtakes the first snapshots of another, so look before any is due.
+    let ledger = ledger_of(source, term);
+    if last_taken.is_some() {
+        let look =
+            tokio::time::timeout(SLEEP_MAX, report_other_branch(plan, &ledger, &jobs.pruning));
+        if !matches!(look.await, Ok(Ok(()))) {
+            tracing::debug!("failed to look for another branch; the next snapshot looks again");
+        }
+    }
+
     tokio::time::sleep(plan.start_delay).await;
 
     let mut retry = Retry::new(RETRY);
@@ -145,7 +157,7 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
                 is_lost = false;
                 retry.reset();
 
-                prune(plan, &newest, &jobs.pruning).await;
+                prune(plan, &ledger, &newest, &jobs.pruning).await;
             }
             Err(error) => {
                 jobs.saving.failed(&error);
@@ -156,6 +168,10 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
             }
         }
     }
+}
+
+fn ledger_of(source: &Source, term: u64) -> Ledger {
+    Ledger { store: source.store.clone(), term }
 }
 
 /// Returns the string that identifies the snapshot location in the last-snapshot record. It includes the
@@ -206,7 +222,7 @@ async fn ensure_snapshot(
     plan: &ScheduleConfig,
     term: u64,
 ) -> anyhow::Result<Name> {
-    let cluster = source.store.cluster_id();
+    let ledger = ledger_of(source, term);
     let now = source.clock.now();
 
     // Continue if listing fails, because the bucket credentials may be write-only.
@@ -216,8 +232,9 @@ async fn ensure_snapshot(
         Vec::new()
     });
 
-    let existing = existing.into_iter().map(|(name, _)| name);
-    let existing = existing.filter(|name| name.belongs_to_cluster(cluster) && !name.manual);
+    let existing = ledger.scheduled(&existing);
+    let other_branch = ledger.other_branch(&existing).await?;
+    let existing = (&existing - &other_branch).into_iter();
     let existing = existing.filter(|name| name.taken_at <= now + CLOCK_SKEW_MAX);
     match existing.max_by_key(|name| name.taken_at) {
         Some(last)
@@ -257,16 +274,57 @@ async fn take_and_save_snapshot(
 }
 
 /// Deletes the snapshots that exceed the retention, but never `newest`.
-async fn prune(plan: &ScheduleConfig, newest: &Name, job: &BackgroundJob) {
-    let mut result = plan.storage.prune(plan.keep, Some(newest)).await.map(drop);
-    if let Some(max_bytes) = plan.max_bytes {
-        result = result.and(plan.storage.prune_to_size(max_bytes, newest).await);
+async fn prune(plan: &ScheduleConfig, ledger: &Ledger, newest: &Name, job: &BackgroundJob) {
+    match apply_retention(plan, ledger, newest).await {
+        Ok(other_branch) => job.record(&ensure_no_fork(&other_branch)),
+        Err(error) => {
+            job.failed(&error);
+            tracing::warn!(storage = %plan.storage, "failed to prune snapshots: {error:#}");
+        }
     }
+}
 
-    job.record(&result);
-    if let Err(error) = result {
-        tracing::warn!(storage = %plan.storage, "failed to prune snapshots: {error:#}");
+/// Returns the snapshots of the other branch, to which only the size limit applies.
+async fn apply_retention(
+    plan: &ScheduleConfig,
+    ledger: &Ledger,
+    newest: &Name,
+) -> anyhow::Result<BTreeSet<Name>> {
+    let listed = ledger.scheduled(&plan.storage.list().await?);
+    let other_branch = ledger.other_branch(&listed).await?;
+
+    // The size limit protects the disk even if a snapshot cannot be deleted by count.
+    let by_count = plan.storage.prune_except(plan.keep, Some(newest), &other_branch).await;
+    let mut deleted = BTreeSet::new();
+    if let Some(max_bytes) = plan.max_bytes {
+        deleted.extend(plan.storage.prune_to_size(max_bytes, newest, &other_branch).await?);
     }
+    deleted.extend(by_count?);
+
+    Ok(&other_branch - &deleted)
+}
+
+async fn report_other_branch(
+    plan: &ScheduleConfig,
+    ledger: &Ledger,
+    job: &BackgroundJob,
+) -> anyhow::Result<()> {
+    let listed = ledger.scheduled(&plan.storage.list().await?);
+    if let Err(error) = ensure_no_fork(&ledger.other_branch(&listed).await?) {
+        job.failed(error);
+    }
+    Ok(())
+}
+
+fn ensure_no_fork(other_branch: &BTreeSet<Name>) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        other_branch.is_empty(),
+        "the masters were set back, so the cluster lacks changes that are in {} of its snapshots. They are \
+         kept until you remove them with `clusterd snapshot delete`: {}",
+        other_branch.len(),
+        Vec::from_iter(other_branch.iter().map(Name::to_string)).join(" ")
+    );
+    Ok(())
 }
 
 #[cfg(test)]
@@ -395,7 +453,7 @@ mod tests {
         let second = ensure_snapshot(&source, &plan, term).await.unwrap();
         assert!(second.taken_at > first.taken_at);
         // Old snapshots are still pruned.
-        prune(&plan, &second, &Jobs::new(&plan).pruning).await;
+        prune(&plan, &ledger_of(&source, term), &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         let left: Vec<Timestamp> = left.into_iter().map(|(name, _)| name.taken_at).collect();
         assert_eq!(left, [second.taken_at]);
@@ -439,7 +497,7 @@ mod tests {
         assert_eq!(last_snapshot_time(&source.store, &plan), Some(name.taken_at));
 
         let jobs = Jobs::new(&plan);
-        prune(&plan, &name, &jobs.pruning).await;
+        prune(&plan, &ledger_of(&source, term), &name, &jobs.pruning).await;
         assert!(jobs.pruning.is_failing());
         tasks.shutdown().await;
     }
@@ -513,7 +571,7 @@ mod tests {
             second.taken_at > first.taken_at,
             "the original's snapshot must not count for the copy"
         );
-        prune(&plan, &second, &Jobs::new(&plan).pruning).await;
+        prune(&plan, &ledger_of(&copy, term(&copy)), &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         assert_eq!(left.len(), 2, "{left:?}");
         tasks.shutdown().await;
@@ -552,6 +610,37 @@ mod tests {
             clock.advance(Duration::from_secs(60));
         }
         assert_eq!(plan.storage.list().await.unwrap().len(), 1);
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn the_snapshots_of_another_branch_are_kept_and_reported() {
+        let (dir, clock, pki) = temporary_pki();
+        let tasks = Tasks::new();
+        let (source, plan) = test_source_and_schedule(dir.path(), clock, pki, true, &tasks).await;
+        let term = source.store.leadership().borrow().term;
+        let revision = source.store.view(Keyspace::Kubernetes).revision() + 1;
+        let now = Timestamp::from_second(source.clock.now().as_second()).unwrap();
+        let other = Name::new(source.store.cluster_id(), now, revision);
+        plan.storage.save(&other, Box::new(|_| Ok(()))).await.unwrap();
+        assert_ne!(ensure_snapshot(&source, &plan, term).await.unwrap(), other);
+
+        // The running branch overtakes the other one.
+        for key in ["/a", "/b"] {
+            source
+                .store
+                .txn(Txn::new(Keyspace::Kubernetes).then(Op::put(key, "{}")))
+                .await
+                .unwrap();
+        }
+        let newest = take_and_save_snapshot(&source, &plan, term).await.unwrap();
+        assert!(newest.revision > other.revision);
+
+        let job = Jobs::new(&plan).pruning;
+        prune(&plan, &ledger_of(&source, term), &newest, &job).await;
+        assert!(job.current_error().unwrap().contains(&other.to_string()));
+        let left = plan.storage.list().await.unwrap();
+        assert!(left.iter().map(|(name, _)| name).eq([&other, &newest]));
         tasks.shutdown().await;
     }
 }

@@ -5,6 +5,7 @@
 //! not the CA hash, because a test restore has the same CA. Snapshots are ordered by revision and not by
 //! time, because a clock may have been wrong while revisions only increase.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -180,10 +181,21 @@ impl Storage {
     /// scheduled snapshot, `taken` names it: then only automatic snapshots of its cluster are pruned, and
     /// never `taken` itself.
     pub async fn prune(&self, keep: usize, taken: Option<&Name>) -> anyhow::Result<Vec<Name>> {
+        self.prune_except(keep, taken, &BTreeSet::new()).await
+    }
+
+    /// Like [`Self::prune`], but neither counts nor deletes the `spared` snapshots.
+    pub(super) async fn prune_except(
+        &self,
+        keep: usize,
+        taken: Option<&Name>,
+        spared: &BTreeSet<Name>,
+    ) -> anyhow::Result<Vec<Name>> {
         let names = self.list().await?.into_iter().map(|(name, _)| name);
         let is_candidate =
             |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
-        let names: Vec<Name> = names.filter(is_candidate).collect();
+        let mut names: Vec<Name> = names.filter(is_candidate).collect();
+        names.retain(|name| !spared.contains(name));
 
         let mut deleted = Vec::new();
         for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
@@ -199,19 +211,31 @@ impl Storage {
     }
 
     /// Deletes the oldest automatic snapshots of `newest`'s cluster until the others fit into `max_bytes`.
-    /// `newest` stays whatever its size.
-    pub(super) async fn prune_to_size(&self, max_bytes: u64, newest: &Name) -> anyhow::Result<()> {
+    /// `newest` stays whatever its size. The snapshots of the `other_branch` get `max_bytes` of their own,
+    /// and the last of them stays too. Returns the deleted names.
+    pub(super) async fn prune_to_size(
+        &self,
+        max_bytes: u64,
+        newest: &Name,
+        other_branch: &BTreeSet<Name>,
+    ) -> anyhow::Result<Vec<Name>> {
         let mut snapshots = self.list().await?;
         snapshots.retain(|(name, _)| name.cluster == newest.cluster && !name.manual);
+        let (other, running): (Vec<_>, Vec<_>) =
+            snapshots.into_iter().partition(|(name, _)| other_branch.contains(name));
 
-        let mut total: u64 = snapshots.iter().map(|(_, size)| size).sum();
-        for (name, size) in snapshots {
-            if total > max_bytes && name != *newest {
-                self.delete(&name).await?;
-                total -= size;
+        let mut deleted = Vec::new();
+        for branch in [running, other] {
+            let mut total: u64 = branch.iter().map(|(_, size)| size).sum();
+            for (name, size) in branch {
+                if total > max_bytes && name != *newest && other_branch.last() != Some(&name) {
+                    self.delete(&name).await?;
+                    total -= size;
+                    deleted.push(name);
+                }
             }
         }
-        Ok(())
+        Ok(deleted)
     }
 }
 
@@ -447,11 +471,11 @@ mod tests {
             std::fs::write(dir.path().join(name.to_string()), [0; 10]).unwrap();
         }
 
-        storage.prune_to_size(20, &newest).await.unwrap();
+        storage.prune_to_size(20, &newest, &BTreeSet::new()).await.unwrap();
         let left = storage.list().await.unwrap();
         assert!(left.iter().map(|(name, _)| name).eq([&manual, &older, &newest, &foreign]));
 
-        storage.prune_to_size(1, &newest).await.unwrap();
+        storage.prune_to_size(1, &newest, &BTreeSet::new()).await.unwrap();
         let left = storage.list().await.unwrap();
         assert!(left.iter().map(|(name, _)| name).eq([&manual, &newest, &foreign]));
     }
@@ -470,5 +494,20 @@ mod tests {
 
         remove_partial_files(dir.path(), &snapshot_name_at("aaaaaaaa", 60).to_string()).unwrap();
         assert_eq!(partial_files.map(|path| path.exists()), [false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn each_branch_gets_the_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Storage::Directory(dir.path().to_owned());
+        let names = [1, 2, 3, 4].map(|second| snapshot_name_at("aaaaaaaa", second));
+        for name in &names {
+            std::fs::write(dir.path().join(name.to_string()), [0; 10]).unwrap();
+        }
+
+        let [old, newest, other_old, other_last] = names;
+        let other = BTreeSet::from([other_old.clone(), other_last]);
+        assert_eq!(storage.prune_to_size(20, &newest, &other).await.unwrap(), []);
+        assert_eq!(storage.prune_to_size(1, &newest, &other).await.unwrap(), [old, other_old]);
     }
 }
