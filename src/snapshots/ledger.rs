@@ -3,6 +3,9 @@
 //! A snapshot with a revision that the store has not reached proves that the masters were set back, as by the
 //! rollback of a virtual machine. It is on the *other branch* of the cluster's history. Its name is recorded,
 //! because the running branch reaches that revision sooner or later.
+//!
+//! A snapshot is *expected* from the time that it is first listed, until retention deletes it. A leader of
+//! release 0.3.0 records no deletions, but it prunes only after a snapshot of its own, which is then found.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +19,10 @@ pub(super) struct Ledger {
     pub store: Store,
     /// The leader's Raft term.
     pub term: u64,
+    /// The store key with the names of the snapshots that are expected in the configured location.
+    pub expected_key: String,
+    /// Retention by another leader leaves at least this many snapshots.
+    pub retained_min: usize,
 }
 
 impl Ledger {
@@ -39,6 +46,28 @@ impl Ledger {
         Ok(&names & listed)
     }
 
+    /// Records that this leader has `listed` the storage after saving `newest`, and then `deleted` some.
+    pub(super) async fn note_pruning(
+        &self,
+        listed: &BTreeSet<Name>,
+        newest: &Name,
+        deleted: &BTreeSet<Name>,
+    ) {
+        let mut expected = self.read(&self.expected_key);
+        expected.insert(newest.clone());
+
+        let mut names = missing(&expected, listed, self.retained_min);
+        names.extend(listed.difference(deleted).cloned());
+        self.write(&self.expected_key, &names).await;
+    }
+
+    /// Returns the running branch's snapshots that have disappeared. They are no longer expected afterwards.
+    pub(super) async fn take_missing(&self, listed: &BTreeSet<Name>) -> BTreeSet<Name> {
+        let names = missing(&self.read(&self.expected_key), listed, self.retained_min);
+        self.write(&self.expected_key, listed).await;
+        &names - &self.read(OTHER_BRANCH_KEY)
+    }
+
     fn read(&self, key: &str) -> BTreeSet<Name> {
         let Some(entry) = self.store.view(Keyspace::Internal).get(key.as_bytes()) else {
             return BTreeSet::new();
@@ -57,6 +86,42 @@ impl Ledger {
             Txn::new(Keyspace::Internal).then(Op::put(key.to_owned(), text)).in_term(self.term);
         if let Err(error) = self.store.txn(txn).await {
             tracing::warn!(%error, "failed to write the names of the snapshots to the datastore");
+        }
+    }
+}
+
+/// Returns the expected snapshots that are not listed, unless another leader's retention explains that.
+fn missing(
+    expected: &BTreeSet<Name>,
+    listed: &BTreeSet<Name>,
+    retained_min: usize,
+) -> BTreeSet<Name> {
+    let mut names = expected - listed;
+    if !listed.is_subset(expected) && listed.len() >= retained_min {
+        names.retain(|name| listed.first().is_some_and(|oldest| oldest < name));
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+
+    fn names(revisions: &str) -> BTreeSet<Name> {
+        let digits = revisions.chars().filter_map(|digit| digit.to_digit(10));
+        digits
+            .map(|revision| Name::new("01234567", Timestamp::UNIX_EPOCH, revision.into()))
+            .collect()
+    }
+
+    #[test]
+    fn only_the_retention_of_another_leader_excuses_a_missing_snapshot() {
+        for (listed, lost) in
+            [("123", ""), ("23", "1"), ("234", ""), ("567", ""), ("34", "12"), ("134", "2")]
+        {
+            assert_eq!(missing(&names("123"), &names(listed), 3), names(lost), "{listed}");
         }
     }
 }

@@ -113,7 +113,7 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     }
 
     // The running branch soon overtakes the first snapshots of another, so look before any is due.
-    let ledger = ledger_of(source, term);
+    let ledger = ledger_of(source, plan, term);
     if last_taken.is_some() {
         let look =
             tokio::time::timeout(SLEEP_MAX, report_other_branch(plan, &ledger, &jobs.pruning));
@@ -129,7 +129,7 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     let mut is_lost = false;
     loop {
         if let Some(time) = last_taken {
-            is_lost |= verification.finds_loss(source.store.cluster_id(), time).await;
+            is_lost |= verification.finds_loss(&ledger, time).await;
         }
 
         let now = source.clock.now();
@@ -170,8 +170,13 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     }
 }
 
-fn ledger_of(source: &Source, term: u64) -> Ledger {
-    Ledger { store: source.store.clone(), term }
+fn ledger_of(source: &Source, plan: &ScheduleConfig, term: u64) -> Ledger {
+    Ledger {
+        store: source.store.clone(),
+        term,
+        expected_key: format!("snapshots/expected/{}", location_id(&source.store, plan)),
+        retained_min: if plan.max_bytes.is_some() { 1 } else { plan.keep },
+    }
 }
 
 /// Returns the string that identifies the snapshot location in the last-snapshot record. It includes the
@@ -222,7 +227,7 @@ async fn ensure_snapshot(
     plan: &ScheduleConfig,
     term: u64,
 ) -> anyhow::Result<Name> {
-    let ledger = ledger_of(source, term);
+    let ledger = ledger_of(source, plan, term);
     let now = source.clock.now();
 
     // Continue if listing fails, because the bucket credentials may be write-only.
@@ -301,6 +306,7 @@ async fn apply_retention(
     }
     deleted.extend(by_count?);
 
+    ledger.note_pruning(&listed, newest, &deleted).await;
     Ok(&other_branch - &deleted)
 }
 
@@ -453,7 +459,7 @@ mod tests {
         let second = ensure_snapshot(&source, &plan, term).await.unwrap();
         assert!(second.taken_at > first.taken_at);
         // Old snapshots are still pruned.
-        prune(&plan, &ledger_of(&source, term), &second, &Jobs::new(&plan).pruning).await;
+        prune(&plan, &ledger_of(&source, &plan, term), &second, &Jobs::new(&plan).pruning).await;
         let left = plan.storage.list().await.unwrap();
         let left: Vec<Timestamp> = left.into_iter().map(|(name, _)| name.taken_at).collect();
         assert_eq!(left, [second.taken_at]);
@@ -497,7 +503,7 @@ mod tests {
         assert_eq!(last_snapshot_time(&source.store, &plan), Some(name.taken_at));
 
         let jobs = Jobs::new(&plan);
-        prune(&plan, &ledger_of(&source, term), &name, &jobs.pruning).await;
+        prune(&plan, &ledger_of(&source, &plan, term), &name, &jobs.pruning).await;
         assert!(jobs.pruning.is_failing());
         tasks.shutdown().await;
     }
@@ -571,7 +577,8 @@ mod tests {
             second.taken_at > first.taken_at,
             "the original's snapshot must not count for the copy"
         );
-        prune(&plan, &ledger_of(&copy, term(&copy)), &second, &Jobs::new(&plan).pruning).await;
+        prune(&plan, &ledger_of(&copy, &plan, term(&copy)), &second, &Jobs::new(&plan).pruning)
+            .await;
         let left = plan.storage.list().await.unwrap();
         assert_eq!(left.len(), 2, "{left:?}");
         tasks.shutdown().await;
@@ -637,10 +644,35 @@ mod tests {
         assert!(newest.revision > other.revision);
 
         let job = Jobs::new(&plan).pruning;
-        prune(&plan, &ledger_of(&source, term), &newest, &job).await;
+        prune(&plan, &ledger_of(&source, &plan, term), &newest, &job).await;
         assert!(job.current_error().unwrap().contains(&other.to_string()));
         let left = plan.storage.list().await.unwrap();
         assert!(left.iter().map(|(name, _)| name).eq([&other, &newest]));
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn the_loss_of_an_older_snapshot_is_noticed_once_but_retention_is_not() {
+        let (dir, clock, pki) = temporary_pki();
+        let tasks = Tasks::new();
+        let (source, mut plan) =
+            test_source_and_schedule(dir.path(), clock.clone(), pki, true, &tasks).await;
+        plan.keep = 2;
+        let term = source.store.leadership().borrow().term;
+        let ledger = ledger_of(&source, &plan, term);
+
+        let mut names = Vec::new();
+        for _ in 0..3 {
+            clock.advance(Duration::from_secs(60));
+            let name = take_and_save_snapshot(&source, &plan, term).await.unwrap();
+            apply_retention(&plan, &ledger, &name).await.unwrap();
+            names.push(name);
+        }
+
+        plan.storage.delete(&names[1]).await.unwrap();
+        let listed = ledger.scheduled(&plan.storage.list().await.unwrap());
+        assert_eq!(ledger.take_missing(&listed).await, BTreeSet::from([names[1].clone()]));
+        assert!(ledger.take_missing(&listed).await.is_empty());
         tasks.shutdown().await;
     }
 }
