@@ -178,6 +178,10 @@ impl Hidden {
 
         match host::mount_sub_path(volume, &self.inside, mount_point) {
             Err(HostError::SubPathOutside(_)) => Ok(false),
+            Ok(()) if !mount_point.is_dir() => anyhow::bail!(
+                "the PVC has a file at {:?}, where the image needs a directory: rename or remove that file",
+                self.inside
+            ),
             result => Ok(result.map(|()| true)?),
         }
     }
