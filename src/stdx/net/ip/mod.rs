@@ -132,6 +132,16 @@ pub(crate) fn to_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
+/// Returns whether an address can name a host to other hosts. Loopback, link-local, multicast and
+/// unspecified addresses cannot.
+pub(crate) fn is_routable(address: IpAddr) -> bool {
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4().is_some(),
+    };
+    !(is_link_local || address.is_loopback() || address.is_multicast() || address.is_unspecified())
+}
+
 /// Joins a host name or address and a port as in a URL, where an IPv6 address needs brackets.
 pub(crate) fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     match host.parse::<Ipv6Addr>() {
