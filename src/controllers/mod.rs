@@ -207,7 +207,7 @@ fn controller_entries(
         entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);
 
-    let peers = NetworkPolicyController::new(informers, optional.network_policy);
+    let peers = NetworkPolicyController::new(informers, optional.network_policy, tasks);
     all.push(entry("endpointslice-controller", "network-policy-controller", peers));
 
     if optional.cron_jobs {

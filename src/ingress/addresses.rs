@@ -2,21 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::IpNet;
 
+use crate::model::confinement::METADATA_RANGES;
 use crate::stdx::net::ip::IpCidr;
 
-/// The IPv6 addresses of clouds' metadata services. Unlike the IPv4 ones, they are not link-local.
-const METADATA_RANGES: [Ipv6Net; 4] = [
-    // Amazon EC2, with the credentials of EKS.
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0), 112),
-    // Google Compute Engine.
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254), 128),
-    // Oracle Cloud.
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe), 128),
-    // Akamai.
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1), 128),
-];
 /// The prefix length of an IPv6 range whose last 32 bits are an IPv4 address.
 const EMBEDDING_LENGTH: u8 = 96;
 /// An IPv6 host can use any address of its network.

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{
-    IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
+    IPBlock, Ingress, IngressClass, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -29,6 +29,14 @@ pub(crate) const MANAGER: &str = "network-policy.clusterd.io";
 pub(crate) const GROUP_LABEL: &str = "clusterd.io/peer-group";
 /// The empty slice whose existence tells nodes that the masters run with `--disable network-policy`.
 pub(crate) const DISABLED_SLICE: &str = "network-policy-disabled";
+/// The ID of the group of the cluster's hosts. A member with the port 0 is an address of a host, and one with
+/// another port is a TCP endpoint of the API or the ingress.
+pub(crate) const HOSTS_GROUP: &str = "hosts";
+/// The empty slice whose existence tells nodes to let other nodes' ingress recognize all of their pods.
+pub(crate) const RECOGNIZE_PODS_SLICE: &str = "network-policy-recognize-pods";
+/// The annotation of the built-in IngressClass that, if "true", keeps pods from passing an allow list with
+/// their node's address. A class that an earlier release has created lacks it.
+pub(crate) const RECOGNIZE_PODS_ANNOTATION: &str = "clusterd.io/recognize-pods";
 
 /// The label by which policies select the built-in components, as if they were pods in kube-system.
 pub(crate) const COMPONENT_LABEL: &str = "k8s-app";
@@ -62,6 +70,31 @@ pub(crate) trait PodView: Send + Sync {
 
     /// Returns the first address of the pods' range, if possible in the family of `other`.
     fn first_pod_address(&self, other: IpAddr) -> IpAddr;
+
+    /// Whether a namespace is confined, or may be because the node does not know the namespaces yet.
+    fn is_confined(&self, namespace: &str) -> bool;
+
+    /// Whether a confined namespace may connect to an address. `behind` are the endpoints to which the
+    /// Service proxy may translate the address. Blocks.
+    fn confinement_allows(
+        &self,
+        namespace: &str,
+        address: SocketAddr,
+        behind: &[SocketAddr],
+        protocol: Protocol,
+    ) -> bool;
+}
+
+/// Returns whether an IngressClass has [`RECOGNIZE_PODS_ANNOTATION`].
+pub(crate) fn recognizes_pods(class: &IngressClass) -> bool {
+    class.annotation(RECOGNIZE_PODS_ANNOTATION) == Some("true")
+}
+
+/// Returns whether an Ingress has an annotation that admits or refuses clients by their address.
+pub(crate) fn may_filter_clients(ingress: &Ingress) -> bool {
+    ingress.metadata.annotations.iter().flatten().any(|(key, value)| {
+        key.ends_with("source-range") || (key.ends_with("-snippet") && value.contains("deny"))
+    })
 }
 
 /// The direction of a connection, as seen from the pod that a policy selects.
@@ -246,6 +279,12 @@ fn parse_port(port: &NetworkPolicyPort) -> Option<Port> {
 }
 
 impl PodPeer {
+    /// Returns the peer that selects all pods of a namespace.
+    pub(crate) fn all_in(namespace: &str) -> Self {
+        let namespaces = Selector::from_pairs([(NAMESPACE_NAME, namespace)]);
+        Self { namespaces, pods: Selector::everything() }
+    }
+
     /// Returns the ID of the peer's group. It must be the same in all releases.
     pub(crate) fn group_id(&self) -> String {
         hash_name(format!("pods;{};{}", self.namespaces, self.pods).as_bytes())

@@ -5,7 +5,8 @@
 //! | [`podnet`], `cni` | pods' interfaces and addresses: built in, or by plug-ins |
 //! | [`peers`] | routes and tunnels to other nodes |
 //! | [`proxy`], [`dns`], [`service_sync`] | Services and cluster DNS, and the loop that feeds both |
-//! | `policy` | NetworkPolicies of this node's pods; `controllers::network_policy` resolves their peers |
+//! | `policy` | NetworkPolicies and confinement; `controllers::network_policy` resolves their peers |
+//! | `own_addresses` | the host's addresses that the Node's status does not list, and Docker's networks |
 //! | `floating` | the election of floating addresses |
 //! | `upkeep`, `fitness`, `firewall` | repairs of the host, probes, and the reading of others' rules |
 //! | `conntrack_table` | the size and the timeouts of the kernel's connection tracking table |
@@ -35,8 +36,8 @@
 //! The proxy translates port 53 of that address to the server's own port. While the process is down, its
 //! nftables rules send DNS queries to other nodes.
 //!
-//! While the cluster has a NetworkPolicy, the table `ip clusterd-policy` filters pod traffic after DNAT
-//! and before masquerading (`policy`).
+//! While the cluster has a NetworkPolicy or a confined namespace, the table `ip clusterd-policy` filters pod
+//! traffic after DNAT and before masquerading (`policy`).
 //!
 //! With `--pod-network cni`, plug-ins create the pods' interfaces and the routes between nodes (`cni`).
 //!
@@ -80,6 +81,7 @@ pub mod netlink;
 pub mod nft;
 mod node_summary;
 pub mod options;
+mod own_addresses;
 mod packet_address;
 pub mod peers;
 pub mod podnet;
@@ -170,7 +172,9 @@ impl Network {
         resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
         let mut pods = pods.with_resolvers(resolvers.clone());
         pods.is_confined = config.is_rehearsal;
-        let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
+        let addresses = own_addresses::start(&config, informers, tasks).await?;
+        let settings = policy::Settings::of(&config);
+        let pods = policy::start(settings, pods, addresses, informers, tasks).await?;
         let cni = match config.uses_cni() {
             true => Some(
                 cni::start(config.clone(), pods.clone(), informers, tasks, clock.clone()).await?,

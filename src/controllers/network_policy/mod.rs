@@ -3,7 +3,10 @@
 //! The work queue's keys are group IDs (see `model::network_policy`), and namespaces whose policies have
 //! changed. A group is split into slices by address range, so a pod's change rewrites one slice of each of
 //! its groups in each family. Nodes of releases without IPv6 skip the addresses that they cannot parse.
+//!
+//! It also publishes what the nodes need for confined namespaces: the pods that each may reach, and `hosts`.
 
+mod hosts;
 mod used_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +19,13 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::used_groups::{Refusal, UsedGroups};
+use self::hosts::Hosts;
+use self::used_groups::{Refusal, UsedGroups, groups_of_confinement};
 use super::common::pods;
+use crate::model::confinement::is_confined;
 use crate::model::network_policy::{
-    DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
-    group_of_slice, members_of_slice,
+    DISABLED_SLICE, GROUP_LABEL, HOSTS_GROUP, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup,
+    PodPeer, RECOGNIZE_PODS_SLICE, group_of_slice, members_of_slice,
 };
 use crate::object::status::Result;
 use crate::object::well_known::SYSTEM_NAMESPACE;
@@ -31,6 +36,7 @@ use crate::reconcile::{
     CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue,
 };
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr, to_number};
+use crate::stdx::tasks::Tasks;
 
 /// The API's limit on the addresses of one endpoint.
 const ENDPOINT_ADDRESSES_MAX: usize = 100;
@@ -52,10 +58,12 @@ pub(super) struct NetworkPolicyController {
     namespaces: Informer<Namespace>,
     slices: Informer<Encoded<EndpointSlice>>,
     groups: Arc<Mutex<UsedGroups>>,
+    /// `None` with `--disable network-policy`.
+    hosts: Option<Hosts>,
 }
 
 impl NetworkPolicyController {
-    pub(super) fn new(informers: &Informers, enabled: bool) -> Self {
+    pub(super) fn new(informers: &Informers, enabled: bool, tasks: &Tasks) -> Self {
         let slices = informers.of::<Encoded<EndpointSlice>>();
         slices.add_index(&BY_GROUP);
         Self {
@@ -64,12 +72,17 @@ impl NetworkPolicyController {
             namespaces: informers.of(),
             slices,
             groups: Arc::default(),
+            hosts: enabled.then(|| Hosts::new(informers, tasks)),
         }
     }
 
     fn desired_slices(&self, id: &str) -> SliceMembers {
         if self.policies.is_none() && id == DISABLED_GROUP {
             return SliceMembers::from([(DISABLED_SLICE.to_owned(), Vec::new())]);
+        }
+
+        if id == HOSTS_GROUP {
+            return self.hosts.as_ref().map(|it| self.slices_of_hosts(it)).unwrap_or_default();
         }
 
         let group = self.current_groups().get(id).cloned();
@@ -102,6 +115,38 @@ impl NetworkPolicyController {
         slices
     }
 
+    fn slices_of_hosts(&self, hosts: &Hosts) -> SliceMembers {
+        let mut slices = SliceMembers::new();
+        if hosts.must_recognize_pods() {
+            slices.insert(RECOGNIZE_PODS_SLICE.to_owned(), Vec::new());
+        } else if !self.namespaces.list("").iter().any(|it| is_confined(&it.metadata)) {
+            return slices;
+        }
+
+        for member in hosts.members() {
+            slices.entry(slice_name(HOSTS_GROUP, member)).or_default().push(member);
+        }
+        slices
+    }
+
+    /// Must be called after [`Self::watch_policies`], which forgets the groups.
+    fn watch_confinement(&self, queue: &Queue<ObjectKey>) -> Subscription {
+        let groups = self.groups.clone();
+        let queue = queue.clone();
+        self.namespaces.subscribe(move |event| {
+            let Some(namespace) = event.newest() else { return };
+            let ids = |namespace: Option<&Arc<Namespace>>| -> Vec<String> {
+                namespace.into_iter().flat_map(|it| groups_of_confinement(it).into_keys()).collect()
+            };
+
+            if ids(event.old) != ids(event.new) {
+                groups.lock().mark_changed(namespace.name());
+                queue.add(ObjectKey::new(namespace.name(), ""));
+                queue.add(ObjectKey::new("", HOSTS_GROUP));
+            }
+        })
+    }
+
     fn watch_policies(&self, queue: &Queue<ObjectKey>) -> Option<Subscription> {
         let groups = self.groups.clone();
         let queue = queue.clone();
@@ -120,7 +165,7 @@ impl NetworkPolicyController {
     fn current_groups(&self) -> MutexGuard<'_, UsedGroups> {
         let mut groups = self.groups.lock();
         if let Some(policies) = &self.policies {
-            groups.recount(policies);
+            groups.recount(policies, &self.namespaces);
         }
 
         groups
@@ -202,6 +247,8 @@ fn members_of_pod(pod: &CachedPod, port: u16) -> impl Iterator<Item = Member> + 
 /// Returns the name of a member's slice. With pod CIDRs of the default size, a slice covers 16 nodes.
 fn slice_name(id: &str, (address, port): Member) -> String {
     let prefix_length = match address.family() {
+        // A node that knew only some of the hosts would take the others for the world outside.
+        _ if id == HOSTS_GROUP => 0,
         Family::V4 => 20,
         Family::V6 => 60,
     };
@@ -249,6 +296,7 @@ impl Controller for NetworkPolicyController {
         if let Some(policies) = &self.policies {
             caches.push(Arc::new(policies.clone()));
         }
+        caches.extend(self.hosts.iter().flat_map(Hosts::reads));
         caches
     }
 
@@ -262,6 +310,8 @@ impl Controller for NetworkPolicyController {
 
         let mut all = vec![slices, self.watch_pods(queue), self.watch_namespaces(queue)];
         all.extend(self.watch_policies(queue));
+        all.push(self.watch_confinement(queue));
+        all.extend(self.hosts.iter().flat_map(|hosts| hosts.watch(queue)));
         all
     }
 
@@ -271,6 +321,7 @@ impl Controller for NetworkPolicyController {
             self.current_groups().iter().map(|(id, _)| id.clone()).collect();
         ids.extend(slices.iter().filter_map(|slice| group_of_slice(&**slice)).map(str::to_owned));
         ids.extend(self.policies.is_none().then(|| DISABLED_GROUP.to_owned()));
+        ids.insert(HOSTS_GROUP.to_owned());
         ids.into_iter().map(|id| ObjectKey::new("", id)).collect()
     }
 
@@ -313,20 +364,23 @@ impl Controller for NetworkPolicyController {
 mod tests {
     use std::time::Duration;
 
+    use k8s_openapi::api::core::v1::Node;
+    use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
     use serde_json::json;
 
     use super::*;
     use crate::client::fake::FakeServer;
     use crate::client::{DeleteOptions, Target};
+    use crate::model::network_policy::RECOGNIZE_PODS_ANNOTATION;
+    use crate::model::{confinement, host_addresses};
     use crate::reconcile::{Executor, Recorder, driver};
     use crate::stdx::clock::SystemClock;
-    use crate::stdx::tasks::Tasks;
 
     fn start(server: &FakeServer, enabled: bool) -> Tasks {
         let tasks = Tasks::new();
         let informers = Informers::new(server.client(), &tasks);
         let recorder = Recorder::new(server.client(), SystemClock::shared(), &tasks, "test", "");
-        let controller = Arc::new(NetworkPolicyController::new(&informers, enabled));
+        let controller = Arc::new(NetworkPolicyController::new(&informers, enabled, &tasks));
         driver::start(&tasks, controller, Executor::new(server.client(), informers, recorder));
         tasks
     }
@@ -380,6 +434,66 @@ mod tests {
         tasks.shutdown().await;
         let tasks = start(&server, true);
         assert_eq!(settle(&server).await, (2, vec!["10.42.0.2".into()]));
+        tasks.shutdown().await;
+    }
+
+    fn put_node(server: &FakeServer, number: u8, others: &str) {
+        let addresses = json!([{"type": "InternalIP", "address": format!("192.0.2.{number}")}]);
+        let annotations = json!({host_addresses::ANNOTATION: others});
+        let node = json!({"status": {"addresses": addresses},
+            "metadata": {"name": number.to_string(), "annotations": annotations},
+            "spec": {"podCIDRs": [format!("10.42.{number}.0/24")]}});
+        server.put(&Node::gvr(), node);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_confined_namespace_gets_its_pods_and_the_hosts_published() {
+        let server = FakeServer::new(SystemClock::shared());
+        server.put(&Namespace::gvr(), json!({"metadata": {"name": "a"}}));
+        put_pod(&server, "web", "10.42.1.2", "Running", false);
+        put_node(&server, 1, "198.51.100.1,127.0.0.2");
+        let api = json!({"metadata": {"namespace": "default", "name": "kubernetes"},
+            "addressType": "IPv4", "ports": [{"port": 6443}],
+            "endpoints": [{"addresses": ["192.0.2.9"]}]});
+        server.put(&EndpointSlice::gvr(), api);
+
+        let tasks = start(&server, true);
+        assert_eq!(settle(&server).await.0, 0, "nothing is confined");
+
+        let confined = json!({"metadata": {"name": "a", "labels": {confinement::LABEL: "true"}}});
+        server.put(&Namespace::gvr(), confined);
+        let hosts = "10.42.1.1 192.0.2.1 192.0.2.9 198.51.100.1";
+        assert_eq!(settle(&server).await.1, ["192.0.2.9", "10.42.1.2", hosts, "192.0.2.9"]);
+
+        put_node(&server, 1, "");
+        assert_eq!(settle(&server).await.0, 1, "an address is gone");
+
+        server.put(&Namespace::gvr(), json!({"metadata": {"name": "a"}}));
+        assert_eq!(settle(&server).await.1, ["192.0.2.9"]);
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_are_recognized_only_if_the_class_says_so_and_an_allow_list_needs_it() {
+        let server = FakeServer::new(SystemClock::shared());
+        let tasks = start(&server, true);
+
+        for (nodes, is_on, annotation, expected) in [
+            (1, "true", "allowlist-source-range", false),
+            (2, "true", "allowlist-source-range", true),
+            (2, "false", "allowlist-source-range", false),
+            (2, "true", "proxy-body-size", false),
+        ] {
+            put_node(&server, nodes, "");
+            let class =
+                json!({"name": "clusterd", "annotations": {RECOGNIZE_PODS_ANNOTATION: is_on}});
+            server.put(&IngressClass::gvr(), json!({"metadata": class}));
+            let site = json!({"namespace": "a", "name": "site", "annotations": {annotation: "0"}});
+            server.put(&Ingress::gvr(), json!({"metadata": site}));
+
+            let slices = settle(&server).await.1;
+            assert_eq!(slices.len(), if expected { 2 } else { 0 }, "{nodes} {is_on} {annotation}");
+        }
         tasks.shutdown().await;
     }
 

@@ -1,11 +1,13 @@
-//! The peer groups that policies use, as far as their namespaces' budgets allow.
+//! The peer groups that confined namespaces use, and those of policies as far as their budgets allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use crate::model::network_policy::PeerGroup;
+use crate::model::confinement::{is_confined, reachable_namespaces};
+use crate::model::network_policy::{PeerGroup, PodPeer};
 use crate::model::policy_budget;
 use crate::reconcile::{Informer, ObjectKey, Queue};
 use crate::stdx::budget::Exceeded;
@@ -33,6 +35,17 @@ pub(super) struct UsedGroups {
     queue: Option<Queue<ObjectKey>>,
 }
 
+/// Returns by ID the groups of the pods that a namespace may connect to, or none unless it is confined.
+pub(super) fn groups_of_confinement(namespace: &Namespace) -> BTreeMap<String, PeerGroup> {
+    if !is_confined(&namespace.metadata) {
+        return BTreeMap::new();
+    }
+
+    let names = reachable_namespaces(&namespace.metadata);
+    let peers = names.iter().map(|name| PodPeer::all_in(name));
+    peers.map(|peer| (peer.group_id(), PeerGroup::Pods(peer))).collect()
+}
+
 impl UsedGroups {
     pub(super) fn new(queue: Queue<ObjectKey>) -> Self {
         Self { queue: Some(queue), ..Self::default() }
@@ -58,10 +71,15 @@ impl UsedGroups {
         self.unreported.remove(namespace).unwrap_or_default()
     }
 
-    /// Counts the policies of the namespaces that have changed.
-    pub(super) fn recount(&mut self, policies: &Informer<NetworkPolicy>) {
+    /// Counts the groups of the namespaces that have changed.
+    pub(super) fn recount(
+        &mut self,
+        policies: &Informer<NetworkPolicy>,
+        namespaces: &Informer<Namespace>,
+    ) {
         for namespace in std::mem::take(&mut self.changed) {
-            let mut groups = BTreeMap::new();
+            let object = namespaces.get("", &namespace);
+            let mut groups = object.map(|it| groups_of_confinement(&it)).unwrap_or_default();
             let mut refusals = Vec::new();
             for budgeted in policy_budget::parse_namespace(policies.list(&namespace)) {
                 let own = budgeted.policy.peer_groups().into_iter();

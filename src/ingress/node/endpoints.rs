@@ -19,6 +19,7 @@ use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
 use crate::model::fitness::HostFitness;
 use crate::model::network_policy::MANAGED_BY_LABEL;
+use crate::object::annotations::ALL_PORTS;
 use crate::object::well_known::ENDPOINT_SLICE_CONTROLLER;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::informer::{IndexBy, Subscription};
@@ -165,14 +166,20 @@ impl EndpointResolver {
         let mut endpoints = Vec::new();
         for service in self.services.list("") {
             let has_ip = service_ips(&service).any(|own| own.parse() == Ok(ip));
+            let has_all_ports = has_ip && service.annotation(ALL_PORTS) == Some("true");
             for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
-                if (has_ip && port.port == number) || port.node_port == Some(number) {
-                    let slices =
-                        self.slices_of(&ObjectName::new(service.namespace(), service.name()));
-                    let port_name = port.name.as_deref().unwrap_or_default();
-                    let serving = serving_endpoints(&slices, port_name, ip.family());
-                    endpoints.extend(serving.iter().map(|endpoint| endpoint.address));
+                let is_listed = (has_ip && port.port == number) || port.node_port == Some(number);
+                if !is_listed && !has_all_ports {
+                    continue;
                 }
+
+                let slices = self.slices_of(&ObjectName::new(service.namespace(), service.name()));
+                let port_name = port.name.as_deref().unwrap_or_default();
+                let serving = serving_endpoints(&slices, port_name, ip.family());
+                endpoints.extend(serving.iter().map(|endpoint| match is_listed {
+                    true => endpoint.address,
+                    false => SocketAddr::new(endpoint.address.ip(), address.port()),
+                }));
             }
         }
 

@@ -23,6 +23,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 pub(crate) use self::translate::{Translation, service_backends, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
@@ -30,7 +31,7 @@ use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};
 use super::table::Router;
 pub(crate) use crate::model::ingress_classes::{Classes, class_name, is_ours};
-use crate::model::network_policy::PodView;
+use crate::model::network_policy::{BY_GROUP, HOSTS_GROUP, PodView, members_of_slice};
 use crate::model::ownership::holders::addresses_of;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
@@ -84,8 +85,13 @@ pub(crate) fn start(
     route_events::start(&router, &context, tasks);
 
     let nodes = context.informers.of::<Node>();
-    let is_of_node =
-        move |address: IpAddr| nodes.list("").iter().any(|it| has_address(it, address));
+    let slices = context.informers.of::<EndpointSlice>();
+    let is_of_node = move |address: IpAddr| {
+        // The leader's list also has the addresses that are not in a Node's status.
+        let hosts = slices.by_index(&BY_GROUP, HOSTS_GROUP);
+        nodes.list("").iter().any(|node| has_address(node, address))
+            || hosts.iter().any(|slice| members_of_slice(slice).contains(&(address, 0)))
+    };
     let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints, Box::new(is_of_node))));
     let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, guard, tasks);
     backend_events::start(&proxy, &router, &context, tasks);

@@ -32,6 +32,8 @@ pub(crate) enum Failure {
     Refused,
     #[error("the host's firewall closes the backend's address to pods, and so to this route")]
     ClosedToPods,
+    #[error("the route's namespace is confined, and may not connect to the backend's address")]
+    Confined,
     #[error("the TLS handshake with the backend failed: {0}")]
     Tls(TlsCause),
     #[error("connecting to the backend timed out")]
@@ -109,6 +111,7 @@ impl Failure {
             | Self::Refused
             | Self::Tls(_)
             | Self::ClosedToPods
+            | Self::Confined
             | Self::NotAccepted
             | Self::BackendClosed
             | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
@@ -125,6 +128,7 @@ impl Failure {
             | Self::Refused
             | Self::Tls(_)
             | Self::ClosedToPods
+            | Self::Confined
             | Self::ConnectTimeout
             | Self::NotAccepted => true,
             Self::BackendClosed | Self::BackendSilent => is_idempotent,

@@ -14,19 +14,22 @@ use parking_lot::Mutex;
 use super::packet::{Interface, Packet, TCP, UDP};
 use super::traffic::{Uplink, needs_scope};
 use super::{FilterTable, local_routes, read_filter_tables};
-use crate::model::network_policy::PodView;
+use crate::model::network_policy::{PodView, Protocol};
 use crate::net::Network;
 use crate::net::cni::CniNetwork;
 use crate::net::podnet::connection::on_new_thread;
+use crate::net::podnet::hooks::PolicyHooks;
 use crate::net::podnet::ipam::SharedLeases;
 use crate::net::podnet::links::{Links, pod_link_name};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
+use crate::stdx::net::sockets;
 
 /// How long the rules are used before they are read again.
 const RULES_TTL: Duration = Duration::from_secs(2);
 
 struct FirewallView {
     leases: SharedLeases,
+    policies: Option<Arc<dyn PolicyHooks>>,
     cni: Option<CniNetwork>,
     cluster_cidr: DualStack<IpCidr>,
     service_cidr: DualStack<IpCidr>,
@@ -52,6 +55,7 @@ impl Network {
         let leases = self.pods.leases();
         Arc::new(FirewallView {
             leases,
+            policies: self.pods.policies.clone(),
             cni: self.cni.clone(),
             cluster_cidr,
             service_cidr,
@@ -80,6 +84,30 @@ impl PodView for FirewallView {
 
     fn first_pod_address(&self, other: IpAddr) -> IpAddr {
         self.cluster_cidr.get(other.family()).unwrap_or(self.cluster_cidr.primary()).base()
+    }
+
+    fn is_confined(&self, namespace: &str) -> bool {
+        self.policies.as_ref().is_some_and(|policies| policies.may_be_confined(namespace))
+    }
+
+    fn confinement_allows(
+        &self,
+        namespace: &str,
+        address: SocketAddr,
+        behind: &[SocketAddr],
+        protocol: Protocol,
+    ) -> bool {
+        let Some(policies) = &self.policies else { return true };
+        let address = sockets::canonical(address);
+
+        // A cluster IP leads only to its endpoints. The DNS address is also one of this host's.
+        let is_cluster_ip = self.service_cidr.iter().any(|cidr| cidr.contains(address.ip()))
+            && !behind.is_empty()
+            && !is_routed_to_self(address);
+
+        behind.iter().copied().chain((!is_cluster_ip).then_some(address)).all(|target| {
+            policies.confinement_allows(namespace, target, protocol, is_routed_to_self(target))
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::model::network_policy::{DISABLED_SLICE, group_of_slice};
+use crate::model::network_policy::{DISABLED_SLICE, RECOGNIZE_PODS_SLICE, group_of_slice};
 use crate::reconcile::Object as _;
 
 /// The planner adds an entry before it reads the cache, so a concurrent change is either read or noticed.
@@ -20,7 +20,7 @@ pub(super) struct Dependencies {
 
 impl Dependencies {
     pub(super) fn includes(&self, slice: &EndpointSlice) -> bool {
-        slice.name() == DISABLED_SLICE
+        [DISABLED_SLICE, RECOGNIZE_PODS_SLICE].contains(&slice.name())
             || self.slices.contains(slice.name())
             || group_of_slice(slice).is_some_and(|group| self.groups.contains(group))
     }

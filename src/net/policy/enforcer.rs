@@ -1,14 +1,14 @@
 //! Keeps the policy table in line with the policies and pods, and holds new pods back until it is.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
@@ -18,11 +18,16 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::dependencies::Dependencies;
 use super::plan::{self, Inputs, LocalPod, Ruleset};
 use super::table::{PolicyTables, Rulesets};
-use super::{Settings, TABLE, conntrack};
+use super::{Settings, TABLE, confinement, conntrack};
 use crate::client::{ListOptions, SharedClient, Target};
-use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE};
+use crate::model::confinement::{LABEL, is_confined};
+use crate::model::network_policy::{
+    BY_GROUP, DISABLED_SLICE, HOSTS_GROUP, Protocol, RECOGNIZE_PODS_SLICE,
+};
+use crate::net::IpStack;
 use crate::net::netlink::Notifications;
 use crate::net::nft::{self, NFTABLES_GROUP};
+use crate::net::own_addresses::OwnAddresses;
 use crate::net::peers::plan::IpPeer;
 use crate::net::podnet::hooks::PolicyHooks;
 use crate::net::podnet::ipam::SharedLeases;
@@ -70,6 +75,9 @@ pub(super) struct Enforcer {
     policies: Informer<NetworkPolicy>,
     slices: Informer<EndpointSlice>,
     nodes: Informer<Node>,
+    /// Only the confined namespaces, so that it is empty in most clusters.
+    confined: Informer<Namespace>,
+    own_addresses: watch::Receiver<OwnAddresses>,
     dependencies: Arc<Mutex<Dependencies>>,
     kubelet_pods: watch::Sender<KubeletPods>,
     leases: SharedLeases,
@@ -82,7 +90,7 @@ pub(super) struct Enforcer {
     is_forbidden: AtomicBool,
     startup_deadline: Instant,
     wake: Arc<Notify>,
-    _subscriptions: [Subscription; 3],
+    _subscriptions: [Subscription; 4],
 }
 
 impl Enforcer {
@@ -90,10 +98,15 @@ impl Enforcer {
         settings: Settings,
         informers: &Informers,
         leases: SharedLeases,
+        own_addresses: watch::Receiver<OwnAddresses>,
         has_table: bool,
     ) -> Self {
         let policies: Informer<NetworkPolicy> =
             if settings.disabled { Informer::detached() } else { informers.of() };
+        let confined: Informer<Namespace> = match settings.disabled {
+            true => Informer::detached(),
+            false => informers.selected(&format!("{LABEL}=true"), ""),
+        };
         let slices = informers.of::<EndpointSlice>();
         let nodes = informers.of::<Node>();
         slices.add_index(&BY_GROUP);
@@ -106,10 +119,12 @@ impl Enforcer {
         let stacks = settings.stacks;
         let wake = Arc::new(Notify::new());
         let on_policy = wake.clone();
+        let on_namespace = wake.clone();
         let on_slice = wake.clone();
         let on_node = wake.clone();
         let subscriptions = [
             policies.subscribe(move |_| on_policy.notify_one()),
+            confined.subscribe(move |_| on_namespace.notify_one()),
             slices.subscribe(move |event| {
                 if event.old_and_new().any(|slice| of_slices.lock().includes(slice)) {
                     on_slice.notify_one();
@@ -132,6 +147,8 @@ impl Enforcer {
             policies,
             slices,
             nodes,
+            confined,
+            own_addresses,
             dependencies,
             kubelet_pods: watch::Sender::default(),
             leases,
@@ -154,7 +171,7 @@ impl PolicyHooks for Enforcer {
 
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
         let old = self.kubelet_pods.send_replace(KubeletPods { pods, is_complete });
-        if self.policies.is_empty() {
+        if !self.is_enforcing() {
             return;
         }
 
@@ -169,7 +186,7 @@ impl PolicyHooks for Enforcer {
     }
 
     fn addresses_changed(&self) {
-        if !self.policies.is_empty() {
+        if self.is_enforcing() {
             self.wake.notify_one();
         }
     }
@@ -179,6 +196,66 @@ impl PolicyHooks for Enforcer {
             return Ok(());
         }
 
+        let waits = tokio::join!(
+            self.wait_for_listed_policies(namespace),
+            self.wait_for_confinement(namespace)
+        );
+        waits.0.and(waits.1)
+    }
+
+    fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()> {
+        let has_policies =
+            !self.policies.list(namespace).is_empty() || self.may_be_confined(namespace);
+        if !self.are_caches_synced() {
+            // The table shows that the cluster had policies when the previous process ended.
+            let may_have_policies =
+                has_policies || (self.has_table() && !self.is_forbidden.load(Ordering::Relaxed));
+            anyhow::ensure!(
+                !may_have_policies || self.is_disabled(),
+                "the network policies have not been loaded from a master yet"
+            );
+        } else if has_policies {
+            return self.sync(ExternalChange::None);
+        }
+
+        self.addresses_changed();
+        Ok(())
+    }
+
+    fn may_be_confined(&self, namespace: &str) -> bool {
+        let is_confined = match self.confined.progress().synced {
+            true => self.confined.get("", namespace).is_some(),
+            // The leader publishes the hosts whenever a namespace is confined.
+            false => {
+                !self.slices.progress().synced
+                    || self.slices.count_by_index(&BY_GROUP, HOSTS_GROUP) > 0
+            }
+        };
+        is_confined && !self.is_disabled()
+    }
+
+    fn confinement_allows(
+        &self,
+        namespace: &str,
+        target: SocketAddr,
+        protocol: Protocol,
+        is_routed_here: bool,
+    ) -> bool {
+        let Some(namespace) = self.confined.get("", namespace) else { return false };
+        // No pod can connect in a family that the cluster lacks.
+        let Some(stack) = self.settings.stacks.get(target.family()) else { return false };
+
+        let pods = self.local_pods(&BTreeMap::new());
+        let own_addresses = self.own_addresses.borrow().clone();
+        let dependencies = Mutex::default();
+        let inputs = self.inputs(stack, &pods, &own_addresses, &dependencies);
+        confinement::allows(&inputs, &namespace, target, protocol, is_routed_here)
+    }
+}
+
+impl Enforcer {
+    /// Waits until the cache has the policies that a master lists for a namespace.
+    async fn wait_for_listed_policies(&self, namespace: &str) -> anyhow::Result<()> {
         let target = Target::all(&NetworkPolicy::gvr(), namespace);
         let options = ListOptions::default();
         let list = match timeout(LIST_TIMEOUT, self.client.list(&target, &options)).await {
@@ -209,32 +286,35 @@ impl PolicyHooks for Enforcer {
             .context("timed out waiting for the network policies")
     }
 
-    fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()> {
-        let has_policies = !self.policies.list(namespace).is_empty();
-        if !self.are_caches_synced() {
-            // The table shows that the cluster had policies when the previous process ended.
-            let may_have_policies =
-                has_policies || (self.has_table() && !self.is_forbidden.load(Ordering::Relaxed));
-            anyhow::ensure!(
-                !may_have_policies || self.is_disabled(),
-                "the network policies have not been loaded from a master yet"
-            );
-        } else if has_policies {
-            return self.sync(ExternalChange::None);
-        }
+    /// Waits until the cache knows that a namespace is confined, if a master says so.
+    async fn wait_for_confinement(&self, name: &str) -> anyhow::Result<()> {
+        let target = Target::object(&Namespace::gvr(), "", name);
+        let Ok(Ok(object)) = timeout(LIST_TIMEOUT, self.client.get(&target)).await else {
+            // If the cache has not synced by then, `apply_to_new_pod` refuses the pod.
+            timeout_at(self.startup_deadline, self.confined.synced()).await.ok();
+            return Ok(());
+        };
 
-        self.addresses_changed();
-        Ok(())
+        let namespace = Namespace::from_value(object)?;
+        let caught_up = async {
+            self.confined.synced().await;
+            if is_confined(&namespace.metadata) {
+                self.caches_synced().await;
+                self.confined.reached(namespace.revision()).await;
+            }
+        };
+        timeout(WATCH_TIMEOUT, caught_up)
+            .await
+            .context("timed out waiting for the list of confined namespaces")
     }
-}
 
-impl Enforcer {
     /// Syncs the table whenever its inputs change, or another program changes it.
     pub(super) async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         if !self.settings.disabled {
-            self.policies.synced().await;
+            tokio::join!(self.policies.synced(), self.confined.synced(), self.slices.synced());
         }
 
+        let mut own_addresses = self.own_addresses.clone();
         let mut notifications = None;
         let mut change = ExternalChange::None;
         loop {
@@ -254,6 +334,7 @@ impl Enforcer {
 
             change = tokio::select! {
                 () = self.wake.notified() => ExternalChange::None,
+                Ok(()) = own_addresses.changed() => ExternalChange::None,
                 change = self.next_external_change(notifications.as_mut()) => change?,
             };
             if change == ExternalChange::Certain
@@ -289,21 +370,34 @@ impl Enforcer {
     }
 
     fn is_enforcing(&self) -> bool {
-        !self.policies.is_empty() && !self.is_disabled()
+        let has_rules = !self.policies.is_empty()
+            || !self.confined.is_empty()
+            || self.slices.get(SYSTEM_NAMESPACE, RECOGNIZE_PODS_SLICE).is_some();
+        has_rules && !self.is_disabled()
     }
 
     fn are_caches_synced(&self) -> bool {
-        let caches = [self.policies.progress(), self.slices.progress(), self.nodes.progress()];
+        let caches = [
+            self.policies.progress(),
+            self.confined.progress(),
+            self.slices.progress(),
+            self.nodes.progress(),
+        ];
         caches.iter().all(|cache| cache.synced) && self.kubelet_pods.borrow().is_complete
     }
 
     async fn caches_synced(&self) {
-        tokio::join!(self.policies.synced(), self.slices.synced(), self.nodes.synced());
+        tokio::join!(
+            self.policies.synced(),
+            self.confined.synced(),
+            self.slices.synced(),
+            self.nodes.synced()
+        );
         // Waiting cannot fail, because `self` owns the sender.
         let _ = self.kubelet_pods.subscribe().wait_for(|pods| pods.is_complete).await;
     }
 
-    /// Makes the table match the caches. The cache of policies must have synced.
+    /// Makes the table match the caches. The caches that [`Self::is_enforcing`] reads must have synced.
     fn sync(&self, change: ExternalChange) -> anyhow::Result<()> {
         let mut applied = self.applied.lock();
         let AppliedState { table, pods } = &mut *applied;
@@ -372,25 +466,40 @@ impl Enforcer {
 
     fn plan(&self, pods: &BTreeMap<IpAddr, LocalPod>) -> Rulesets {
         *self.dependencies.lock() = Dependencies::default();
-        let node = self.nodes.get("", &self.settings.node_name);
+        let own_addresses = self.own_addresses.borrow().clone();
 
         // A link cannot turn IPv4 off as it can IPv6, so an IPv6 cluster needs an IPv4 table too.
         let mut rulesets = Rulesets::from([(Family::V4, Ruleset::default())]);
         for stack in self.settings.stacks.iter() {
-            let pods = pods.iter().filter(|(address, _)| address.family() == stack.family());
-            let inputs = Inputs {
-                stack,
-                has_cni: self.settings.has_cni,
-                policies: &self.policies,
-                slices: &self.slices,
-                pods: pods.map(|(address, pod)| (*address, pod)).collect(),
-                pod_cidr: node.as_ref().and_then(|node| IpPeer::of(node, stack.cluster).range),
-                nodes: &self.nodes,
-                dependencies: &self.dependencies,
-            };
+            let inputs = self.inputs(stack, pods, &own_addresses, &self.dependencies);
             rulesets.insert(stack.family(), plan::plan(&inputs));
         }
 
         rulesets
+    }
+
+    fn inputs<'a>(
+        &'a self,
+        stack: IpStack,
+        pods: &'a BTreeMap<IpAddr, LocalPod>,
+        own_addresses: &'a OwnAddresses,
+        dependencies: &'a Mutex<Dependencies>,
+    ) -> Inputs<'a> {
+        let node = self.nodes.get("", &self.settings.node_name);
+        let pods = pods.iter().filter(|(address, _)| address.family() == stack.family());
+
+        Inputs {
+            stack,
+            cluster_dns: self.settings.cluster_dns.get(stack.family()).unwrap_or(stack.dns),
+            has_cni: self.settings.has_cni,
+            policies: &self.policies,
+            slices: &self.slices,
+            confined: &self.confined,
+            own_addresses,
+            pods: pods.map(|(address, pod)| (*address, pod)).collect(),
+            pod_cidr: node.and_then(|node| IpPeer::of(&node, stack.cluster).range),
+            nodes: &self.nodes,
+            dependencies,
+        }
     }
 }

@@ -8,16 +8,17 @@
 //! Pods are identified by address. The table `clusterd` drops a pod's packets from any other address.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use super::Settings;
+use super::confinement::HOP_LIMIT_CHAIN;
 use super::plan::{Rule, Ruleset, SetKind, pod_chain};
 use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
-use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::POD_LINK_PREFIX;
+use crate::net::{DNS_PORT, IpStack};
 use crate::stdx::limits::TUNNEL_PORT;
-use crate::stdx::net::connector::UNMARKED_HOP_LIMIT;
+use crate::stdx::net::connector::{MARKED_HOP_LIMIT, UNMARKED_HOP_LIMIT};
 use crate::stdx::net::ip::{Family, IpCidr, to_octets};
 
 /// Before conntrack.
@@ -26,6 +27,7 @@ const GUARD_HOOK: Hook = Hook { kind: "filter", number: 0, priority: -300 };
 const HOST_EGRESS_HOOK: Hook = Hook { kind: "filter", number: 1, priority: 110 };
 const EGRESS_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 0 };
 const INGRESS_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 1 };
+const HOP_LIMIT_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 2 };
 
 pub(super) const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
 
@@ -126,7 +128,7 @@ pub(super) fn write_changes(
     write_sets(transaction, old, new);
 
     for name in new.chains.keys().filter(|name| !old.chains.contains_key(*name)) {
-        transaction.add_chain(name, None);
+        transaction.add_chain(name, (name == HOP_LIMIT_CHAIN).then_some(HOP_LIMIT_HOOK));
     }
 
     for (name, rules) in &old.chains {
@@ -138,7 +140,7 @@ pub(super) fn write_changes(
         new.chains.iter().filter(|(name, rules)| old.chains.get(*name) != Some(*rules))
     {
         for rule in rules {
-            transaction.add_rule(name, |expr| write_rule(expr, rule, stack.dns));
+            transaction.add_rule(name, |expr| write_rule(expr, rule, stack));
         }
     }
 
@@ -194,7 +196,7 @@ fn write_sets(transaction: &mut Transaction, old: &Ruleset, new: &Ruleset) {
     }
 }
 
-fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: IpAddr) {
+fn write_rule(expr: &mut Expr<'_>, rule: &Rule, stack: IpStack) {
     let mut verdict = Verdict::Accept;
     match rule {
         Rule::AcceptHairpin(address) => {
@@ -225,14 +227,24 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: IpAddr) {
             expr.has_protocol(*protocol as u8).has_destination_port(*first, *last);
         }
         Rule::AcceptEndpoints(set) => {
-            let protocol = expr.after_address(register(0));
-            expr.destination_address(register(0)).protocol(protocol);
-            expr.destination_port(protocol + 1).member(set, register(0));
+            expr.destination_in_endpoints(set);
         }
         Rule::AcceptDns(protocol) => {
             expr.has_protocol(*protocol as u8);
-            expr.original_address(register(0)).equals_address(register(0), dns);
-            expr.original_port(register(0)).equals(register(0), &DNS_PORT.to_be_bytes());
+            expr.had_destination(SocketAddr::new(stack.dns, DNS_PORT));
+        }
+        Rule::ReturnIf(packets) => return packets.write(expr, Verdict::Return),
+        Rule::DropIf(packets) => return packets.write(expr, Verdict::Drop),
+        Rule::MarkHopLimit { pods, hosts } => {
+            expr.destination_address(register(0)).member(hosts, register(0));
+            expr.has_protocol(Protocol::Tcp as u8).is_original_direction();
+            expr.source_address(register(0));
+            match pods {
+                Some(pods) => expr.member(pods, register(0)),
+                // The node has an address in the cluster CIDR too.
+                None => expr.in_cidr(register(0), stack.cluster, true).source_is_not_local(),
+            };
+            expr.set_hop_limit(MARKED_HOP_LIMIT);
         }
         Rule::Jump(chain) => verdict = Verdict::Jump(chain),
         Rule::Drop => verdict = Verdict::Drop,

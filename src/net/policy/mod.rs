@@ -3,11 +3,13 @@
 //! `enforcer` collects the inputs: policies, the kubelet's pods, and the peer groups that the leader
 //! publishes (`model::network_policy`). `plan` turns them into chains and sets, `layout` encodes
 //! those, and `table` applies the difference in one transaction. `conntrack` deletes the connections of
-//! released pod addresses.
+//! released pod addresses. `confinement` adds the rules of confined namespaces to the plan.
 //!
-//! The table exists only while the cluster has a policy. It outlives the process, and a new process
-//! leaves it alone until its caches have synced. A pod's rules are applied before its link is created.
+//! The table exists only while the cluster has a policy, a confined namespace, or an allow list that must
+//! recognize pods. It outlives the process, and a new process leaves it alone until its caches have synced.
+//! A pod's rules are applied before its link is created.
 
+mod confinement;
 mod conntrack;
 mod dependencies;
 mod enforcer;
@@ -15,10 +17,14 @@ mod layout;
 mod plan;
 mod table;
 
+use std::net::IpAddr;
 use std::sync::Arc;
+
+use tokio::sync::watch;
 
 use super::config::{IpStack, NetworkConfig};
 use super::netlink::Result;
+use super::own_addresses::OwnAddresses;
 use super::podnet;
 use crate::reconcile::Informers;
 use crate::stdx::net::ip::DualStack;
@@ -36,6 +42,8 @@ pub(crate) struct Settings {
     pub(crate) node_name: String,
     /// The cluster's addresses. `dns` is the address of the node's own DNS server.
     pub(crate) stacks: DualStack<IpStack>,
+    /// The addresses at which pods query DNS, even if another program serves them.
+    pub(crate) cluster_dns: DualStack<IpAddr>,
     /// Whether this process runs with `--disable network-policy`. Agents learn it from the leader.
     pub(crate) disabled: bool,
     /// Whether plug-ins allocate the addresses, which then need not follow the nodes' pod CIDRs.
@@ -49,6 +57,7 @@ impl Settings {
             stacks: config
                 .stacks
                 .map(|stack| IpStack { dns: config.node_link_address(stack), ..stack }),
+            cluster_dns: config.stacks.map(|stack| stack.dns),
             disabled: config.disable_network_policy,
             has_cni: config.uses_cni(),
         }
@@ -56,14 +65,16 @@ impl Settings {
 }
 
 /// Starts enforcing policies. Returns the pod network that applies them to new pods.
-pub(crate) async fn start(
+pub(super) async fn start(
     settings: Settings,
     pods: podnet::Network,
+    own_addresses: watch::Receiver<OwnAddresses>,
     informers: &Informers,
     tasks: &Tasks,
 ) -> anyhow::Result<podnet::Network> {
     let has_table = !spawn_blocking(inventory).await??.is_empty();
-    let enforcer = Arc::new(Enforcer::new(settings, informers, pods.leases(), has_table));
+    let enforcer =
+        Arc::new(Enforcer::new(settings, informers, pods.leases(), own_addresses, has_table));
 
     let pods = pods.with_policies(enforcer.clone());
     tasks.spawn_loop("network policies", RESTART, move || enforcer.clone().run());

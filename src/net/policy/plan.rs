@@ -13,11 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 
+use super::confinement::Match;
 use super::dependencies::Dependencies;
 use crate::model::network_policy::{
     self, BY_GROUP, Direction, INGRESS_COMPONENT, Member, NamedPort, Peers, PodPeer, Policy, Port,
@@ -27,6 +28,7 @@ use crate::model::policy_blocks::AddressRanges;
 use crate::model::policy_budget;
 use crate::model::policy_components::Components;
 use crate::net::IpStack;
+use crate::net::own_addresses::OwnAddresses;
 use crate::net::peers::plan::IpPeer;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::{Informer, Object};
@@ -49,9 +51,14 @@ pub(super) struct LocalPod {
 /// The state that the rules depend on.
 pub(super) struct Inputs<'a> {
     pub(super) stack: IpStack,
+    /// The address at which pods query DNS, even if another program serves it.
+    pub(super) cluster_dns: IpAddr,
     pub(super) has_cni: bool,
     pub(super) policies: &'a Informer<NetworkPolicy>,
     pub(super) slices: &'a Informer<EndpointSlice>,
+    /// The confined namespaces.
+    pub(super) confined: &'a Informer<Namespace>,
+    pub(super) own_addresses: &'a OwnAddresses,
     /// The pods' addresses in the family of `stack`.
     pub(super) pods: BTreeMap<IpAddr, &'a LocalPod>,
     /// This node's pod CIDR.
@@ -92,6 +99,14 @@ pub(super) enum Rule {
     AcceptEndpoints(String),
     /// Accepts queries to the cluster DNS address, to whichever node and port they were translated.
     AcceptDns(Protocol),
+    /// Leaves a chain of confinement, and so passes the packet on to the pod's policies.
+    ReturnIf(Match),
+    DropIf(Match),
+    /// Sets the hop limit of TCP connections from the set `pods`, or from all pods, to the set `hosts`.
+    MarkHopLimit {
+        pods: Option<String>,
+        hosts: String,
+    },
     Jump(String),
     Drop,
 }
@@ -158,12 +173,14 @@ pub(super) fn plan(inputs: &Inputs<'_>) -> Ruleset {
         rules.extend([Rule::AcceptHairpin(*address), Rule::Drop]);
     }
 
+    planner.add_confinement();
     planner.ruleset
 }
 
-struct Planner<'a> {
-    inputs: &'a Inputs<'a>,
-    ruleset: Ruleset,
+/// Collects the chains and sets of one family.
+pub(super) struct Planner<'a> {
+    pub(super) inputs: &'a Inputs<'a>,
+    pub(super) ruleset: Ruleset,
 }
 
 impl Planner<'_> {
@@ -276,7 +293,7 @@ impl Planner<'_> {
     }
 
     /// Adds a set unless it exists, and returns its name.
-    fn add_set(
+    pub(super) fn add_set(
         &mut self,
         name: String,
         kind: SetKind,
@@ -303,12 +320,12 @@ impl Components for Planner<'_> {
 }
 
 impl Inputs<'_> {
-    fn has_slice(&self, name: &str) -> bool {
+    pub(super) fn has_slice(&self, name: &str) -> bool {
         self.dependencies.lock().slices.insert(name.to_owned());
         self.slices.get(SYSTEM_NAMESPACE, name).is_some()
     }
 
-    fn published_members(&self, group_id: &str) -> Vec<Member> {
+    pub(super) fn published_members(&self, group_id: &str) -> Vec<Member> {
         self.dependencies.lock().groups.insert(group_id.to_owned());
         let slices = self.slices.by_index(&BY_GROUP, group_id);
 
@@ -318,7 +335,7 @@ impl Inputs<'_> {
 
     /// Returns the members on other nodes. This node knows its own pods sooner than the leader does, and
     /// also while no master is reachable.
-    fn remote_members(&self, group_id: &str) -> Vec<Member> {
+    pub(super) fn remote_members(&self, group_id: &str) -> Vec<Member> {
         let mut members = self.published_members(group_id);
         members.retain(|(address, _)| match self.has_cni {
             true => !self.pods.contains_key(address),
@@ -371,11 +388,13 @@ fn named_port_keys(inputs: &Inputs<'_>, port: &NamedPort) -> BTreeSet<Vec<u8>> {
         members.extend(port.numbers_in(pod).into_iter().map(|number| (address, number)));
     }
 
-    let key = |(address, number): Member| {
-        let [high, low] = number.to_be_bytes();
-        [to_octets(address), vec![port.protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
-    };
-    members.into_iter().map(key).collect()
+    members.into_iter().map(|member| endpoint_key(member, port.protocol)).collect()
+}
+
+/// Encodes a key of a set of [`SetKind::Endpoints`].
+pub(super) fn endpoint_key((address, port): Member, protocol: Protocol) -> Vec<u8> {
+    let [high, low] = port.to_be_bytes();
+    [to_octets(address), vec![protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
 }
 
 #[cfg(test)]
@@ -415,7 +434,10 @@ mod tests {
         };
         plan(&Inputs {
             stack,
+            cluster_dns: stack.dns,
             has_cni: false,
+            confined: &Informer::detached(),
+            own_addresses: &OwnAddresses::default(),
             policies: &policies,
             slices: &Informer::detached(),
             pods: BTreeMap::from([(ADDRESS, &pod)]),

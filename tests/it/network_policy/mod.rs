@@ -1,6 +1,7 @@
 //! Tests of NetworkPolicy against the real kernel: two hosts, and the leader's controller on an in-memory
 //! API server. The tests take the kubelet's part.
 
+mod confinement;
 mod families;
 
 use std::io::Result as IoResult;

@@ -4,6 +4,8 @@
 //! connection gets a mark, which makes the kernel apply the policies, and the firewall is consulted first.
 //! If it leads back into the ingress of any node, it counts there as a pod's. Its hop limit tells so, which
 //! unlike a header also covers TCP routes and TLS passthrough, and which no filter can change.
+//!
+//! For a confined namespace, the address must also be one that the namespace's pods may connect to.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::failure::Failure;
-use crate::model::network_policy::{PodView, TENANT_MARK};
+use crate::model::network_policy::{PodView, Protocol, TENANT_MARK};
 use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::net::connector::has_marked_hop_limit;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -51,6 +53,13 @@ impl Probe {
     fn address(self) -> SocketAddr {
         let (Self::Tcp(address) | Self::Udp(address)) = self;
         address
+    }
+
+    fn protocol(self) -> Protocol {
+        match self {
+            Self::Tcp(_) => Protocol::Tcp,
+            Self::Udp(_) => Protocol::Udp,
+        }
     }
 }
 
@@ -99,11 +108,29 @@ impl AddressGuard {
             return Ok(None);
         }
 
+        if self.pods.is_confined(namespace) && !self.confinement_allows(namespace, probe).await {
+            return Err(Failure::Confined);
+        }
+
         let is_open = match self.recent_verdict(probe) {
             Some(is_open) => is_open,
             None => self.evaluate_in_turn(namespace, probe).await,
         };
         if is_open { Ok(Some(TENANT_MARK)) } else { Err(Failure::ClosedToPods) }
+    }
+
+    /// The answer is not cached, because a pod's address can pass to another namespace at any time.
+    async fn confinement_allows(self: &Arc<Self>, namespace: &str, probe: Probe) -> bool {
+        let turn = self.turns.acquire(&Tenant::namespace(namespace)).await;
+        let guard = self.clone();
+        let namespace = namespace.to_owned();
+
+        let evaluation = spawn_blocking(move || {
+            let _turn = turn;
+            let behind = (guard.service_endpoints)(probe.address());
+            guard.pods.confinement_allows(&namespace, probe.address(), &behind, probe.protocol())
+        });
+        evaluation.await.unwrap_or(false)
     }
 
     fn recent_verdict(&self, probe: Probe) -> Option<bool> {
@@ -150,7 +177,8 @@ impl AddressGuard {
 mod tests {
     use super::*;
 
-    /// Has one pod, of the namespace `a`, and closes the TCP port 22 and the UDP port 80.
+    /// Has one pod, of the namespace `a`, and closes the TCP port 22 and the UDP port 80. The namespace
+    /// `c` is confined, and may connect only to port 443.
     struct Host;
 
     impl PodView for Host {
@@ -173,6 +201,20 @@ mod tests {
         fn first_pod_address(&self, other: IpAddr) -> IpAddr {
             other
         }
+
+        fn is_confined(&self, namespace: &str) -> bool {
+            namespace == "c"
+        }
+
+        fn confinement_allows(
+            &self,
+            _: &str,
+            to: SocketAddr,
+            _: &[SocketAddr],
+            _: Protocol,
+        ) -> bool {
+            to.port() == 443
+        }
     }
 
     #[tokio::test]
@@ -191,6 +233,8 @@ mod tests {
             ("a", "192.0.2.1:80", Ok(Some(TENANT_MARK))),
             ("a", "192.0.2.1:22", Err(Failure::ClosedToPods)),
             ("a", "10.43.0.9:80", Err(Failure::ClosedToPods)),
+            ("c", "192.0.2.1:80", Err(Failure::Confined)),
+            ("c", "192.0.2.1:443", Ok(Some(TENANT_MARK))),
             ("a", "[fd00:42::2]:80", Ok(None)),
             ("b", "[fd00:42::2]:80", Ok(Some(TENANT_MARK))),
             ("a", "[2001:db8::1]:22", Err(Failure::ClosedToPods)),

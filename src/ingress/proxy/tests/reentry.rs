@@ -6,7 +6,7 @@ use socket2::SockRef;
 use tokio::net::TcpSocket;
 
 use super::*;
-use crate::model::network_policy::PodView;
+use crate::model::network_policy::{self, PodView};
 use crate::stdx::net::connector::MARKED_HOP_LIMIT;
 
 const THIS_NODE: &str = "127.0.0.1";
@@ -36,6 +36,20 @@ impl PodView for Host {
 
     fn first_pod_address(&self, _: IpAddr) -> IpAddr {
         POD.parse().unwrap()
+    }
+
+    fn is_confined(&self, _: &str) -> bool {
+        false
+    }
+
+    fn confinement_allows(
+        &self,
+        _: &str,
+        _: SocketAddr,
+        _: &[SocketAddr],
+        _: network_policy::Protocol,
+    ) -> bool {
+        true
     }
 }
 

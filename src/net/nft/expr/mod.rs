@@ -9,7 +9,7 @@
 mod link;
 mod proxy;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::{address_registers, family_number};
 use crate::net::icmpv6::{ADVERTISEMENT, SOLICITATION};
@@ -23,6 +23,8 @@ pub const fn register(number: u32) -> u32 {
 
 /// The route type of a local address.
 const RTN_LOCAL: u32 = 2;
+/// The route type of another host's address.
+const RTN_UNICAST: u32 = 1;
 
 /// An nftables verdict.
 #[derive(Clone, Copy, Debug)]
@@ -233,6 +235,19 @@ impl<'a> Expr<'a> {
         self.load_tuple_field(12, false, to)
     }
 
+    /// Matches if the connection had this destination before DNAT. The rule must match a protocol first.
+    pub(crate) fn had_destination(&mut self, original: SocketAddr) -> &mut Self {
+        self.original_address(register(0)).equals_address(register(0), original.ip());
+        self.original_port(register(0)).equals(register(0), &original.port().to_be_bytes())
+    }
+
+    /// Matches if the destination address, the protocol and the destination port are in the named set.
+    pub(crate) fn destination_in_endpoints(&mut self, set: &str) -> &mut Self {
+        let protocol = self.after_address(register(0));
+        self.destination_address(register(0)).protocol(protocol);
+        self.destination_port(protocol + 1).member(set, register(0))
+    }
+
     /// Loads the connection's destination address and port after DNAT into consecutive registers.
     pub(crate) fn translated_destination(&mut self, to: u32) -> &mut Self {
         let source_key = match self.family {
@@ -295,6 +310,22 @@ impl<'a> Expr<'a> {
             data.be32(1, 1).be32(2, 3).be32(3, 2);
         })
         .compare(1, u32::from(!local), &RTN_LOCAL.to_ne_bytes())
+    }
+
+    /// Matches if the destination is anything but the address of one other host.
+    pub(crate) fn destination_is_not_unicast(&mut self) -> &mut Self {
+        self.push_expression("fib", |data| {
+            data.be32(1, 1).be32(2, 3).be32(3, 2);
+        })
+        .compare(1, 1, &RTN_UNICAST.to_ne_bytes())
+    }
+
+    /// Matches if the source is not a local address.
+    pub(crate) fn source_is_not_local(&mut self) -> &mut Self {
+        self.push_expression("fib", |data| {
+            data.be32(1, 1).be32(2, 3).be32(3, 1);
+        })
+        .compare(1, 1, &RTN_LOCAL.to_ne_bytes())
     }
 
     /// Matches if the source is a local address.
@@ -387,6 +418,23 @@ impl<'a> Expr<'a> {
             Family::V6 => 7,
         };
         self.load_payload(1, offset, 1, 1).equals(1, &[limit])
+    }
+
+    /// Overwrites the hop limit, and updates the checksum of an IPv4 header.
+    pub(crate) fn set_hop_limit(&mut self, limit: u8) -> &mut Self {
+        const INTERNET_CHECKSUM: u32 = 1;
+
+        if self.family == Family::V6 {
+            return self.constant(&[limit], 1).push_expression("payload", |data| {
+                data.be32(5, 1).be32(2, 1).be32(3, 7).be32(4, 1);
+            });
+        }
+
+        // The checksum is made of 16-bit words, so the protocol's byte is written too.
+        self.load_payload(1, 8, 2, 1).mask_and_xor(1, &[0, 0xff], &[limit, 0]);
+        self.push_expression("payload", |data| {
+            data.be32(5, 1).be32(2, 1).be32(3, 8).be32(4, 2).be32(6, INTERNET_CHECKSUM).be32(7, 10);
+        })
     }
 
     /// Matches neighbour solicitations and advertisements that have passed no router. Only for IPv6.
