@@ -276,12 +276,12 @@ mod tests {
     use parking_lot::Mutex;
     use serde_json::json;
 
-    use super::super::plan::{LocalPod, Ruleset, plan};
     use super::*;
     use crate::model::confinement::ALLOW_ANNOTATION;
     use crate::model::network_policy::{BY_GROUP, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER};
     use crate::net::IpStack;
     use crate::net::own_addresses::OwnAddresses;
+    use crate::net::policy::plan::{LocalPod, Ruleset, plan};
     use crate::reconcile::Informer;
     use crate::reconcile::reflector::Sink;
 
