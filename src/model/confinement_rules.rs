@@ -11,6 +11,17 @@ use crate::object::{Value, meta};
 /// The name of a confined namespace's ResourceQuota and of its LimitRange.
 pub(crate) const LIMITS_NAME: &str = "clusterd-confinement";
 
+/// The resources that the ResourceQuota of a confined namespace limits at least.
+pub(crate) const LIMITED_RESOURCES: [&str; 4] =
+    ["requests.cpu", "requests.memory", "requests.storage", "pods"];
+
+/// The label that pins the rules of Pod Security to a release of Kubernetes. Earlier rules let a probe name a
+/// `host`, to which the node then connects, so a confined namespace must not be pinned.
+pub(crate) const LEVEL_VERSION_LABEL: &str = "pod-security.kubernetes.io/enforce-version";
+
+/// The types of volume for which a pod names a server or a device itself, without a PersistentVolume.
+const HOST_MOUNTED_VOLUMES: [&str; 3] = ["nfs", "iscsi", "fc"];
+
 /// The path at which a master returns the [`HostSupport`].
 pub(crate) const SUPPORT_PATH: &str = "/clusterd/v1/confinement";
 
@@ -36,10 +47,21 @@ pub(crate) fn forbids_privileged_pods(level: &str) -> bool {
     matches!(level, "baseline" | "restricted")
 }
 
-/// Returns a pod's PriorityClass if it is one of the system's. Such a pod preempts those of other namespaces.
-pub(crate) fn system_priority_class(pod: &Value) -> Option<&str> {
-    let name = meta::text(pod, &["spec", "priorityClassName"]);
-    name.starts_with("system-").then_some(name)
+/// Names what a pod has that Pod Security's baseline level allows and a confinement does not.
+pub(crate) fn forbidden_in(pod: &Value) -> Option<String> {
+    // Such a pod preempts those of other namespaces.
+    let class = meta::text(pod, &["spec", "priorityClassName"]);
+    if class.starts_with("system-") {
+        return Some(format!("the PriorityClass {class}"));
+    }
+
+    // The host itself would connect to a server that the pod names.
+    let volumes = pod["spec"]["volumes"].as_array()?;
+    let has_type = |name: &&str| volumes.iter().any(|volume| !volume[*name].is_null());
+    HOST_MOUNTED_VOLUMES
+        .into_iter()
+        .find(has_type)
+        .map(|name| format!("a volume of the type {name}"))
 }
 
 pub(crate) fn has_external_ips(service: &Value) -> bool {

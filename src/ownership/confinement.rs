@@ -15,7 +15,8 @@ use crate::api::context::Attributes;
 use crate::api::objects::{Objects, SharedObjects};
 use crate::model::confinement::{ALLOW_ANNOTATION, LABEL, allowed_destinations};
 use crate::model::confinement_rules::{
-    LIMITS_NAME, forbids_privileged_pods, has_external_ips, has_label, system_priority_class,
+    LEVEL_VERSION_LABEL, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
+    has_label,
 };
 use crate::object::status::Result;
 use crate::object::well_known::label::POD_SECURITY;
@@ -25,8 +26,7 @@ use crate::stdx::budget::GRANTEES_NAMESPACE;
 const CONFINED: [&str; 3] = ["metadata", "labels", LABEL];
 const ALLOWED: [&str; 3] = ["metadata", "annotations", ALLOW_ANNOTATION];
 const LEVEL: [&str; 3] = ["metadata", "labels", POD_SECURITY];
-const LEVEL_VERSION: [&str; 3] =
-    ["metadata", "labels", "pod-security.kubernetes.io/enforce-version"];
+const LEVEL_VERSION: [&str; 3] = ["metadata", "labels", LEVEL_VERSION_LABEL];
 /// The most existing pods, and the most existing Services, that the confinement of a namespace warns about.
 const WARNINGS_MAX: usize = 10;
 
@@ -78,11 +78,8 @@ impl Confinement {
     fn existing_object_warnings(&self, namespace: &str) -> Vec<String> {
         let pods = self.objects.list("pods", "", namespace);
         let pods = pods.iter().filter_map(|pod| {
-            let class = system_priority_class(pod)?;
-            Some(format!(
-                "pods/{} keeps the PriorityClass {class} until you delete it",
-                meta::name(pod)
-            ))
+            let forbidden = forbidden_in(pod)?;
+            Some(format!("pods/{} keeps {forbidden} until you delete it", meta::name(pod)))
         });
 
         let services = self.objects.list("services", "", namespace);
@@ -113,6 +110,10 @@ fn mistake_in(namespace: &Value) -> Option<String> {
             "a confined namespace needs the label {POD_SECURITY} with baseline or restricted; use \
              `clusterd ctl access confine`, with --undo to end the confinement"
         ))
+    } else if !matches!(meta::text(namespace, &LEVEL_VERSION), "" | "latest") {
+        Some(format!(
+            "a confined namespace needs the latest rules; remove the label {LEVEL_VERSION_LABEL}"
+        ))
     } else {
         None
     }
@@ -123,10 +124,8 @@ fn violation(request: &Request) -> Option<String> {
     let new = request.object.as_ref()?;
 
     if request.is("", "pods") && request.operation == Operation::Create {
-        let class = system_priority_class(new)?;
-        return Some(format!(
-            "its pods cannot have the PriorityClass {class}; remove priorityClassName"
-        ));
+        let forbidden = forbidden_in(new)?;
+        return Some(format!("its pods cannot have {forbidden}; remove that from the pod"));
     }
 
     // A Service that had external IPs before the confinement can change only in other ways.
@@ -136,9 +135,8 @@ fn violation(request: &Request) -> Option<String> {
         && has_external_ips(new)
         && (differs("externalIPs") || differs("ports"));
 
-    asks_for_addresses.then(|| {
-        "its Services cannot have externalIPs; use an Ingress, or the type LoadBalancer".to_owned()
-    })
+    asks_for_addresses
+        .then(|| "its Services cannot have externalIPs; publish them through an Ingress".to_owned())
 }
 
 /// Returns whether a request changes or deletes the quota or the default requests of a confinement.
@@ -224,11 +222,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_confined_namespace_loses_system_priorities_and_external_ips() {
+    async fn only_a_confined_namespace_loses_system_priorities_nfs_and_external_ips() {
         let pod = json!({"spec": {"priorityClassName": "system-node-critical"}});
+        let mounting = json!({"spec": {"volumes": [{"nfs": {"server": "192.0.2.1"}}]}});
         let service = json!({"spec": {"externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]}});
 
-        for (resource, object) in [("pods", pod), ("services", service)] {
+        for (resource, object) in [("pods", pod), ("pods", mounting), ("services", service)] {
             let in_shop = request(resource, "", "shop", object.clone());
             assert!(refusal(true, &in_shop).await.unwrap().contains("the namespace is confined"));
             assert_eq!(refusal(false, &request(resource, "", "blog", object.clone())).await, None);
@@ -260,7 +259,7 @@ mod tests {
         for mut request in [
             changed(json!({"metadata": {"name": "shop"}})),
             changed(with(confined("shop"), &ALLOWED, "0.0.0.0/0")),
-            changed(with(confined("shop"), &LEVEL_VERSION, "v1.0")),
+            changed(with(confined("shop"), &LEVEL, "restricted")),
             deleted("resourcequotas"),
             deleted("limitranges"),
         ] {
@@ -276,6 +275,7 @@ mod tests {
     async fn a_confinement_that_would_not_hold_is_refused() {
         for (namespace, expected) in [
             (with(confined("shop"), &LEVEL, "privileged"), "baseline or restricted"),
+            (with(confined("shop"), &LEVEL_VERSION, "v1.24"), "needs the latest rules"),
             (with(confined("shop"), &CONFINED, "yes"), "must be \"true\""),
             (with(confined("shop"), &ALLOWED, "the database"), "is not a destination"),
             (confined("kube-system"), "cannot be confined"),

@@ -8,6 +8,7 @@ use super::request::{Problem, Request};
 use super::{copy, helm};
 use crate::ctl::idle;
 use crate::ctl::resource::discovery::Kind;
+use crate::model::confinement_rules::LIMITS_NAME;
 use crate::model::saved_namespace::SavedNamespace;
 use crate::model::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER};
 use crate::model::volume_operations::{CREATED_BY, IMPORTING, RESTORE_FROM};
@@ -57,9 +58,14 @@ pub(super) struct Item {
 }
 
 impl Item {
-    /// Whether an existing object is reset. Most fields of pods and Jobs cannot change.
+    /// Whether an existing object is reset. Most fields of pods and Jobs cannot change, and the limits of a
+    /// confinement may have been lowered since the snapshot.
     pub fn is_overwritten(&self, request: &Request) -> bool {
-        request.overwrite && !matches!(group_kind(&self.saved), ("", "Pod") | ("batch", "Job"))
+        match group_kind(&self.saved) {
+            ("", "Pod") | ("batch", "Job") => false,
+            ("", "ResourceQuota" | "LimitRange") if meta::name(&self.saved) == LIMITS_NAME => false,
+            _ => request.overwrite,
+        }
     }
 
     pub fn action(&self, request: &Request) -> &'static str {

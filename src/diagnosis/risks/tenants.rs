@@ -13,7 +13,7 @@ use super::objects::{BINDING, LIMIT_RANGE, MIDDLEWARE, QUOTA, at, binds_people, 
 use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
 use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use crate::model::confinement_rules::{
-    LIMITS_NAME, forbids_privileged_pods, has_external_ips, system_priority_class,
+    LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
 };
 use crate::model::finding::shell_word;
 use crate::model::floating::{RESERVED_ANNOTATION, Settings};
@@ -27,6 +27,8 @@ use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{meta, pod_security};
 use crate::reconcile::Object;
+
+const SERVER_ALIAS: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1server-alias";
 
 /// A route of any kind, as far as the rule for host names reads it.
 struct NamedRoute {
@@ -99,6 +101,12 @@ fn gaps_in_confinement(
         }
     }
 
+    if let Some(quota) = inventory.get(QUOTA, name, LIMITS_NAME).found() {
+        let hard = &quota.value()["spec"]["hard"];
+        let unlimited = LIMITED_RESOURCES.into_iter().find(|resource| hard[*resource].is_null());
+        gaps.extend(unlimited.map(|resource| format!("the quota does not limit {resource}")));
+    }
+
     if inventory.get(Kind::ENDPOINT_SLICE, SYSTEM_NAMESPACE, DISABLED_SLICE).found().is_some() {
         gaps.push("connections are not limited, because of --disable network-policy".to_owned());
     }
@@ -109,8 +117,8 @@ fn gaps_in_confinement(
     for pod in running {
         if pod_security::enforce(labels, pod.value()).is_err() {
             gaps.push(format!("the {} exceeds the Pod Security level", pod.subject()));
-        } else if let Some(class) = system_priority_class(pod.value()) {
-            gaps.push(format!("the {} has the PriorityClass {class}", pod.subject()));
+        } else if let Some(forbidden) = forbidden_in(pod.value()) {
+            gaps.push(format!("the {} has {forbidden}", pod.subject()));
         }
     }
 
@@ -148,18 +156,39 @@ fn hosts_of(route: &Item) -> BTreeSet<String> {
     if route.kind == INGRESS {
         hosts.extend(route.items("/spec/rules").iter().map(|rule| text(rule, "/host")));
         hosts.extend(route.value()["spec"].get("defaultBackend").map(|_| ""));
+
+        let with_certificates =
+            route.items("/spec/tls").iter().flat_map(|tls| items(tls, "/hosts"));
+        hosts.extend(with_certificates.filter_map(|host| host.as_str()));
+        hosts.extend(route.text(SERVER_ALIAS).split([',', ' ']).filter(|alias| !alias.is_empty()));
     }
 
-    // A rule of an IngressRoute reads like Host(`shop.example.com`) && PathPrefix(`/api`).
-    for rule in items(route.value(), "/spec/routes") {
-        let mut calls = text(rule, "/match").split("Host(").skip(1).peekable();
-        hosts.extend(calls.peek().is_none().then_some(""));
-        hosts.extend(calls.filter_map(|call| call.split(['`', '"']).nth(1)));
+    for rule in route.items("/spec/routes") {
+        hosts.extend(hosts_in_rule(text(rule, "/match")));
     }
 
     hosts.extend(hosts.is_empty().then_some(""));
     let named = hosts.into_iter().map(|host| if host.is_empty() { ANY_HOST } else { host });
     named.map(str::to_ascii_lowercase).collect()
+}
+
+/// Returns the hosts in a rule of an IngressRoute, and "" for each outermost alternative that names none.
+fn hosts_in_rule(rule: &str) -> Vec<&str> {
+    let mut depth = 0;
+    let alternatives = rule.split(|character| {
+        depth += i32::from(character == '(') - i32::from(character == ')');
+        character == '|' && depth == 0
+    });
+
+    let mut hosts = Vec::new();
+    for alternative in alternatives.filter(|alternative| !alternative.is_empty()) {
+        let calls =
+            ["Host(", "HostHeader("].into_iter().flat_map(|name| alternative.split(name).skip(1));
+        let named = Vec::from_iter(calls.filter_map(|call| call.split(['`', '"']).nth(1)));
+        hosts.extend(named.is_empty().then_some(""));
+        hosts.extend(named);
+    }
+    hosts
 }
 
 /// Finds the allow lists that a pod can pass with its node's address, as it could in an earlier release.

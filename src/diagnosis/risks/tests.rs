@@ -140,7 +140,9 @@ fn evidence(objects: &[Value]) -> Vec<String> {
 }
 
 fn limits(kind: &str) -> Value {
-    json!({"kind": kind, "metadata": {"namespace": "shop", "name": "clusterd-confinement"}})
+    let hard = json!({"requests.cpu": 1, "requests.memory": 1, "requests.storage": 1, "pods": 1});
+    let metadata = json!({"namespace": "shop", "name": "clusterd-confinement"});
+    json!({"kind": kind, "metadata": metadata, "spec": {"hard": hard}})
 }
 
 #[test]
@@ -178,6 +180,9 @@ fn a_confined_namespace_is_at_risk_while_a_rule_does_not_hold() {
         ("Pod", json!({"priorityClassName": "system-node-critical"}), "has the PriorityClass"),
         ("Service", json!({"externalIPs": ["192.0.2.1"]}), "has externalIPs"),
         ("Ingress", json!({"rules": [{"host": "live.test"}]}), "a route is on live.test"),
+        ("Ingress", json!({"tls": [{"hosts": ["live.test"]}]}), "a route is on live.test"),
+        ("IngressRoute", json!({"routes": [{"match": "Host(`a.test`) || Path(`/`)"}]}), "no full"),
+        ("IngressRoute", json!({"routes": [{"match": "HostHeader(`live.test`)"}]}), "on live.test"),
         ("HTTPRoute", json!({"rules": [{}]}), "no full host name"),
         ("IngressRoute", json!({"routes": [{"match": "Host(`live.test`)"}]}), "is on live.test"),
     ] {

@@ -225,7 +225,7 @@ fn a_wildcard_does_not_cover_the_hosts_of_another_namespace_of_the_zone() {
 
     cluster.add_gateway("late", "ours", "*.a.test", json!({"name": "tls"}));
     let late = cluster.request("late", "shop, late");
-    assert!(late.conflict.unwrap().contains("Ingress shop/web was first"));
+    assert!(late.conflict.unwrap().contains("an Ingress of another namespace was first"));
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn an_ingress_route_owns_its_host() {
 
     let request = cluster.request("shop", "'*'");
     assert_eq!(request.host_list(), "shop.a.test");
-    assert!(request.conflict.unwrap().contains("IngressRoute blog/web"));
+    assert!(request.conflict.unwrap().contains("an IngressRoute of another namespace"));
     assert_eq!(cluster.request("blog", "'*'").host_list(), "blog.a.test");
 }
 
@@ -257,7 +257,7 @@ fn gateways_and_their_routes_own_hosts() {
 
     let late = cluster.request("late", "'*'");
     assert!(late.hosts.is_empty());
-    assert!(late.conflict.unwrap().contains("HTTPRoute app/web was first"));
+    assert!(late.conflict.unwrap().contains("an HTTPRoute of another namespace was first"));
 }
 
 #[test]

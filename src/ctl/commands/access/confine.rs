@@ -16,7 +16,7 @@ use crate::ctl::prompt;
 use crate::ctl::session::Session;
 use crate::model::confinement::{ALLOW_ANNOTATION, Destination, LABEL, allowed_destinations};
 use crate::model::confinement_rules::{
-    HostSupport, LIMITS_NAME, SUPPORT_PATH, forbids_privileged_pods,
+    HostSupport, LEVEL_VERSION_LABEL, LIMITS_NAME, SUPPORT_PATH, forbids_privileged_pods,
 };
 use crate::object::quantity::Quantity;
 use crate::object::well_known::label::POD_SECURITY;
@@ -25,6 +25,8 @@ use crate::object::{Gvr, Value, meta};
 /// The requests of a container that names none. Without them, the quota would refuse its pod.
 const DEFAULT_CPU_REQUEST: &str = "50m";
 const DEFAULT_MEMORY_REQUEST: &str = "64Mi";
+/// The entry of a quota that limits the number of LoadBalancer Services.
+const LOAD_BALANCERS: &str = "services.loadbalancers";
 
 #[derive(Args, Debug, Default)]
 pub(super) struct Confine {
@@ -50,6 +52,10 @@ pub(super) struct Confine {
     /// The quota of pods [default: 30, or the earlier value]
     #[arg(long, value_name = "COUNT")]
     pods: Option<u32>,
+    /// The quota of LoadBalancer Services, each of which can take ports of the nodes' addresses
+    /// [default: no limit, or the earlier value]
+    #[arg(long, value_name = "COUNT")]
+    load_balancers: Option<u32>,
     /// Only show what would be affected
     #[arg(long)]
     dry_run: bool,
@@ -57,7 +63,7 @@ pub(super) struct Confine {
     #[arg(long, short)]
     yes: bool,
     /// End the confinement; the Pod Security level stays
-    #[arg(long, conflicts_with_all = ["allow", "disallow", "cpu", "memory", "storage", "pods", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["allow", "disallow", "cpu", "memory", "storage", "pods", "load_balancers", "dry_run"])]
     undo: bool,
 }
 
@@ -134,6 +140,11 @@ impl Confine {
         ] {
             let earlier = quota["spec"]["hard"][resource].as_str();
             hard[resource] = given.as_deref().or(earlier).unwrap_or(default).into();
+        }
+
+        let earlier = quota["spec"]["hard"][LOAD_BALANCERS].as_str().map(str::to_owned);
+        if let Some(count) = self.load_balancers.map(|count| count.to_string()).or(earlier) {
+            hard[LOAD_BALANCERS] = count.into();
         }
 
         let mut allowed = allowed_destinations(&ObjectMeta::deserialize(&namespace["metadata"])?)?;
@@ -245,7 +256,7 @@ impl Plan {
     fn namespace_patch(&self) -> Value {
         let allowed = (!self.allowed.is_empty()).then(|| self.allowed_list(","));
         json!({"metadata": {
-            "labels": {LABEL: "true", POD_SECURITY: self.level},
+            "labels": {LABEL: "true", POD_SECURITY: self.level, LEVEL_VERSION_LABEL: null},
             "annotations": {ALLOW_ANNOTATION: allowed},
         }})
     }
@@ -270,6 +281,12 @@ impl Plan {
                 .to_owned(),
         ];
 
+        lines.push(match hard(LOAD_BALANCERS) {
+            "0" => "  Ports:        none on the nodes' addresses, apart from node ports".to_owned(),
+            _ => "  Ports:        a LoadBalancer Service can take a port of the nodes, even from \
+                  another program; --load-balancers 0 forbids that"
+                .to_owned(),
+        });
         if !self.allowed.is_empty() {
             lines.push(format!("  Allowed:      {}", self.allowed_list(", ")));
         }
@@ -332,6 +349,7 @@ mod tests {
         let quota = json!({"spec": {"hard": {"pods": "5", "requests.cpu": "8"}}});
         let command = Confine {
             pods: Some(7),
+            load_balancers: Some(0),
             allow: vec!["namespace/cache".parse().unwrap()],
             disallow: vec!["192.0.2.7:25".parse().unwrap()],
             ..Confine::with_defaults("shop")
@@ -341,6 +359,7 @@ mod tests {
         assert_eq!(plan.level, "restricted");
         assert_eq!(plan.allowed_list(","), "namespace/cache,namespace/db");
         assert_eq!(plan.hard["pods"], "7");
+        assert_eq!(plan.hard[LOAD_BALANCERS], "0");
         assert_eq!(plan.hard["requests.cpu"], "8");
         assert_eq!(plan.hard["requests.memory"], "4Gi");
     }
