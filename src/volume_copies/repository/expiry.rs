@@ -141,9 +141,10 @@ fn report_unknown(unknown: &BTreeMap<String, String>, report: &mut Option<Backgr
 
     let job = BackgroundJob::with_target(JobKind::VOLUME_REPOSITORY, "unknown volumes");
     job.failed(format_args!(
-        "the masters were set back to before the creation of {} of the volumes that have backups, such as \
-         the PVC {claim}. Those backups do not expire. `clusterd ctl volume restore` brings the PVC back. To \
-         treat it as deleted, add the key {handle} to the ConfigMap kube-system/{}",
+        "the masters were set back to before the creation of {} of the volumes that have backups, \
+         such as the PVC {claim}. Those backups do not expire. `clusterd ctl volume restore` \
+         brings the PVC back. To treat it as deleted, add the key {handle} to the ConfigMap \
+         kube-system/{}",
         unknown.len(),
         records::HANDLES
     ));
