@@ -43,6 +43,12 @@ pub(super) fn unexplained(
         .collect()
 }
 
+/// Names the namespaces whose own rules have more alerts than monitoring puts into one answer.
+pub(super) fn left_out(alerts: &Value) -> Vec<String> {
+    let namespaces = items(alerts, "/truncatedNamespaces").iter().filter_map(Value::as_str);
+    namespaces.map(|it| format!("some alerts of the rules in {it}: there are too many")).collect()
+}
+
 pub(super) async fn failing_addresses(inquiry: &Inquiry) -> Vec<Finding> {
     if !inquiry.namespace.is_empty() {
         return Vec::new();

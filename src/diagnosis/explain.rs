@@ -177,21 +177,18 @@ fn add_references(value: &Value, namespace: &str, found: &mut BTreeSet<Subject>)
 
 /// Applies the rules for workloads and other objects to all of a namespace, or of the cluster.
 pub(super) fn everything(inventory: &Inventory, namespace: &str) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for item in inventory.everything() {
-        let own = if item.kind == Kind::NAMESPACE {
-            &item.metadata.name
-        } else {
-            &item.metadata.namespace
-        };
-        if !namespace.is_empty() && own != namespace {
-            continue;
-        }
+    let items = inventory.everything().filter(|item| {
+        let is_namespace = item.kind == Kind::NAMESPACE;
+        let own = if is_namespace { &item.metadata.name } else { &item.metadata.namespace };
+        namespace.is_empty() || own == namespace
+    });
 
-        findings.extend(objects::examine(inventory, item));
+    let findings = inventory.examine_each(items, |item| {
+        let mut findings = objects::examine(inventory, item);
         if workloads::is_workload(item.kind) && workloads::parent(inventory, item).is_none() {
             findings.extend(workloads::examine(inventory, item));
         }
-    }
-    findings
+        findings
+    });
+    findings.into_iter().flatten().collect()
 }

@@ -3,33 +3,32 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt;
 
-use super::inventory::{Inventory, Item, Kind, text};
+use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed, text};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::interfaces::fan_out::FanOut;
 use crate::interfaces::service::{
-    Caller, Namespaces, Parameters, ServiceRequest, SharedHttpService,
+    Caller, Namespaces, Parameters, Permission, ServiceRequest, SharedHttpService,
 };
 use crate::interfaces::session::Credential;
 use crate::object::Value;
+use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
 use crate::object::time_zone;
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::stdx::budget::MIB;
+use crate::stdx::budget::{Turn, spawn_for_request};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
-use crate::stdx::tasks::blocking::spawn_blocking;
 
 const PAGE_ITEMS: u64 = 500;
-/// The limit on the JSON of one inventory.
-const INVENTORY_BYTES_MAX: usize = 256 * MIB;
-/// The same for a caller who sees only some namespaces.
-const TENANT_BYTES_MAX: usize = 48 * MIB;
+/// Pays like a namespace for answers that may be about several. No namespace can have this name.
+const ANSWERS_ACCOUNT: &str = "*";
 /// A diagnosis is needed most when hosts do not answer, so it does not wait long.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -74,9 +73,50 @@ pub(crate) struct Inquiry {
     pub caller: Caller,
     /// The namespace that was asked about, or "" for all.
     pub namespace: String,
+    pub allowance: Arc<Allowance>,
+    /// Whether the store has answered a read, which proves that the masters have a quorum.
+    has_read: Arc<AtomicBool>,
 }
 
 impl Inquiry {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        caller: &Caller,
+        namespace: &str,
+        deadline: Instant,
+        turn: Turn,
+    ) -> Self {
+        let limits = if sees_cluster(caller) { Limits::CLUSTER } else { Limits::TENANT };
+        Self {
+            context: context.clone(),
+            caller: caller.clone(),
+            namespace: namespace.to_owned(),
+            allowance: Arc::new(Allowance::new(limits, deadline, Some(turn))),
+            has_read: Arc::default(),
+        }
+    }
+
+    /// Returns the error for a diagnosis that has run out of time. Clients take a 504 for a lost quorum,
+    /// so it is one only if the store has never answered.
+    pub(crate) fn timeout(&self) -> Status {
+        if !self.has_read.load(Ordering::Relaxed) {
+            return Status::timeout("the cluster's objects could not be read in time");
+        }
+
+        let text = "the diagnosis took too long: the master is busy, or there are too many objects; \
+                    name a namespace, or try again";
+        Status::failure(422, "DiagnosisTooSlow", text)
+    }
+
+    /// Charges the memory for decoding what nodes or monitoring have answered about a tenant's namespaces.
+    pub(crate) fn pay_for_answer(&self, bytes: usize) -> Result<()> {
+        let account = if sees_cluster(&self.caller) { "" } else { ANSWERS_ACCOUNT };
+        self.allowance.keep(account, bytes).map_err(|_| {
+            let text = "there are too many to diagnose at once: name a namespace";
+            Status::failure(422, "DiagnosisTooLarge", text)
+        })
+    }
+
     /// Whether the caller may use `verb` in a namespace, or in the whole cluster for "".
     pub(crate) fn may(&self, verb: &'static str, kind: Kind, namespace: &str) -> bool {
         self.caller.namespaces(kind.permission(verb)).contains(kind.scope(namespace))
@@ -89,9 +129,7 @@ impl Inquiry {
         namespace: &str,
         kinds: &[Kind],
     ) -> Result<Arc<Inventory>> {
-        let mut inventory = Inventory::new(self.context.clock.now());
-        let sees_cluster = self.may("list", Kind::POD, "");
-        let mut bytes_left = if sees_cluster { INVENTORY_BYTES_MAX } else { TENANT_BYTES_MAX };
+        let mut inventory = Inventory::within(self.context.clock.now(), self.allowance.clone());
         let mut seen = BTreeSet::new();
 
         for &kind in kinds {
@@ -100,12 +138,18 @@ impl Inquiry {
             }
 
             let scope = self.scope(kind, namespace);
-            match self.list(kind, &scope, &mut bytes_left).await {
-                Ok(items) => inventory.insert(kind, scope, items),
+            // A report without these would call a cluster healthy that it has not seen.
+            let is_essential = [Kind::POD, Kind::NODE].contains(&kind);
+            let time = self.allowance.time_left() / if is_essential { 1 } else { 2 };
+            let listed = tokio::time::timeout(time, self.list(kind, &scope)).await;
+
+            match listed.unwrap_or_else(|_| Err(self.timeout())) {
+                Ok(listed) => inventory.insert_listed(kind, scope, listed),
                 // The kind's definition is not installed.
-                Err(error) if error.is_not_found() => inventory.insert(kind, scope, Vec::new()),
-                // A report without them would call a cluster healthy that it has not seen.
-                Err(error) if [Kind::POD, Kind::NODE].contains(&kind) => return Err(error),
+                Err(error) if error.is_not_found() => {
+                    inventory.insert_listed(kind, scope, Listed::default())
+                }
+                Err(error) if is_essential => return Err(error),
                 Err(error) => {
                     inventory.failures.push(format!("{}: {}", kind.resource, error.message))
                 }
@@ -135,12 +179,7 @@ impl Inquiry {
         }
     }
 
-    async fn list(
-        &self,
-        kind: Kind,
-        scope: &Namespaces,
-        bytes_left: &mut usize,
-    ) -> Result<Vec<Item>> {
+    async fn list(&self, kind: Kind, scope: &Namespaces) -> Result<Listed> {
         let namespaces = match scope {
             Namespaces::All => vec![""],
             Namespaces::Only(names) => names.iter().map(String::as_str).collect(),
@@ -157,17 +196,14 @@ impl Inquiry {
             ..ListOptions::default()
         };
 
-        let mut objects = Vec::new();
+        let mut listed = Listed::default();
         for namespace in namespaces {
             let target = Target::all(&kind.gvr(), namespace);
             loop {
                 let page = self.context.client.list(&target, &options).await?;
-                let bytes = page.items.iter().map(Bytes::len).sum();
-                *bytes_left = bytes_left.checked_sub(bytes).ok_or_else(|| {
-                    Status::bad_request("too many objects to diagnose at once: name a namespace")
-                })?;
+                self.has_read.store(true, Ordering::Relaxed);
+                self.add_page(&mut listed, kind, page.items).await?;
 
-                objects.extend(page.items);
                 options.continue_token = page.continue_token;
                 if options.continue_token.is_empty() {
                     break;
@@ -175,11 +211,22 @@ impl Inquiry {
             }
         }
 
+        Ok(listed)
+    }
+
+    async fn add_page(&self, listed: &mut Listed, kind: Kind, mut page: Vec<Bytes>) -> Result<()> {
+        let decode = |objects: Vec<Bytes>| {
+            let allowance = self.allowance.clone();
+            compute(move || {
+                Vec::from_iter(objects.into_iter().map(|it| Item::charged(kind, it, &allowance)))
+            })
+        };
+
         // Decoding is half of a diagnosis. More than two threads would crowd out the API.
-        let second_half = objects.split_off(objects.len() / 2);
-        let (mut items, rest) = tokio::try_join!(decode(kind, objects), decode(kind, second_half))?;
-        items.extend(rest);
-        Ok(items)
+        let second_half = page.split_off(page.len() / 2);
+        let (first, second) = tokio::try_join!(decode(page), decode(second_half))?;
+        listed.add(first.into_iter().chain(second));
+        Ok(())
     }
 
     /// Returns the `data` of `/api/v1/ENDPOINT?PARAMETERS` in the Prometheus API.
@@ -202,6 +249,8 @@ impl Inquiry {
             response.map_err(|_| Status::timeout("monitoring did not answer in time"))??;
         let body = response.into_body().collect().await.map_err(Status::internal)?.to_bytes();
 
+        let text_of_answer = body.clone();
+        self.pay_for_answer(compute(move || decoded_size(&text_of_answer)).await?)?;
         let mut answer: Value =
             compute(move || serde_json::from_slice(&body)).await?.map_err(Status::internal)?;
         if answer["status"] != "success" {
@@ -211,13 +260,14 @@ impl Inquiry {
     }
 }
 
-async fn decode(kind: Kind, objects: Vec<Bytes>) -> Result<Vec<Item>> {
-    compute(move || objects.into_iter().map(|json| Item::new(kind, json)).collect()).await
+/// Whether a caller may see all namespaces, and so has the larger limits.
+pub(super) fn sees_cluster(caller: &Caller) -> bool {
+    caller.namespaces(Permission::LIST_PODS).is_all()
 }
 
-/// Runs `work` off the async threads.
+/// Runs `work` off the async threads. If the request ends, objects look empty to it, so that it ends too.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
-    spawn_blocking(work).await.map_err(Status::internal)
+    spawn_for_request(work).await.map_err(Status::internal)
 }

@@ -1,17 +1,19 @@
 //! Serves `/status` and `/why`, and finds the causes of alerts.
 //!
-//! Only a few diagnoses run at once, and tenants take turns. Alerts never wait for users.
+//! Only a few diagnoses run at once, and tenants take turns. Alerts never wait for users. Each
+//! diagnosis has an allowance of memory and time, of which a namespace can use only its share.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use futures::FutureExt;
 use http::{Method, Response, StatusCode};
 use serde_json::json;
 
-use super::inquiry::{Context, Inquiry, compute};
+use super::inquiry::{Context, Inquiry, compute, sees_cluster};
 use super::inventory::{Inventory, Item, Kind, split_api_version};
 use super::{alerts, explain, hints, objects, path, pods, risks, workloads};
 use crate::client::{Target, WriteOptions};
@@ -30,8 +32,12 @@ use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::sort::StableSort;
 
 const TURNS: usize = 4;
-/// The longest time for which a request holds a turn.
-const TIMEOUT: Duration = Duration::from_secs(25);
+/// The longest wait for a turn.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// What is not checked this long after a request has arrived is left out.
+const CHECKING_TIME: Duration = Duration::from_secs(16);
+/// The time for a whole request. It ends before `ctl` gives up, which would suspect the quorum.
+const TIMEOUT: Duration = Duration::from_secs(19);
 const FINDINGS_MAX: usize = 200;
 
 pub(crate) struct Diagnosis {
@@ -39,6 +45,8 @@ pub(crate) struct Diagnosis {
     /// The caller on behalf of alerts.
     system: Caller,
     user_turns: Turns,
+    /// For callers who see only some namespaces. Each runs one diagnosis at a time, to bound its memory.
+    tenant_turns: Turns,
     alert_turns: Turns,
 }
 
@@ -48,15 +56,8 @@ impl Diagnosis {
             context: Arc::new(context),
             system,
             user_turns: Turns::new(TURNS),
+            tenant_turns: Turns::with_share(TURNS, 1),
             alert_turns: Turns::new(TURNS),
-        }
-    }
-
-    fn inquiry(&self, caller: &Caller, namespace: &str) -> Inquiry {
-        Inquiry {
-            context: self.context.clone(),
-            caller: caller.clone(),
-            namespace: namespace.to_owned(),
         }
     }
 }
@@ -79,16 +80,18 @@ impl HttpService for Diagnosis {
             return Err(Status::bad_request(format!("{namespace:?} is not a namespace's name")));
         }
 
-        let inquiry = self.inquiry(&caller, namespace);
+        let arrival = Instant::now();
         let tenant = Tenant::caller(&caller.user.name, &caller.user.groups);
-        let _turn = self.user_turns.acquire(&tenant).await;
+        let turns = if sees_cluster(&caller) { &self.user_turns } else { &self.tenant_turns };
+        let Ok(turn) = tokio::time::timeout(WAIT_MAX, turns.acquire(&tenant)).await else {
+            return Err(Status::too_many_requests("too many diagnoses are running: try again", 1));
+        };
 
-        let answer = tokio::time::timeout(TIMEOUT, answer(&inquiry, &path, &parameters)).await;
-        let json = answer.map_err(|_| {
-            Status::timeout(
-                "the diagnosis took too long: name a namespace, or check that most masters are up",
-            )
-        })??;
+        let inquiry =
+            Inquiry::new(&self.context, &caller, namespace, arrival + CHECKING_TIME, turn);
+        let time_left = TIMEOUT.saturating_sub(arrival.elapsed());
+        let answer = tokio::time::timeout(time_left, answer(&inquiry, &path, &parameters)).await;
+        let json = answer.map_err(|_| inquiry.timeout())??;
         Ok(json_response(StatusCode::OK, json))
     }
 }
@@ -96,12 +99,14 @@ impl HttpService for Diagnosis {
 #[async_trait]
 impl Diagnose for Diagnosis {
     async fn cause(&self, subject: &Subject) -> Option<Finding> {
-        let _turn = self.alert_turns.acquire(&Tenant::namespace(&subject.namespace)).await;
-        let inquiry = self.inquiry(&self.system, &subject.namespace);
+        let turn = self.alert_turns.acquire(&Tenant::namespace(&subject.namespace)).await;
+        let deadline = Instant::now() + CHECKING_TIME;
+        let inquiry = Inquiry::new(&self.context, &self.system, &subject.namespace, deadline, turn);
 
         match why(&inquiry, subject, "").await {
             Ok(explanation) => {
-                explanation.findings.into_iter().find(|it| it.severity != Severity::Risk)
+                let findings = if_sound(&inquiry, explanation).findings;
+                findings.into_iter().find(|it| it.severity != Severity::Risk)
             }
             Err(error) => {
                 tracing::debug!(%subject, "cannot diagnose the subject of an alert: {error}");
@@ -120,22 +125,54 @@ async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Resu
         name: parameters.get("name").to_owned(),
     };
 
-    let mut explanation = match route {
+    let explanation = match route {
         "/status" => return serde_json::to_vec(&status(inquiry).await?).map_err(Status::internal),
         "/why" if url.is_empty() => why(inquiry, &subject, parameters.get("resource")).await?,
         "/why" => path::explain_url(inquiry, url).await?,
         _ => return Err(Status::no_such_path()),
     };
 
-    match hints::find(inquiry, explanation.related.clone()).await {
-        Ok(hints) => explanation.findings.extend(hints),
+    let mut explanation = if_sound(inquiry, explanation);
+
+    match in_time(inquiry, hints::find(inquiry, explanation.related.clone())).await {
+        Ok(mut hints) => {
+            hints.retain(|hint| !hint.subject.as_ref().is_some_and(|it| is_misread(inquiry, it)));
+            explanation.findings.extend(hints);
+        }
         Err(error) => tracing::debug!("cannot add hints to an explanation: {error}"),
     }
 
     explanation.steps.extend(forbidden_steps(inquiry, &explanation.related));
+    for gap in inquiry.allowance.not_checked() {
+        let detail = format!("Not checked: {gap}.");
+        explanation.steps.push(Step::new("Limits", Outcome::NotChecked, detail));
+    }
+
     remove_repeats(&mut explanation.findings);
     explanation.findings.truncate(FINDINGS_MAX);
     serde_json::to_vec(&explanation).map_err(Status::internal)
+}
+
+/// Drops an explanation if its rules have seen an object on the path as empty, because it did not fit.
+fn if_sound(inquiry: &Inquiry, explanation: Explanation) -> Explanation {
+    let Explanation { steps, findings, related } = &explanation;
+    let of_steps = steps.iter().flat_map(|it| &it.subject);
+    let of_findings = findings.iter().flat_map(|it| &it.subject);
+
+    if related.iter().chain(of_steps).chain(of_findings).any(|it| is_misread(inquiry, it)) {
+        return Explanation { steps: Vec::new(), findings: Vec::new(), ..explanation };
+    }
+    explanation
+}
+
+fn is_misread(inquiry: &Inquiry, subject: &Subject) -> bool {
+    inquiry.allowance.has_misread(&subject.namespace)
+}
+
+/// Gives up a part of a diagnosis when the time for checking is over, so that the rest is still answered.
+async fn in_time<T>(inquiry: &Inquiry, part: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(inquiry.allowance.time_left(), part).await;
+    result.unwrap_or_else(|_| Err(Status::timeout("the time for the diagnosis ran out")))
 }
 
 /// Says what the caller's permissions have kept out of an explanation.
@@ -181,10 +218,10 @@ async fn status(inquiry: &Inquiry) -> Result<Report> {
     let shared = inventory.clone();
     let (failures, traffic, risks, addresses, firing) = tokio::join!(
         compute(move || explain::everything(&shared, &namespace)),
-        path::status(inquiry, &inventory),
-        risks::status(inquiry, &inventory),
-        alerts::failing_addresses(inquiry),
-        inquiry.prometheus("alerts", &alert_filter)
+        in_time(inquiry, path::status(inquiry, &inventory)),
+        in_time(inquiry, risks::status(inquiry, &inventory)),
+        in_time(inquiry, alerts::failing_addresses(inquiry).map(Ok)),
+        in_time(inquiry, inquiry.prometheus("alerts", &alert_filter))
     );
 
     let mut report = Report {
@@ -194,18 +231,21 @@ async fn status(inquiry: &Inquiry) -> Result<Report> {
     };
     report.not_checked.extend(describe_hidden(inquiry));
 
+    let allowance = inquiry.allowance.clone();
     compute(move || {
-        report.findings.extend(addresses);
+        report.findings.extend(addresses.unwrap_or_default());
         add_part(&mut report, "Services and routes", traffic);
         add_part(&mut report, "risks", risks);
 
         set_accepted_apart(&inventory, &mut report);
-        let firing = firing.map(|it| alerts::unexplained(&inventory, &it, &report.findings));
-        add_part(
-            &mut report,
-            "alerts",
-            firing.map(|findings| Report { findings, ..Report::default() }),
-        );
+        let firing = firing.map(|alerts| Report {
+            findings: alerts::unexplained(&inventory, &alerts, &report.findings),
+            not_checked: alerts::left_out(&alerts),
+            ..Report::default()
+        });
+        add_part(&mut report, "alerts", firing);
+
+        report.not_checked.extend(allowance.not_checked());
         ranked(report)
     })
     .await
@@ -246,10 +286,13 @@ pub(super) fn set_accepted_apart(inventory: &Inventory, report: &mut Report) {
     for finding in std::mem::take(&mut report.findings) {
         if !is_accepted(inventory, &finding) {
             report.findings.push(finding);
-        } else if report.accepted.len() < FINDINGS_MAX && !report.accepted.contains(&finding) {
+        } else {
             report.accepted.push(finding);
         }
     }
+
+    remove_repeats(&mut report.accepted);
+    keep_fair_share(&mut report.accepted);
 }
 
 fn is_accepted(inventory: &Inventory, finding: &Finding) -> bool {
@@ -262,7 +305,9 @@ fn is_accepted(inventory: &Inventory, finding: &Finding) -> bool {
     let Some(kind) = known_kind(subject) else { return false };
     let key = format!("{ACCEPTED_PREFIX}{}", finding.reason);
     let item = inventory.get(kind, &subject.namespace, &subject.name).found();
-    item.is_some_and(|it| it.value()["metadata"]["annotations"][key.as_str()].is_string())
+    item.is_some_and(|it| {
+        it.mentions(&key) && it.value()["metadata"]["annotations"][key.as_str()].is_string()
+    })
 }
 
 /// Sorts and limits the findings. Those about nodes and the cluster often explain the rest.
@@ -317,7 +362,13 @@ async fn why(inquiry: &Inquiry, asked: &Subject, resource: &str) -> Result<Expla
     let object = read(inquiry, kind, &subject, resource).await?;
 
     let kind = kind.unwrap_or(objects::OTHER);
-    let item = compute(move || Item::new(kind, object.to_string().into())).await?;
+    let allowance = inquiry.allowance.clone();
+    let item = compute(move || Item::charged(kind, object.to_string().into(), &allowance)).await?;
+    let Ok(item) = item else {
+        inquiry.allowance.leave_out(kind, &subject.namespace);
+        return Ok(Explanation { steps: Vec::new(), findings: Vec::new(), related: vec![subject] });
+    };
+
     if workloads::is_workload(kind) {
         return why_workload(inquiry, item).await;
     }

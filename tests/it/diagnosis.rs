@@ -77,3 +77,27 @@ async fn callers_see_only_what_their_roles_allow() {
         assert_eq!(response.code, code, "{user}, {question}: {}", response.text);
     }
 }
+
+#[tokio::test]
+async fn what_exceeds_a_namespaces_share_is_listed_as_not_checked() {
+    let mut master = Master::stopped("m", "127.0.0.1");
+    master.restart().await;
+
+    let everything = json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]});
+    create_team(&master, "pear", everything.clone()).await;
+    create_team(&master, "plum", everything).await;
+
+    for number in 0..40 {
+        let data = json!({"text": "a".repeat(1_000_000)});
+        let large = json!({"metadata": {"name": format!("large{number}")}, "data": data});
+        master.must("POST", "/api/v1/namespaces/pear/configmaps", large).await;
+    }
+
+    let all = master.get("/clusterd/v1/diagnosis/status").await.text;
+    assert!(all.contains("some configmaps in pear") && !all.contains("in plum"), "{all}");
+    assert!(all.contains(r#""name":"pear""#) && all.contains(r#""name":"plum""#), "{all}");
+
+    let own = ask(&master, "pear", "status").await.text;
+    assert!(own.contains("some configmaps in pear") && own.contains("Evicted"), "{own}");
+    assert!(!ask(&master, "plum", "status").await.text.contains("pear"));
+}

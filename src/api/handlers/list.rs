@@ -48,7 +48,7 @@ struct ContinueToken {
     start: String,
 }
 
-/// A page that is held in memory ends after this size. The store compresses objects, so a page is a copy.
+/// A page that is held in memory ends after this size. Objects that the store has packed are copied.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \

@@ -17,6 +17,8 @@ use crate::object::selector::is_dns_subdomain;
 use crate::object::{Value, time};
 
 const SOURCES_MAX: usize = 20;
+/// What a key of a source takes, without its text.
+const KEY_BYTES: usize = 64;
 /// Where an entry of `env`, `envFrom` or `volumes` names its source.
 const POINTERS: [(Kind, &str); 6] = [
     (Kind::CONFIG_MAP, "/valueFrom/configMapKeyRef/name"),
@@ -98,7 +100,12 @@ pub(super) async fn read(inquiry: &Inquiry, namespace: &str, wanted: BTreeSet<Id
         if inquiry.may("get", id.kind, namespace)
             && let Ok(object) = inquiry.context.client.get(&target).await
         {
-            sources.insert(id, Source::new(&object));
+            let source = Source::new(&object);
+            let bytes = source.keys.iter().map(|key| KEY_BYTES + 2 * key.len()).sum();
+            match inquiry.allowance.keep(namespace, bytes) {
+                Ok(()) => sources.extend([(id, source)]),
+                Err(_) => inquiry.allowance.leave_out(id.kind, namespace),
+            }
         }
     }
     sources

@@ -1,21 +1,31 @@
 //! One object of an inventory.
 //!
 //! The few fields that tell a healthy object from a suspect one are decoded at once, and the rest
-//! only when a rule asks for it. Healthy pods therefore cost one pass over their JSON.
+//! only when a rule asks for it. Healthy pods therefore cost one pass over their JSON. Both steps
+//! are charged to the object's namespace; see [`super::allowance`].
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::Deserialize;
 
+use super::allowance::{Allowance, Payment, must_stop};
 use super::kind::Kind;
 use crate::model::finding::Subject;
 use crate::object::raw_json::member;
+use crate::object::schema::decode::decoded_size;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::reconcile::decode::without_managed_fields;
+use crate::stdx::budget::KIB;
+
+/// The outline of an object up to this size is small enough to be measured after it is decoded.
+const LIGHT_BYTES_MAX: usize = 64 * KIB;
+/// What an entry of a list or map in an outline takes, with its short texts and its place in an index.
+const OUTLINE_ENTRY_BYTES: usize = 192;
 
 #[derive(Debug)]
 pub(crate) struct Item {
@@ -25,6 +35,22 @@ pub(crate) struct Item {
     pub status: ItemStatus,
     json: Bytes,
     value: OnceLock<Value>,
+    account: Option<Account>,
+}
+
+/// What an object has paid for.
+#[derive(Debug)]
+struct Account {
+    allowance: Arc<Allowance>,
+    _outline: Payment,
+    decoded_size: OnceLock<usize>,
+    /// The payment for the decoded object, or `None` if it was refused.
+    decoded: OnceLock<Option<Payment>>,
+}
+
+/// An object for which its namespace has no memory left.
+pub(crate) struct Refused {
+    pub namespace: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -61,6 +87,8 @@ pub(crate) struct Owner {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Spec {
     pub node_name: String,
+    pub host_network: bool,
+    pub dns_policy: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -105,15 +133,81 @@ impl Item {
         let Outline { metadata, spec, status } =
             serde_json::from_slice(&json).unwrap_or_else(|_| outline_of_unusual(&json));
 
-        Self { kind, metadata, spec, status, json, value: OnceLock::new() }
+        Self { kind, metadata, spec, status, json, value: OnceLock::new(), account: None }
+    }
+
+    /// Like [`Self::new`], at the expense of the object's namespace.
+    pub(crate) fn charged(
+        kind: Kind,
+        json: Bytes,
+        allowance: &Arc<Allowance>,
+    ) -> Result<Self, Refused> {
+        let json = match without_managed_fields(&json) {
+            Cow::Owned(shorter) => Bytes::from(shorter),
+            Cow::Borrowed(_) => json.clone(),
+        };
+
+        if json.len() > LIGHT_BYTES_MAX {
+            let metadata = member(&json, "metadata").unwrap_or_default();
+            let namespace = member(metadata, "namespace").unwrap_or_default();
+            let namespace: String = serde_json::from_slice(namespace).unwrap_or_default();
+
+            let rest = if kind == Kind::SECRET { "data" } else { "status" };
+            let rest = member(&json, rest).unwrap_or_default();
+            let peak = json.len() + decoded_size(metadata) + decoded_size(rest);
+            allowance.pay(&namespace, peak).map_err(|_| Refused { namespace })?;
+        }
+
+        let item = Self::new(kind, json);
+        let Ok(payment) = allowance.pay(&item.metadata.namespace, item.outline_size()) else {
+            return Err(Refused { namespace: item.metadata.namespace });
+        };
+        let account = Account {
+            allowance: allowance.clone(),
+            _outline: payment,
+            decoded_size: OnceLock::new(),
+            decoded: OnceLock::new(),
+        };
+        Ok(Self { account: Some(account), ..item })
+    }
+
+    fn outline_size(&self) -> usize {
+        let Metadata { labels, finalizers, owner_references, .. } = &self.metadata;
+        let of_status = self.conditions().len() + self.status.container_statuses.len();
+        let entries = labels.len() + finalizers.len() + owner_references.len() + of_status;
+
+        let labels = labels.iter().map(|(key, value)| key.len() + value.len());
+        let messages = self.conditions().iter().map(|it| it.message.len());
+        let texts: usize = labels.chain(messages).sum();
+        size_of::<Self>() + self.json.len() + entries * OUTLINE_ENTRY_BYTES + texts
+    }
+
+    /// Pays for keeping a decoded copy of the object, once. Returns whether its namespace had the memory.
+    pub(crate) fn reserve(&self) -> bool {
+        let Some(account) = &self.account else { return true };
+
+        let is_paid = account.decoded.get_or_init(|| self.pay_to_decode(account)).is_some();
+        if !is_paid {
+            account.allowance.refuse_to_decode(self.kind, &self.metadata.namespace);
+        }
+        is_paid
+    }
+
+    fn pay_to_decode(&self, account: &Account) -> Option<Payment> {
+        let size = account.decoded_size.get_or_init(|| decoded_size(&self.json));
+        account.allowance.pay(&self.metadata.namespace, *size).ok()
     }
 
     pub(crate) fn subject(&self) -> Subject {
         self.kind.subject(&self.metadata.namespace, &self.metadata.name)
     }
 
-    /// Returns the whole object. The first call decodes it.
+    /// Returns the whole object. The first call decodes it. It is null if the allowance is used up.
     pub(crate) fn value(&self) -> &Value {
+        if must_stop() || !self.reserve() {
+            return &Value::Null;
+        }
+
         self.value.get_or_init(|| {
             serde_json::from_slice(&without_managed_fields(&self.json)).unwrap_or_default()
         })
@@ -124,7 +218,22 @@ impl Item {
         str::from_utf8(&self.json).is_ok_and(|it| it.contains(text))
     }
 
+    /// Decodes the object for a short use. It is `None` if the allowance is used up.
     pub(crate) fn decode<T: Object>(&self) -> Option<T> {
+        if must_stop() {
+            return None;
+        }
+
+        let Some(account) = &self.account else { return self.decode_reserved() };
+        let Some(_payment) = self.pay_to_decode(account) else {
+            account.allowance.refuse_to_decode(self.kind, &self.metadata.namespace);
+            return None;
+        };
+        self.decode_reserved()
+    }
+
+    /// Decodes an object that has paid with [`Self::reserve`], so that the result may be kept.
+    pub(crate) fn decode_reserved<T: Object>(&self) -> Option<T> {
         T::from_json(&without_managed_fields(&self.json)).ok()
     }
 
@@ -202,7 +311,8 @@ pub(crate) fn number(value: &Value, pointer: &str) -> i64 {
 
 /// Keeps what is readable of an object whose fields have other types, as a custom resource's may.
 fn outline_of_unusual(json: &[u8]) -> Outline {
-    let object: Value = serde_json::from_slice(json).unwrap_or_default();
+    let part = |key| member(json, key).and_then(|it| serde_json::from_slice::<Value>(it).ok());
+    let object = Value::from_iter(["metadata", "status"].map(|key| (key, part(key))));
     let metadata = Metadata {
         name: meta::name(&object).to_owned(),
         namespace: meta::namespace(&object).to_owned(),

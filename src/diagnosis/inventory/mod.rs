@@ -3,15 +3,21 @@
 //! An object is absent only if its whole collection was read. Whatever was not permitted, not
 //! requested or not readable is unknown, so that no rule wrongly calls it missing.
 
+mod allowance;
 mod item;
 mod kind;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
-use std::sync::OnceLock;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
 
 use jiff::Timestamp;
 
+use self::allowance::must_stop;
+pub(super) use self::allowance::{Allowance, Limits};
+use self::item::Refused;
 pub(super) use self::item::{Condition, Item, items, number, text};
 pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
@@ -36,13 +42,40 @@ pub(crate) struct Inventory {
     pub cron_job_zone: Option<String>,
     collections: BTreeMap<Kind, Collection>,
     pods_by_label: OnceLock<Index>,
+    allowance: Arc<Allowance>,
 }
 
 struct Collection {
     complete_in: Namespaces,
+    /// The namespaces whose objects did not fit, and so are unknown.
+    left_out: BTreeSet<String>,
     /// Sorted by namespace and name.
     items: Vec<Item>,
     by_parent: OnceLock<Index>,
+}
+
+/// The objects of one kind, while they are being read.
+#[derive(Default)]
+pub(crate) struct Listed {
+    items: Vec<Item>,
+    left_out: BTreeSet<String>,
+}
+
+impl Listed {
+    /// Adds objects. If one was refused, all of its namespace are left out, and return their memory.
+    pub(crate) fn add(&mut self, objects: impl IntoIterator<Item = Result<Item, Refused>>) {
+        for object in objects {
+            match object {
+                Ok(item) if self.left_out.contains(&item.metadata.namespace) => {}
+                Ok(item) => self.items.push(item),
+                Err(Refused { namespace }) if self.left_out.contains(&namespace) => {}
+                Err(Refused { namespace }) => {
+                    self.items.retain(|it| it.metadata.namespace != namespace);
+                    self.left_out.insert(namespace);
+                }
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,20 +99,38 @@ impl<'a> Lookup<'a> {
 }
 
 impl Inventory {
-    pub(crate) fn new(now: Timestamp) -> Self {
+    pub(crate) fn within(now: Timestamp, allowance: Arc<Allowance>) -> Self {
         Self {
             now,
             failures: Vec::new(),
             cron_job_zone: None,
             collections: BTreeMap::new(),
             pods_by_label: OnceLock::new(),
+            allowance,
         }
     }
 
-    pub(crate) fn insert(&mut self, kind: Kind, complete_in: Namespaces, mut items: Vec<Item>) {
+    pub(crate) fn insert_listed(&mut self, kind: Kind, complete_in: Namespaces, listed: Listed) {
+        let Listed { mut items, left_out } = listed;
+        for namespace in &left_out {
+            self.allowance.leave_out(kind, namespace);
+        }
+
         items.sort_unstable_by(|a, b| a.key().cmp(&b.key()));
-        self.collections
-            .insert(kind, Collection { complete_in, items, by_parent: OnceLock::new() });
+        let collection = Collection { complete_in, left_out, items, by_parent: OnceLock::new() };
+        self.collections.insert(kind, collection);
+    }
+
+    /// Applies `rule` to each object, within its namespace's share of the memory and the time. An object
+    /// beyond that has no result, and is listed as not checked.
+    pub(crate) fn examine_each<'a, T>(
+        &self,
+        items: impl IntoIterator<Item = &'a Item>,
+        mut rule: impl FnMut(&'a Item) -> T,
+    ) -> Vec<T> {
+        let items = Vec::from_iter(items);
+        let objects = Vec::from_iter(items.iter().map(|it| (it.kind, it.key().0)));
+        self.allowance.examine_each(&objects, &mut |position| rule(items[position]))
     }
 
     /// Iterates over the visible objects of all kinds.
@@ -95,10 +146,12 @@ impl Inventory {
     /// Returns all objects of a namespace, or of the cluster for "", if they are known.
     pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Option<&[Item]> {
         let namespace = kind.scope(namespace);
-        let items =
-            &self.collections.get(&kind).filter(|it| it.complete_in.contains(namespace))?.items;
+        let Collection { complete_in, left_out, items, .. } = self.collections.get(&kind)?;
+        if !complete_in.contains(namespace) || left_out.contains(namespace) || must_stop() {
+            return None;
+        }
         if namespace.is_empty() {
-            return Some(items);
+            return left_out.is_empty().then_some(items.as_slice());
         }
 
         let start = items.partition_point(|it| it.metadata.namespace.as_str() < namespace);
@@ -169,6 +222,17 @@ impl Inventory {
     /// Returns the seconds since `time`, or 0 if it is unknown.
     pub(crate) fn age(&self, time: Option<Timestamp>) -> i64 {
         time.map_or(0, |time| self.now.as_second() - time.as_second())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn new(now: Timestamp) -> Self {
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(3600);
+        Self::within(now, Arc::new(Allowance::new(Limits::CLUSTER, deadline, None)))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn insert(&mut self, kind: Kind, complete_in: Namespaces, items: Vec<Item>) {
+        self.insert_listed(kind, complete_in, Listed { items, ..Listed::default() });
     }
 
     /// Creates an inventory in which `kinds` are completely known.

@@ -13,11 +13,11 @@ const NETWORKING: &str = "networking.k8s.io/v1";
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
 pub(crate) const INGRESS: Kind = Kind::namespaced(NETWORKING, "Ingress", "ingresses");
-pub(super) const INGRESS_CLASS: Kind = Kind::cluster(NETWORKING, "IngressClass", "ingressclasses");
+pub(crate) const INGRESS_CLASS: Kind = Kind::cluster(NETWORKING, "IngressClass", "ingressclasses");
 pub(crate) const POLICY: Kind = Kind::namespaced(NETWORKING, "NetworkPolicy", "networkpolicies");
 pub(super) const GATEWAY: Kind = Kind::namespaced(GATEWAY_API, "Gateway", "gateways");
 pub(super) const GATEWAY_CLASS: Kind = Kind::cluster(GATEWAY_API, "GatewayClass", "gatewayclasses");
-pub(super) const INGRESS_ROUTE: Kind =
+pub(crate) const INGRESS_ROUTE: Kind =
     Kind::namespaced("traefik.io/v1alpha1", "IngressRoute", "ingressroutes");
 pub(crate) const HTTP_ROUTE: Kind = Kind::namespaced(GATEWAY_API, "HTTPRoute", "httproutes");
 const GRPC_ROUTE: Kind = Kind::namespaced(GATEWAY_API, "GRPCRoute", "grpcroutes");
@@ -60,11 +60,15 @@ pub(super) struct Facts {
     pub sockets: PodSockets,
     /// Why a node did not list its pods' sockets.
     pub socket_errors: BTreeMap<String, String>,
-    policies: OnceLock<BTreeMap<String, Vec<Budgeted>>>,
+    /// The policies of each namespace that has any. They are parsed on demand.
+    policies: BTreeMap<String, OnceLock<Vec<Budgeted>>>,
 }
 
 impl Facts {
     pub(super) fn new(inventory: Arc<Inventory>, network: &Network, purpose: Purpose) -> Self {
+        let namespaces = inventory.all(POLICY).iter().map(|it| it.metadata.namespace.clone());
+        let policies = namespaces.map(|namespace| (namespace, OnceLock::new())).collect();
+
         Self {
             inventory,
             network: network.clone(),
@@ -73,7 +77,7 @@ impl Facts {
             traffic: BTreeMap::new(),
             sockets: PodSockets::new(),
             socket_errors: BTreeMap::new(),
-            policies: OnceLock::new(),
+            policies,
         }
     }
 
@@ -112,18 +116,22 @@ impl Facts {
             return &[];
         }
 
-        let all = self.policies.get_or_init(|| parse_policies(self.inventory.all(POLICY)));
-        all.get(namespace).map_or(&[], Vec::as_slice)
-    }
-}
+        let Some(cell) = self.policies.get(namespace) else { return &[] };
+        if let Some(parsed) = cell.get() {
+            return parsed;
+        }
 
-fn parse_policies(items: &[Item]) -> BTreeMap<String, Vec<Budgeted>> {
-    let mut parsed = BTreeMap::new();
-    for items in items.chunk_by(|a, b| a.metadata.namespace == b.metadata.namespace) {
-        let objects = items.iter().filter_map(Item::decode).map(Arc::new).collect();
-        parsed.insert(items[0].metadata.namespace.clone(), policy_budget::parse_namespace(objects));
+        // Each rule that misses the policies has to be refused itself, so that its result is dropped.
+        let Some(items) = self.inventory.list(POLICY, namespace) else { return &[] };
+        if !items.iter().all(Item::reserve) {
+            return &[];
+        }
+
+        cell.get_or_init(|| {
+            let objects = items.iter().filter_map(Item::decode_reserved).map(Arc::new).collect();
+            policy_budget::parse_namespace(objects)
+        })
     }
-    parsed
 }
 
 pub(super) fn route_id(route: &Item) -> RouteId {

@@ -8,6 +8,7 @@ mod certificates;
 pub(super) mod facts;
 mod hosts;
 mod nodes;
+mod ownership;
 mod policies;
 mod remarks;
 mod routes;
@@ -19,10 +20,11 @@ mod trace;
 mod urls;
 mod wording;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(super) use self::facts::KINDS;
-use self::facts::{Facts, INGRESS, INGRESS_ROUTE, POLICY, Purpose, ROUTE_KINDS};
+use self::facts::{Facts, INGRESS, INGRESS_ROUTE, POLICY, Purpose};
 pub(super) use self::sockets::forwards_all_ports;
 use self::trace::Trace;
 pub(super) use self::trace::list;
@@ -130,11 +132,10 @@ fn follow_object(facts: &Facts, item: &Item, trace: &mut Trace) {
 
 fn follow_all(facts: &Facts, trace: &mut Trace) {
     let inventory = &facts.inventory;
-    for item in ROUTE_KINDS.iter().chain([&Kind::SERVICE]).flat_map(|kind| inventory.all(*kind)) {
-        if item.is_deleting() || facts.age(item) < CREATION_GRACE_SECONDS {
-            continue;
-        }
+    let items = facts.routes().chain(inventory.all(Kind::SERVICE));
+    let items = items.filter(|it| !it.is_deleting() && facts.age(it) >= CREATION_GRACE_SECONDS);
 
+    let of_objects = inventory.examine_each(items, |item| {
         let mut own = Trace::default();
         follow_object(facts, item, &mut own);
         if item.kind != Kind::SERVICE {
@@ -143,12 +144,23 @@ fn follow_all(facts: &Facts, trace: &mut Trace) {
 
         // Workloads and nodes have rules of their own.
         own.findings.retain(|it| it.subject.as_ref().and_then(facts::kind_of).is_some());
-        own.steps.clear();
+        own.findings.shrink_to_fit();
+        Trace { steps: Vec::new(), related: BTreeSet::new(), ..own }
+    });
+
+    // The first policy of a namespace stands for all of them.
+    let policies =
+        inventory.all(POLICY).chunk_by(|a, b| a.metadata.namespace == b.metadata.namespace);
+    let of_policies = inventory.examine_each(policies.map(|it| &it[0]), |policy| {
+        let pods = inventory.list(Kind::POD, &policy.metadata.namespace).unwrap_or_default();
+        let mut own = Trace::default();
+        policies::check_dns(facts, &Vec::from_iter(pods), &mut own);
+        own
+    });
+
+    for own in of_objects.into_iter().chain(of_policies) {
         trace.append(own);
     }
-
-    let pods: Vec<&Item> = inventory.all(Kind::POD).iter().collect();
-    policies::check_dns(facts, &pods, trace);
 }
 
 fn follow_pods(facts: &Facts, subjects: &[Subject], trace: &mut Trace) {

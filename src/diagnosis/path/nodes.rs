@@ -20,6 +20,8 @@ use crate::stdx::budget::MIB;
 /// For each of the three rounds: traffic, table and sockets.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTE_BYTES_MAX: usize = 32 * MIB;
+/// A table is decoded to structs, which are much smaller than maps.
+const TABLE_BYTES_PER_JSON_BYTE: usize = 3;
 const SOCKET_BYTES_MAX: usize = 4 * MIB;
 const CONCURRENT_CALLS_MAX: usize = 32;
 
@@ -60,6 +62,7 @@ pub(super) async fn read_routes(
         other => other.unwrap_or_default(),
     };
     if let Some((_, json)) = gathered.responses.pop() {
+        inquiry.pay_for_answer(json.len() * TABLE_BYTES_PER_JSON_BYTE)?;
         facts.table = compute(move || serde_json::from_slice(&json).ok()).await?;
     }
     Ok(())

@@ -59,8 +59,7 @@ impl<'a> Isolation<'a> {
             }
         }
 
-        let is_isolated =
-            !isolation.policies.is_empty() && pod.value()["spec"]["hostNetwork"] != true;
+        let is_isolated = !isolation.policies.is_empty() && !pod.spec.host_network;
         is_isolated.then_some(isolation)
     }
 
@@ -216,7 +215,7 @@ pub(super) fn check_dns(facts: &Facts, pods: &[&Item], trace: &mut Trace) {
         }
 
         let Some(isolation) = Isolation::of(facts, pod, Direction::Egress) else { continue };
-        if ["None", "Default"].contains(&pod.text("/spec/dnsPolicy"))
+        if ["None", "Default"].contains(&pod.spec.dns_policy.as_str())
             || isolation.rules.iter().any(|it| facts.dns_protocols(it).contains(&Protocol::Udp))
             || !blamed.insert(isolation.policies[0].clone())
         {

@@ -174,7 +174,7 @@ fn judge(facts: &Facts, addressee: &Item, port: &Value, pod: &Item) -> Verdict {
     };
 
     // The host's other sockets are not the caller's business.
-    let is_on_host = pod.value()["spec"]["hostNetwork"] == true;
+    let is_on_host = pod.spec.host_network;
     let mut sockets = sockets.clone();
     sockets.retain(|it| {
         it.address.ip() != DOCKER_RESOLVER && (!is_on_host || it.address.port() == number)
