@@ -13,7 +13,7 @@ use warp::filters::BoxedFilter;
 
 use super::body::Reply;
 use super::query::Query;
-use super::state::{Api, Document};
+use super::state::{Api, Document, service_routes};
 use super::{server_metrics, zpages};
 use crate::object::Value;
 
@@ -152,6 +152,9 @@ fn list_root_paths(api: &Api) -> Value {
     ];
     paths.extend(rest.map(str::to_owned));
     paths.extend(api.documents.keys().cloned());
+    for mounted in api.services.get().into_iter().flat_map(|services| &services.mounted) {
+        paths.extend(service_routes::of(mounted.service.prefix()));
+    }
     paths.sort();
 
     json!({ "paths": paths })

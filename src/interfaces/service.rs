@@ -162,6 +162,11 @@ pub(crate) trait HttpService: Send + Sync + 'static {
         false
     }
 
+    /// Responds to a path that the API server's table of service routes does not have.
+    fn unknown_path(&self, _path: &str) -> Result<Response<NodeBody>> {
+        Err(Status::no_such_path())
+    }
+
     /// Authorizes and handles a request.
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>>;
 }

@@ -88,3 +88,14 @@ fn a_change_needs_get_on_the_same_object() {
     assert!(changes(master, "--as=stranger").is_empty());
     assert!(changes(master, "").concat().contains("former"));
 }
+
+#[tokio::test]
+async fn a_refused_push_of_an_image_is_no_change() {
+    let mut master = crate::extensions::Master::stopped("m", "127.0.0.1");
+    master.restart().await;
+
+    // A push that fails has the status 200 too, because its result follows in the body.
+    let path = format!("/clusterd/v1/images/commit?name=web&id=sha256:{}", "0".repeat(64));
+    master.must("POST", &path, serde_json::json!({})).await;
+    assert!(!master.get("/clusterd/v1/changes").await.text.contains("Image"));
+}

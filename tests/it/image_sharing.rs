@@ -227,6 +227,7 @@ fn a_name_belongs_to_its_namespace(cluster: &SharingHosts, id: &str) {
     let download = format!("--as dev get --raw /clusterd/v1/images/archive?skip=0&id={id}");
     cluster.assert_refused(&download, "only nodes");
     cluster.ctl("--as dev -n tenant image push app");
+    assert_contains(&cluster.ctl("--as dev -n tenant changes"), "image/app in tenant");
 
     assert_eq!(cluster.run_app("tenant", "host2", "Never"), other);
     assert_eq!(cluster.run_app("default", "host2", "Never"), id);

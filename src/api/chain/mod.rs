@@ -203,7 +203,8 @@ async fn run_filters(
 
     if let Some(service) = service {
         let credential = identity::presented_credential(peer, &parts.headers);
-        return Box::pin(service.serve(api, peer, (user, credential), parts, body)).await;
+        let served = service.serve(api, peer, (user, credential), parts, body);
+        return Box::pin(IMPERSONATOR.scope(impersonator, served)).await;
     }
     if let Some(reply) = service::redirect_to_dashboard(api, &parts) {
         return Ok(reply);

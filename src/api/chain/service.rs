@@ -15,12 +15,15 @@ use http_body_util::BodyExt;
 use super::Peer;
 use super::identity::{ANONYMOUS, is_open, presented_credential};
 use crate::api::body::{self, Body, Reply};
+use crate::api::changes::ImageWrite;
 use crate::api::state::Api;
+use crate::api::state::service_routes;
 use crate::api::state::services::{MountedService, Services};
 use crate::client::User;
 use crate::interfaces::service::{Caller, Parameters, ServiceRequest};
 use crate::interfaces::session::Credential;
 use crate::object::status::{Result, Status};
+use crate::stdx::budget::Tenant;
 use crate::stdx::limits::REQUEST_TIMEOUT;
 
 const BODY_BYTES_MAX: usize = 1024 * 1024;
@@ -67,6 +70,11 @@ impl<'a> ServiceRoute<'a> {
             return Err(Status::unauthorized());
         }
 
+        if !service_routes::is_listed(self.mounted.service.prefix(), self.path) {
+            return self.mounted.service.unknown_path(self.path);
+        }
+
+        let tenant = Tenant::caller(&user.name, &user.groups);
         let (permit, body) = if is_anonymous {
             // Clients can share an address, so one that sends its body slowly must not hold a permit.
             let body = with_timeout(body::read(body, ANONYMOUS_BODY_BYTES_MAX)).await?;
@@ -90,11 +98,21 @@ impl<'a> ServiceRoute<'a> {
             caller: Caller { user: Arc::new(user), access: self.services.access.clone() },
         };
 
+        let history = api.change_history.get();
+        let image_write =
+            history.and_then(|it| ImageWrite::of(it, self.mounted.service.prefix(), &request));
         let mut reply = with_timeout(self.mounted.service.handle(request)).await?;
+        if let Some(write) = image_write {
+            reply = write.record_outcome(reply);
+        }
+
         let no_sniffing = HeaderValue::from_static("nosniff");
         reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, no_sniffing);
-        if !is_long_running {
+        if is_anonymous && !is_long_running {
             return Ok(reply);
+        }
+        if !is_long_running {
+            return self.mounted.charge_until_sent(&tenant, reply).await;
         }
 
         let stop = api.tasks.stop_token();

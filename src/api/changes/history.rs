@@ -118,15 +118,26 @@ impl History {
             return;
         }
 
+        let Attributes { user, namespace, .. } = write.attributes;
+        self.enqueue(&user.name, namespace, || self.describe(write, impersonator));
+    }
+
+    /// Queues the change that `describe` returns, if its author's rate allows it.
+    pub(super) fn enqueue(
+        &self,
+        user: &str,
+        namespace: &str,
+        describe: impl FnOnce() -> Option<Change>,
+    ) {
         // The rate is checked first, so that a storm costs only a counter.
-        let author = author_of(&write.attributes.user.name);
+        let author = author_of(user);
         let now = self.clock.monotonic();
         if self.queue.lock().has_room(author, now) {
-            let Some(change) = self.describe(write, impersonator) else { return };
+            let Some(change) = describe() else { return };
             let record = Record::Change(change).encode();
             self.queue.lock().push(author, &record, now);
         } else {
-            self.queue.lock().count_dropped(author, self.clock.now(), &write.attributes.namespace);
+            self.queue.lock().count_dropped(author, self.clock.now(), namespace);
         }
         self.queued.notify_one();
     }

@@ -10,6 +10,7 @@
 
 mod files;
 mod history;
+mod images;
 mod queue;
 mod search;
 mod service;
@@ -17,4 +18,5 @@ mod service;
 mod tests;
 
 pub(crate) use self::history::{History, IMPERSONATOR, Write};
+pub(crate) use self::images::ImageWrite;
 pub(crate) use self::service::{ChangeService, NODE_SERVICE};

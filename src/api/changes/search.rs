@@ -15,15 +15,23 @@ use tokio::runtime::Handle;
 
 use super::files::{Files, RETENTION};
 use super::history::{History, uid_of};
+use super::images;
 use super::queue::{ANY_NAMESPACE, Gap, Record};
 use crate::api::authz::decide;
 use crate::api::context::Attributes;
 use crate::api::storage;
 use crate::client::User;
 use crate::interfaces::service::Namespaces;
-use crate::object::changes::{Change, ChangeList};
+use crate::object::changes::{Change, ChangeList, Difference};
 use crate::object::{Gvr, time};
+use crate::stdx::budget::{MIB, Pool, Resource, Tenant, is_abandoned};
 use crate::stdx::sort::StableSort;
+
+/// The memory for the differences in one answer, and the part of it that one namespace may have.
+const DIFFERENCES_BYTES_MAX: usize = 12 * MIB;
+const DIFFERENCES_BYTES_SHARE: usize = 4 * MIB;
+const DIFFERENCES_LEFT_OUT: &str =
+    "its differences do not fit into this answer: ask for fewer changes";
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Query {
@@ -71,10 +79,31 @@ fn scope(change: &Change) -> &str {
     if is_namespace(change) { &change.name } else { &change.namespace }
 }
 
+/// Keeps the newest changes. Beyond a namespace's share of the memory, they lose their differences.
 pub(super) fn keep_newest(list: &mut ChangeList, limit: usize) {
     list.items.sort_stable_by_key(|change| Reverse(change.time));
     list.truncated |= list.items.len() > limit;
     list.items.truncate(limit);
+
+    let resource = Resource::Bytes("memory for differences");
+    let memory = Pool::new(resource, DIFFERENCES_BYTES_MAX, DIFFERENCES_BYTES_SHARE);
+    let mut charges = Vec::new();
+    for change in &mut list.items {
+        let bytes = change.differences.iter().map(size_of_difference).sum();
+        match memory.charge(&Tenant::namespace(scope(change)), bytes) {
+            Ok(charge) => charges.push(charge),
+            Err(_) => {
+                change.differences = Vec::new();
+                change.note = Some(DIFFERENCES_LEFT_OUT.to_owned());
+            }
+        }
+    }
+}
+
+fn size_of_difference(difference: &Difference) -> usize {
+    let Difference { path, old, new, lines, .. } = difference;
+    let texts = lines.iter().chain(old).chain(new).chain([path]);
+    size_of::<Difference>() + texts.map(|it| size_of::<String>() + it.len()).sum::<usize>()
 }
 
 /// Blocks the thread.
@@ -98,7 +127,7 @@ pub(super) fn search(history: &History, files: &Files, mut query: Query) -> io::
     let mut unreadable = None;
     for segment in files.segments()?.iter().rev() {
         let oldest = search.list.items.last().filter(|_| search.list.truncated);
-        if segment.modified < oldest.map_or(query.since, |change| change.time) {
+        if segment.modified < oldest.map_or(query.since, |change| change.time) || is_abandoned() {
             break;
         }
 
@@ -178,9 +207,11 @@ impl Search<'_> {
     }
 
     fn may_get(&self, change: &Change, namespace: &str, name: &str) -> bool {
+        // Images have no verb `get`.
+        let verb = if images::is_about_image(change) { "list" } else { "get" };
         let attributes = Attributes {
             user: self.user.clone(),
-            verb: "get".to_owned(),
+            verb: verb.to_owned(),
             gvr: Some(Gvr::new(change.group.as_str(), "", change.resource.as_str())),
             subresource: String::new(),
             namespace: namespace.to_owned(),

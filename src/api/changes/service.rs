@@ -10,21 +10,23 @@ use jiff::Timestamp;
 
 use super::history::{History, is_system};
 use super::search::{Query, keep_newest, search};
-use crate::interfaces::fan_out::{FanOut, NodeCall, NodeService};
+use crate::interfaces::fan_out::{FanOut, Gathered, NodeCall, NodeService};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::interfaces::service::{
     HttpService, Parameters, Permission, ServiceRequest, json_response,
 };
 use crate::object::changes::{ChangeList, LIMIT_MAX, PATH};
+use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
-use crate::stdx::budget::{MIB, Tenant, Turns};
-use crate::stdx::tasks::blocking::spawn_blocking;
+use crate::stdx::budget::{Charge, MIB, Resource, Tenant, Turns, spawn_for_request};
 
 pub(crate) const NODE_SERVICE: &str = "changes";
 const DEFAULT_LIMIT: usize = 100;
 const OBJECTS_MAX: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 32 * MIB;
+/// The limit on one master's response, by the estimate for maps. Its structs take a quarter of that.
+const DECODED_BYTES_MAX: usize = 96 * MIB;
 const CONCURRENT_QUERIES_MAX: usize = 4;
 
 type MasterNames = Box<dyn Fn() -> Vec<String> + Send + Sync>;
@@ -38,10 +40,10 @@ pub(crate) struct ChangeService {
 
 impl ChangeService {
     pub(crate) fn new(history: Arc<History>, fan_out: FanOut, masters: MasterNames) -> Self {
-        Self { history, fan_out, masters, turns: Turns::new(CONCURRENT_QUERIES_MAX) }
+        Self { history, fan_out, masters, turns: Turns::with_share(CONCURRENT_QUERIES_MAX, 1) }
     }
 
-    async fn gather(&self, query: &Query) -> Result<ChangeList> {
+    async fn gather(&self, query: &Query) -> Result<Gathered> {
         let call = NodeCall {
             service: NODE_SERVICE,
             path: "/search",
@@ -49,27 +51,36 @@ impl ChangeService {
             timeout: TIMEOUT,
             bytes_max: RESPONSE_BYTES_MAX,
         };
-        let gathered = self.fan_out.gather_from((self.masters)(), &call).await?;
-
-        let mut merged = ChangeList::default();
-        for failure in gathered.failures {
-            merged.warnings.push(missing_master(&failure.node, &failure.status.message));
-        }
-        for (master, bytes) in gathered.responses {
-            // The parser's error could quote a difference.
-            let Ok(list) = serde_json::from_slice::<ChangeList>(&bytes) else {
-                merged.warnings.push(missing_master(&master, "its response is invalid"));
-                continue;
-            };
-
-            merged.items.extend(list.items);
-            merged.truncated |= list.truncated;
-            merged.warnings.extend(list.warnings.iter().map(|it| format!("master {master}: {it}")));
-        }
-
-        keep_newest(&mut merged, query.limit);
-        Ok(merged)
+        self.fan_out.gather_from((self.masters)(), &call).await
     }
+}
+
+fn merge(gathered: Gathered, limit: usize) -> ChangeList {
+    let mut merged = ChangeList::default();
+    for failure in gathered.failures {
+        merged.warnings.push(missing_master(&failure.node, &failure.status.message));
+    }
+
+    for (master, bytes) in gathered.responses {
+        let mut charge = Charge::standalone(Resource::Bytes("memory"), DECODED_BYTES_MAX);
+        if charge.add(decoded_size(&bytes)).is_err() {
+            let reason = "its response is too large: ask for fewer changes";
+            merged.warnings.push(missing_master(&master, reason));
+            continue;
+        }
+
+        // The parser's error could quote a difference.
+        let Ok(list) = serde_json::from_slice::<ChangeList>(&bytes) else {
+            merged.warnings.push(missing_master(&master, "its response is invalid"));
+            continue;
+        };
+
+        merged.items.extend(list.items);
+        merged.truncated |= list.truncated;
+        merged.warnings.extend(list.warnings.iter().map(|it| format!("master {master}: {it}")));
+        keep_newest(&mut merged, limit);
+    }
+    merged
 }
 
 fn missing_master(name: &str, reason: &str) -> String {
@@ -95,9 +106,15 @@ impl HttpService for ChangeService {
         }
 
         let query = parse_query(&request)?;
-        let _turn = self.turns.acquire(&Tenant::caller(&query.user, &query.groups)).await;
-        let list = self.gather(&query).await?;
-        Ok(json_response(StatusCode::OK, serde_json::to_vec(&list).map_err(Status::internal)?))
+        let turn = self.turns.acquire(&Tenant::caller(&query.user, &query.groups)).await;
+        let gathered = self.gather(&query).await?;
+
+        let json = spawn_for_request(move || {
+            let _turn = turn;
+            serde_json::to_vec(&merge(gathered, query.limit))
+        });
+        let json = json.await.map_err(Status::internal)?.map_err(Status::internal)?;
+        Ok(json_response(StatusCode::OK, json))
     }
 }
 
@@ -108,7 +125,7 @@ impl NodeService for ChangeService {
         let history = self.history.clone();
         let mut files = history.files.clone().lock_owned().await;
 
-        let found = spawn_blocking(move || -> std::io::Result<Vec<u8>> {
+        let found = spawn_for_request(move || -> std::io::Result<Vec<u8>> {
             // Users expect to see the change that they have just made.
             history.flush(&mut files, false);
             Ok(serde_json::to_vec(&search(&history, &files, query)?)?)

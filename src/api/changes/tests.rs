@@ -88,3 +88,25 @@ fn files_are_private_and_a_torn_tail_loses_one_frame() {
     found.sort_unstable();
     assert_eq!(found, ["first", "later"]);
 }
+
+#[test]
+fn large_differences_use_up_only_the_share_of_their_namespace() {
+    let change = |namespace: &str, time| {
+        let differences = serde_json::json!([{"path": "a".repeat(8000), "type": "added"}]);
+        let differences = serde_json::from_value(differences).unwrap();
+        Change {
+            namespace: namespace.to_owned(),
+            time: second(time),
+            differences,
+            ..Change::default()
+        }
+    };
+    let mut list = crate::object::changes::ChangeList::default();
+    list.items.extend((1..1000).map(|time| change("loud", time)));
+    list.items.push(change("quiet", 0));
+
+    super::search::keep_newest(&mut list, 1000);
+    let counts = [0, 998, 999].map(|position| list.items[position].differences.len());
+    assert_eq!(counts, [1, 0, 1]);
+    assert!(list.items[998].note.is_some() && !list.truncated);
+}

@@ -9,6 +9,7 @@ pub(crate) mod endpoint;
 pub(crate) mod max_in_flight;
 pub(super) mod member_clients;
 pub(crate) mod request_metrics;
+pub(super) mod service_routes;
 pub(crate) mod services;
 pub(crate) mod slots;
 
@@ -175,7 +176,7 @@ pub struct Api {
     // Set after construction, while the server starts.
     pub(super) anonymous_access: OnceLock<AnonymousAccess>,
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
-    change_history: OnceLock<Arc<History>>,
+    pub(super) change_history: OnceLock<Arc<History>>,
     pub(super) services: OnceLock<Services>,
     pub(super) shown_flags: OnceLock<BTreeMap<String, String>>,
 

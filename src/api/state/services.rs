@@ -3,18 +3,28 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use http_body::Body as _;
+use http_body_util::BodyExt;
+
 use super::slots::{Permit, Slots};
+use crate::api::body::{self, Reply};
 use crate::client::User;
 use crate::interfaces::service::{AccessReview, ComputedApi, SharedHttpService};
 use crate::interfaces::session::Sessions;
-use crate::object::status::Result;
-use crate::stdx::budget::{KIB, Tenant};
+use crate::object::status::{Result, Status};
+use crate::stdx::budget::{Charge, KIB, MIB, Pool, Resource, Tenant};
 use crate::stdx::net::ip::IpCidr;
 
 /// The limit of concurrent requests to one service, and separately of its long-running ones.
 const REQUESTS_MAX: usize = 256;
 /// A request takes a further slot for each such part of its body, so slots also bound memory.
 const BODY_BYTES_PER_SLOT: usize = 128 * KIB;
+/// The responses of one service that a user has not read yet, and those of all users.
+const UNSENT_BYTES_SHARE: usize = 48 * MIB;
+const UNSENT_BYTES_MAX: usize = 8 * UNSENT_BYTES_SHARE;
+/// A response up to this size is about what its connection costs anyway.
+const FREE_RESPONSE_BYTES: usize = 64 * KIB;
 /// An IPv6 host can use any address of its subnet, so a subnet of this length counts as one caller.
 const IPV6_SUBNET_LENGTH: u8 = 64;
 
@@ -33,6 +43,19 @@ pub(crate) struct MountedService {
     slots: Slots,
     /// Apart from the others, because a host can have any number of addresses.
     anonymous_slots: Slots,
+    unsent: Pool,
+}
+
+/// The body of a response, which is charged until the connection has written its last byte.
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl MountedService {
@@ -41,7 +64,32 @@ impl MountedService {
             service,
             slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
             anonymous_slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
+            unsent: Pool::new(
+                Resource::Bytes("unread responses"),
+                UNSENT_BYTES_MAX,
+                UNSENT_BYTES_SHARE,
+            ),
         }
+    }
+
+    /// Charges a large response to its user until it is sent, so that a client cannot pile responses up by
+    /// not reading them. A user without other unread responses gets one of any size.
+    pub(crate) async fn charge_until_sent(&self, tenant: &Tenant, reply: Reply) -> Result<Reply> {
+        let length = reply.body().size_hint().exact().unwrap_or(0) as usize;
+        if length <= FREE_RESPONSE_BYTES {
+            return Ok(reply);
+        }
+
+        let charge =
+            self.unsent.charge(tenant, length.min(UNSENT_BYTES_SHARE)).map_err(|exceeded| {
+                let message = format!("Too many requests, please try again later: {exceeded}");
+                Status::too_many_requests(message, 1)
+            })?;
+
+        let (head, body) = reply.into_parts();
+        let bytes = body.collect().await.map_err(Status::internal)?.to_bytes();
+        let bytes = Bytes::from_owner(ChargedBytes { bytes, _charge: charge });
+        Ok(Reply::from_parts(head, body::full(bytes)))
     }
 
     /// Returns the rest of `path` if it is the service's prefix or below it.
@@ -86,8 +134,6 @@ mod tests {
     use super::*;
     use crate::interfaces::node::NodeBody;
     use crate::interfaces::service::{HttpService, ServiceRequest};
-    use crate::object::Status;
-    use crate::stdx::budget::MIB;
 
     struct Empty;
 
@@ -125,6 +171,23 @@ mod tests {
             assert!(mounted.take_permit(&user("vic"), is_stream, 0).is_ok());
             assert!(mounted.take_permit(&administrator, is_stream, 1000 * MIB).is_ok());
         }
+    }
+
+    #[tokio::test]
+    async fn responses_are_charged_until_their_bytes_are_dropped() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let content = Bytes::from(vec![0; UNSENT_BYTES_SHARE + 1]);
+        let respond = async |name: &str| {
+            let reply = Reply::new(body::full(content.clone()));
+            mounted.charge_until_sent(&Tenant::user(name), reply).await
+        };
+
+        let unsent = respond("pat").await.unwrap().into_body().frame().await;
+        assert_eq!(respond("pat").await.unwrap_err().code, 429);
+        assert!(respond("vic").await.is_ok());
+
+        drop(unsent);
+        assert!(respond("pat").await.is_ok());
     }
 
     #[test]

@@ -46,6 +46,10 @@ impl HttpService for PrometheusApi {
         PREFIX
     }
 
+    fn unknown_path(&self, path: &str) -> std::result::Result<Response<NodeBody>, Status> {
+        Ok(response::failure(&not_served(path)))
+    }
+
     async fn handle(
         &self,
         request: ServiceRequest,
@@ -111,13 +115,14 @@ impl PrometheusApi {
                 let revision = concat!("clusterd ", env!("CARGO_PKG_VERSION"));
                 Ok(Success::data(&json!({"version": API_VERSION, "revision": revision}), &[]))
             }
-            _ => {
-                let text =
-                    format!("{PREFIX}{path} is not served; the API is below {PREFIX}/api/v1/");
-                Err(Status::failure(404, "NotFound", text).into())
-            }
+            _ => Err(not_served(&path)),
         }
     }
+}
+
+fn not_served(path: &str) -> QueryError {
+    let text = format!("{PREFIX}{path} is not served; the API is below {PREFIX}/api/v1/");
+    Status::failure(404, "NotFound", text).into()
 }
 
 /// Only those who may add receivers may send to them, and read their answers.
