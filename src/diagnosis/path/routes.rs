@@ -40,6 +40,7 @@ pub(super) fn check(facts: &Facts, route: &Item, served: Option<&Served>, trace:
     let step = if route.kind == GATEWAY { GATEWAY.name } else { STEP };
     trace.related.insert(route.subject());
     trace.hints.extend(remarks::route(facts, route));
+    trace.hints.extend(super::ownership::guest(facts, route, served));
 
     let finding = admission::check(facts, route).or_else(|| check_served(facts, route, served?));
     if let Some(finding) = finding {
@@ -180,6 +181,13 @@ fn only_not_found(facts: &Facts, served: &Served, rule: Option<&String>) -> Opti
 fn explain_responses(facts: &Facts, served: &Served, failing: &FailingRule) -> Finding {
     let status = failing.status;
     let finding = match (&failing.failure, failing.endpoint) {
+        // Nodes send a failure only as text.
+        (Some(failure), _) if failure.contains("namespace is confined") => {
+            Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
+                .advice(
+                    "An administrator can allow that with `clusterd ctl access confine --allow`.",
+                )
+        }
         (Some(failure), _) => {
             Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
                 .advice("Read the backend's log, and check that it speaks the route's protocol.")

@@ -117,6 +117,7 @@ pub(super) fn follow_alone(facts: &Facts, service: &Item, trace: &mut Trace) {
     {
         check_pending_address(facts, service, trace);
     }
+    super::ownership::check_withheld(facts, service, trace);
     follow(facts, service, Usage::default(), trace);
 }
 
