@@ -9,8 +9,8 @@
 
 pub(crate) mod holders;
 pub(crate) mod naming;
-pub(crate) mod sharing;
 pub(crate) mod services;
+pub(crate) mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
