@@ -5,6 +5,8 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::stdx::encoding::json_size::json_size;
+
 /// Maximum size of a message. A longer line is stored as several entries.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a field's value, in characters.
@@ -37,9 +39,9 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Returns about how many bytes the entry takes in a response.
+    /// Returns about how many bytes the entry takes in a response, where a control character has six.
     pub(crate) fn size(&self) -> usize {
-        self.message.len() + self.fields.as_str().len() + 100
+        json_size(self.message.as_str()) + json_size(self.fields.as_str()) + 100
     }
 }
 

@@ -45,6 +45,8 @@ const CONFINED_DIVISOR: usize = 4;
 /// The size limit of the nodes' responses is this, plus [`BYTES_PER_SAMPLE_MAX`] for each permitted sample.
 const LABEL_BYTES_MAX: usize = 64 * 1024 * 1024;
 const BYTES_PER_SAMPLE_MAX: usize = 10;
+/// A user decodes only one set of responses beyond this size at a time.
+const LARGE_RESPONSES_BYTES: usize = 1024 * 1024;
 const NODE_WARNINGS_MAX: usize = 10;
 
 /// Runs queries on a master.
@@ -55,6 +57,7 @@ pub(crate) struct ClusterQuerier {
     samples_max: usize,
     is_for_controller: bool,
     queues: Queues,
+    large_decodes: Turns,
 }
 
 /// The turn and the deadline of a running query.
@@ -124,8 +127,9 @@ impl ClusterQuerier {
             cluster_controllers: Turns::new(QUERIES_MAX),
             tenant_controllers: Turns::new(QUERIES_MAX),
         };
+        let large_decodes = Turns::with_share(QUERIES_MAX, 1);
         let fan_out = fan_out.probing();
-        Self { fan_out, informers, samples_max, is_for_controller: false, queues }
+        Self { fan_out, informers, samples_max, is_for_controller: false, queues, large_decodes }
     }
 
     /// Returns a querier whose queries do not queue behind those of users.
@@ -182,8 +186,25 @@ impl ClusterQuerier {
             _ => self.select(running, protocol::SAMPLES, selections, "").await?,
         };
 
+        let _turn = self.turn_to_decode(running, &gathered).await?;
         let responses = NodeResponses { gathered: Arc::new(gathered), positions: 0..count };
         self.evaluate_responses(running, query, steps, vec![responses], finish).await
+    }
+
+    /// Waits until the user's other large query has ended, if these responses are large too.
+    async fn turn_to_decode(
+        &self,
+        running: &RunningQuery,
+        gathered: &Gathered,
+    ) -> Result<Option<Turn>> {
+        let bytes: usize = gathered.responses.iter().map(|(_, bytes)| bytes.len()).sum();
+        if self.is_for_controller || bytes <= LARGE_RESPONSES_BYTES {
+            return Ok(None);
+        }
+
+        let turn = self.large_decodes.acquire(&running.scope.tenant);
+        let turn = tokio::time::timeout(running.time_left(), turn).await;
+        turn.map(Some).map_err(|_| QueryError::Timeout)
     }
 
     pub(super) async fn evaluate_responses<T: Send + 'static>(
@@ -217,6 +238,7 @@ impl ClusterQuerier {
         label: &str,
     ) -> Result<Selected<T>> {
         let gathered = self.select(running, path, selections, label).await?;
+        let _turn = self.turn_to_decode(running, &gathered).await?;
         let series_max = share_of(SERIES_MAX, &running.scope);
 
         let merge = move || {

@@ -82,6 +82,8 @@ impl Success {
     /// Renders data that is already JSON.
     pub(super) fn raw_data(json: &[u8]) -> Self {
         let mut out = Self::begin();
+        // With room for the closing brace, so that the buffer does not double.
+        out.0.reserve_exact(json.len() + 1);
         out.0.extend_from_slice(json);
         out.finish(&[], &[])
     }

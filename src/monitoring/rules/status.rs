@@ -23,7 +23,7 @@ use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 pub(super) const NEVER: &str = ZERO_TIME;
 
 /// The memory for the alerts of one namespace's own rules in an answer.
-const ANSWER_BYTES_SHARE: usize = 8 * MIB;
+const ANSWER_BYTES_SHARE: usize = 3 * MIB;
 /// What an alert takes in an answer without its labels and annotations, and what each of these adds.
 const ALERT_BYTES: usize = 2 * KIB;
 const PAIR_BYTES: usize = 128;
