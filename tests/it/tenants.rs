@@ -8,7 +8,7 @@ use crate::support::process::CLUSTERD;
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
 
 #[tokio::test]
-async fn each_kind_that_a_namespace_can_write_has_a_generator_of_large_inputs() {
+async fn each_kind_and_route_of_a_namespace_has_a_large_input() {
     let mut master = Master::stopped("m", "127.0.0.1");
     master.restart().await;
 

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import socket
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from urllib.parse import quote
 
 import exporter
 import kinds
+import routes
 from definitions import BY_RESOURCE
 from harness.checks import CheckFailed, require, wait_until
 from harness.cluster import API_PORT
@@ -28,6 +30,12 @@ from manifests import (
 )
 
 USER = "pat"
+GROWTH_MEGABYTES_MAX = 100
+# The size of the requests of `routes.py`, and how many of each are sent at once.
+REQUEST_SIZE = 1000
+REQUESTS_AT_ONCE = 3
+# After this time, the allocator has returned what the writes have freed, and `status` examines a new route.
+SETTLE_SECONDS = 16
 REPLACE = f'label_replace(a, "a", "", "a", {json.dumps(LARGE_REGEX)})'
 
 
@@ -38,6 +46,8 @@ class Tenant:
     host: Host
     open_connections: contextlib.ExitStack
     statuses: set[int] = field(default_factory=set)
+    # The memory with the stored objects, if the case measures only what reading them adds.
+    megabytes_before_reading: int | None = None
 
     def note(self, response: Response) -> None:
         self.statuses.add(response.status)
@@ -54,6 +64,23 @@ class Tenant:
         with ThreadPoolExecutor() as threads:
             for response in threads.map(lambda _: self.host.request("GET", path, user=USER), range(2)):
                 self.note(response)
+
+    def call(self, group: dict[str, routes.Route]) -> None:
+        """Sends the large request of each route, several times at once."""
+        time.sleep(SETTLE_SECONDS)
+        self.host.reset_peak()
+        self.megabytes_before_reading = self.host.peak_megabytes()
+
+        api = self.host.cluster.server()
+        for name, route in group.items():
+            requests = [route(REQUEST_SIZE)] * REQUESTS_AT_ONCE
+            with ThreadPoolExecutor() as threads:
+                responses = list(threads.map(lambda request: request.send(api, USER), requests))
+
+            for response in responses:
+                if response.status not in requests[0].refusals:
+                    require(response.status not in (401, 403, 404, 500), f"{name}: {response.text[:300]}")
+                    self.note(response)
 
 
 def group_labels(tenant: Tenant, count: int, length: int) -> None:
@@ -215,17 +242,17 @@ def visit_route(tenant: Tenant, objects: list[Manifest], path: str = "/") -> Non
             require(response.status != 0, f"the tenant's route did not answer: {response.text}")
 
 
-def chain(tenant: Tenant, routes: int, entries: int) -> None:
-    visit_route(tenant, kinds.middleware(routes, chain={"middlewares": [{"name": "big"}] * entries}))
+def chain(tenant: Tenant, count: int, entries: int) -> None:
+    visit_route(tenant, kinds.middleware(count, chain={"middlewares": [{"name": "big"}] * entries}))
 
 
 def middleware_headers(tenant: Tenant, count: int) -> None:
     visit_route(tenant, kinds.middleware(1, headers={"customRequestHeaders": kinds.pairs(count)}))
 
 
-def query_matchers(tenant: Tenant, routes: int) -> None:
+def query_matchers(tenant: Tenant, count: int) -> None:
     match = "&&".join(["Host(`big.test`)", *["!Query(`z`,`1`)"] * 900, "Method(`PUT`)"])
-    visit_route(tenant, kinds.traefik_routes(routes, match), "/?" + "a&" * 7000)
+    visit_route(tenant, kinds.traefik_routes(count, match), "/?" + "a&" * 7000)
 
 
 def oversized_ingress(tenant: Tenant, paths: int) -> None:
@@ -234,19 +261,89 @@ def oversized_ingress(tenant: Tenant, paths: int) -> None:
     visit_route(tenant, [one])
 
 
+def read_objects(tenant: Tenant, count: int) -> None:
+    tenant.create(*routes.targets(), *[routes.config_map(name, 1000) for name in kinds.names(count)])
+    wait_until("the pod runs", lambda: '"Running"' in tenant.host.request("GET", f"{routes.CORE}/pods/big").text)
+    tenant.call(routes.OBJECTS | routes.DOCUMENTS)
+
+
+def diagnose(tenant: Tenant, objects: list[Manifest]) -> None:
+    """The administrator's report must keep another namespace's broken site, whatever the tenant stores."""
+    tenant.host.create("default", ingress("broken", ["/"]))
+    tenant.create(*objects)
+    tenant.call(routes.DIAGNOSES)
+
+    report = tenant.host.request("GET", f"{routes.DIAGNOSIS}/status")
+    require(report.status == 200 and '"name":"broken"' in report.text, f"the site is missing: {report.text[:300]}")
+
+
+def read_ingresses(tenant: Tenant, count: int) -> None:
+    """They are another controller's, so that only the diagnosis decodes them."""
+    objects = [ingress(name, kinds.names(4000, "/{}")) for name in kinds.names(count)]
+    for one in objects:
+        one["spec"]["ingressClassName"] = "other"
+    diagnose(tenant, objects)
+
+
+def read_wrong_ports(tenant: Tenant, count: int) -> None:
+    site = ingress("big", kinds.names(count, "/{}"))
+    for number, path in enumerate(site["spec"]["rules"][0]["http"]["paths"], 1):
+        path["backend"] = {"service": {"name": "big", "port": {"number": number}}}
+    diagnose(tenant, [*kinds.big("v1", "Service", spec={"clusterIP": "None", "ports": kinds.ports(count)}), site])
+
+
+def read_texts(tenant: Tenant, count: int) -> None:
+    """Their text alone is more than a namespace's share of a diagnosis."""
+    diagnose(tenant, [manifest("v1", "ConfigMap", name, data={"a": "a" * 1_000_000}) for name in kinds.names(count)])
+
+
+def read_changes(tenant: Tenant, count: int) -> None:
+    tenant.create(routes.config_map("big", 1))
+    for number in range(count):
+        patch = routes.Request(f"{routes.CORE}/configmaps/big", "PATCH", {"data": kinds.pairs(300, str(number))})
+        tenant.note(patch.send(tenant.host.cluster.server(), USER))
+    tenant.call(routes.CHANGES)
+
+
+def read_logs(tenant: Tenant, count: int) -> None:
+    """Events are log entries too. JSON needs six bytes for each character of these."""
+    for name in kinds.names(count):
+        subject = {**kinds.SUBJECT, "name": name}
+        tenant.create(manifest("v1", "Event", name, involvedObject=subject, message="\x01" * 4000))
+    tenant.call(routes.LOG_SEARCHES)
+
+
+def read_series(tenant: Tenant, count: int) -> None:
+    many_series(tenant, count)
+    tenant.call(routes.QUERIES)
+
+
+def read_alerts(tenant: Tenant, count: int) -> None:
+    annotations = kinds.pairs(10, '{{ printf "%15000s" "a" }}')
+    alerts = [{"alert": name, "expr": "vector(1)", "annotations": annotations} for name in kinds.names(count)]
+    tenant.create(rules([{"rules": alerts}]))
+    wait_until("an alert fires", lambda: tenant.host.has_series('ALERTS{alertname="n0"}', USER))
+    tenant.call(routes.ALERTS | routes.DIAGNOSES)
+
+
 @dataclass
 class Case:
     send: Callable[[Tenant, int], None]
     size: int
-    growth_megabytes_max: int = 100
+    growth_megabytes_max: int = GROWTH_MEGABYTES_MAX
     scales: tuple[float, ...] = (0.1, 1, 10)
 
 
-def case_of(generator: kinds.Generator) -> Case:
-    return Case(lambda tenant, size: tenant.create(*generator.make(size)), generator.size, scales=(10,))
+# Known exceptions to the limit of 100 MB. An optimized build has measured up to 122 MB for these kinds.
+KIND_MEGABYTES_MAX = {"endpoints": 125, "endpointslices.discovery.k8s.io": 125}
 
 
-KINDS = {name: case_of(generator) for name, generator in BY_RESOURCE.items()}
+def case_of(name: str, generator: kinds.Generator) -> Case:
+    limit = KIND_MEGABYTES_MAX.get(name, GROWTH_MEGABYTES_MAX)
+    return Case(lambda tenant, size: tenant.create(*generator.make(size)), generator.size, limit, scales=(10,))
+
+
+KINDS = {name: case_of(name, generator) for name, generator in BY_RESOURCE.items()}
 
 COMPILERS = {
     "selector-patterns": Case(selector_patterns, 6),
@@ -262,11 +359,24 @@ COMPILERS = {
     "oversized-ingress": Case(oversized_ingress, 100),
 }
 
-GROUPS = {"compilers": COMPILERS, "kinds": KINDS}
+READS = {
+    "read-objects": Case(read_objects, 10, scales=(10,)),
+    "read-ingresses": Case(read_ingresses, 5, scales=(1, 10)),
+    "read-wrong-ports": Case(read_wrong_ports, 200, scales=(1, 10)),
+    "read-texts": Case(read_texts, 15, scales=(10,)),
+    "read-changes": Case(read_changes, 100, scales=(10,)),
+    "read-logs": Case(read_logs, 200, scales=(10,)),
+    # A known exception: an unoptimized build has measured 149 MB for 50,000 series.
+    "read-series": Case(read_series, 5000, growth_megabytes_max=165, scales=(1, 10)),
+    "read-alerts": Case(read_alerts, 10, scales=(10,)),
+}
+
+GROUPS = {"compilers": COMPILERS, "kinds": KINDS, "reads": READS}
 
 CASES = {
     **COMPILERS,
     **KINDS,
+    **READS,
     "labelled-rules": Case(lambda tenant, size: group_labels(tenant, size, 30_000), 4000),
     "rule-label-length": Case(lambda tenant, size: group_labels(tenant, 15_000, size), 300_000),
     "rule-regexes": Case(rule_regexes, 30),

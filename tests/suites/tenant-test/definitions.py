@@ -41,10 +41,11 @@ def install(ctl: Callable[..., str]) -> None:
 
     labels = {"rbac.authorization.k8s.io/aggregate-to-edit": "true"}
     rule = {"apiGroups": ["*"], "resources": [plural(sample["kind"]) for sample in samples], "verbs": ["create"]}
+    images = {"apiGroups": ["clusterd.io"], "resources": ["images"], "verbs": ["create", "list", "delete"]}
     pool = {"name": "p", "generation": 1, "resourceSliceCount": 1}
     devices = {"driver": "d.test", "allNodes": True, "pool": pool, "devices": [{"name": "d"}]}
     apply(
-        manifest(RBAC, "ClusterRole", "all-kinds", {"labels": labels}, rules=[rule]),
+        manifest(RBAC, "ClusterRole", "all-kinds", {"labels": labels}, rules=[rule, images]),
         manifest(DEVICES, "DeviceClass", "any", spec={}),
         manifest(DEVICES, "ResourceSlice", "one", spec=devices),
         manifest(FEDERATION, "Cluster", "hub", spec={"hub": True}),

@@ -55,3 +55,7 @@ class Host:
     def peak_megabytes(self) -> int:
         """Returns the highest resident memory of clusterd since its start."""
         return self.cluster.hosts[1].status("VmHWM") // 1024
+
+    def reset_peak(self) -> None:
+        """Sets the highest resident memory to the present one."""
+        (self.cluster.hosts[1].clusterd / "clear_refs").write_text("5")
