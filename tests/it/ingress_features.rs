@@ -215,7 +215,7 @@ fn passes_tls_through(cluster: &Cluster) {
     later["metadata"] = json!({"namespace": "kube-public", "name": "later",
         "annotations": later["metadata"]["annotations"]});
     cluster.apply(&[later]);
-    cluster.wait_for_event("later", "default/snippets was first");
+    cluster.wait_for_event("later", "an Ingress of another namespace was first");
     assert_eq!(curl("https://snippets.test/app/data/", &["-k"]).status, 403);
 }
 
@@ -307,7 +307,7 @@ fn keeps_a_host_with_its_first_namespace(cluster: &Cluster) {
     wait_for_backend("http://claimed.test/", "web");
 
     cluster.apply(&[in_other("claimed.test")]);
-    cluster.wait_for_event("older", "default/claimed was first");
+    cluster.wait_for_event("older", "an Ingress of another namespace was first");
     cluster.ctl("-n kube-public annotate ingress older clusterd.io/claimed-at-");
 
     let stored = cluster.get("ingress older -n kube-public");

@@ -253,7 +253,7 @@ fn keeps_a_host_with_its_first_namespace(cluster: &Cluster) {
     wait_for_backend("http://claimed.test/", "web");
 
     cluster.apply(&[in_other("claimed")]);
-    cluster.wait_for_event("older", "default/claimed was first");
+    cluster.wait_for_event("older", "an Ingress of another namespace was first");
     assert_eq!(curl("http://claimed.test/", &[]).backend(), "web");
 }
 
