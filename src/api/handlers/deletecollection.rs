@@ -4,6 +4,7 @@ use futures::{TryStreamExt, stream};
 
 use super::delete;
 use super::list::{self, LazyPage, Page};
+use crate::api::offload::offload_if_large;
 use crate::api::state::Call;
 use crate::client::{DeleteOptions, ListOptions};
 use crate::object::meta;
@@ -34,11 +35,15 @@ pub(crate) async fn delete_lazily(
     });
     objects
         .try_for_each_concurrent(CONCURRENT_DELETES_MAX, |bytes| async move {
+            // The request is small, but deleting a large object takes as long as writing it.
+            offload_if_large(bytes.len()).await;
+
             let object = crate::api::object_store::decode(&bytes)?;
             let mut item_call = call.for_name(meta::name(&object));
             if kind.namespaced {
                 meta::namespace(&object).clone_into(&mut item_call.attributes.namespace);
             }
+            drop(object);
             let deleted = delete::delete(&item_call, options).await;
 
             // Cap the warnings, because admission webhooks may add some for every deleted object.
