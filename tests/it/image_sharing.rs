@@ -5,7 +5,7 @@
 use std::fs::{self, File};
 use std::ops::Deref;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use clusterd::object::{Value, meta};
@@ -24,6 +24,8 @@ const REGISTRY: &str = "10.97.0.1:5000";
 const LOCAL_REGISTRY: &str = "127.0.0.1:5002";
 /// The namespace whose pods have the pull secret of [`LOCAL_REGISTRY`].
 const WITH_SECRET: &str = "team";
+/// The size of the incompressible file in each image.
+const DATA_BYTES: u64 = 1_500_000;
 const DOCKERFILE: &str = "FROM scratch\nCOPY pause /\nCOPY data /\nCMD [\"/pause\"]\n";
 
 struct Published {
@@ -101,7 +103,7 @@ impl SharingHosts {
 
     /// Writes a build context that is larger than one part of an upload.
     fn write_context(&self, seed: u64) -> String {
-        let mut data = vec![0; 1_500_000];
+        let mut data = vec![0; DATA_BYTES as usize];
         StdRng::seed_from_u64(seed).fill_bytes(&mut data);
 
         fs::create_dir_all(self.path("app")).unwrap();
@@ -177,11 +179,43 @@ impl SharingHosts {
         blobs.filter(|line| !line.contains(&image.id)).count()
     }
 
-    fn copies_on(&self, host: &str) -> Vec<PathBuf> {
+    /// Returns the files of a host's pushed images whose names start with `prefix`.
+    fn files_on(&self, host: &str, prefix: &str) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.host_path(host, "data/node/pushed-images-v1"));
         let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.file_name().unwrap().len() == 64).collect()
+        paths
+            .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(prefix))
+            .collect()
     }
+
+    fn bytes_stored_on(&self, host: &str) -> u64 {
+        self.files_on(host, "layer-").iter().map(|path| size_of_file(path)).sum()
+    }
+
+    fn bytes_received_by(&self, host: &str, interface: &str) -> u64 {
+        let links = self.must(&format!("exec {host} ip -json -statistics link show {interface}"));
+        let links: Value = serde_json::from_str(&links).unwrap();
+        links[0]["stats64"]["rx"]["bytes"].as_u64().unwrap()
+    }
+
+    /// Builds `name` as the image `app` with a small layer on top, and returns the digest of its configuration.
+    fn build_on_app(&self, name: &str, line: &str) -> String {
+        self.write("app/line", line);
+        self.write("app/Dockerfile", "FROM app\nCOPY line /\n");
+        self.must(&format!("exec host1 docker build -q -t {name} {}", self.path("app").display()));
+        self.config_digest("host1", name)
+    }
+
+    /// Pushes an image, and returns the bytes on host1's loopback, over which `ctl` reaches the master.
+    fn bytes_of_push(&self, namespace: &str, name: &str) -> u64 {
+        let before = self.bytes_received_by("host1", "lo");
+        self.ctl(&format!("-n {namespace} image push {name}"));
+        self.bytes_received_by("host1", "lo") - before
+    }
+}
+
+fn size_of_file(path: &Path) -> u64 {
+    fs::metadata(path).unwrap().len()
 }
 
 #[track_caller]
@@ -195,11 +229,12 @@ fn a_pushed_image_runs_on_every_host(cluster: &SharingHosts) -> String {
     cluster.must("exec host1 docker rmi app");
 
     cluster.must("add");
-    eventually("the new host has a copy", || cluster.copies_on("host3").pop());
+    eventually("the new host has a copy", || cluster.files_on("host3", "image-").pop());
 
     // This host must notice the damage, and fetch from another.
-    let damaged = File::options().write(true).open(&cluster.copies_on("host2")[0]).unwrap();
-    damaged.set_len(1_000_000).unwrap();
+    let layers = cluster.files_on("host2", "layer-");
+    let largest = layers.iter().max_by_key(|path| size_of_file(path)).unwrap();
+    File::options().write(true).open(largest).unwrap().set_len(1_000_000).unwrap();
 
     for host in HOSTS {
         assert_eq!(cluster.run_app("default", host, "Always"), id);
@@ -234,6 +269,47 @@ fn a_name_belongs_to_its_namespace(cluster: &SharingHosts, id: &str) {
 
     cluster.ctl("image rm app");
     assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), "is not present");
+}
+
+/// The namespace `tenant` has pushed `app` before.
+fn a_small_change_is_sent_and_stored_alone(cluster: &SharingHosts) {
+    let small = DATA_BYTES / 4;
+    let stored_before = HOSTS.map(|host| cluster.bytes_stored_on(host));
+    let received_before = HOSTS.map(|host| cluster.bytes_received_by(host, "eth0"));
+
+    let id = cluster.build_on_app("changed", "one line");
+    let sent = cluster.bytes_of_push("tenant", "changed");
+    assert!(sent < small, "the push sent {sent} bytes");
+    for (host, before) in HOSTS.into_iter().zip(received_before) {
+        let received = cluster.bytes_received_by(host, "eth0") - before;
+        assert!(received < small, "{host} received {received} bytes");
+    }
+
+    // Another namespace must prove that it has the layers, but the nodes do not store them again.
+    let sent = cluster.bytes_of_push("default", "changed");
+    assert!(sent > DATA_BYTES, "the push sent {sent} bytes");
+    for (host, before) in HOSTS.into_iter().zip(stored_before) {
+        let added = cluster.bytes_stored_on(host) - before;
+        assert!((1..4096).contains(&added), "{host} stored {added} more bytes");
+    }
+
+    // Docker has the lower layers only on host2.
+    cluster.ctl("-n tenant image rm app");
+    for host in ["host2", "host3"] {
+        let running = cluster.run_pod("tenant", host, "changed", "Never");
+        assert_eq!(cluster.config_digest(host, &running), id);
+    }
+}
+
+fn a_push_warns_about_another_platform(cluster: &SharingHosts) {
+    let empty = cluster.write("empty.tar", "\0".repeat(1024));
+    cluster.must(&format!("exec host1 docker import --platform linux/s390x {empty} foreign"));
+
+    // This user may not list Nodes.
+    let pushed =
+        cluster.try_script("exec host1 clusterd ctl --as dev -n tenant image push foreign");
+    assert_contains(&text(&pushed), "no node can run foreign");
+    assert_contains(&text(&pushed), "--platform linux/");
 }
 
 fn a_stack_runs_its_build_everywhere(cluster: &SharingHosts) {
@@ -359,6 +435,8 @@ fn images_reach_all_hosts_and_only_their_namespace() {
 
     let id = a_pushed_image_runs_on_every_host(&cluster);
     a_name_belongs_to_its_namespace(&cluster, &id);
+    a_small_change_is_sent_and_stored_alone(&cluster);
+    a_push_warns_about_another_platform(&cluster);
     a_stack_runs_its_build_everywhere(&cluster);
     a_deleted_namespace_loses_its_images(&cluster);
     a_pull_uses_certificates_and_a_provider(&cluster);

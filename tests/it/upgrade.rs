@@ -40,7 +40,7 @@ fn new_kinds_wait_for_the_cluster_version(host: &Host) {
     let refusal = text(&host.run("ctl create -f rule.json"));
     assert!(refusal.contains("needs cluster version 2"), "{refusal}");
 
-    assert_eq!(host.json("member version --raise -o json")["clusterVersion"], 2);
+    assert_eq!(host.json("member version --raise -o json")["clusterVersion"], 3);
     host.must("ctl create -f rule.json");
     let get = "ctl get apiservice v1.storagemigration.k8s.io";
     eventually(get, || host.run(get).status.success().then_some(()));
@@ -114,7 +114,7 @@ fn the_first_start_of_a_new_release_saves_a_snapshot_to_roll_back_to() {
     assert_eq!(saved(&host, "data").len(), 1);
 
     host.start("new", "kubeconfig", "");
-    assert_eq!(host.json("member version -o json")["clusterVersion"], 2);
+    assert_eq!(host.json("member version -o json")["clusterVersion"], 3);
     host.stop();
     assert!(saved(&host, "new").is_empty(), "a new cluster needs no snapshot");
 }

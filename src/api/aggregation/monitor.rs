@@ -93,8 +93,8 @@ async fn run_auto_registration(api: Arc<Api>) -> anyhow::Result<()> {
     let changes =
         watch_prefixes_and_leader(&api, vec![storage::prefix(RESOURCE, GROUP), definitions])?;
 
-    // Raising the cluster version can add a group.
-    let raised = api.data.store().wait_for_cluster_version(format::SUPPORTED);
+    // Raising the cluster version to 2 adds a group.
+    let raised = api.data.store().wait_for_cluster_version(format::KUBERNETES_1_37);
     let mut changes = stream::select(changes, stream::once(raised).map(drop).boxed());
 
     loop {

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
 use crate::ctl::compose::model::{Build, Service};
+use crate::ctl::images;
 use crate::ctl::temp_dir::TempDir;
 
 /// Returns the image that a service names, or else the name that Compose gives to its build.
@@ -17,18 +18,61 @@ pub(crate) fn image_name(stack: &str, name: &str, service: &Service) -> String {
 
 /// Builds `image`, and returns a second name that depends on its content. With that name a changed image is
 /// rolled out, and a rollback gets the previous one.
-pub(crate) async fn build(image: &str, service: &Service, build: &Build) -> Result<String> {
+///
+/// The build is for `node_platform`, such as `linux/arm64`, unless the service has a `platform`.
+pub(crate) async fn build(
+    image: &str,
+    service: &Service,
+    build: &Build,
+    node_platform: Option<&str>,
+) -> Result<String> {
     let dir = TempDir::new("clusterd-build")?;
     let id_file = dir.path().join("id");
     let inline = build.dockerfile_inline.as_ref().map(|text| dir.write("Dockerfile", text));
     let mut arguments = arguments(image, service, build, inline.transpose()?.as_deref());
     arguments.insert(1, format!("--iidfile={}", id_file.display()));
-    docker(&arguments).await?;
+
+    match foreign_platform(service, node_platform, default_platform().await.as_deref()) {
+        Some(platform) => {
+            arguments.insert(1, format!("--platform={platform}"));
+            docker(&arguments).await.with_context(|| advice_for_foreign_build(platform))?;
+        }
+        None => docker(&arguments).await?,
+    }
 
     let id = std::fs::read_to_string(&id_file).context("docker reported no image ID")?;
     let unique = name_with_id(image, id.trim());
     docker(&["tag", "--", id.trim(), &unique].map(str::to_owned)).await?;
     Ok(unique)
+}
+
+/// Returns the nodes' platform if the build must ask for it.
+///
+/// A native build gets no `--platform`, so that it stays the build that `docker build` and Compose make.
+fn foreign_platform<'a>(
+    service: &Service,
+    node_platform: Option<&'a str>,
+    default_platform: Option<&str>,
+) -> Option<&'a str> {
+    let differs = default_platform.is_some() && default_platform != node_platform;
+    node_platform.filter(|_| differs && service.platform.is_none())
+}
+
+/// Returns the platform for which Docker builds without `--platform`, or `None` if Docker does not answer.
+async fn default_platform() -> Option<String> {
+    match std::env::var("DOCKER_DEFAULT_PLATFORM") {
+        Ok(platform) if !platform.is_empty() => Some(platform),
+        _ => images::docker(&["version", "--format={{.Server.Os}}/{{.Server.Arch}}"]).await.ok(),
+    }
+}
+
+fn advice_for_foreign_build(platform: &str) -> String {
+    format!(
+        "the build for {platform}, which is the platform of the nodes, failed. If Docker reports \
+         \"exec format error\", install an emulator (on Debian and Ubuntu, the package \
+         qemu-user-static), or deploy from a {platform} machine. If it finds no base image for that \
+         platform, choose another one"
+    )
 }
 
 pub(crate) async fn push(image: &str) -> Result<()> {
@@ -96,6 +140,19 @@ mod tests {
             let unique = name_with_id(image, "sha256:0123456789abcdef");
             assert_eq!(unique, format!("{repository}:build-0123456789ab"));
         }
+    }
+
+    #[test]
+    fn a_build_is_for_the_nodes_unless_the_service_has_a_platform() {
+        let text = "services: {web: {build: .}, own: {build: ., platform: linux/amd64}}";
+        let services = crate::ctl::compose::from_text(text).unwrap().services;
+        let arm = Some("linux/arm64");
+        let amd = Some("linux/amd64");
+
+        assert_eq!(foreign_platform(&services["web"], arm, amd), arm);
+        assert_eq!(foreign_platform(&services["web"], arm, arm), None);
+        assert_eq!(foreign_platform(&services["web"], None, amd), None);
+        assert_eq!(foreign_platform(&services["own"], arm, amd), None);
     }
 
     #[test]

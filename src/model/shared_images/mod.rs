@@ -2,9 +2,10 @@
 //!
 //! An archive is a gzipped tar file of [`CONFIG_ENTRY`] followed by the uncompressed layers, in order. It
 //! holds no name. The image's ID is the SHA-256 of the configuration, which has that of each layer, so the ID
-//! verifies all of it.
+//! verifies all of it. An upload may leave out the layers that its namespace has pushed before.
 
 pub(crate) mod pack;
+pub(crate) mod platform;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,14 +23,16 @@ use crate::stdx::ids;
 /// |---|---|---|
 /// | GET | `earlier=true` to include earlier builds | a list of [`SharedImage`] |
 /// | DELETE | `name` | |
-/// | POST [`UPLOADS`] | `name`, `id` | an [`Upload`], or null if the cluster has the data |
+/// | POST [`UPLOADS`] | `name`, `id`, and optionally a list of [`LayerDigest`] as the body | an [`Upload`], or null if the cluster has the data |
 /// | PUT [`UPLOADS`] | `node`, `key`, `offset` | |
 /// | POST [`COMMIT`] | `name`, `id`, and the upload's `node` and `key` | `Result<Pushed, Status>` |
-/// | GET [`ARCHIVE`] | `id` | the archive, only for nodes |
+/// | GET [`PLATFORMS`] | | the platforms of the nodes |
+/// | GET [`ARCHIVE`] | `id`, `skip`, and optionally `layers`, a JSON list of indexes | the archive, only for nodes |
 /// | POST [`PULLED`] | a [`PulledImage`] as the body | an archive or 404, only for nodes |
 pub(crate) const API_PATH: &str = "/clusterd/v1/images";
 pub(crate) const UPLOADS: &str = "/uploads";
 pub(crate) const COMMIT: &str = "/commit";
+pub(crate) const PLATFORMS: &str = "/platforms";
 pub(crate) const ARCHIVE: &str = "/archive";
 pub(crate) const PULLED: &str = "/pulled";
 
@@ -37,6 +40,8 @@ pub(crate) const PULLED: &str = "/pulled";
 pub(crate) const PART_BYTES: usize = 1 << 20;
 pub(crate) const CONFIG_ENTRY: &str = "config.json";
 pub(crate) const CONFIG_BYTES_MAX: u64 = 1 << 20;
+/// The most layers that an image may have. Docker's storage drivers allow about 125.
+pub(crate) const LAYERS_MAX: usize = 512;
 
 const ID_PREFIX: &str = "sha256:";
 
@@ -44,6 +49,9 @@ const ID_PREFIX: &str = "sha256:";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct ImageId(String);
+
+/// The SHA-256 of an uncompressed layer, which has the form of an ID.
+pub(crate) type LayerDigest = ImageId;
 
 #[derive(Debug, thiserror::Error)]
 #[error("an image ID is sha256: and 64 hexadecimal digits")]
@@ -144,9 +152,13 @@ impl PulledImage {
 
 /// Where the parts of an archive go. It is all the state of an upload, so any master can take any part.
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Upload {
     pub node: String,
     pub key: String,
+    /// The layers that the archive may leave out.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub known_layers: BTreeSet<LayerDigest>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -156,6 +168,22 @@ pub(crate) struct Pushed {
     /// Whether the name stood for another build before.
     #[serde(default)]
     pub replaced: bool,
+}
+
+/// Returns the digests of the layers that an image's configuration names, the lowest first.
+pub(crate) fn layers_of(config: &[u8]) -> serde_json::Result<Vec<LayerDigest>> {
+    #[derive(Deserialize)]
+    struct Config {
+        rootfs: RootFilesystem,
+    }
+
+    #[derive(Deserialize)]
+    struct RootFilesystem {
+        #[serde(default)]
+        diff_ids: Vec<LayerDigest>,
+    }
+
+    Ok(serde_json::from_slice::<Config>(config)?.rootfs.diff_ids)
 }
 
 pub(crate) fn layer_entry(index: usize) -> String {
@@ -169,13 +197,18 @@ pub(crate) fn append_file(
     size: u64,
     content: impl Read,
 ) -> io::Result<()> {
+    archive.append_data(&mut file_header(size), name, content)
+}
+
+/// Returns the tar header of a regular file, without its name and checksum.
+pub(crate) fn file_header(size: u64) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Regular);
     header.set_size(size);
     header.set_mode(0o644);
     header.set_uid(0);
     header.set_gid(0);
-    archive.append_data(&mut header, name, content)
+    header
 }
 
 /// An image in the `manifest.json` of `docker save`.

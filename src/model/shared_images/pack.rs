@@ -1,6 +1,6 @@
 //! Turns the output of `docker save` into the archive that the cluster stores. The functions block.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -9,11 +9,16 @@ use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use indicatif::ProgressBar;
 
-use super::{CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry};
+use super::{
+    CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, LayerDigest, append_file, layer_entry,
+    layers_of,
+};
+use crate::object::Value;
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
-const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+pub(crate) const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
 const MISSING_LAYER: &str = "Docker's containerd image store cannot export a layer that it first \
     got from a differently compressed image (push from another machine)";
@@ -29,6 +34,7 @@ pub(crate) struct SavedImage {
     file: File,
     config: Vec<u8>,
     layers: Vec<Extent>,
+    digests: Vec<LayerDigest>,
 }
 
 impl SavedImage {
@@ -50,38 +56,65 @@ impl SavedImage {
 
         let layers = manifest.layers.iter().map(|name| find(&files, name).context(MISSING_LAYER));
         let layers = layers.collect::<Result<_>>()?;
-        Ok(Self { file, config, layers })
+        let digests = layers_of(&config).context("the image's configuration is invalid")?;
+        Ok(Self { file, config, layers, digests })
     }
 
     pub(crate) fn id(&self) -> ImageId {
         ImageId::of_config(&self.config)
     }
 
+    /// Returns the digests of the layers, the lowest first.
+    pub(crate) fn digests(&self) -> &[LayerDigest] {
+        &self.digests
+    }
+
+    /// Returns the platform, such as `linux/arm64`, if the configuration names one.
+    pub(crate) fn platform(&self) -> Option<String> {
+        let config: Value = serde_json::from_slice(&self.config).ok()?;
+        Some(format!("{}/{}", config["os"].as_str()?, config["architecture"].as_str()?))
+    }
+
+    /// Writes the archive with all layers.
     pub(crate) fn pack(&self, output: impl Write) -> io::Result<()> {
+        self.pack_without(&BTreeSet::new(), &ProgressBar::hidden(), output)
+    }
+
+    /// Writes the archive without the `known` layers. `bar` counts the bytes of the others as Docker saved them.
+    pub(crate) fn pack_without(
+        &self,
+        known: &BTreeSet<LayerDigest>,
+        bar: &ProgressBar,
+        output: impl Write,
+    ) -> io::Result<()> {
+        let is_known = |index: usize| self.digests.get(index).is_some_and(|it| known.contains(it));
+        let layers = self.layers.iter().enumerate().filter(|(index, _)| !is_known(*index));
+        bar.set_length(layers.clone().map(|(_, layer)| layer.size).sum());
+
         let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::fast()));
         append_file(&mut archive, CONFIG_ENTRY, self.config.len() as u64, self.config.as_slice())?;
 
-        for (index, &layer) in self.layers.iter().enumerate() {
+        for (index, &layer) in layers {
             // The size comes before the content.
-            let size = io::copy(&mut self.uncompressed(layer)?, &mut io::sink())?;
-            append_file(&mut archive, &layer_entry(index), size, self.uncompressed(layer)?)?;
+            let size = io::copy(&mut uncompressed(read(&self.file, layer)?)?, &mut io::sink())?;
+            let content = uncompressed(bar.wrap_read(read(&self.file, layer)?))?;
+            append_file(&mut archive, &layer_entry(index), size, content)?;
         }
         archive.into_inner()?.finish()?.flush()
     }
+}
 
-    /// Docker's containerd image store saves layers as they came from the registry.
-    fn uncompressed(&self, layer: Extent) -> io::Result<Box<dyn Read + '_>> {
-        let mut reader = read(&self.file, layer)?;
-        let start = reader.fill_buf()?;
+/// Docker's containerd image store saves layers as they came from the registry.
+fn uncompressed<'a>(mut layer: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let start = layer.fill_buf()?;
 
-        Ok(if start.starts_with(GZIP_MAGIC) {
-            Box::new(MultiGzDecoder::new(reader))
-        } else if start.starts_with(ZSTD_MAGIC) {
-            Box::new(zstd::Decoder::with_buffer(reader)?)
-        } else {
-            Box::new(reader)
-        })
-    }
+    Ok(if start.starts_with(GZIP_MAGIC) {
+        Box::new(MultiGzDecoder::new(layer))
+    } else if start.starts_with(ZSTD_MAGIC) {
+        Box::new(zstd::Decoder::with_buffer(layer)?)
+    } else {
+        Box::new(layer)
+    })
 }
 
 fn read(mut file: &File, extent: Extent) -> io::Result<impl BufRead + '_> {
@@ -129,13 +162,18 @@ mod tests {
         let manifest =
             r#"[{"Config": "c", "RepoTags": null, "Layers": ["a/l", "gz", "zst", "b/l"]}]"#;
 
+        let digests = ["one", "two", "three", "one"].map(|it| ImageId::of_config(it.as_bytes()));
+        let config = serde_json::json!({"os": "linux", "architecture": "arm64",
+            "rootfs": {"diff_ids": digests}});
+        let config = config.to_string();
+
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut saved = tar::Builder::new(file.as_file());
         for (name, bytes) in [
             ("a/l", b"one".to_vec()),
             ("gz", gzip.finish().unwrap()),
             ("zst", zstd::encode_all(&b"three"[..], 1).unwrap()),
-            ("c", b"{}".to_vec()),
+            ("c", config.clone().into()),
             (DockerManifest::ENTRY, manifest.into()),
         ] {
             append_file(&mut saved, name, bytes.len() as u64, bytes.as_slice()).unwrap();
@@ -146,12 +184,23 @@ mod tests {
         saved.append_link(&mut link, "b/l", "../a/l").unwrap();
         saved.finish().unwrap();
 
-        let mut packed = Vec::new();
-        SavedImage::open(file.path()).unwrap().pack(&mut packed).unwrap();
+        let image = SavedImage::open(file.path()).unwrap();
+        assert_eq!(image.platform().unwrap(), "linux/arm64");
 
-        let mut archive = tar::Archive::new(GzDecoder::new(packed.as_slice()));
+        let mut packed = Vec::new();
+        image.pack(&mut packed).unwrap();
+        assert_eq!(texts(&packed), [config.as_str(), "one", "two", "three", "one"]);
+
+        let mut packed = Vec::new();
+        let bar = ProgressBar::hidden();
+        image.pack_without(&[digests[0].clone()].into(), &bar, &mut packed).unwrap();
+        assert_eq!(texts(&packed), [config.as_str(), "two", "three"]);
+        assert_eq!(Some(bar.position()), bar.length());
+    }
+
+    fn texts(packed: &[u8]) -> Vec<String> {
+        let mut archive = tar::Archive::new(GzDecoder::new(packed));
         let entries = archive.entries().unwrap();
-        let texts: Vec<_> = entries.map(|it| io::read_to_string(it.unwrap()).unwrap()).collect();
-        assert_eq!(texts, ["{}", "one", "two", "three", "one"]);
+        entries.map(|it| io::read_to_string(it.unwrap()).unwrap()).collect()
     }
 }

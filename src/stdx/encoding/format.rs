@@ -12,8 +12,10 @@ use crate::stdx::os::files;
 pub(crate) const INITIAL: u32 = 1;
 /// The version from which the kinds and fields of Kubernetes 1.37 may be stored.
 pub(crate) const KUBERNETES_1_37: u32 = 2;
+/// The version from which nodes may store each layer of the pushed images once.
+pub(crate) const LAYERED_IMAGES: u32 = 3;
 /// The newest data format version that this release reads and writes.
-pub(crate) const SUPPORTED: u32 = KUBERNETES_1_37;
+pub(crate) const SUPPORTED: u32 = LAYERED_IMAGES;
 /// The name of the marker file, which holds the format version as a decimal number.
 pub(crate) const MARKER: &str = "format-version";
 

@@ -25,7 +25,7 @@ IS_FIRST_RELEASE = sys.argv[3] == "d591c38"
 HAS_VOLUMES = not IS_FIRST_RELEASE
 # The first two had no `clusterd upgrade`, volume backups, standbys or floating addresses.
 IS_BY_HAND = sys.argv[3] in ("d591c38", "7a7a2f1")
-# A cluster that 0.3.0 has created already has the newest cluster version.
+# A cluster that 0.3.0 has created already has cluster version 2, and so the kinds of Kubernetes 1.37.
 HAS_OLD_VERSION = sys.argv[3] != "f53a07a5"
 HERE = Path(__file__).parent
 MASTERS, AGENTS = [1, 2, 3], [4, 5]
@@ -353,7 +353,7 @@ def check_raising_the_version() -> None:
         check_new_kinds_are_refused([master])
 
     output = on_host(1, NEW, "member", "version", "--raise")
-    require("Cluster version: 2" in output, output)
+    require("Cluster version: 3" in output, output)
     for master in MASTERS:
         wait_until(f"host{master} lists the new kinds", partial(lists_new_kinds, master))
         api(master, TAINT_RULES, TAINT_RULE)

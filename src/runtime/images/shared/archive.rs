@@ -3,19 +3,25 @@
 //! Docker never reads the archive itself. It would give the image any name that the archive asks for, and
 //! would supply a missing layer from another user's image.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 
-use flate2::read::GzDecoder;
-use serde::Deserialize;
+use flate2::Compression;
+use flate2::bufread::GzDecoder;
+use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 
+use super::node::BUFFER_BYTES;
+use crate::model::shared_images::pack::ZSTD_MAGIC;
 use crate::model::shared_images::{
-    CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry,
+    CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, LayerDigest, append_file, layer_entry,
+    layers_of,
 };
 use crate::stdx::ids;
 
 /// The limit of an archive, and of its uncompressed layers.
 pub(super) const IMAGE_BYTES_MAX: u64 = 64 << 30;
+/// Limits a decoder's memory to 8 MiB. Nodes write frames that need 2 MiB.
+const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ArchiveError {
@@ -33,15 +39,68 @@ pub(super) enum ArchiveError {
     LargeImage,
 }
 
-#[derive(Deserialize)]
-struct Config {
-    rootfs: RootFilesystem,
+/// How an archive is compressed, and how it names its layers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// One gzip stream, with layers named by their index. Clients send it, and release 0.3.0 knows no other.
+    Whole,
+    /// The joined files of a layered image, with layers named by their digest; see [`super::layers`].
+    Layered,
 }
 
-#[derive(Deserialize)]
-struct RootFilesystem {
-    #[serde(default)]
-    diff_ids: Vec<String>,
+impl Format {
+    pub(super) fn of(archive: &mut impl BufRead) -> io::Result<Self> {
+        Ok(if archive.fill_buf()?.starts_with(ZSTD_MAGIC) { Self::Layered } else { Self::Whole })
+    }
+
+    fn entry_name(self, index: usize, digest: &LayerDigest) -> String {
+        match self {
+            Self::Whole => layer_entry(index),
+            Self::Layered => digest.hex().to_owned(),
+        }
+    }
+}
+
+/// An archive of either format, decompressed.
+struct Opened<'a> {
+    format: Format,
+    tar: tar::Archive<Box<dyn Read + 'a>>,
+}
+
+impl<'a> Opened<'a> {
+    fn new(archive: impl Read + 'a) -> io::Result<Self> {
+        let mut archive = BufReader::with_capacity(BUFFER_BYTES, archive);
+        let format = Format::of(&mut archive)?;
+
+        let decoder: Box<dyn Read + 'a> = match format {
+            Format::Whole => Box::new(GzDecoder::new(archive)),
+            Format::Layered => {
+                let mut decoder = zstd::Decoder::with_buffer(archive)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+                Box::new(decoder)
+            }
+        };
+        Ok(Self { format, tar: tar::Archive::new(decoder) })
+    }
+
+    fn entries(&mut self) -> io::Result<tar::Entries<'_, Box<dyn Read + 'a>>> {
+        // Otherwise extension headers of any size are read into memory.
+        Ok(self.tar.entries()?.raw(true))
+    }
+}
+
+/// An image's configuration.
+pub(super) struct Config {
+    pub id: ImageId,
+    pub bytes: Vec<u8>,
+    pub layers: Vec<LayerDigest>,
+}
+
+/// How Docker is to load an image.
+struct Loading<'a> {
+    name: &'a str,
+    /// The number of lowest layers that Docker has, and that the archive leaves out.
+    present_layers: usize,
 }
 
 /// What a verified archive holds.
@@ -69,68 +128,142 @@ pub(super) fn local_name(id: &ImageId) -> String {
 }
 
 pub(super) fn verify(archive: impl Read, id: &ImageId) -> Result<(), ArchiveError> {
-    convert(archive, Some(id), "", io::sink()).map(drop)
+    convert(archive, Some(id), None, io::sink()).map(drop)
 }
 
 /// Verifies the layers against the archive's own configuration.
 pub(super) fn identify(archive: impl Read) -> Result<Content, ArchiveError> {
-    convert(archive, None, "", io::sink())
+    convert(archive, None, None, io::sink())
 }
 
+/// Verifies the file of one layer of a layered image.
+pub(super) fn verify_layer(file: impl Read, digest: &LayerDigest) -> Result<(), ArchiveError> {
+    let mut opened = Opened::new(file)?;
+    let entry = next_entry(&mut opened.entries()?, digest.hex())?;
+    copy_layer(entry, digest, digest.hex(), &mut tar::Builder::new(io::sink()))?;
+
+    // Damage after the content would spoil the next layer of a joined archive.
+    io::copy(&mut opened.tar.into_inner(), &mut io::sink())?;
+    Ok(())
+}
+
+/// Writes the input of `docker load`. The archive must leave out the lowest `present_layers`, which Docker has.
+///
 /// The manifest is written last, so Docker loads nothing unless all layers are right.
 pub(super) fn write_for_docker(
     archive: impl Read,
     id: &ImageId,
     name: &str,
+    present_layers: usize,
     output: impl Write,
 ) -> Result<(), ArchiveError> {
-    convert(archive, Some(id), name, output).map(drop)
+    convert(archive, Some(id), Some(Loading { name, present_layers }), output).map(drop)
 }
 
+/// Verifies an archive, and writes it again as [`Format::Whole`].
+pub(super) fn write_whole(
+    archive: impl Read,
+    id: &ImageId,
+    output: impl Write,
+) -> Result<(), ArchiveError> {
+    let mut output = GzEncoder::new(output, Compression::fast());
+    convert(archive, Some(id), None, &mut output)?;
+    Ok(output.finish()?.flush()?)
+}
+
+/// Returns the configuration at the start of an archive, if it is that of `id`.
+pub(super) fn read_config(archive: impl Read, id: &ImageId) -> Result<Config, ArchiveError> {
+    let mut opened = Opened::new(archive)?;
+    let mut entries = opened.entries()?;
+    next_config(&mut entries, Some(id))
+}
+
+/// Calls `visit` with the digest, size and content of each layer that an archive has. The content is not
+/// verified, and the archive may leave layers out.
+pub(super) fn for_each_layer(
+    archive: impl Read,
+    id: &ImageId,
+    mut visit: impl FnMut(&LayerDigest, u64, &mut dyn Read) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut opened = Opened::new(archive)?;
+    let format = opened.format;
+    let mut entries = opened.entries()?;
+    let config = next_config(&mut entries, Some(id))?;
+
+    let mut remaining = config.layers.iter().enumerate();
+    let mut bytes_left = IMAGE_BYTES_MAX;
+    for entry in entries {
+        let mut entry = entry.map_err(ArchiveError::Io)?;
+        let name = entry.path_bytes().into_owned();
+        let found =
+            remaining.find(|(index, digest)| format.entry_name(*index, digest).as_bytes() == name);
+        let Some((_, digest)) = found else { break };
+
+        let size = entry.size();
+        bytes_left = bytes_left.checked_sub(size).ok_or(ArchiveError::LargeImage)?;
+        visit(digest, size, &mut entry)?;
+    }
+    Ok(())
+}
+
+/// Verifies an archive while it writes it uncompressed, with a manifest if it is for `loading`.
 fn convert(
     archive: impl Read,
     expected: Option<&ImageId>,
-    tag: &str,
+    loading: Option<Loading<'_>>,
     output: impl Write,
 ) -> Result<Content, ArchiveError> {
-    let mut archive = tar::Archive::new(GzDecoder::new(archive));
-    // Otherwise extension headers of any size are read into memory.
-    let mut entries = archive.entries()?.raw(true);
+    let mut opened = Opened::new(archive)?;
+    let format = opened.format;
+    let mut entries = opened.entries()?;
     let mut output = tar::Builder::new(output);
 
-    let config = read_config(next_entry(&mut entries, CONFIG_ENTRY)?)?;
-    let id = ImageId::of_config(&config);
-    if expected.is_some_and(|expected| *expected != id) {
-        return Err(ArchiveError::Mismatch(CONFIG_ENTRY.to_owned()));
-    }
+    let Config { id, bytes, layers } = next_config(&mut entries, expected)?;
+    append_file(&mut output, CONFIG_ENTRY, bytes.len() as u64, bytes.as_slice())?;
 
-    let digests = serde_json::from_slice::<Config>(&config)?.rootfs.diff_ids;
-    append_file(&mut output, CONFIG_ENTRY, config.len() as u64, config.as_slice())?;
-
-    let layers: Vec<String> = (0..digests.len()).map(layer_entry).collect();
+    let present_layers = loading.as_ref().map_or(0, |loading| loading.present_layers);
     let mut bytes_left = IMAGE_BYTES_MAX;
-    for (name, digest) in layers.iter().zip(digests) {
-        let entry = next_entry(&mut entries, name)?;
-        let size = entry.size();
-        bytes_left = bytes_left.checked_sub(size).ok_or(ArchiveError::LargeImage)?;
-
-        let mut layer = Hashing { reader: entry, hash: Sha256::new() }.take(size);
-        append_file(&mut output, name, size, &mut layer)?;
-
-        let is_whole = layer.limit() == 0;
-        let found = ids::hex(&layer.into_inner().hash.finalize());
-        if !is_whole || digest != format!("sha256:{found}") {
-            return Err(ArchiveError::Mismatch(name.clone()));
-        }
+    for (index, digest) in layers.iter().enumerate().skip(present_layers) {
+        let entry = next_entry(&mut entries, &format.entry_name(index, digest))?;
+        bytes_left = bytes_left.checked_sub(entry.size()).ok_or(ArchiveError::LargeImage)?;
+        copy_layer(entry, digest, &layer_entry(index), &mut output)?;
     }
 
-    let repo_tags = Some(vec![tag.to_owned()]);
-    let manifest = DockerManifest { config: CONFIG_ENTRY.to_owned(), repo_tags, layers };
-    let manifest = serde_json::to_vec(&[manifest])?;
-    append_file(&mut output, DockerManifest::ENTRY, manifest.len() as u64, manifest.as_slice())?;
+    if let Some(Loading { name, .. }) = loading {
+        let manifest = serde_json::to_vec(&[DockerManifest {
+            config: CONFIG_ENTRY.to_owned(),
+            repo_tags: Some(vec![name.to_owned()]),
+            layers: (0..layers.len()).map(layer_entry).collect(),
+        }])?;
+        append_file(
+            &mut output,
+            DockerManifest::ENTRY,
+            manifest.len() as u64,
+            manifest.as_slice(),
+        )?;
+    }
     output.into_inner()?.flush()?;
 
     Ok(Content { id, layer_bytes: IMAGE_BYTES_MAX - bytes_left })
+}
+
+/// Appends a layer as `name`, and then fails unless it had this digest.
+fn copy_layer(
+    entry: tar::Entry<'_, impl Read>,
+    digest: &LayerDigest,
+    name: &str,
+    output: &mut tar::Builder<impl Write>,
+) -> Result<(), ArchiveError> {
+    let size = entry.size();
+    let mut layer = Hashing { reader: entry, hash: Sha256::new() }.take(size);
+    append_file(output, name, size, &mut layer)?;
+
+    let is_whole = layer.limit() == 0;
+    let found = ids::hex(&layer.into_inner().hash.finalize());
+    if !is_whole || digest.hex() != found {
+        return Err(ArchiveError::Mismatch(name.to_owned()));
+    }
+    Ok(())
 }
 
 fn next_entry<'a, R: Read>(
@@ -142,20 +275,27 @@ fn next_entry<'a, R: Read>(
     expected.ok_or_else(|| ArchiveError::Missing(name.to_owned()))
 }
 
-fn read_config(mut entry: tar::Entry<'_, impl Read>) -> Result<Vec<u8>, ArchiveError> {
+fn next_config(
+    entries: &mut tar::Entries<'_, impl Read>,
+    expected: Option<&ImageId>,
+) -> Result<Config, ArchiveError> {
+    let mut entry = next_entry(entries, CONFIG_ENTRY)?;
     if entry.size() > CONFIG_BYTES_MAX {
         return Err(ArchiveError::LargeConfig);
     }
 
-    let mut config = Vec::new();
-    entry.read_to_end(&mut config)?;
-    Ok(config)
+    let mut bytes = Vec::new();
+    entry.read_to_end(&mut bytes)?;
+
+    let id = ImageId::of_config(&bytes);
+    if expected.is_some_and(|expected| *expected != id) {
+        return Err(ArchiveError::Mismatch(CONFIG_ENTRY.to_owned()));
+    }
+    Ok(Config { id, layers: layers_of(&bytes)?, bytes })
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use flate2::Compression;
-    use flate2::write::GzEncoder;
     use serde_json::json;
 
     use super::*;
@@ -180,7 +320,7 @@ pub(super) mod tests {
         let archive = pack(&[(CONFIG_ENTRY, &config), ("layer-0.tar", "files"), manifest]);
 
         let mut output = Vec::new();
-        write_for_docker(archive.as_slice(), &id, &local_name(&id), &mut output).unwrap();
+        write_for_docker(archive.as_slice(), &id, &local_name(&id), 0, &mut output).unwrap();
 
         let output = String::from_utf8_lossy(&output);
         assert!(output.contains(&local_name(&id)) && !output.contains("nginx"));
@@ -201,7 +341,7 @@ pub(super) mod tests {
             (b"not an archive".to_vec(), "cannot read"),
         ] {
             let mut output = Vec::new();
-            let error = write_for_docker(archive.as_slice(), &id, "a", &mut output).unwrap_err();
+            let error = write_for_docker(archive.as_slice(), &id, "a", 0, &mut output).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
             assert!(!String::from_utf8_lossy(&output).contains(DockerManifest::ENTRY));
         }

@@ -1,7 +1,6 @@
 //! Loads an image's archive into the node's Docker.
 
-use std::fs::File;
-use std::io::{BufReader, BufWriter};
+use std::io::{BufWriter, Read};
 
 use anyhow::{Result, ensure};
 use futures::StreamExt;
@@ -18,6 +17,9 @@ use crate::runtime::images::pull::inspect_pulled_image;
 use crate::runtime::images::records::CompletedPull;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::ids;
+
+/// How many stored images a node looks for in Docker, to learn which layers Docker has.
+const RELATIVES_MAX: usize = 32;
 
 impl SharedImages {
     /// Returns the image if Docker has it.
@@ -70,23 +72,58 @@ impl SharedImages {
     }
 
     async fn send_to_docker(&self, host: &Host, id: &ImageId) -> Result<()> {
-        let file = tokio::fs::File::open(self.store.path(id)).await?.into_std().await;
-        load_archive(host, file, id.clone(), local_name(id)).await
+        let present_layers = self.layers_in_docker(host, id).await?;
+        if present_layers > 0 {
+            match self.send_upper_layers(host, id, present_layers).await {
+                Ok(()) => return Ok(()),
+                // Garbage collection may have removed the other image meanwhile.
+                Err(error) => tracing::debug!(%id, %error, "loading all layers of an image"),
+            }
+        }
+        self.send_upper_layers(host, id, 0).await
+    }
+
+    async fn send_upper_layers(&self, host: &Host, id: &ImageId, omitted: usize) -> Result<()> {
+        let stored = id.clone();
+        let archive = self.with_store(move |store| Ok(store.open(&stored, omitted)?)).await?;
+        load_archive(host, archive, id.clone(), local_name(id), omitted).await
+    }
+
+    /// Returns how many of an image's lowest layers Docker has from another pushed image.
+    ///
+    /// Docker's storage drivers do not read such layers when they load an image. The containerd store needs
+    /// them all, and for it the result is 0 because it does not know an image by this ID.
+    async fn layers_in_docker(&self, host: &Host, id: &ImageId) -> Result<usize> {
+        let id = id.clone();
+        let relatives = self.with_store(move |store| Ok(store.relatives(&id)?)).await?;
+
+        for relative in relatives.into_iter().take(RELATIVES_MAX) {
+            if host.engine().image(relative.id.as_str()).await?.is_some() {
+                return Ok(relative.common_layers);
+            }
+        }
+        Ok(0)
     }
 
     async fn remove_if_damaged(&self, id: &ImageId) -> Result<bool> {
-        let store = self.store.clone();
         let id = id.clone();
-        run_on_blocking_thread(move || store.remove_if_damaged(&id)).await
+        self.with_store(move |store| store.remove_if_damaged(&id)).await
     }
 }
 
-pub(super) async fn load_archive(host: &Host, file: File, id: ImageId, name: String) -> Result<()> {
+/// Loads an archive that leaves out the lowest `present_layers`, which Docker must have.
+pub(super) async fn load_archive(
+    host: &Host,
+    archive: impl Read + Send + 'static,
+    id: ImageId,
+    name: String,
+    present_layers: usize,
+) -> Result<()> {
     let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
     let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
 
     let writing = run_on_blocking_thread(move || {
-        Ok(archive::write_for_docker(BufReader::new(file), &id, &name, output)?)
+        Ok(archive::write_for_docker(archive, &id, &name, present_layers, output)?)
     });
     let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
     let mut loading = host.engine().load(ImageArchive::Stream(input));

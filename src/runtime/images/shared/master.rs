@@ -12,8 +12,10 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::catalog::{self, Catalog};
+use super::commit::Terms;
 use super::earlier;
-use super::peers::Peers;
+use super::node::LayerQuery;
+use super::peers::{Destination, Peers};
 use super::pulled::relay;
 use super::source::ArchiveSource;
 use crate::client::SharedClient;
@@ -23,23 +25,29 @@ use crate::interfaces::service::{
     HttpService, Parameters, Permission, ServiceRequest, json_response, stream_body,
 };
 use crate::model::shared_images::{
-    API_PATH, ARCHIVE, COMMIT, ImageId, PULLED, PulledImage, Pushed, SharedImage, UPLOADS, Upload,
+    API_PATH, ARCHIVE, COMMIT, ImageId, LAYERS_MAX, LayerDigest, PLATFORMS, PULLED, PulledImage,
+    Pushed, SharedImage, UPLOADS, Upload, platform,
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::runtime::images::reference::{canonical_name, with_tag};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::encoding::format::LAYERED_IMAGES;
 use crate::stdx::ids;
 
 const RBAC_GROUP: &str = "clusterd.io";
 const RBAC_RESOURCE: &str = "images";
 const NAME_BYTES_MAX: usize = 255;
 
+/// Returns the current cluster version.
+type ClusterVersion = Arc<dyn Fn() -> u32 + Send + Sync>;
+
 #[derive(Clone)]
 pub(crate) struct ImageService {
     client: SharedClient,
     peers: Peers,
     clock: SharedClock,
+    cluster_version: ClusterVersion,
 }
 
 /// The name and ID of an image that the caller may push.
@@ -51,13 +59,14 @@ struct Push {
 }
 
 impl ImageService {
-    /// `client` must be allowed to read Namespaces and workloads, and to write ConfigMaps in kube-system.
+    /// `client` must be allowed to read Namespaces, Nodes and workloads, and to write ConfigMaps in kube-system.
     pub(crate) fn new(
         client: SharedClient,
         nodes: Arc<dyn NodeDirectory>,
         clock: SharedClock,
+        cluster_version: ClusterVersion,
     ) -> Self {
-        Self { client, peers: Peers(nodes), clock }
+        Self { client, peers: Peers(nodes), clock, cluster_version }
     }
 
     async fn catalog(&self) -> Result<Catalog> {
@@ -97,7 +106,7 @@ impl ImageService {
         Ok(Push { namespace: namespace.to_owned(), namespace_uid, name, id: parse_id(parameters)? })
     }
 
-    async fn begin(&self, push: &Push) -> Result<Option<Upload>> {
+    async fn begin(&self, push: &Push, layers: Vec<LayerDigest>) -> Result<Option<Upload>> {
         let catalog = self.catalog().await?;
         catalog.check_room(&push.namespace, &push.name)?;
 
@@ -106,14 +115,21 @@ impl ImageService {
             return Ok(None);
         }
 
-        let node = self.peers.choose_for_upload(&push.id).await?;
-        Ok(Some(Upload { node, key: ids::uid() }))
+        let query = LayerQuery { layers, bases: bases(&catalog, push) };
+        let Destination { node, known_layers } =
+            self.peers.choose_for_upload(&push.id, &query).await?;
+        Ok(Some(Upload { node, key: ids::uid(), known_layers }))
     }
 
     async fn commit(&self, push: Push, upload: Option<Upload>) -> Result<Pushed> {
+        let catalog = self.catalog().await?;
         let archive_bytes = match upload {
-            Some(Upload { node, key }) => self.peers.commit(&node, &key, &push.id).await?,
-            None => known_size(&self.catalog().await?, &push)
+            Some(Upload { node, key, .. }) => {
+                let is_layered = (self.cluster_version)() >= LAYERED_IMAGES;
+                let terms = Terms { bases: bases(&catalog, &push), is_layered };
+                self.peers.commit(&node, &key, &push.id, &terms).await?
+            }
+            None => known_size(&catalog, &push)
                 .ok_or_else(|| Status::bad_request("the image has not been uploaded"))?,
         };
 
@@ -152,7 +168,8 @@ impl ImageService {
         authorize_node(request)?;
 
         let skip = parse_number(&request.parameters, "skip")?;
-        self.open(&parse_id(&request.parameters)?, skip).await.map(Response::new)
+        let layers = Bytes::from(request.parameters.get("layers").to_owned());
+        self.peers.read(&parse_id(&request.parameters)?, skip, layers).await.map(Response::new)
     }
 
     async fn send_pulled(&self, request: &ServiceRequest) -> Result<Response<NodeBody>> {
@@ -166,8 +183,9 @@ impl ImageService {
 
 #[async_trait]
 impl ArchiveSource for ImageService {
-    async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody> {
-        self.peers.read(id, skip).await
+    async fn open(&self, id: &ImageId, skip: usize, layers: &[usize]) -> Result<NodeBody> {
+        let layers = serde_json::to_vec(layers).map_err(Status::internal)?;
+        self.peers.read(id, skip, layers.into()).await
     }
 
     async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody> {
@@ -199,7 +217,7 @@ impl HttpService for ImageService {
             }
             ("POST", UPLOADS) => {
                 let push = self.parse_push(authorize(&request, "create")?, parameters).await?;
-                to_json(self.begin(&push).await?)
+                to_json(self.begin(&push, parse_layers(&request.body)?).await?)
             }
             ("PUT", UPLOADS) => {
                 let upload = parse_upload(authorize(&request, "create")?, parameters);
@@ -212,6 +230,10 @@ impl HttpService for ImageService {
                 let namespace = authorize(&request, "create")?;
                 let push = self.parse_push(namespace, parameters).await?;
                 Ok(self.commit_in_body(push, parse_upload(namespace, parameters)))
+            }
+            ("GET", PLATFORMS) => {
+                authorize_builder(&request)?;
+                to_json(platform::of_nodes(&*self.client).await?)
             }
             ("GET", ARCHIVE) => self.send_archive(&request).await,
             ("POST", PULLED) => self.send_pulled(&request).await,
@@ -227,6 +249,15 @@ fn authorize_node(request: &ServiceRequest) -> Result<()> {
         return Err(Status::failure(403, "Forbidden", "only nodes may download images"));
     }
     Ok(())
+}
+
+/// Allows users who may create pods or push images in the namespace. They need not be allowed to list Nodes.
+fn authorize_builder(request: &ServiceRequest) -> Result<()> {
+    let create_pods = Permission { verb: "create", ..Permission::LIST_PODS };
+    if request.caller.namespaces(create_pods).contains(request.parameters.get("namespace")) {
+        return Ok(());
+    }
+    authorize(request, "create").map(drop)
 }
 
 /// Returns the request's namespace, if the caller has the permission there.
@@ -259,6 +290,40 @@ fn known_size(catalog: &Catalog, push: &Push) -> Option<u64> {
     same.map(|image| image.archive_bytes)
 }
 
+/// Returns the images whose layers a push may leave out: those of the same repository first, and of equals the
+/// newest. As in [`known_size`], another namespace's images do not count, nor do those of a deleted namespace
+/// that had the same name.
+fn bases(catalog: &Catalog, push: &Push) -> Vec<ImageId> {
+    let mut images: Vec<&SharedImage> = catalog.usable_in(&push.namespace).collect();
+    images.retain(|image| image.namespace.is_empty() || image.namespace_uid == push.namespace_uid);
+
+    let own = repository(&push.name);
+    images.sort_unstable_by_key(|image| (repository(image.pushed_name()) == own, image.pushed_at));
+    images.iter().rev().map(|image| image.id.clone()).collect()
+}
+
+/// Returns a fully qualified name without its tag.
+fn repository(name: &str) -> &str {
+    name.rsplit_once(':').map_or(name, |(repository, _)| repository)
+}
+
+/// Parses the layers of the image to push. A client of release 0.3.0 names none.
+fn parse_layers(body: &[u8]) -> Result<Vec<LayerDigest>> {
+    if body.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let layers: Vec<LayerDigest> = serde_json::from_slice(body).map_err(|error| {
+        Status::bad_request(format!("the body must be a list of the layers' digests: {error}"))
+    })?;
+    if layers.len() > LAYERS_MAX {
+        let message =
+            format!("the image has more than {LAYERS_MAX} layers: build it with fewer steps");
+        return Err(Status::bad_request(message));
+    }
+    Ok(layers)
+}
+
 fn parse_name(name: &str) -> Result<String> {
     let is_id = name.contains('@') || name.starts_with("sha256:");
     if is_id || name.len() > NAME_BYTES_MAX || with_tag(name).is_err() {
@@ -281,9 +346,42 @@ fn parse_number<T: std::str::FromStr>(parameters: &Parameters, name: &str) -> Re
 fn parse_upload(namespace: &str, parameters: &Parameters) -> Option<Upload> {
     let node = parameters.get("node");
     let key = ids::hex(&Sha256::digest(format!("{namespace}\0{}", parameters.get("key"))));
-    (!node.is_empty()).then(|| Upload { node: node.to_owned(), key })
+    (!node.is_empty()).then(|| Upload { node: node.to_owned(), key, ..Upload::default() })
 }
 
 fn to_json(value: impl Serialize) -> Result<Response<NodeBody>> {
     Ok(json_response(StatusCode::OK, serde_json::to_vec(&value).map_err(Status::internal)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn image(namespace: &str, uid: &str, name: &str, second: i64) -> SharedImage {
+        SharedImage {
+            namespace: namespace.to_owned(),
+            namespace_uid: uid.to_owned(),
+            name: canonical_name(name),
+            id: ImageId::of_config(name.as_bytes()),
+            archive_bytes: 1,
+            pushed_at: jiff::Timestamp::from_second(second).unwrap(),
+            kept_for: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn only_images_that_the_namespace_can_use_are_bases() {
+        let images = vec![
+            image("a", "1", "web:1", 1),
+            image("a", "1", "db", 2),
+            image("", "", "common", 3),
+            image("b", "2", "foreign", 4),
+            image("a", "deleted", "orphan", 5),
+        ];
+        let SharedImage { namespace, namespace_uid, name, id, .. } = image("a", "1", "web:2", 6);
+        let push = Push { namespace, namespace_uid, name, id };
+
+        let expected = ["web:1", "common", "db"].map(|name| ImageId::of_config(name.as_bytes()));
+        assert_eq!(bases(&Catalog { images }, &push), expected);
+    }
 }

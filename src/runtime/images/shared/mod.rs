@@ -10,13 +10,16 @@
 //! | `master`, `peers` | the masters' API, and their calls to nodes |
 //! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
 //! | `archive`, `store` | verification, and the files on a node |
+//! | `commit`, `layers` | how a received archive is completed, and the format that has each layer once |
 //! | `placement`, `upkeep` | which nodes keep a copy, and the task that sees to it |
 //! | `pulled`, `scratch` | the same transfer for images from registries, and its temporary files |
 
 mod archive;
 mod catalog;
 mod cleanup;
+mod commit;
 mod earlier;
+mod layers;
 mod load;
 mod master;
 mod node;
@@ -26,6 +29,8 @@ pub(super) mod pulled;
 mod scratch;
 mod source;
 mod store;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 use std::sync::Arc;

@@ -1,31 +1,36 @@
 //! A node's part in sharing images: it takes uploads, and serves and fetches copies.
 
-use std::path::Path;
+use std::io::{self, BufWriter};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, SetOnce};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::io::ReaderStream;
+use tokio_util::io::{ReaderStream, SyncIoBridge};
 
+use super::archive;
 use super::catalog::Watched;
+use super::commit::Terms;
+use super::layers::Joined;
 use super::placement::COPIES;
 use super::source::ArchiveSource;
 use super::store::Store;
 use crate::interfaces::fan_out::{NodeService, NodeServices};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::interfaces::service::stream_body;
-use crate::model::shared_images::{ImageId, PART_BYTES};
+use crate::model::shared_images::{ImageId, LayerDigest, PART_BYTES};
 use crate::object::Status;
 use crate::reconcile::informer::CacheSync;
 use crate::runtime::images::manager::NamedLocks;
 use crate::runtime::volumes::system::run_on_blocking_thread;
+use crate::stdx::tasks::blocking::spawn_blocking;
 
 pub(super) const NODE_SERVICE: &str = "images";
 pub(super) const PULLED_SERVICE: &str = "pulled-images";
@@ -47,6 +52,13 @@ pub(in crate::runtime) struct SharedImages {
     pub(super) source: SetOnce<Arc<dyn ArchiveSource>>,
     fetches: NamedLocks,
     pub(super) staging_turns: Semaphore,
+}
+
+/// Asks a node which of the `layers` it has as part of the `bases`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LayerQuery {
+    pub layers: Vec<LayerDigest>,
+    pub bases: Vec<ImageId>,
 }
 
 /// A node's images, until they are connected to the masters.
@@ -87,11 +99,21 @@ impl SharedImages {
         timeout_at(self.catalog_deadline, self.catalog.0.synced()).await.ok();
     }
 
-    async fn has(&self, id: &ImageId) -> Result<bool> {
-        Ok(tokio::fs::try_exists(self.store.path(id)).await?)
+    /// Runs blocking `work` on the store.
+    pub(super) async fn with_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let store = self.store.clone();
+        run_on_blocking_thread(move || work(&store)).await
     }
 
-    /// Fetches the archive unless this node has it.
+    async fn has(&self, id: &ImageId) -> Result<bool> {
+        let id = id.clone();
+        self.with_store(move |store| Ok(store.has(&id)?)).await
+    }
+
+    /// Fetches the image unless this node has it.
     pub(super) async fn keep(&self, id: &ImageId) -> Result<()> {
         let _lock = self.fetches.lock(id.as_str()).await;
         if self.has(id).await? {
@@ -104,11 +126,11 @@ impl SharedImages {
         // One node's copy may be damaged, or that node may fail meanwhile.
         let mut failure = None;
         for skip in 0..COPIES {
-            let body = match source.open(id, skip).await {
+            let body = match source.open(id, skip, &[]).await {
                 Ok(body) => body,
                 Err(status) => return Err(failure.unwrap_or_else(|| status.into())),
             };
-            match self.receive(id, body).await {
+            match self.fetch(source.as_ref(), id, skip, body).await {
                 Ok(()) => return Ok(()),
                 Err(error) => failure = Some(error),
             }
@@ -116,8 +138,29 @@ impl SharedImages {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn receive(&self, id: &ImageId, body: NodeBody) -> Result<()> {
-        let key = &format!("fetch{}", id.hex());
+    /// Stores an image whose `first` response is either the whole archive or only the configuration. The
+    /// configuration shows which layers this node must ask for.
+    async fn fetch(
+        &self,
+        source: &dyn ArchiveSource,
+        id: &ImageId,
+        skip: usize,
+        first: NodeBody,
+    ) -> Result<()> {
+        let missing = self.receive(id, first).await?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+
+        let layers = source.open(id, skip, &missing).await?;
+        let missing = self.receive(id, layers).await?;
+        ensure!(missing.is_empty(), "layers of the image are missing after the transfer");
+        Ok(())
+    }
+
+    /// Stores an archive, or returns the indexes of the layers that are missing for that.
+    async fn receive(&self, id: &ImageId, body: NodeBody) -> Result<Vec<usize>> {
+        let key = format!("fetch{}", id.hex());
         let mut chunks = body.into_data_stream();
         let mut part = Vec::new();
         let mut offset = 0;
@@ -129,19 +172,19 @@ impl SharedImages {
 
             if chunk.is_none() || part.len() >= PART_BYTES {
                 let length = part.len() as u64;
-                self.write_part(key, offset, std::mem::take(&mut part).into()).await?;
+                self.write_part(&key, offset, std::mem::take(&mut part).into()).await?;
                 offset += length;
             }
             if chunk.is_none() {
-                return self.commit(key, id).await.map(drop);
+                let id = id.clone();
+                return self.with_store(move |store| store.commit_copy(&key, &id)).await;
             }
         }
     }
 
     async fn write_part(&self, key: &str, offset: u64, bytes: Bytes) -> Result<()> {
-        let store = self.store.clone();
         let key = key.to_owned();
-        run_on_blocking_thread(move || store.write_part(&key, offset, &bytes)).await?;
+        self.with_store(move |store| store.write_part(&key, offset, &bytes)).await?;
 
         if offset == 0 {
             self.file_added.notify_one();
@@ -149,11 +192,33 @@ impl SharedImages {
         Ok(())
     }
 
-    async fn commit(&self, key: &str, id: &ImageId) -> Result<u64> {
-        let store = self.store.clone();
+    /// Commits an upload. A master of release 0.3.0 sends no `terms`.
+    async fn commit(&self, key: &str, id: ImageId, terms: &[u8]) -> Result<u64> {
+        let terms =
+            if terms.is_empty() { Terms::default() } else { serde_json::from_slice(terms)? };
         let key = key.to_owned();
-        let id = id.clone();
-        run_on_blocking_thread(move || store.commit(&key, &id)).await
+        self.with_store(move |store| store.commit(&key, &id, &terms)).await
+    }
+
+    async fn known_layers(&self, query: LayerQuery) -> Result<Vec<LayerDigest>> {
+        let LayerQuery { mut layers, bases } = query;
+        let sources = self.with_store(move |store| Ok(store.sources(&bases)?)).await?;
+        layers.retain(|digest| sources.contains_key(digest));
+        Ok(layers)
+    }
+
+    /// Streams an image. `layers` is a JSON list of indexes, or empty for a node of release 0.3.0, which reads
+    /// only whole archives.
+    async fn read(&self, id: ImageId, layers: &[u8]) -> Result<NodeBody> {
+        let wanted = id.clone();
+        let layered = self.with_store(move |store| Ok(store.complete_config(&wanted)?)).await?;
+        let Some(config) = layered else { return Ok(stream_files(vec![self.store.path(&id)])) };
+
+        if layers.is_empty() {
+            return Ok(stream_whole(Joined::new(self.store.files(&config, |_| true)), id));
+        }
+        let layers: Vec<usize> = serde_json::from_slice(layers)?;
+        Ok(stream_files(self.store.files(&config, |index| layers.contains(&index))))
     }
 
     async fn serve(&self, path: &str, body: Bytes) -> Result<NodeBody> {
@@ -164,11 +229,9 @@ impl SharedImages {
                 self.write_part(key, offset.parse()?, body).await?;
                 to_json(true)
             }
-            ["commit", key, id] => to_json(self.commit(key, &ImageId::parse(id)?).await?),
-            ["read", id] => {
-                let file = tokio::fs::File::open(self.store.path(&ImageId::parse(id)?)).await?;
-                Ok(stream_body(ReaderStream::with_capacity(file, BUFFER_BYTES)))
-            }
+            ["commit", key, id] => to_json(self.commit(key, ImageId::parse(id)?, &body).await?),
+            ["layers"] => to_json(self.known_layers(serde_json::from_slice(&body)?).await?),
+            ["read", id] => self.read(ImageId::parse(id)?, &body).await,
             _ => bail!("the node does not understand the request: upgrade it"),
         }
     }
@@ -180,6 +243,24 @@ impl NodeService for SharedImages {
         let result = self.serve(path, body).await;
         result.map_err(|error| Status::bad_request(format!("{error:#}")))
     }
+}
+
+fn stream_files(paths: Vec<PathBuf>) -> NodeBody {
+    let files = stream::iter(paths).then(tokio::fs::File::open);
+    stream_body(files.map_ok(|file| ReaderStream::with_capacity(file, BUFFER_BYTES)).try_flatten())
+}
+
+/// Streams a layered image as one whole archive.
+fn stream_whole(layered: Joined, id: ImageId) -> NodeBody {
+    let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
+    let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
+    let writing = spawn_blocking(move || archive::write_whole(layered, &id, output));
+
+    let outcome = stream::once(async move {
+        writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        Ok(Bytes::new())
+    });
+    stream_body(ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(outcome))
 }
 
 pub(super) fn to_json(value: impl Serialize) -> Result<NodeBody> {

@@ -1,5 +1,6 @@
 //! A master's calls to the nodes that store pushed images.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,17 +10,20 @@ use futures::{StreamExt, future};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::node::NODE_SERVICE;
+use super::commit::Terms;
+use super::node::{LayerQuery, NODE_SERVICE};
 use super::placement::{COPIES, ranked};
 use super::source::{read_message, successful_body};
 use crate::interfaces::fan_out::{NODE_SERVICE_PREFIX, NodeDirectory};
 use crate::interfaces::node::{NodeBody, full_body};
-use crate::model::shared_images::ImageId;
+use crate::model::shared_images::{ImageId, LayerDigest};
 use crate::object::status::{Result, Status};
 
 /// The tunnel to a dead node stays open for much longer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const CONCURRENT_PROBES_MAX: usize = 16;
+/// Ranking the nodes for an image hashes all their names, so a push does it for only this many images.
+const RANKED_IMAGES_MAX: usize = 32;
 
 #[derive(Clone)]
 pub(super) struct Peers(pub Arc<dyn NodeDirectory>);
@@ -28,6 +32,12 @@ pub(super) struct Peers(pub Arc<dyn NodeDirectory>);
 struct Probed {
     node: String,
     has_image: bool,
+}
+
+/// A node that can take an upload, and the layers that need not be sent to it.
+pub(super) struct Destination {
+    pub node: String,
+    pub known_layers: BTreeSet<LayerDigest>,
 }
 
 /// Not a 503, after which clients would avoid this master.
@@ -85,20 +95,78 @@ impl Peers {
         holders.skip(skip).boxed().next().await.map(|probed| probed.node)
     }
 
-    pub(super) async fn choose_for_upload(&self, id: &ImageId) -> Result<String> {
-        let first = self.responding(id).next().await;
-        first.map(|probed| probed.node).ok_or_else(|| {
+    /// Chooses the node that has most of the image's layers, or else the first one that should keep the image.
+    pub(super) async fn choose_for_upload(
+        &self,
+        id: &ImageId,
+        query: &LayerQuery,
+    ) -> Result<Destination> {
+        if let Some(destination) = self.find_known_layers(id, query).await? {
+            return Ok(destination);
+        }
+
+        let first = self.responding(id).next().await.ok_or_else(|| {
             node_error("no node can store the image: none is connected, or they need an upgrade")
-        })
+        })?;
+        Ok(Destination { node: first.node, known_layers: BTreeSet::new() })
     }
 
-    pub(super) async fn read(&self, id: &ImageId, skip: usize) -> Result<NodeBody> {
+    /// Asks the keepers of the image and of its newest bases, and returns the one that has the most layers.
+    async fn find_known_layers(
+        &self,
+        id: &ImageId,
+        query: &LayerQuery,
+    ) -> Result<Option<Destination>> {
+        if query.layers.is_empty() || query.bases.is_empty() {
+            return Ok(None);
+        }
+
+        let body = Bytes::from(serde_json::to_vec(query).map_err(Status::internal)?);
+        let mut calls = Vec::new();
+        for node in self.keepers(id, &query.bases) {
+            calls.push(self.ask_for_layers(node, body.clone()));
+        }
+
+        // Of equal answers, `max_by_key` takes the last one.
+        let answers = future::join_all(calls).await.into_iter().flatten().rev();
+        let best = answers.max_by_key(|answer| answer.known_layers.len());
+        Ok(best.filter(|best| !best.known_layers.is_empty()))
+    }
+
+    /// Returns up to [`CONCURRENT_PROBES_MAX`] nodes that should keep the image or one of the `bases`.
+    fn keepers(&self, id: &ImageId, bases: &[ImageId]) -> Vec<String> {
+        let all = self.0.names();
+        let mut keepers = Vec::new();
+
+        for image in std::iter::once(id).chain(bases).take(RANKED_IMAGES_MAX) {
+            for node in ranked(all.clone(), image).into_iter().take(COPIES) {
+                if !keepers.contains(&node) {
+                    keepers.push(node);
+                }
+            }
+            if keepers.len() >= all.len().min(CONCURRENT_PROBES_MAX) {
+                break;
+            }
+        }
+
+        keepers.truncate(CONCURRENT_PROBES_MAX);
+        keepers
+    }
+
+    /// Returns `None` if the node is down, or runs a release that needs whole archives.
+    async fn ask_for_layers(&self, node: String, query: Bytes) -> Option<Destination> {
+        let response = timeout(PROBE_TIMEOUT, self.call(&node, "/layers", query)).await;
+        Some(Destination { known_layers: response.ok()?.ok()?, node })
+    }
+
+    /// Streams an image. `layers` is passed to the node, and is empty for a whole archive.
+    pub(super) async fn read(&self, id: &ImageId, skip: usize, layers: Bytes) -> Result<NodeBody> {
         let node = self.find_holder(id, skip).await.ok_or_else(|| {
             node_error(
                 "no connected node has the pushed image: start one that has, or push it again",
             )
         })?;
-        self.open(&node, &format!("/read/{id}"), Bytes::new()).await
+        self.open(&node, &format!("/read/{id}"), layers).await
     }
 
     pub(super) async fn write(
@@ -112,8 +180,15 @@ impl Peers {
     }
 
     /// Has an upload verified, and returns its size.
-    pub(super) async fn commit(&self, node: &str, key: &str, id: &ImageId) -> Result<u64> {
-        self.call(node, &format!("/commit/{key}/{id}"), Bytes::new()).await
+    pub(super) async fn commit(
+        &self,
+        node: &str,
+        key: &str,
+        id: &ImageId,
+        terms: &Terms,
+    ) -> Result<u64> {
+        let terms = serde_json::to_vec(terms).map_err(Status::internal)?;
+        self.call(node, &format!("/commit/{key}/{id}"), terms.into()).await
     }
 
     /// Has the image copied, also in place of keepers that are down. Returns the nodes that have it then.

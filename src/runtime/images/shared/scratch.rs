@@ -18,6 +18,11 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 pub(super) struct Scratch(File);
 
 impl Scratch {
+    /// Guards the writes to a file that the caller removes.
+    pub(super) fn new(file: File) -> Self {
+        Self(file)
+    }
+
     /// Fails unless the disk has `room` bytes to spare.
     pub(super) async fn create(store: &Store, room: u64) -> Result<Self> {
         let store = store.clone();

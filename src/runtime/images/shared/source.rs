@@ -16,7 +16,9 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 #[async_trait]
 pub(crate) trait ArchiveSource: Send + Sync + 'static {
     /// Streams the archive of the first node that has one, after `skip` of them. It is not verified.
-    async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody>;
+    ///
+    /// A layered image comes with only the `layers` of these indexes, and any other image comes whole.
+    async fn open(&self, id: &ImageId, skip: usize, layers: &[usize]) -> Result<NodeBody>;
 
     /// Streams the archive of a node that has pulled the image, or fails with 404. It is not verified.
     async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody>;
@@ -24,10 +26,11 @@ pub(crate) trait ArchiveSource: Send + Sync + 'static {
 
 #[async_trait]
 impl ArchiveSource for Http {
-    async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody> {
+    async fn open(&self, id: &ImageId, skip: usize, layers: &[usize]) -> Result<NodeBody> {
         let skip = skip.to_string();
+        let layers = serde_json::to_string(layers).map_err(Status::internal)?;
         let path = format!("{API_PATH}{ARCHIVE}");
-        let path = with_query(path, &[("id", id.as_str()), ("skip", &skip)]);
+        let path = with_query(path, &[("id", id.as_str()), ("skip", &skip), ("layers", &layers)]);
         let request = Request::get(path).body(Full::default()).map_err(Status::internal)?;
         download(self, request).await
     }

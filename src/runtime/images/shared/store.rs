@@ -1,22 +1,27 @@
 //! A node's copies of pushed images. They are outside Docker, so neither image garbage collection nor
 //! `docker image prune` removes the last one.
 //!
-//! A file that is named by an ID has been verified. The methods block.
+//! An image is either one whole archive that is named by its ID, as in release 0.3.0, or [layered](super::layers).
+//! That release ignores the files of a layered image. Every file but a partial one has been verified. The
+//! methods block.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufReader, ErrorKind};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use parking_lot::RwLock;
 
 use super::archive::{self, IMAGE_BYTES_MAX};
+use super::layers::{IMAGE_PREFIX, Joined, LAYER_PREFIX};
 use crate::model::shared_images::ImageId;
 use crate::stdx::ids;
 
-/// In the kubelet's directory. Another archive format needs another directory.
+/// In the kubelet's directory. Another format needs other names for its files.
 const DIRECTORY: &str = "pushed-images-v1";
 const PARTIAL_PREFIX: &str = "partial-";
 
@@ -29,21 +34,32 @@ pub(super) fn has_room(disk: &rustix::fs::StatVfs, bytes: u64) -> bool {
     disk.f_bavail * disk.f_frsize >= share.min(RESERVED_BYTES_MAX).saturating_add(bytes)
 }
 
+/// Turns the error about a missing file into `None`.
+pub(super) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Store {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
+    /// Commits share it, and a sweep needs it alone, so that no layer goes while a new image comes to use it.
+    pub(super) commits: Arc<RwLock<()>>,
 }
 
 impl Store {
     pub(super) fn new(node_dir: &Path) -> Self {
-        Self { dir: node_dir.join(DIRECTORY) }
+        Self { dir: node_dir.join(DIRECTORY), commits: Arc::default() }
     }
 
+    /// Returns the path of an image's whole archive.
     pub(super) fn path(&self, id: &ImageId) -> PathBuf {
         self.dir.join(id.hex())
     }
 
-    fn partial_path(&self, key: &str) -> Result<PathBuf> {
+    pub(super) fn partial_path(&self, key: &str) -> Result<PathBuf> {
         ensure!(key.bytes().all(|byte| byte.is_ascii_alphanumeric()), "invalid upload key");
         Ok(self.dir.join(format!("{PARTIAL_PREFIX}{key}")))
     }
@@ -88,68 +104,93 @@ impl Store {
         Ok(())
     }
 
-    /// Verifies the parts, and makes them the durable archive of `id`. Returns its size.
-    pub(super) fn commit(&self, key: &str, id: &ImageId) -> Result<u64> {
-        let partial = self.partial_path(key)?;
-        let file = File::open(&partial)?;
-        if let Err(error) = archive::verify(BufReader::new(&file), id) {
-            fs::remove_file(&partial)?;
-            return Err(error.into());
-        }
-
-        file.sync_all()?;
-        fs::rename(&partial, self.path(id))?;
-        File::open(&self.dir)?.sync_all()?;
-        Ok(file.metadata()?.len())
+    pub(super) fn has(&self, id: &ImageId) -> io::Result<bool> {
+        Ok(self.complete_config(id)?.is_some() || self.path(id).try_exists()?)
     }
 
-    /// Removes a damaged archive, so that it is fetched again. Returns whether it was damaged.
+    /// Opens an image's archive. That of a layered image leaves out the lowest `omitted_layers`.
+    pub(super) fn open(&self, id: &ImageId, omitted_layers: usize) -> io::Result<Joined> {
+        Ok(Joined::new(match self.complete_config(id)? {
+            Some(config) => self.files(&config, |index| index >= omitted_layers),
+            None => vec![self.path(id)],
+        }))
+    }
+
+    /// Removes the damaged files of an image, so that they are fetched again. Returns whether there was one.
     pub(super) fn remove_if_damaged(&self, id: &ImageId) -> Result<bool> {
-        let path = self.path(id);
-        let Err(error) = archive::verify(BufReader::new(File::open(&path)?), id) else {
-            return Ok(false);
+        let Err(error) = archive::verify(self.open(id, 0)?, id) else { return Ok(false) };
+
+        let path = match self.complete_config(id)? {
+            Some(config) if self.remove_damaged_layers(&config.layers)? => return Ok(true),
+            Some(_) => self.config_path(id),
+            None => self.path(id),
         };
 
-        tracing::warn!(path = %path.display(), %error, "removing a damaged copy of an image");
-        fs::remove_file(path)?;
+        // An error in opening the file says nothing about its content.
+        if if_exists(File::open(&path))?.is_some() {
+            tracing::warn!(path = %path.display(), %error, "removing a damaged copy of an image");
+            fs::remove_file(path)?;
+        }
         Ok(true)
     }
 
-    /// Returns the partial files, and the archives that are not `wanted`, if that is known.
-    pub(super) fn unwanted(&self, wanted: Option<&BTreeSet<ImageId>>) -> io::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(&self.dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
-
-        let mut paths = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let is_unwanted = match ImageId::parse(&format!("sha256:{name}")) {
-                Ok(id) => wanted.is_some_and(|wanted| !wanted.contains(&id)),
-                Err(_) => name.starts_with(PARTIAL_PREFIX),
-            };
-            paths.extend(is_unwanted.then(|| entry.path()));
+    /// Returns the rest of each file name that starts with `prefix`.
+    fn names_after(&self, prefix: &str) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in if_exists(fs::read_dir(&self.dir))?.into_iter().flatten() {
+            let name = entry?.file_name();
+            names.extend(name.to_string_lossy().strip_prefix(prefix).map(str::to_owned));
         }
+        Ok(names)
+    }
+
+    /// Returns the digests of the files whose name is `prefix` and a digest.
+    pub(super) fn named(&self, prefix: &str) -> io::Result<Vec<ImageId>> {
+        let names = self.names_after(prefix)?;
+        Ok(names.iter().filter_map(|hex| ImageId::parse(&format!("sha256:{hex}")).ok()).collect())
+    }
+
+    /// Returns the partial files, the images that are not `wanted`, if that is known, and the unused layers.
+    pub(super) fn unwanted(&self, wanted: Option<&BTreeSet<ImageId>>) -> io::Result<Vec<PathBuf>> {
+        let partial = self.names_after(PARTIAL_PREFIX)?;
+        let mut paths: Vec<PathBuf> =
+            partial.iter().map(|key| self.dir.join(format!("{PARTIAL_PREFIX}{key}"))).collect();
+
+        let is_unwanted = |id: &&ImageId| wanted.is_some_and(|wanted| !wanted.contains(*id));
+        paths.extend(self.named("")?.iter().filter(is_unwanted).map(|id| self.path(id)));
+        let layered = self.named(IMAGE_PREFIX)?;
+        paths.extend(layered.iter().filter(is_unwanted).map(|id| self.config_path(id)));
+
+        let used = self.used_layers()?;
+        let layers = self.named(LAYER_PREFIX)?;
+        paths.extend(layers.iter().filter(|it| !used.contains(*it)).map(|it| self.layer_path(it)));
         Ok(paths)
     }
 
-    /// Removes the unwanted files that nobody has written for `age`. Returns whether younger ones remain.
+    /// Removes the unwanted files that nobody has written for `age`. Returns whether others remain, which is
+    /// also the case if a commit has prevented the sweep.
     pub(super) fn sweep(
+        &self,
+        wanted: Option<&BTreeSet<ImageId>>,
+        age: Duration,
+    ) -> io::Result<bool> {
+        let Some(_commits_wait) = self.commits.try_write() else { return Ok(true) };
+
+        // The first pass removes images, and the second one the layers that only those images used.
+        self.remove_unwanted(wanted, age)?;
+        self.remove_unwanted(wanted, age)
+    }
+
+    fn remove_unwanted(
         &self,
         wanted: Option<&BTreeSet<ImageId>>,
         age: Duration,
     ) -> io::Result<bool> {
         let mut has_young_files = false;
         for path in self.unwanted(wanted)? {
-            let modified = match fs::metadata(&path) {
-                // An upload has just been committed.
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                metadata => metadata?.modified()?,
-            };
+            let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
 
-            if modified.elapsed().unwrap_or_default() >= age {
+            if metadata.modified()?.elapsed().unwrap_or_default() >= age {
                 fs::remove_file(path)?;
             } else {
                 has_young_files = true;
@@ -163,6 +204,7 @@ impl Store {
 mod tests {
     use super::*;
     use crate::runtime::images::shared::archive::tests::{config_with_layer, pack};
+    use crate::runtime::images::shared::commit::Terms;
 
     #[test]
     fn only_verified_and_wanted_archives_stay() {
@@ -175,11 +217,11 @@ mod tests {
         store.write_part("a", 0, &archive[..20]).unwrap();
         assert!(store.write_part("a", 21, &archive[21..]).is_err());
         assert!(store.write_part("../a", 0, &archive).is_err());
-        assert!(store.commit("a", &id).is_err() && !store.path(&id).exists());
+        assert!(store.commit("a", &id, &Terms::default()).is_err() && !store.path(&id).exists());
 
         store.write_part("a", 0, &archive[..20]).unwrap();
         store.write_part("a", 20, &archive[20..]).unwrap();
-        assert_eq!(store.commit("a", &id).unwrap(), archive.len() as u64);
+        assert_eq!(store.commit("a", &id, &Terms::default()).unwrap(), archive.len() as u64);
         assert!(!store.remove_if_damaged(&id).unwrap());
 
         store.write_part("abandoned", 0, b"x").unwrap();

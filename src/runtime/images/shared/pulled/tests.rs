@@ -43,7 +43,7 @@ impl Master {
 
 #[async_trait]
 impl ArchiveSource for Master {
-    async fn open(&self, _: &ImageId, _: usize) -> Result<NodeBody> {
+    async fn open(&self, _: &ImageId, _: usize, _: &[usize]) -> Result<NodeBody> {
         Err(Status::no_such_path())
     }
 

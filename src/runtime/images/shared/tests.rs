@@ -1,0 +1,221 @@
+//! Tests of pushes and copies that leave layers out, on the stores of one or two nodes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Read;
+use std::time::Duration;
+
+use anyhow::Result;
+use flate2::read::GzDecoder;
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::archive::{self, tests::pack};
+use super::commit::Terms;
+use super::layers::{Joined, LAYER_PREFIX};
+use super::store::Store;
+use crate::model::shared_images::{CONFIG_ENTRY, ImageId, layer_entry};
+
+const FIRST: Image = Image(&["base", "one"]);
+const SECOND: Image = Image(&["base", "two"]);
+
+/// The contents of an image's layers.
+struct Image(&'static [&'static str]);
+
+fn digest(text: &str) -> ImageId {
+    ImageId::of_config(text.as_bytes())
+}
+
+impl Image {
+    fn config(&self) -> String {
+        let layers: Vec<_> = self.0.iter().map(|layer| digest(layer)).collect();
+        json!({"rootfs": {"diff_ids": layers}}).to_string()
+    }
+
+    fn id(&self) -> ImageId {
+        digest(&self.config())
+    }
+
+    /// Returns what a client sends if the cluster has the lowest `omitted` layers.
+    fn upload(&self, omitted: usize) -> Vec<u8> {
+        let config = self.config();
+        let names: Vec<String> = (0..self.0.len()).map(layer_entry).collect();
+        let layers = names.iter().map(String::as_str).zip(self.0.iter().copied()).skip(omitted);
+        pack(&std::iter::once((CONFIG_ENTRY, config.as_str())).chain(layers).collect::<Vec<_>>())
+    }
+}
+
+struct Node {
+    store: Store,
+    is_layered: bool,
+    _dir: TempDir,
+}
+
+impl Node {
+    /// Returns a node that has the image [`FIRST`].
+    fn with_first(is_layered: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Self { store: Store::new(dir.path()), is_layered, _dir: dir };
+        node.push(&FIRST, 0, &[]).unwrap();
+        node
+    }
+
+    fn commit(&self, id: &ImageId, upload: &[u8], bases: &[ImageId]) -> Result<u64> {
+        self.store.write_part("key", 0, upload)?;
+        self.store.commit("key", id, &Terms { bases: bases.to_vec(), is_layered: self.is_layered })
+    }
+
+    fn push(&self, image: &Image, omitted: usize, bases: &[ImageId]) -> Result<u64> {
+        self.commit(&image.id(), &image.upload(omitted), bases)
+    }
+
+    fn copy_from(&self, holder: &Self, image: &Image, layers: &[usize]) -> Vec<usize> {
+        let config = holder.store.complete_config(&image.id()).unwrap().unwrap();
+        let files = holder.store.files(&config, |index| layers.contains(&index));
+        let mut bytes = Vec::new();
+        Joined::new(files).read_to_end(&mut bytes).unwrap();
+
+        self.store.write_part("key", 0, &bytes).unwrap();
+        self.store.commit_copy("key", &image.id()).unwrap()
+    }
+
+    fn is_intact(&self, image: &Image) -> bool {
+        archive::verify(self.store.open(&image.id(), 0).unwrap(), &image.id()).is_ok()
+    }
+
+    fn layers(&self) -> BTreeSet<ImageId> {
+        self.store.named(LAYER_PREFIX).unwrap().into_iter().collect()
+    }
+
+    fn file_count(&self) -> usize {
+        fs::read_dir(&self.store.dir).unwrap().count()
+    }
+}
+
+#[test]
+fn a_shared_layer_is_stored_once_and_goes_with_its_last_image() {
+    let node = Node::with_first(true);
+    node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
+    assert_eq!(node.layers(), ["base", "one", "two"].map(digest).into());
+    assert_eq!(node.file_count(), 5);
+
+    // An image that the catalog does not name yet keeps its layers.
+    assert!(node.store.sweep(Some(&BTreeSet::new()), Duration::MAX).unwrap());
+    assert!(node.is_intact(&FIRST));
+
+    node.store.sweep(Some(&[SECOND.id()].into()), Duration::ZERO).unwrap();
+    assert_eq!(node.layers(), ["base", "two"].map(digest).into());
+    assert!(node.is_intact(&SECOND) && !node.store.has(&FIRST.id()).unwrap());
+
+    node.store.sweep(Some(&BTreeSet::new()), Duration::ZERO).unwrap();
+    assert_eq!(node.file_count(), 0);
+}
+
+#[test]
+fn nothing_is_swept_during_a_commit() {
+    let node = Node::with_first(true);
+    let _commit = node.store.commits.read();
+    assert!(node.store.sweep(Some(&BTreeSet::new()), Duration::ZERO).unwrap());
+    assert!(node.is_intact(&FIRST));
+}
+
+#[test]
+fn before_the_version_is_raised_a_small_upload_becomes_a_whole_archive() {
+    let node = Node::with_first(false);
+    node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
+    assert_eq!(node.file_count(), 2);
+
+    // This is how release 0.3.0 reads it.
+    let file = fs::File::open(node.store.path(&SECOND.id())).unwrap();
+    let mut archive = tar::Archive::new(GzDecoder::new(file));
+    let mut found = Vec::new();
+    for entry in archive.entries().unwrap().raw(true).skip(1) {
+        let entry = entry.unwrap();
+        let name = entry.path().unwrap().display().to_string();
+        found.push(format!("{name}: {}", std::io::read_to_string(entry).unwrap()));
+    }
+    assert_eq!(found, ["layer-0.tar: base", "layer-1.tar: two"]);
+}
+
+#[test]
+fn after_the_version_is_raised_whole_archives_stay_and_give_their_layers() {
+    let node = Node { is_layered: true, ..Node::with_first(false) };
+    node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
+
+    assert_eq!(node.layers(), ["base", "two"].map(digest).into());
+    assert!(node.is_intact(&FIRST) && node.is_intact(&SECOND));
+}
+
+#[test]
+fn a_digest_gives_nothing_of_an_image_that_is_not_a_base() {
+    let unknown = Image(&["unknown", "two"]);
+    for is_layered in [false, true] {
+        let node = Node::with_first(is_layered);
+        let files_before = node.file_count();
+        let refusal = |image, omitted| node.push(image, omitted, &[]).unwrap_err().to_string();
+
+        assert!(node.store.sources(&[SECOND.id()]).unwrap().is_empty());
+        assert_eq!(refusal(&SECOND, 1), refusal(&unknown, 1));
+        assert_eq!(refusal(&FIRST, 2), refusal(&unknown, 2));
+        assert_eq!(node.file_count(), files_before);
+    }
+}
+
+#[test]
+fn a_wrong_layer_neither_passes_for_a_stored_one_nor_replaces_it() {
+    let config = SECOND.config();
+    let wrong = pack(&[(CONFIG_ENTRY, &config), ("layer-0.tar", "wrong"), ("layer-1.tar", "two")]);
+
+    for is_layered in [false, true] {
+        let node = Node::with_first(is_layered);
+        let error = node.commit(&SECOND.id(), &wrong, &[]).unwrap_err();
+        assert!(error.to_string().contains("does not match"), "{error}");
+        assert!(node.is_intact(&FIRST) && !node.store.has(&SECOND.id()).unwrap());
+    }
+}
+
+#[test]
+fn a_damaged_layer_is_not_reused_and_the_next_push_repairs_it() {
+    let node = Node::with_first(true);
+    fs::write(node.store.layer_path(&digest("base")), "damaged").unwrap();
+
+    assert!(node.push(&SECOND, 1, &[FIRST.id()]).is_err());
+    assert!(!node.store.sources(&[FIRST.id()]).unwrap().contains_key(&digest("base")));
+
+    node.push(&SECOND, 0, &[FIRST.id()]).unwrap();
+    assert!(node.is_intact(&FIRST) && node.is_intact(&SECOND));
+}
+
+#[test]
+fn a_node_fetches_only_the_layers_that_it_lacks_or_that_are_damaged() {
+    let holder = Node::with_first(true);
+    holder.push(&SECOND, 1, &[FIRST.id()]).unwrap();
+
+    let node = Node::with_first(true);
+    assert_eq!(node.copy_from(&holder, &SECOND, &[]), [1]);
+    assert!(node.copy_from(&holder, &SECOND, &[1]).is_empty());
+    assert!(node.is_intact(&SECOND) && !node.store.remove_if_damaged(&SECOND.id()).unwrap());
+
+    fs::write(node.store.layer_path(&digest("base")), "damaged").unwrap();
+    assert!(node.store.remove_if_damaged(&SECOND.id()).unwrap());
+    assert_eq!(node.copy_from(&holder, &SECOND, &[]), [0]);
+}
+
+#[test]
+fn docker_is_spared_the_layers_of_a_relative() {
+    let node = Node::with_first(true);
+    let repeating = Image(&["base", "two", "two"]);
+    node.push(&repeating, 1, &[FIRST.id()]).unwrap();
+
+    let id = repeating.id();
+    let relatives = node.store.relatives(&id).unwrap();
+    assert_eq!((&relatives[0].id, relatives[0].common_layers), (&FIRST.id(), 1));
+
+    let mut output = Vec::new();
+    archive::write_for_docker(node.store.open(&id, 1).unwrap(), &id, "a", 1, &mut output).unwrap();
+    let mut loaded = tar::Archive::new(output.as_slice());
+    let entries = loaded.entries().unwrap();
+    let names: Vec<_> =
+        entries.map(|it| it.unwrap().path().unwrap().display().to_string()).collect();
+    assert_eq!(names, [CONFIG_ENTRY, "layer-1.tar", "layer-2.tar", "manifest.json"]);
+}
