@@ -105,7 +105,10 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
 
     let known_masters = masters.all()?;
     let http = api_client(&known_masters, &identity, tasks)?;
-    identity.spawn_renewal(http.clone(), clock.clone(), tasks);
+    // The masters judge the certificates' dates by their own time. A renewal for this host's wrong clock would
+    // only close the connections that still work, and that clock may refuse to open new ones.
+    let cluster_time = ClusterTime::of_process();
+    identity.spawn_renewal(http.clone(), cluster_time.clone(), tasks);
 
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
     let client: SharedClient = Arc::new(cached);
@@ -124,7 +127,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
 
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
-    let owner = Owner { name: name.clone(), ips, ca_pem, http: http.clone(), clock: clock.clone() };
+    let owner = Owner { name: name.clone(), ips, ca_pem, http: http.clone(), clock: cluster_time };
     let port = options.kubelet_port;
     let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
 
