@@ -127,6 +127,11 @@ class Round:
         if self.restores(newest):
             return "the newest backup still restores"
 
+        if target == "an index":
+            # The failed restore has made the leader rebuild the index, and no data was lost.
+            wait_until("the newest backup restores", lambda: self.restores(newest), seconds=300)
+            return "the newest backup restores once the index has been rebuilt"
+
         wait_until("an alert fires", self.has_alert, seconds=300)
         if self.next_backup_restores():
             return "reported, and the next backup restores"
@@ -152,6 +157,8 @@ def test_damage(cluster: Cluster, options: argparse.Namespace) -> None:
     results = Counter[str]()
     with served_bucket(cluster) as bucket:
         for number, (target, way) in enumerate(cases[: options.damages], 1):
+            if number < options.first_damage:
+                continue
             database.kubectl("scale", "statefulset", database.name, "--replicas=1")
             database.ctl("rollout", "status", f"statefulset/{database.name}")
 

@@ -231,6 +231,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--cuts", type=int, default=20, help="power cuts and restores of two claims (default: 20)")
     parser.add_argument("--seed", type=int, default=1, help="chooses the power cuts and the damage (default: 1)")
     parser.add_argument("--damages", type=int, default=20, help="ways to damage the repository (default: all 20)")
+    parser.add_argument("--first-damage", type=int, default=1, help="skips the ways before this one")
     parser.add_argument("--scale", type=int, default=10, help="pgbench's scale, in units of 15 MB (default: 10)")
     parser.add_argument("--rate", type=int, default=100, help="pgbench's transactions a second (default: 100)")
     parser.add_argument("--keep", action="store_true", help="keep the cluster afterwards")
