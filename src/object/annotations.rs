@@ -25,6 +25,15 @@ pub(crate) const DEVICES: &str = "clusterd.io/devices";
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
 /// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
+/// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for the
+/// first time. Its containers must also have run for [`TRIAL_SECONDS`]. The list may be empty.
+pub(crate) const TRIAL: &str = "clusterd.io/trial";
+/// How long a container runs before it can pass its [`TRIAL`].
+pub(crate) const TRIAL_SECONDS: i32 = 10;
+/// The number of ports of a [`TRIAL`] that are checked.
+pub(crate) const TRIAL_PORTS_MAX: usize = 32;
+/// On an Ingress, "true": a host in `spec.tls` is not redirected to HTTPS until its Secret has a certificate.
+pub(crate) const HTTP_UNTIL_CERTIFICATE: &str = "clusterd.io/http-until-certificate";
 /// On a pod, followed by a container's name: `USER[:GROUP]`, which replaces the user of its image.
 pub(crate) const USER_PREFIX: &str = "user.clusterd.io/";
 
@@ -38,6 +47,8 @@ pub(crate) const DNS_SERVERS_MAX: usize = 3;
 pub(crate) const FILES_PREFIX: &str = "files.clusterd.io/";
 /// The label with the name of an object's stack. A pod that has it can ask Docker's resolver address.
 pub(crate) const STACK_LABEL: &str = "stack.clusterd.io/name";
+/// The label with the name of an object's service. Volumes, secrets, configs and routes belong to no service.
+pub(crate) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
 
 /// One of Docker's restart policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +116,11 @@ pub(crate) fn dns_servers(text: &str) -> impl Iterator<Item = IpAddr> {
     text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(DNS_SERVERS_MAX)
 }
 
+/// Parses the value of [`TRIAL`], without the entries that are no port.
+pub(crate) fn trial_ports(text: &str) -> impl Iterator<Item = u16> {
+    text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(TRIAL_PORTS_MAX)
+}
+
 /// Warns about the annotations of a pod that have no effect.
 pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
     match key {
@@ -113,6 +129,9 @@ pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
         }
         DNS_SERVERS if dns_servers(value).count() != value.split(',').count() => {
             Some("only three IP addresses, separated by commas, are used")
+        }
+        TRIAL if trial_ports(value).count() != value.split_terminator(',').count() => {
+            Some("only 32 port numbers, separated by commas, are checked")
         }
         _ => None,
     }
@@ -200,6 +219,9 @@ mod tests {
     fn annotations_of_a_pod_that_have_no_effect_get_warnings() {
         assert_eq!(pod_warning(RESTART, "on-failure:2"), None);
         assert_eq!(pod_warning(DNS_SERVERS, "192.0.2.1, 192.0.2.2"), None);
+        assert_eq!(pod_warning(TRIAL, ""), None);
+        assert_eq!(pod_warning(TRIAL, "80, 8080"), None);
+        assert!(pod_warning(TRIAL, "http").is_some());
         assert!(pod_warning(RESTART, "on-failure:x").is_some());
         assert!(pod_warning(DNS_SERVERS, "192.0.2.1,dns.example").is_some());
     }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
 use crate::interfaces::node::{IpPortMapping, PodRef};
-use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK};
+use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK, TRIAL};
 use crate::reconcile::Object;
 
 const RESTART_ALL: &str = "RestartAllContainers";
@@ -108,6 +108,10 @@ impl PodModel {
                 let mut spec = container.clone();
                 if pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
                     spec.startup_probe.get_or_insert_with(image_probe);
+                }
+                if pod.annotation(TRIAL).is_some() {
+                    // A probe without a handler stands for the trial; see `worker::trial`.
+                    spec.readiness_probe.get_or_insert_default();
                 }
                 PodContainer { kind: ContainerKind::Regular, spec, target: None }
             };

@@ -58,6 +58,7 @@ pub mod start_limiter;
 pub mod status;
 mod stopping;
 mod termination_message;
+mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{grpc_health, hooks, http_get};
+use super::{grpc_health, hooks, http_get, trial};
 use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
@@ -65,6 +65,11 @@ pub(in crate::runtime) async fn run_prober(
     on_change: impl Fn(bool) -> bool + Send + Sync,
 ) {
     let Some(probe) = kind.of(&subject.unit).cloned() else { return };
+    if trial::is_trial(kind, &probe) {
+        trial::wait_until_passed(&host, &subject).await;
+        on_change(true);
+        return;
+    }
 
     let delay = probe.initial_delay_seconds.and_then(|delay| u64::try_from(delay).ok());
     let delay = Duration::from_secs(delay.unwrap_or(0)).saturating_sub(subject.age);
@@ -159,7 +164,7 @@ fn report_failure(host: &Host, subject: &ProbeTarget, kind: ProbeKind, outcome: 
     record_warning(host, subject, "Unhealthy", message);
 }
 
-fn record_warning(host: &Host, subject: &ProbeTarget, reason: &str, message: String) {
+pub(super) fn record_warning(host: &Host, subject: &ProbeTarget, reason: &str, message: String) {
     host.record_container_event(&subject.model, &subject.unit, EventType::Warning, reason, message);
 }
 

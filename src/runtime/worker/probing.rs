@@ -10,7 +10,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::plan::{self, FailedProbe};
 use super::probe_types::{ProbeKind, ProbeTarget};
-use super::{Event, Worker, probes};
+use super::{Event, Worker, probes, trial};
 use crate::runtime::engine::State;
 use crate::runtime::pod::container_spec;
 
@@ -49,7 +49,9 @@ impl Worker {
             for kind in ProbeKind::ALL {
                 let due = (kind == ProbeKind::Startup) != health.started;
                 let key = (container.id.clone(), kind);
-                if !due || kind.of(unit).is_none() || self.probers.contains_key(&key) {
+                let Some(probe) = kind.of(unit) else { continue };
+                let has_passed = trial::is_trial(kind, probe) && health.ready;
+                if !due || has_passed || self.probers.contains_key(&key) {
                     continue;
                 }
 

@@ -27,6 +27,7 @@ impl Worker {
             .unwrap_or_else(|| self.status_with_failure(self.failure.as_ref()));
 
         self.add_resize_status(&mut status);
+        super::trial::record_if_passed(&self.model.pod, &mut status, self.kubelet.clock.now());
         devices::complete_status(&self.kubelet, &self.model, &mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination

@@ -15,6 +15,7 @@ mod shims;
 mod shutdown;
 mod sidecars;
 mod static_pods;
+mod trial;
 mod upstream_defaults;
 
 use super::*;
