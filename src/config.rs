@@ -48,8 +48,7 @@ pub use compat::{Agent, Server, file_arguments};
 pub use compat::{Places, usual_file};
 pub use etcd::EtcdListen;
 pub(crate) use file::{
-    BACKUP_SCHEDULE_KEYS, SHARED_BACKUP_FILE, files, read_entries, read_entries_with_text,
-    read_values,
+    BACKUP_SCHEDULE_KEYS, files, read_entries, read_entries_with_text, read_values,
 };
 pub(crate) use flags::{Flags, cluster_domain, is_dual_stack};
 pub(crate) use k3s::arguments::K3sFlags;

@@ -1,8 +1,10 @@
 //! The settings that must be equal on all nodes, and how masters and agents obtain them.
 
+pub(crate) mod acme;
 pub(crate) mod backups;
 pub(crate) mod families;
 pub(crate) mod node_ports;
+pub(crate) mod sharing;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,6 +18,7 @@ use crate::certificates;
 use crate::client::{SharedClient, Target};
 use crate::config::ranges::default_stack;
 use crate::config::{ServerOptions, disable};
+use crate::ingress::acme::AcmeSettings;
 use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
 use crate::net::IpStack;
@@ -294,6 +297,12 @@ pub fn check_settings(
         anyhow::ensure!(is_compatible, "--{flag} is {own}, but the other masters have {theirs}");
     }
     Ok(())
+}
+
+/// Makes this master apply the settings that `clusterd backup` and `clusterd acme` share.
+pub(crate) fn start_followers(options: &ServerOptions, store: &Store, tasks: &Tasks) {
+    sharing::follower::start::<backups::settings::Settings>(options, store, tasks);
+    sharing::follower::start::<AcmeSettings>(options, store, tasks);
 }
 
 /// Backoff for fetching the cluster settings while no master is reachable.

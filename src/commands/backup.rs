@@ -3,20 +3,17 @@
 //! The masters do the work (see [`crate::cluster_settings::backups`]), so the command may be interrupted.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
-use http::{Request, header};
-use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use super::recovery_kit::{self, STANDARD_STREAM};
+use super::shared_settings::{self, repeat_until_done, wait_for_masters};
 use crate::client::http::Http;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
-use crate::cluster_settings::backups::endpoint::{Command, MasterState, PATH};
+use crate::cluster_settings::backups::endpoint::{Command, PATH};
 use crate::cluster_settings::backups::kit::Kit;
 use crate::cluster_settings::backups::settings::Destination;
 use crate::ctl::GlobalFlags;
@@ -26,9 +23,6 @@ use crate::object::{Gvr, Status};
 
 const USER_AGENT: &str = concat!("clusterd-backup/", env!("CARGO_PKG_VERSION"));
 const KIT_FILE: &str = "recovery-kit.json";
-/// How long the command waits for the masters, and then for the first cluster snapshot.
-const PATIENCE: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `clusterd backup`.
 #[derive(Args, Debug)]
@@ -87,15 +81,7 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<i32> {
 }
 
 async fn send<T: DeserializeOwned>(client: &Http, command: &Command) -> anyhow::Result<T> {
-    let request = Request::post(PATH).header(header::CONTENT_TYPE, "application/json");
-    match client.call(request.body(Full::new(serde_json::to_vec(command)?.into()))?).await {
-        Ok(response) => Ok(serde_json::from_slice(&response)?),
-        Err(status) if status.is_not_found() => {
-            bail!("this master runs a release without `clusterd backup`: upgrade it")
-        }
-        Err(status) if status.code >= 500 => Err(status.into()),
-        Err(status) => bail!(status.message),
-    }
+    shared_settings::send(client, PATH, command).await
 }
 
 async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> anyhow::Result<()> {
@@ -114,13 +100,7 @@ async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> an
         eprintln!("The earlier cluster snapshots stay in {}, and no longer expire.", old.location);
     }
 
-    eprintln!("Configuring the masters. Each reloads once, and pods keep running.");
-    let masters = repeat_until_done(async || reports_of_masters(client).await).await?;
-    for master in masters {
-        master
-            .error
-            .map_or(Ok(()), |error| Err(anyhow::anyhow!("master {}: {error}", master.name)))?;
-    }
+    wait_for_masters(async || send(client, &Command::Progress).await).await?;
 
     eprintln!("Waiting for the first cluster snapshot.");
     let opened = repeat_until_done(async || recovery_kit::open_backups(&kit).await).await;
@@ -148,28 +128,6 @@ async fn schedule_restore_tests(client: &Http) -> anyhow::Result<()> {
         eprintln!("Weekly restore tests are on. By default, they download at most 50 GB a month.");
     }
     Ok(())
-}
-
-async fn reports_of_masters(client: &Http) -> anyhow::Result<Vec<MasterState>> {
-    let masters: Vec<MasterState> = send(client, &Command::Progress).await?;
-    match masters.iter().find(|master| !master.has_reported) {
-        Some(master) => bail!(
-            "master {} is down, or runs an earlier release. It takes the settings once it runs this release",
-            master.name
-        ),
-        None => Ok(masters),
-    }
-}
-
-async fn repeat_until_done<T>(attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let result = attempt().await;
-        if result.is_ok() || Instant::now() >= deadline {
-            return result;
-        }
-    }
 }
 
 fn advise_on_kit(file: &Path) {

@@ -45,6 +45,8 @@ pub enum Command {
     Upgrade(Box<super::upgrade::UpgradeCommand>),
     /// Turn on backups of the cluster and its volumes, and manage the recovery kit
     Backup(Box<super::backup::BackupCommand>),
+    /// Turn on automatic certificates for sites, from Let's Encrypt or another ACME server
+    Acme(Box<super::acme::AcmeCommand>),
     /// Save and restore cluster snapshots
     Snapshot(Box<snapshot::Snapshot>),
     /// Keep this host's volumes in a pool, in which backups pause large databases only briefly

@@ -8,6 +8,7 @@
 //!
 //! `server` and `agent` are in [`crate::roles`]. [`crate::ctl`] and [`crate::reload`] have their own folders.
 
+pub(crate) mod acme;
 pub(crate) mod backup;
 pub mod certificate;
 pub mod check;
@@ -26,6 +27,7 @@ pub mod migration;
 mod output;
 mod recovery_kit;
 mod rotate_ca;
+mod shared_settings;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod token;

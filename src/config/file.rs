@@ -13,7 +13,7 @@ use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Vi
 use super::{Error, yaml_deserializer};
 
 /// The drop-in file that `clusterd backup enable` has each master write.
-pub(crate) const SHARED_BACKUP_FILE: &str = "shared-backup.yaml";
+const SHARED_BACKUP_FILE: &str = "shared-backup.yaml";
 /// The keys for which that file has only defaults. An operator's own value counts, in whichever file it is.
 pub(crate) const BACKUP_SCHEDULE_KEYS: [&str; 6] = [
     "snapshot-schedule",

@@ -121,6 +121,7 @@ fn run_subcommand(arguments: Vec<OsString>) -> i32 {
         Command::Token(options) => run(token::run(*options), 2),
         Command::Member(options) => run(member::run(*options), 2),
         Command::Upgrade(options) => run(commands::upgrade::run(*options), 2),
+        Command::Acme(options) => run(commands::acme::run(*options), 2),
         Command::Backup(options) => run(commands::backup::run(*options), 2),
         Command::Snapshot(options) => run(snapshot::run(*options), 2),
         Command::Migration(options) => run(commands::migration::run(*options), 2),

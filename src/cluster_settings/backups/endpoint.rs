@@ -11,14 +11,15 @@ use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::files::{ConfigFiles, SNAPSHOTS, VOLUMES, new_id};
-use super::follower::are_masters_reloading;
-use super::kit::{Kit, generated_password, read_password};
-use super::records::{self, Outcome, SHARED, Shared, VERIFIED};
+use super::files::{SNAPSHOTS, VOLUMES};
+use super::kit::{Kit, VERIFIED, generated_password, read_password};
 use super::settings::{Destination, FlagValues, Settings};
 use crate::api::authn::MASTERS;
-use crate::api::masters;
 use crate::api::server::{Endpoint, EndpointRequest};
+use crate::cluster_settings::sharing::MasterState;
+use crate::cluster_settings::sharing::files::{ConfigFiles, new_id};
+use crate::cluster_settings::sharing::follower::are_masters_reloading;
+use crate::cluster_settings::sharing::records::{self, Shared};
 use crate::config::ServerOptions;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
@@ -48,15 +49,6 @@ pub(crate) enum Command {
     Progress,
     /// Records that the kit with this fingerprint has opened the backups.
     Verified { fingerprint: String },
-}
-
-#[derive(Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MasterState {
-    pub name: String,
-    /// Whether the master has applied the shared settings, or has failed to.
-    pub has_reported: bool,
-    pub error: Option<String>,
 }
 
 pub(crate) struct BackupEndpoint {
@@ -114,28 +106,13 @@ impl BackupEndpoint {
     }
 
     fn progress(&self) -> Vec<MasterState> {
-        let id = records::read::<Shared>(&self.store, SHARED).map(|shared| shared.id);
-        let members = self.store.members();
-        let current = masters::records::list(&self.store)
-            .into_iter()
-            .filter(|(member, _)| members.contains(*member));
-
-        let states = current.map(|(member, master)| {
-            let outcome = records::read::<Outcome>(&self.store, &records::outcome_key(member));
-            let outcome = outcome.filter(|outcome| Some(&outcome.id) == id.as_ref());
-            MasterState {
-                name: master.name,
-                has_reported: outcome.is_some(),
-                error: outcome.and_then(|outcome| outcome.error),
-            }
-        });
-        states.collect()
+        records::progress::<Settings>(&self.store)
     }
 
     async fn enable(&self, destination: &Destination, may_relocate: bool) -> anyhow::Result<Kit> {
         self.check_ready_for(destination)?;
-        let revision = records::revision(&self.store).await?;
-        let shared = records::read::<Shared>(&self.store, SHARED)
+        let revision = records::revision::<Settings>(&self.store).await?;
+        let shared = records::shared::<Settings>(&self.store)
             .map(|shared| shared.settings)
             .unwrap_or_default();
         let mut kit = self.kit().await?;
@@ -216,13 +193,14 @@ impl BackupEndpoint {
         let files = ConfigFiles::of(&self.options);
         let id = new_id();
         let flags = |name, destination: &Destination| {
-            destination.to_flags(name, &|name, bytes| files.save_secret(&id, name, bytes))
+            destination
+                .to_flags(name, &|name, bytes| files.save_secret::<Settings>(&id, name, bytes))
         };
 
         let trial =
             async { try_storage(flags(SNAPSHOTS, snapshots)?, flags(VOLUMES, volumes)?).await };
         let result = tokio::time::timeout(TRIAL_TIMEOUT, trial).await;
-        let removed = tokio::fs::remove_dir_all(files.secrets(&id)).await;
+        let removed = tokio::fs::remove_dir_all(files.secrets::<Settings>(&id)).await;
 
         result.ok().with_context(|| {
             format!("{} does not answer: check the endpoint and the firewall", snapshots.location)

@@ -1,93 +1,38 @@
-//! Writes backup settings as a drop-in file of a host's configuration. Everything here blocks.
-//!
-//! Each version of the settings has its secrets in a directory of its own. So the running process keeps its
-//! files, one rename switches to the next version, and no password is ever overwritten.
+//! Writes the backup settings, and those of a recovery kit, as configuration files. Everything here blocks.
 
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use serde_json::{Map, json};
 
-use anyhow::{Context as _, ensure};
-use serde_json::{Map, Value, json};
-
-use super::kit::{Kit, PORTABLE_KEYS};
+use super::kit::{Kit, PORTABLE_KEYS, running_settings};
 use super::settings::Settings;
-use crate::certificates::{make_dir, read_secret, write_secret};
-use crate::config::{self, BACKUP_SCHEDULE_KEYS, SHARED_BACKUP_FILE, ServerOptions};
-use crate::stdx::ids;
-use crate::stdx::os::files;
+use crate::cluster_settings::sharing::Shareable;
+use crate::cluster_settings::sharing::files::{ConfigFiles, new_id};
+use crate::config::{self, BACKUP_SCHEDULE_KEYS, ServerOptions};
+use crate::stdx::tasks::background_job::JobKind;
+use crate::store::Store;
 
-/// The first line of the drop-in file, which the ID of the settings completes.
-const HEADER: &str = "# Change these settings with `clusterd backup enable`. Their ID is ";
-const SECRETS_DIRECTORY: &str = "shared-backup";
 /// The drop-in file with a kit's other settings.
 const RESTORED_FILE: &str = "restored.yaml";
 
 pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const VOLUMES: &str = "volumes";
 
-pub(super) fn new_id() -> String {
-    ids::suffix(8)
-}
+impl Shareable for Settings {
+    const NAME: &'static str = "backup";
+    const JOB: JobKind = JobKind::BACKUP_SETTINGS;
 
-#[derive(Clone)]
-pub(crate) struct ConfigFiles {
-    /// The absolute path of the configuration file, which need not exist.
-    pub main: PathBuf,
-}
-
-impl ConfigFiles {
-    pub(crate) fn new(main: Option<PathBuf>) -> Self {
-        let main = main.unwrap_or_else(|| config::FILE.into());
-        Self { main: std::path::absolute(&main).unwrap_or(main) }
+    fn running(options: &ServerOptions, store: &Store) -> anyhow::Result<Self> {
+        running_settings(options, store)
     }
 
-    pub(super) fn of(options: &ServerOptions) -> Self {
-        Self::new(options.config.clone())
-    }
-
-    pub(crate) fn drop_in_directory(&self) -> PathBuf {
-        let mut path = self.main.clone().into_os_string();
-        path.push(".d");
-        path.into()
-    }
-
-    pub(super) fn drop_in(&self) -> PathBuf {
-        self.drop_in_directory().join(SHARED_BACKUP_FILE)
-    }
-
-    pub(super) fn secrets(&self, id: &str) -> PathBuf {
-        self.main.with_file_name(SECRETS_DIRECTORY).join(id)
-    }
-
-    /// Returns the ID of the settings in the drop-in file.
-    pub(super) fn installed_id(&self) -> anyhow::Result<Option<String>> {
-        let text = read_secret(&self.drop_in())?.unwrap_or_default();
-        Ok(text.lines().find_map(|line| line.strip_prefix(HEADER)).map(str::to_owned))
-    }
-
-    pub(super) fn save_secret(&self, id: &str, name: &str, bytes: &[u8]) -> io::Result<String> {
-        let directory = self.secrets(id);
-        make_dir(&directory).map_err(io::Error::other)?;
-
-        let path = directory.join(name);
-        files::replace(&path, bytes)?;
-        Ok(path.display().to_string())
-    }
-
-    /// Writes the settings. Returns the earlier drop-in file, for [`Self::undo`].
-    pub(super) fn install(&self, id: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+    fn install(&self, id: &str, files: &ConfigFiles) -> anyhow::Result<Option<String>> {
         let mut keys = Map::new();
         for (name, destination, [location_key, password_key]) in [
-            (SNAPSHOTS, &settings.snapshots, ["snapshot-dir", "snapshot-passphrase-file"]),
-            (
-                VOLUMES,
-                &settings.volumes,
-                ["volume-backup-repository", "volume-backup-password-file"],
-            ),
+            (SNAPSHOTS, &self.snapshots, ["snapshot-dir", "snapshot-passphrase-file"]),
+            (VOLUMES, &self.volumes, ["volume-backup-repository", "volume-backup-password-file"]),
         ] {
             let Some(destination) = destination else { continue };
-            let flags =
-                destination.to_flags(name, &|name, bytes| self.save_secret(id, name, bytes))?;
+            let flags = destination
+                .to_flags(name, &|name, bytes| files.save_secret::<Self>(id, name, bytes))?;
 
             keys.insert(location_key.to_owned(), flags.location.into());
             keys.extend(flags.password_file.map(|file| (password_key.to_owned(), file.into())));
@@ -95,26 +40,28 @@ impl ConfigFiles {
 
         for key in BACKUP_SCHEDULE_KEYS {
             // As a default, `off` would outlast the operator's own setting.
-            let value = settings.schedules.get(key).filter(|value| *value != "off");
+            let value = self.schedules.get(key).filter(|value| *value != "off");
             keys.extend(value.map(|value| (key.to_owned(), json!(value))));
         }
 
-        let earlier = read_secret(&self.drop_in())?;
-        self.write_keys(&self.drop_in(), &format!("{HEADER}{id}"), &keys)?;
-        Ok(earlier)
+        files.replace_drop_in::<Self>(id, &keys)
     }
 
-    pub(super) fn undo(&self, earlier: Option<&str>) -> anyhow::Result<()> {
-        match earlier {
-            Some(text) => Ok(write_secret(&self.drop_in(), text)?),
-            None => Ok(fs::remove_file(self.drop_in())?),
-        }
+    /// The schedules are only defaults, so the locations and the passwords decide.
+    fn is_in_effect(&self, running: &Self) -> bool {
+        let locations = |settings: &Self| {
+            [&settings.snapshots, &settings.volumes]
+                .map(|destination| Some(destination.as_ref()?.location.clone()))
+        };
+        locations(self) == locations(running) && self.passwords() == running.passwords()
     }
+}
 
+impl ConfigFiles {
     /// Configures a host for the cluster of a kit. Of the kit's other settings, it writes those that the host
     /// lacks.
     pub(crate) fn install_kit(&self, kit: &Kit) -> anyhow::Result<()> {
-        self.install(&new_id(), &kit.backups)?;
+        kit.backups.install(&new_id(), self)?;
 
         let own = config::read_values(&self.main)?;
         let mut keys = Map::new();
@@ -136,41 +83,5 @@ impl ConfigFiles {
             "# From the recovery kit. Copy this file to each further master.",
             &keys,
         )
-    }
-
-    /// Fails unless a master runs with the secrets and the locations of the settings `id`.
-    pub(super) fn check_in_use(
-        &self,
-        id: &str,
-        wanted: &Settings,
-        running: &Settings,
-    ) -> anyhow::Result<()> {
-        let locations = |settings: &Settings| {
-            [&settings.snapshots, &settings.volumes]
-                .map(|destination| Some(destination.as_ref()?.location.clone()))
-        };
-
-        ensure!(
-            locations(wanted) == locations(running) && wanted.passwords() == running.passwords(),
-            "this master does not run with the backup settings {id} in {}. Remove any flag, variable or later \
-             drop-in file that overrides them, and restart clusterd",
-            self.drop_in().display()
-        );
-        Ok(())
-    }
-
-    /// JSON values are valid YAML, whatever their text.
-    fn write_keys(
-        &self,
-        path: &Path,
-        comment: &str,
-        keys: &Map<String, Value>,
-    ) -> anyhow::Result<()> {
-        let directory = self.drop_in_directory();
-        fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot create {}", directory.display()))?;
-
-        let lines: String = keys.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
-        Ok(write_secret(path, &format!("{comment}\n{lines}"))?)
     }
 }

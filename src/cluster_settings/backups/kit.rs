@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::files::ConfigFiles;
-use super::records;
 use super::settings::{Destination, Settings};
 use crate::api::storage;
+use crate::cluster_settings::sharing::files::ConfigFiles;
+use crate::cluster_settings::sharing::records;
 use crate::config::{self, BACKUP_SCHEDULE_KEYS, ServerOptions};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET};
@@ -22,6 +22,8 @@ use crate::stdx::ids;
 use crate::store::{Keyspace, Store};
 
 const FORMAT: u32 = 1;
+/// The key of the record with the fingerprint of the last kit that was verified.
+pub(super) const VERIFIED: &str = "members/backup-kit";
 
 /// The other keys of the configuration that a kit carries. They describe no single host, and name no file.
 pub(super) const PORTABLE_KEYS: [&str; 13] = [
@@ -106,7 +108,7 @@ pub(crate) fn unverified(options: &ServerOptions, store: &Store) -> Option<Obser
         return None;
     }
 
-    match records::read::<String>(store, records::VERIFIED) {
+    match records::read::<String>(store, VERIFIED) {
         None => {
             Some(Risk::NoVerifiedKit.seen("no recovery kit with their passwords has been verified"))
         }

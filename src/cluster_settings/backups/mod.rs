@@ -1,7 +1,6 @@
 //! The backup settings that `clusterd backup enable` gives to all masters, and the recovery kit.
 //!
-//! The settings are a record in the store. Each master writes them to ordinary configuration files and
-//! reloads, so there is one way to configure backups, and an earlier release reads them too.
+//! [`super::sharing`] takes the settings to each master.
 //!
 //! # Guarantees
 //!
@@ -14,16 +13,12 @@
 //! |---|---|
 //! | [`settings`] | the settings, in a form that names no file of a host |
 //! | [`kit`] | the recovery kit, and how a master makes one from the flags that it runs with |
-//! | [`files`] | the configuration files on one host |
-//! | `records` | what the store holds |
+//! | `files` | how the settings and a kit become configuration files |
 //! | [`endpoint`] | the API of `clusterd backup` |
-//! | [`follower`] | applies the record on this master |
 
 pub(crate) mod endpoint;
-pub(crate) mod files;
-pub(crate) mod follower;
+mod files;
 pub(crate) mod kit;
-mod records;
 pub(crate) mod settings;
 #[cfg(test)]
 mod tests;

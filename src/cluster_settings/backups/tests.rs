@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::json;
 
-use super::files::ConfigFiles;
 use super::kit::Kit;
 use super::settings::Destination;
+use crate::cluster_settings::sharing::files::ConfigFiles;
 use crate::config::read_values;
 
 fn kit_text(format: u32) -> String {

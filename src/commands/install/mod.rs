@@ -49,6 +49,11 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
 
     let configuration = configuration::load_for_install(role.subcommand(), &flags)?;
     configuration.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if let RoleOptions::Server(server) = &configuration.role
+        && let Err(refusal) = server.acme.settings()?.check_email()
+    {
+        eprintln!("warning: sites will get no certificates. {refusal}");
+    }
     anyhow::ensure!(
         Path::new("/run/systemd/system").is_dir(),
         "this host does not run systemd: have its init system run `clusterd {}` instead",

@@ -45,6 +45,7 @@ mod ownership;
 mod renewal;
 mod request;
 mod requesters;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -53,7 +54,8 @@ pub(crate) use self::annotations::warnings;
 pub(super) use self::annotations::{challenge_routes, is_requested, uses_cert_manager};
 pub(super) use self::certificate::{Certificate, is_managed};
 pub(super) use self::controller::AcmeController;
-pub(crate) use self::options::{AcmeConfig, AcmeOptions};
+pub(crate) use self::options::{AcmeConfig, AcmeOptions, parse_email, parse_server};
+pub(crate) use self::settings::AcmeSettings;
 
 use sha2::{Digest, Sha256};
 

@@ -9,6 +9,8 @@ use instant_acme::LetsEncrypt;
 
 const LABELS_MAX: usize = 10;
 const LABEL_BYTES_MAX: usize = 63;
+/// The domains that RFC 2606 reserves for documentation.
+const EXAMPLE_DOMAINS: [&str; 3] = [".example.com", ".example.net", ".example.org"];
 /// The usual ones. The server refuses the rest by the Public Suffix List, which keeps changing.
 const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 11] = [
     "arpa",
@@ -36,8 +38,19 @@ pub(super) enum Refusal {
     ReservedLabel,
 }
 
+fn is_lets_encrypt(server: &str) -> bool {
+    [LetsEncrypt::Production.url(), LetsEncrypt::Staging.url()].contains(&server)
+}
+
+/// Whether `server` refuses to register an account with this contact address.
+pub(super) fn refuses_email(server: &str, email: &str) -> bool {
+    let domain = email.rsplit('@').next().unwrap_or(email).to_ascii_lowercase();
+    let is_example = EXAMPLE_DOMAINS.iter().any(|example| format!(".{domain}").ends_with(example));
+    is_lets_encrypt(server) && (is_example || check(server, &domain).is_err())
+}
+
 pub(super) fn check(server: &str, host: &str) -> Result<(), Refusal> {
-    if ![LetsEncrypt::Production.url(), LetsEncrypt::Staging.url()].contains(&server) {
+    if !is_lets_encrypt(server) {
         return Ok(());
     }
 

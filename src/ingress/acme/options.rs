@@ -9,10 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use instant_acme::{ExternalAccountKey, LetsEncrypt};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use super::dns::{ConfigError, DnsSettings};
+use super::settings::{AcmeSettings, parse_roots};
 use crate::stdx::encoding::text;
 use crate::stdx::net::tls::TrustedCertificates;
 
@@ -56,7 +55,7 @@ pub(crate) struct AcmeConfig {
     pub(super) dns: Option<Arc<DnsSettings>>,
 }
 
-fn parse_server(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
     match text.trim().to_lowercase().as_str() {
         "letsencrypt" => Ok(LetsEncrypt::Production.url().to_owned()),
         "letsencrypt-staging" => Ok(LetsEncrypt::Staging.url().to_owned()),
@@ -72,7 +71,7 @@ fn is_directory_url(url: &url::Url) -> bool {
         && url.as_str().parse::<http::Uri>().is_ok()
 }
 
-fn parse_email(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_email(text: &str) -> Result<String, &'static str> {
     let address = text.trim().trim_start_matches("mailto:");
     let has_parts = address.split_once('@').is_some_and(|(user, domain)| {
         !user.is_empty() && !domain.is_empty() && !domain.contains('@')
@@ -102,10 +101,7 @@ fn read_file(flag: &'static str, path: &Path) -> Result<String, FileError> {
 
 fn read_roots(path: &Path) -> Result<TrustedCertificates, FileError> {
     let pem = read_file("--acme-ca-file", path)?;
-
-    let listed = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
-    let roots = TrustedCertificates::new(listed.collect::<Vec<_>>());
-    if roots.is_empty() { Err(FileError::NoCertificate(path.to_owned())) } else { Ok(roots) }
+    parse_roots(&pem).ok_or_else(|| FileError::NoCertificate(path.to_owned()))
 }
 
 fn read_external_account(id: &str, path: &Path) -> Result<ExternalAccountKey, FileError> {
@@ -128,6 +124,21 @@ impl AcmeOptions {
     /// Reads the files that the flags name. Returns `None` if automatic certificates are off.
     pub(crate) fn load(&self) -> Result<Option<AcmeConfig>, String> {
         self.read_files().map_err(|error| error.to_string())
+    }
+
+    /// Whether automatic certificates are on.
+    pub(crate) fn has_server(&self) -> bool {
+        self.acme_server.is_some()
+    }
+
+    /// Returns the settings that all masters can share. Does blocking I/O.
+    pub(crate) fn settings(&self) -> anyhow::Result<AcmeSettings> {
+        let ca_file = self.acme_ca_file.as_deref();
+        Ok(AcmeSettings {
+            server: self.acme_server.clone(),
+            email: self.acme_email.clone(),
+            ca_certificates: ca_file.map(|path| read_file("--acme-ca-file", path)).transpose()?,
+        })
     }
 
     fn read_files(&self) -> Result<Option<AcmeConfig>, FileError> {

@@ -16,6 +16,7 @@ use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews}
 use crate::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
 use crate::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
 use crate::client::{SharedClient, User};
+use crate::cluster_settings::acme;
 use crate::cluster_settings::backups::endpoint as backup;
 use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
@@ -98,7 +99,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 13] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 14] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -111,6 +112,7 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 13] 
         options: Arc::new(master.options.clone()),
         store: master.store.clone(),
     };
+    let acme = acme::AcmeEndpoint { options: backup.options.clone(), store: master.store.clone() };
     let rotation = RotationEndpoint { master: state.clone(), clock: master.clock.clone() };
     let node_rotation = NodeEndpoint { master: state.clone(), clock: master.clock.clone() };
     let upgrade = super::open::upgrade_endpoint(master);
@@ -125,6 +127,7 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 13] 
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
         (snapshots::identity::endpoint::PATH, Arc::new(super::lookout(master))),
+        (acme::PATH, Arc::new(acme)),
         (backup::PATH, Arc::new(backup)),
         (snapshots::PATH, Arc::new(backup_source(master))),
         (snapshots::stored::PATH, Arc::new(stored_snapshots(master))),

@@ -183,8 +183,8 @@ const ALL: [(&str, Placement, Start); 27] = [
     ("CA rotation of this master", Placement::Node, |deps, tasks| {
         Box::pin(ca_rotation::start_follower(deps, tasks))
     }),
-    ("backup settings", Placement::Node, |deps, tasks| {
-        cluster_settings::backups::follower::start(&deps.options, &deps.store, tasks);
+    ("shared settings", Placement::Node, |deps, tasks| {
+        cluster_settings::start_followers(&deps.options, &deps.store, tasks);
         Box::pin(async { Ok(()) })
     }),
 ];

@@ -54,6 +54,7 @@ impl JobKind {
     pub(crate) const VOLUME_VERIFICATION: Self =
         Self::new("volume-verification", "VolumeVerificationFailed");
     pub(crate) const BACKUP_SETTINGS: Self = Self::new("backup-settings", "BackupSettingsFailed");
+    pub(crate) const ACME_SETTINGS: Self = Self::new("acme-settings", "AcmeSettingsFailed");
     pub(crate) const MASTER_PROMOTION: Self = Self::new("master-promotion", "MasterStaysLearner");
 
     const fn new(name: &'static str, reason: &'static str) -> Self {
