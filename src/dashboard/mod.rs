@@ -21,6 +21,7 @@ use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{HttpService, ServiceRequest, json_response};
 use crate::interfaces::service_routes::{self, Outcome, Routes};
 use crate::interfaces::session::{SESSION_TOKEN_PREFIX, Session, Sessions};
+use crate::model::published_dashboard;
 use crate::object::status::{Result, Status};
 use crate::object::well_known::user_extra::CREDENTIAL_ID;
 use crate::object::{Value, meta, time};
@@ -57,7 +58,10 @@ fn auth_routes(grants: Arc<GrantStore>) -> Routes {
 
 async fn create_link(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
     let issued = grants.issue(Grant::Link, session_for(&request)?).await?;
-    Ok(grant_response("code", &issued))
+    let host = published_dashboard::host(grants.client.as_ref()).await;
+
+    let expires = time::seconds(issued.expires);
+    Ok(uncached_response(&json!({"code": issued.token, "expires": expires, "publishedHost": host})))
 }
 
 async fn redeem_link(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
@@ -65,12 +69,12 @@ async fn redeem_link(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> O
         .map_err(|_| Status::bad_request("the request body must be a JSON object with a code"))?;
 
     let issued = grants.redeem(meta::text(&body, &["code"])).await?;
-    Ok(grant_response("token", &issued))
+    Ok(session_response(&issued))
 }
 
 async fn start_session(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
     let issued = grants.issue(Grant::Session, session_for(&request)?).await?;
-    Ok(grant_response("token", &issued))
+    Ok(session_response(&issued))
 }
 
 async fn end_session(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
@@ -78,8 +82,8 @@ async fn end_session(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> O
     Ok(uncached_response(&json!({})))
 }
 
-fn grant_response(field: &str, issued: &Issued) -> Response<NodeBody> {
-    uncached_response(&json!({ field: issued.token, "expires": time::seconds(issued.expires) }))
+fn session_response(issued: &Issued) -> Response<NodeBody> {
+    uncached_response(&json!({"token": issued.token, "expires": time::seconds(issued.expires) }))
 }
 
 fn uncached_response(body: &Value) -> Response<NodeBody> {

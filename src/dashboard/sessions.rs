@@ -97,7 +97,7 @@ impl Record {
 
 /// Creates, finds and deletes links and sessions.
 pub(super) struct GrantStore {
-    client: SharedClient,
+    pub(super) client: SharedClient,
     key: Secret,
     clock: SharedClock,
     /// Recently read sessions by the name of their Secret, with the monotonic time of the read.

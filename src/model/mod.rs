@@ -13,6 +13,7 @@
 //! | `cluster_identity`, `restore_testing`, `saved_namespace`, `migration` | restores and migration |
 //! | `grants` | nodes' access to named objects |
 //! | `confinement`, `confinement_rules` | namespaces that are handed to tenants |
+//! | `published_dashboard` | the route that serves the dashboard under a host name |
 //! | `hub_view` | a federation hub's share of a workload |
 
 pub(crate) mod alerting;
@@ -41,12 +42,14 @@ pub(crate) mod policy_blocks;
 pub(crate) mod policy_budget;
 pub(crate) mod policy_components;
 pub mod predicates;
+pub(crate) mod published_dashboard;
 pub(crate) mod request_path;
 pub(crate) mod restore_testing;
 pub(crate) mod risk;
 pub(crate) mod saved_namespace;
 pub(crate) mod service_budget;
 pub(crate) mod shared_images;
+pub(crate) mod stack_variables;
 pub(crate) mod storage;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_names;

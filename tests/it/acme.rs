@@ -86,6 +86,15 @@ impl Pebble {
         fs::write(self.path("root.crt"), root).unwrap();
     }
 
+    /// Restarts the server so that, like Let's Encrypt, it needs no external account binding.
+    fn admit_any_account(&mut self) {
+        let text = fs::read_to_string(self.path("config.json")).unwrap();
+        let mut config: Value = serde_json::from_str(&text).unwrap();
+        config["pebble"]["externalAccountBindingRequired"] = false.into();
+        fs::write(self.path("config.json"), config.to_string()).unwrap();
+        self.restart();
+    }
+
     pub(crate) fn flags(&self) -> Vec<String> {
         vec![
             format!("--acme-server={DIRECTORY}"),
@@ -205,4 +214,69 @@ fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
         assert_ne!(cluster.get("secret site")["data"]["tls.crt"], expired);
         assert_eq!(pebble.order_count(), 1);
     });
+}
+
+#[test]
+fn one_command_turns_certificates_on_and_another_publishes_the_dashboard() {
+    if !installed("pebble") {
+        return;
+    }
+    in_namespace(|| {
+        let mut pebble = Pebble::start();
+        pebble.admit_any_account();
+        let mut cluster = Cluster::stopped("enable");
+        let config = cluster.write("config.yaml", "");
+        cluster.restart(&["--config", &config]);
+        let _backend = cluster.backend("web");
+        cluster.apply(&[acme_ingress("site", "site.test", "site")]);
+
+        let acme = |line: &str| {
+            let output = cluster.run(&format!("acme {line}"));
+            let message = String::from_utf8(output.stderr).unwrap();
+            if output.status.success() { Ok(message) } else { Err(message) }
+        };
+        let enable = format!("enable --server {DIRECTORY}");
+        assert!(acme(&enable).unwrap_err().contains("nothing was changed"));
+        let message = acme(&format!("{enable} --ca-file {}", pebble.path("tls.crt"))).unwrap();
+        assert!(message.contains("accepts the CA's terms"), "{message}");
+        pebble.wait_for_trusted_site("site.test");
+
+        let refusal = acme("enable --server letsencrypt --email ops@example.com").unwrap_err();
+        assert!(refusal.contains("refuses the contact address"), "{refusal}");
+
+        publish_the_dashboard(&cluster, &pebble.path("root.crt"));
+        assert!(acme("disable").unwrap().contains("Certificates are off"));
+    });
+}
+
+fn publish_the_dashboard(cluster: &Cluster, root: &str) {
+    let refusal = cluster.try_ctl("dashboard publish site.test").unwrap_err();
+    assert!(refusal.contains("default/site serves site.test"), "{refusal}");
+
+    cluster.ctl("dashboard publish dash.test");
+    let trust = ["--cacert", root];
+    wait_for_reply("https://dash.test/ui/", &trust, |reply| reply.status == 200);
+    assert_eq!(curl("http://dash.test/ui/", &[]).status, 308);
+    assert!([401, 403].contains(&curl("https://dash.test/api/v1/secrets", &trust).status));
+
+    let link = cluster.ctl("dashboard");
+    let code = link.lines().next().unwrap().strip_prefix("https://dash.test/ui/#login=").unwrap();
+    let body = json!({"code": code}).to_string();
+    let redeem = |origin: &str| {
+        let arguments = ["--cacert", root, "--header", origin, "--data", &body];
+        curl("https://dash.test/ui/auth/redeem", &arguments)
+    };
+    assert_eq!(redeem("Origin: https://site.test").status, 403);
+    let session = redeem("Origin: https://dash.test").json();
+    let arguments = ["--cacert", root, "--oauth2-bearer", session["token"].as_str().unwrap()];
+    assert_eq!(curl("https://dash.test/api/v1/namespaces", &arguments).status, 200);
+
+    // Publishing again without --allow must not open the route to everybody.
+    cluster.ctl("dashboard publish dash.test --allow 192.0.2.0/24");
+    assert!(cluster.ctl("dashboard publish dash.test").contains("from 192.0.2.0/24"));
+    wait_for_reply("https://dash.test/ui/", &trust, |reply| reply.status == 403);
+
+    cluster.ctl("dashboard publish --undo");
+    assert!(!cluster.ctl("dashboard").contains("dash.test"));
+    wait_for_reply("https://dash.test/ui/", &["-k"], |reply| reply.status == 404);
 }

@@ -8,6 +8,7 @@ use super::{Tool, Tools};
 pub(super) fn check(tools: &Tools) {
     a_grant_is_confined_to_its_namespace(tools);
     granting_again_replaces_the_grant(tools);
+    a_grant_works_at_an_address_that_the_certificate_lacks(tools);
     foreign_objects_are_left_alone(&tools.ctl);
     no_role_in_a_namespace_lifts_its_confinement(tools);
 
@@ -58,6 +59,22 @@ fn granting_again_replaces_the_grant(tools: &Tools) {
     revoking_ends_an_open_watch(tools);
     assert!(ctl.fails("--kubeconfig=view.yaml get pods").contains("logged in"));
     assert!(!ctl.must("get serviceaccounts,roles,rolebindings -A -o name").contains("robin"));
+}
+
+/// 127.0.0.2 stands for a public address that NAT forwards to the master.
+fn a_grant_works_at_an_address_that_the_certificate_lacks(tools: &Tools) {
+    let usual = tools.ctl.run("access grant laptop --role view");
+    assert!(!String::from_utf8_lossy(&usual.stdout).contains("tls-server-name"));
+    let advice = String::from_utf8_lossy(&usual.stderr);
+    assert!(advice.contains("must be open") && advice.contains("private address"), "{advice}");
+
+    let own = tools.ctl.must("config view --minify -o jsonpath={.clusters[0].cluster.server}");
+    let port = own.trim().rsplit(':').next().unwrap();
+    let line = format!("access grant laptop --role view --server https://127.0.0.2:{port}");
+    tools.write("laptop.yaml", tools.ctl.must(&line));
+
+    tools.must("--kubeconfig=laptop.yaml get pods");
+    tools.ctl.must("access revoke laptop");
 }
 
 fn revoking_ends_an_open_watch(tools: &Tools) {

@@ -1,21 +1,25 @@
 //! A grantee's kubeconfig. It refers to no file, has none of the granter's credentials, and names a
 //! loopback address only if `--server` does.
 
-use std::net::IpAddr;
-
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use http::Request;
+use http_body_util::Full;
 use rustix::fs::{FileType, Mode};
 use serde_json::json;
 
-use crate::client::kubeconfig::MASTERS;
+use super::addresses::{external_urls, is_local, is_private};
+use crate::client::http::Http;
+use crate::client::kubeconfig::{Access, MASTERS};
 use crate::client::servers::Server;
-use crate::ctl::commands::dashboard::external_address;
-use crate::ctl::output;
+use crate::ctl::output::{self, notice};
 use crate::ctl::session::{GlobalFlags, Session};
+use crate::object::Value;
 use crate::object::schema::encode;
-use crate::object::{Value, meta};
+
+/// A name in the certificate of every API server.
+const API_NAME: &str = "kubernetes.default.svc";
 
 /// How a grantee reaches and verifies the cluster.
 pub(super) struct Destination {
@@ -23,6 +27,8 @@ pub(super) struct Destination {
     cluster: Value,
     /// Part of each entry's name, so that the kubeconfigs of two clusters can be merged.
     name: String,
+    /// The first of the entry's servers.
+    server: Server,
 }
 
 impl Destination {
@@ -52,18 +58,38 @@ impl Destination {
         if !access.authority.is_empty() {
             cluster["certificate-authority-data"] = STANDARD.encode(&access.authority).into();
         }
-        if let Some(name) = access.tls_server_name {
+        if let Some(name) = name_to_verify(&access, &server.host).await {
             cluster["tls-server-name"] = name.into();
         }
         if urls.len() > 1 {
             cluster["extensions"] = json!([{"name": MASTERS, "extension": {"servers": urls}}]);
         }
 
-        Ok(Self { cluster, name: server.url.trim_start_matches("https://").to_owned() })
+        let name = server.url.trim_start_matches("https://").to_owned();
+        Ok(Self { cluster, name, server })
     }
 
     pub(super) fn url(&self) -> &str {
-        meta::text(&self.cluster, &["server"])
+        &self.server.url
+    }
+
+    /// Says what must be true of the network for the kubeconfig to work on another machine.
+    pub(super) fn advise_on_network(&self) {
+        let Server { host, port, .. } = &self.server;
+        if is_local(host) {
+            return;
+        }
+
+        notice!(
+            "TCP port {port} of {host} must be open to the machine that uses the kubeconfig, also in your \
+             provider's firewall. This command opens nothing."
+        );
+        if is_private(host) {
+            notice!(
+                "{host} is a private address. For a machine outside its network, repeat the command with \
+                 --server https://PUBLIC_ADDRESS:{port}"
+            );
+        }
     }
 
     pub(super) fn print(&self, namespace: &str, grantee: &str, token: &str) -> Result<()> {
@@ -84,21 +110,34 @@ impl Destination {
     }
 }
 
-/// Returns the URLs of the API that are not this machine's alone.
-async fn external_urls(session: &Session) -> Vec<String> {
-    let mut servers = session.http.servers().all();
-    servers.retain(|server| !is_local(&server.host));
-
-    let mut urls: Vec<String> = servers.iter().map(|server| server.url.clone()).collect();
-    if urls.is_empty() {
-        urls.extend(external_address(session).await.map(|address| format!("https://{address}")));
+/// Returns the name that the grantee must verify, unless the API's certificate is valid for `host`.
+///
+/// A master behind NAT does not know its public address, so its certificate lacks that address. Only the
+/// granter's own server is asked, because the public address may be closed to this host.
+async fn name_to_verify(access: &Access, host: &str) -> Option<String> {
+    if access.tls_server_name.is_some() {
+        return access.tls_server_name.clone();
     }
-    urls
+
+    let needs_other_name =
+        !is_valid_for(access, host).await && is_valid_for(access, API_NAME).await;
+    needs_other_name.then(|| API_NAME.to_owned())
 }
 
-fn is_local(host: &str) -> bool {
-    host == "localhost"
-        || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
+/// Whether the certificate of the granter's server is valid for `name`. No credential is sent.
+async fn is_valid_for(access: &Access, name: &str) -> bool {
+    let anonymous = Access {
+        server: access.server.clone(),
+        authority: access.authority.clone(),
+        tls_server_name: Some(name.to_owned()),
+        ..Access::default()
+    };
+
+    let exchange = async {
+        let http = Http::for_command(&anonymous, None, "clusterd-ctl", None)?;
+        anyhow::Ok(http.send(Request::get("/version").body(Full::default())?).await?)
+    };
+    exchange.await.is_ok()
 }
 
 /// The file that a shell creates for `>` is usually readable by every user.

@@ -3,6 +3,7 @@
 //! A grant consists of ordinary objects, so it needs no support from the server. Its arguments are
 //! checked before the grant that it replaces is touched.
 
+mod addresses;
 mod confine;
 mod kubeconfig;
 mod objects;
@@ -75,8 +76,8 @@ struct Grant {
     /// How long the kubeconfig works, such as 8h or 90d
     #[arg(long, default_value = "30d", value_parser = parse_lifetime)]
     duration: Duration,
-    /// URL at which the grantee reaches the API; its host must be a master's address or a --tls-san
-    /// [default: that of your kubeconfig, or a master's address in place of 127.0.0.1]
+    /// URL at which the grantee reaches the API, such as a public address that is forwarded to a master
+    /// [default: that of your kubeconfig, or on a master its public address]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
 }
@@ -125,6 +126,7 @@ impl Grant {
             issued.expires,
             destination.url()
         );
+        destination.advise_on_network();
         if issued.replaces_earlier {
             notice!("The earlier kubeconfig of {name} no longer works.");
         }

@@ -1,9 +1,11 @@
 //! `ctl dashboard`: prints a one-time link that signs in to the dashboard as the current user.
 
+mod publish;
+
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
-use clap::Args;
+use clap::{Args, Subcommand};
 use http::Request;
 use http_body_util::Full;
 use serde::Deserialize;
@@ -17,18 +19,34 @@ use crate::ctl::view::service::EndpointSlice;
 const MASTERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Link {
     code: String,
     expires: String,
+    /// The host name of `ctl dashboard publish`, once it has its certificate.
+    published_host: Option<String>,
 }
 
 /// Arguments of `ctl dashboard`.
 #[derive(Args, Clone, Debug)]
-pub struct Dashboard {}
+pub struct Dashboard {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum Action {
+    /// Serve the dashboard under a host name, with a certificate that browsers trust
+    #[command(after_help = "Example:\n  clusterd ctl dashboard publish dashboard.example.com")]
+    Publish(publish::Publish),
+}
 
 impl Dashboard {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
+        if let Some(Action::Publish(publish)) = &self.action {
+            return publish.run(session).await;
+        }
+
         let request = Request::post("/ui/auth/links").body(Full::default())?;
         let body = match session.http.call(request).await {
             Err(status) if status.is_not_found() => anyhow::bail!(
@@ -46,11 +64,18 @@ impl Dashboard {
         let path = format!("{path}#login={}", link.code);
 
         let server = session.http.servers().all().into_iter().next().context("no server")?;
+        if let Some(host) = &link.published_host {
+            output::print(&format!("https://{host}{path}\n"))?;
+            notice!("The link works once, until {}.", link.expires);
+            notice!("If {host} is down, open {}{path}", server.url);
+            return Ok(0);
+        }
+
         output::print(&format!("{}{path}\n", server.url))?;
         notice!("The link works once, until {}.", link.expires);
 
         if server.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-            && let Some(address) = external_address(session).await
+            && let Some(address) = advertised_addresses(session).await.first()
         {
             notice!("On another machine, open https://{address}{path}");
         }
@@ -58,11 +83,15 @@ impl Dashboard {
     }
 }
 
-/// Returns the address that a master advertises, if the user may read it.
-pub(super) async fn external_address(session: &Session) -> Option<SocketAddr> {
-    let slice = session.json(MASTERS_PATH, "application/json").await.ok()?;
+/// Returns the addresses that the masters advertise to other hosts, if the user may read them.
+pub(super) async fn advertised_addresses(session: &Session) -> Vec<SocketAddr> {
+    let slice = session.json(MASTERS_PATH, "application/json").await.unwrap_or_default();
     let slice: EndpointSlice = view::read(&slice);
-    let ip: IpAddr = slice.endpoints.first()?.addresses.first()?.parse().ok()?;
-    let port = u16::try_from(slice.ports.first()?.port?).ok()?;
-    (!ip.is_loopback()).then(|| SocketAddr::new(ip, port))
+    let port = slice.ports.first().and_then(|port| u16::try_from(port.port?).ok());
+
+    let addresses = slice.endpoints.iter().filter_map(|endpoint| {
+        let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+        Some(SocketAddr::new(ip, port?))
+    });
+    addresses.filter(|address| !address.ip().is_loopback()).collect()
 }
