@@ -20,13 +20,16 @@ pub(super) struct Volume {
     pub options: Option<DriverOptions>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct ComposeLabels {
     #[serde(rename = "com.docker.compose.project")]
     pub project: Option<String>,
     /// The volume's key in the Compose file.
     #[serde(rename = "com.docker.compose.volume")]
     pub key: Option<String>,
+    /// The Swarm stack that created the volume. Swarm records no key, and no project.
+    #[serde(rename = "com.docker.stack.namespace")]
+    pub swarm_stack: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -90,6 +93,19 @@ impl Volume {
         Ok(volume)
     }
 
+    /// Returns the Compose project or the Swarm stack that created the volume.
+    pub(super) fn project(&self) -> Option<&str> {
+        let labels = self.labels.as_ref()?;
+        labels.project.as_deref().or(labels.swarm_stack.as_deref())
+    }
+
+    /// Returns the volume's key in the Compose file, unless the file gives it a `name` of its own.
+    pub(super) fn key_in_file(&self) -> Option<&str> {
+        let key = self.name.strip_prefix(self.project()?)?.strip_prefix('_')?;
+        let recorded = self.labels.as_ref()?.key.as_deref();
+        recorded.is_none_or(|recorded| recorded == key).then_some(key)
+    }
+
     /// A copy of files that change, such as those of a database, would be inconsistent.
     pub(super) async fn ensure_unused(&self) -> Result<()> {
         if self.driver.is_empty() {
@@ -100,7 +116,12 @@ impl Volume {
         let users = docker(&["ps", &filter, "--format={{.Names}}"]).await?;
         let users = users.split_whitespace().collect::<Vec<_>>().join(" ");
 
-        ensure!(users.is_empty(), "{} is in use; first run `docker stop {users}`", self.name);
+        // Swarm would replace a container that is only stopped.
+        let remedy = match self.labels.as_ref().and_then(|labels| labels.swarm_stack.as_ref()) {
+            Some(stack) => format!("`docker stack rm {stack}`, and wait until {users} has stopped"),
+            None => format!("`docker stop {users}`"),
+        };
+        ensure!(users.is_empty(), "{} is in use; first run {remedy}", self.name);
         Ok(())
     }
 

@@ -43,7 +43,7 @@ pub(crate) struct Import {
     volume: String,
     /// Name of the new claim [default: the one that `stack deploy` would use]
     claim: Option<String>,
-    /// Stack that gets the claim, in its namespace [default: the volume's Compose project]
+    /// Stack that gets the claim, in its namespace [default: the volume's Compose project or Swarm stack]
     #[arg(long, value_name = "NAME")]
     stack: Option<String>,
     /// The node that runs on this machine [default: detected]
@@ -116,8 +116,7 @@ impl Import {
         session: &'a Session,
         volume: &Volume,
     ) -> Result<Destination<'a>> {
-        let project = volume.labels.as_ref().and_then(|labels| labels.project.clone());
-        let stack = self.stack.clone().or(project);
+        let stack = self.stack.as_deref().or(volume.project()).map(str::to_owned);
         let namespace = match &stack {
             Some(stack) if !session.namespace_is_explicit => stack.replace('_', "-"),
             _ => session.namespace.clone(),
@@ -138,14 +137,8 @@ impl Import {
 
 /// Returns the name of the claim that a stack with the same Compose file uses for a volume.
 fn claim_name(volume: &Volume) -> String {
-    let labels = volume.labels.as_ref();
-    let project = labels.and_then(|labels| labels.project.as_deref());
-    let key = labels.and_then(|labels| labels.key.as_deref());
-
-    match project.zip(key) {
-        Some((project, key)) if volume.name == format!("{project}_{key}") => object_name(key),
-        // The file gives the volume a `name`.
-        Some(_) => object_name(&volume.name),
+    match volume.project() {
+        Some(_) => object_name(volume.key_in_file().unwrap_or(&volume.name)),
         None => external_name(&volume.name),
     }
 }
@@ -318,8 +311,22 @@ mod tests {
             let labels = key.map(|key| ComposeLabels {
                 project: Some("shop".to_owned()),
                 key: Some(key.to_owned()),
+                swarm_stack: None,
             });
             let volume = Volume { name: name.to_owned(), labels, ..Volume::default() };
+            assert_eq!(claim_name(&volume), expected);
+        }
+    }
+
+    #[test]
+    fn a_volume_of_swarm_goes_to_the_stack_of_the_same_name() {
+        for (name, expected) in [("shop_db_data", "db-data"), ("shop.data", "shop-data")] {
+            let labels =
+                ComposeLabels { swarm_stack: Some("shop".to_owned()), ..ComposeLabels::default() };
+            let volume =
+                Volume { name: name.to_owned(), labels: Some(labels), ..Volume::default() };
+
+            assert_eq!(volume.project(), Some("shop"));
             assert_eq!(claim_name(&volume), expected);
         }
     }
