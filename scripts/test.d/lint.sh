@@ -7,7 +7,7 @@ check_types() { mypy --strict --cache-dir "$CACHE/mypy-cache" "$@"; }
 lint_scripts() {
   local program
   ruff check --no-cache benches scripts tests/{harness,suites} tests/suites/compose-compare/run
-  check_types benches/*.py scripts/package.d/*.py tests/suites/compose-compare/run
+  MYPYPATH=tests check_types benches/*.py scripts/package.d/*.py tests/suites/compose-compare/run
   MYPYPATH=tests check_types scripts/package.d/training/*.py
   check_types scripts/public-api.d/*.py
   check_types scripts/manual.d/*.py
