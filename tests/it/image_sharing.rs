@@ -26,6 +26,8 @@ const LOCAL_REGISTRY: &str = "127.0.0.1:5002";
 const WITH_SECRET: &str = "team";
 /// The size of the incompressible file in each image.
 const DATA_BYTES: u64 = 1_500_000;
+/// The digest of a tar file without entries, which is 1,024 zeros.
+const EMPTY_LAYER: &str = "sha256:5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef";
 const DOCKERFILE: &str = "FROM scratch\nCOPY pause /\nCOPY data /\nCMD [\"/pause\"]\n";
 
 struct Published {
@@ -302,8 +304,17 @@ fn a_small_change_is_sent_and_stored_alone(cluster: &SharingHosts) {
 }
 
 fn a_push_warns_about_another_platform(cluster: &SharingHosts) {
-    let empty = cluster.write("empty.tar", "\0".repeat(1024));
-    cluster.must(&format!("exec host1 docker import --platform linux/s390x {empty} foreign"));
+    // Docker 20.10 gives its own architecture to whatever it builds or imports, so the image is loaded.
+    let config = json!({"os": "linux", "architecture": "s390x",
+        "rootfs": {"type": "layers", "diff_ids": [EMPTY_LAYER]}});
+    let manifest = json!([{"Config": "foreign.json", "RepoTags": ["foreign:latest"], "Layers": ["empty.tar"]}]);
+    cluster.write("foreign.json", config);
+    cluster.write("manifest.json", manifest);
+    cluster.write("empty.tar", "\0".repeat(1024));
+
+    let script =
+        cluster.write("load.sh", "tar -cC $1 manifest.json foreign.json empty.tar | docker load");
+    cluster.must(&format!("exec host1 sh {script} {}", cluster.dir.path().display()));
 
     // This user may not list Nodes.
     let pushed =
