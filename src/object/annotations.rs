@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -26,10 +27,11 @@ pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
 /// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for the
-/// first time. Its containers must also have run for [`TRIAL_SECONDS`]. The list may be empty.
+/// first time. Its containers must also have run for the [`trial_duration`]. The list may be empty.
 pub(crate) const TRIAL: &str = "clusterd.io/trial";
-/// How long a container runs before it can pass its [`TRIAL`].
-pub(crate) const TRIAL_SECONDS: i32 = 10;
+/// How long a container that has never crashed runs before it can pass its [`TRIAL`].
+const FIRST_TRIAL: Duration = Duration::from_secs(10);
+const LONGEST_TRIAL: Duration = Duration::from_secs(60);
 /// The number of ports of a [`TRIAL`] that are checked.
 pub(crate) const TRIAL_PORTS_MAX: usize = 32;
 /// On an Ingress, "true": a host in `spec.tls` is not redirected to HTTPS until its Secret has a certificate.
@@ -114,6 +116,12 @@ pub(crate) type FileTable = BTreeMap<String, FileAccess>;
 /// Parses the value of [`DNS_SERVERS`], without the entries that are no address.
 pub(crate) fn dns_servers(text: &str) -> impl Iterator<Item = IpAddr> {
     text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(DNS_SERVERS_MAX)
+}
+
+/// Returns how long a container must run to pass its [`TRIAL`]. Each crash adds to that, or a version that keeps
+/// crashing would pass with the first run that happens to be slow.
+pub(crate) fn trial_duration(restarts: u32) -> Duration {
+    FIRST_TRIAL.saturating_mul(restarts.saturating_add(1)).min(LONGEST_TRIAL)
 }
 
 /// Parses the value of [`TRIAL`], without the entries that are no port.
@@ -213,6 +221,11 @@ mod tests {
             assert_eq!(policy.restarts(1, 2), after_failure, "{text}");
             assert_eq!(policy.restarts(1, 3), after_third_restart, "{text}");
         }
+    }
+
+    #[test]
+    fn each_crash_makes_the_trial_longer_up_to_a_minute() {
+        assert_eq!([0, 1, 4, u32::MAX].map(|it| trial_duration(it).as_secs()), [10, 20, 50, 60]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::ingress::filters::{auth_secret_name, parse_annotations};
 pub(crate) use crate::ingress::node::service_backends;
 use crate::ingress::table::budget::object_charge;
 use crate::ingress::table::{References, SecretData, parse_certificate};
+use crate::object::annotations::{HTTP_UNTIL_CERTIFICATE, STACK_LABEL};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, SERVING_LABEL};
 use crate::object::status::Result;
 use crate::object::time;
@@ -96,7 +97,12 @@ pub(crate) fn check_backend(
         (Some(number), _) => (!ports.any(|port| port.port == number)).then(|| number.to_string()),
         (None, name) => name.clone().filter(|_| !ports.any(|port| port.name == *name)),
     }?;
-    Some(Problem::new("ServicePortNotFound", format!("the Service {name} has no port {missing}")))
+
+    let mut message = format!("the Service {name} has no port {missing}");
+    if service.label(STACK_LABEL).is_some() {
+        message += "; add it to `expose` in the Compose file, and deploy the stack again";
+    }
+    Some(Problem::new("ServicePortNotFound", message))
 }
 
 fn secret_data(secret: Secret) -> SecretData {
@@ -176,10 +182,12 @@ impl ReferenceCheck<'_> {
                 Some(Problem::new("SecretNotManaged", message))
             }
             Some(secret) => check_certificate(name, secret, self.now),
+            // The site works over HTTP, and `ctl status` lists that as a risk.
+            None if ingress.annotation(HTTP_UNTIL_CERTIFICATE) == Some("true") => None,
             None if is_requested && !self.has_acme_server => {
                 let message = format!(
-                    "the Secret {name} does not exist, and automatic certificates are off: set \
-                     acme-server on the masters"
+                    "the Secret {name} does not exist, and automatic certificates are off: run \
+                     `clusterd acme enable`, or set acme-server on the masters"
                 );
                 Some(Problem::new("SecretNotFound", message))
             }

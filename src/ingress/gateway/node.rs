@@ -185,6 +185,7 @@ impl TableWriter {
                         host: HostMatch::gateway(&resolved.hostname),
                         secret: self.router.references().secret(name),
                         since: resolved.since.max(gateway.placed(resolved, own)),
+                        allows_http_meanwhile: false,
                     });
                 }
             }

@@ -23,6 +23,7 @@ use crate::ingress::table::{
 };
 use crate::ingress::traefik::{BackendBuilder, Lookups};
 use crate::model::ingress_classes::{NGINX_CLASS_NAME, class_name};
+use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::regex::Error as RegexError;
@@ -97,7 +98,8 @@ pub(crate) fn translate_with_middlewares(
         listeners.push(Listener::PASSTHROUGH);
     }
 
-    let certificates = translator.certificates(spec, &hosts)?;
+    let allows_http_meanwhile = ingress.annotation(HTTP_UNTIL_CERTIFICATE) == Some("true");
+    let certificates = translator.certificates(spec, &hosts, allows_http_meanwhile)?;
 
     let Translator { mut routes, mut warnings, middleware_warnings, annotations, charge, .. } =
         translator;
@@ -406,6 +408,7 @@ impl Translator<'_> {
         &mut self,
         spec: &IngressSpec,
         rule_hosts: &[&str],
+        allows_http_meanwhile: bool,
     ) -> Result<Vec<HostCertificate>, Exceeded> {
         let mut certificates = Vec::new();
         let mut secret_names = HashSet::new();
@@ -428,6 +431,7 @@ impl Translator<'_> {
                     host,
                     secret: secret.clone(),
                     since: self.created,
+                    allows_http_meanwhile,
                 }));
             }
         }

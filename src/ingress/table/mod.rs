@@ -260,6 +260,7 @@ impl RouteTable {
             offers.iter().find(|(source, offer)| {
                 offer.listener == Listener::HTTPS
                     && offer.host != HostMatch::Any
+                    && (!offer.allows_http_meanwhile || offer.secret.certificate().is_some())
                     && (ClaimTime::At(offer.since) < route.claim.host_since
                         || source.namespace == route.source.namespace)
             })

@@ -171,7 +171,13 @@ fn offer(
     let key = secret.certificate().unwrap().key.clone();
 
     let host = HostMatch::ingress(host);
-    let certificates = vec![HostCertificate { listener: Listener::HTTPS, host, secret, since }];
+    let certificates = vec![HostCertificate {
+        listener: Listener::HTTPS,
+        host,
+        secret,
+        since,
+        allows_http_meanwhile: false,
+    }];
     let set = RouteSet { certificates, ..RouteSet::default() };
     router.update(vec![(Source::new("Ingress", namespace, "tls"), Some(set))]);
     key

@@ -225,7 +225,13 @@ fn a_bad_certificate_does_not_replace_a_valid_one() {
         let secret = router.references().secret(ObjectName::new("default", name));
         secret.set_data(Some(data));
         let (listener, host) = (Listener::HTTPS, HostMatch::ingress(host));
-        let certificates = vec![HostCertificate { listener, host, secret: secret.clone(), since }];
+        let certificates = vec![HostCertificate {
+            listener,
+            host,
+            secret: secret.clone(),
+            since,
+            allows_http_meanwhile: false,
+        }];
         router.update(vec![(source(name), Some(RouteSet { certificates, ..RouteSet::default() }))]);
         secret.certificate().map(|certificate| certificate.key.cert.clone())
     };

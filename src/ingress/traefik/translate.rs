@@ -381,6 +381,7 @@ impl Translator<'_> {
             host,
             secret: secret.clone(),
             since: self.created,
+            allows_http_meanwhile: false,
         }));
         Ok(())
     }

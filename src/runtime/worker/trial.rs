@@ -1,8 +1,8 @@
 //! Keeps a new pod unready until it has shown that it works, if the pod has the annotation [`TRIAL`].
 //!
 //! A container without a readiness probe is ready as soon as it runs, so a version that crashes after five
-//! seconds would get requests and replace the version that works. On trial, the container must run for
-//! [`TRIAL_SECONDS`] and accept a connection on each listed port.
+//! seconds would get requests and replace the version that works. On trial, the container must run for the
+//! [`trial_duration`] and accept a connection on each listed port.
 //!
 //! A pod passes only once. A condition records that, so that a restart after a crash or a reboot does not
 //! prolong the outage.
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::probe_types::{ProbeKind, ProbeTarget};
 use super::status::TrueCondition;
 use super::{http_get, probes};
-use crate::object::annotations::{TRIAL, TRIAL_SECONDS, trial_ports};
+use crate::object::annotations::{TRIAL, trial_duration, trial_ports};
 use crate::reconcile::Object as _;
 use crate::runtime::Host;
 
@@ -36,8 +36,7 @@ pub(super) async fn wait_until_passed(host: &Host, subject: &ProbeTarget) {
         return;
     }
 
-    let duration = Duration::from_secs(TRIAL_SECONDS.unsigned_abs().into());
-    tokio::time::sleep(duration.saturating_sub(subject.age)).await;
+    tokio::time::sleep(trial_duration(earlier_runs(subject)).saturating_sub(subject.age)).await;
 
     for port in trial_ports(pod.annotation(TRIAL).unwrap_or_default()) {
         if accepts_connections(subject, port).await {
@@ -50,6 +49,14 @@ pub(super) async fn wait_until_passed(host: &Host, subject: &ProbeTarget) {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Returns how often the container has run before. The pod's status may still describe the previous run.
+fn earlier_runs(subject: &ProbeTarget) -> u32 {
+    let Some(status) = subject.model.old_status(subject.unit.name()) else { return 0 };
+    let is_of_previous_run =
+        status.container_id.as_ref().is_some_and(|id| !id.ends_with(&subject.id));
+    status.restart_count.unsigned_abs() + u32::from(is_of_previous_run)
 }
 
 async fn accepts_connections(subject: &ProbeTarget, port: u16) -> bool {

@@ -21,8 +21,13 @@ async fn a_url_gets_its_backend_and_the_fault_of_its_certificate() {
     let fixture = Fixture::new(&[]);
     let secret = fixture.router.references().secret(ObjectName::new("shop", "tls"));
     let host = HostMatch::ingress("web");
-    let offer =
-        HostCertificate { listener: Listener::HTTPS, host, secret: secret.clone(), since: 0 };
+    let offer = HostCertificate {
+        listener: Listener::HTTPS,
+        host,
+        secret: secret.clone(),
+        since: 0,
+        allows_http_meanwhile: false,
+    };
     let set = RouteSet { certificates: vec![offer], ..RouteSet::default() };
     fixture.router.update(vec![(Source::new("Gateway", "shop", "web"), Some(set))]);
     fixture.router.set_loaded();
