@@ -52,6 +52,8 @@ pub(crate) struct Network {
     /// Whether the built-in DNS server answers at `dns_address`.
     pub has_dns: bool,
     pub enforces_policies: bool,
+    /// Whether this master orders certificates from an ACME server.
+    pub has_acme_server: bool,
 }
 
 impl Network {
@@ -63,6 +65,7 @@ impl Network {
             domain: "cluster.local".to_owned(),
             has_dns: true,
             enforces_policies: true,
+            has_acme_server: true,
         }
     }
 }

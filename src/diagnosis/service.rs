@@ -1,4 +1,4 @@
-//! Serves `/status` and `/why`, and finds the causes of alerts.
+//! Serves `/status`, `/why` and `/ports`, and finds the causes of alerts.
 //!
 //! Only a few diagnoses run at once, and tenants take turns. Alerts never wait for users. Each
 //! diagnosis has an allowance of memory and time, of which a namespace can use only its share.
@@ -127,6 +127,7 @@ async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Resu
 
     let explanation = match route {
         "/status" => return serde_json::to_vec(&status(inquiry).await?).map_err(Status::internal),
+        "/ports" => return open_ports(inquiry, &subject.name).await,
         "/why" if url.is_empty() => why(inquiry, &subject, parameters.get("resource")).await?,
         "/why" => path::explain_url(inquiry, url).await?,
         _ => return Err(Status::no_such_path()),
@@ -151,6 +152,13 @@ async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Resu
     remove_repeats(&mut explanation.findings);
     explanation.findings.truncate(FINDINGS_MAX);
     serde_json::to_vec(&explanation).map_err(Status::internal)
+}
+
+/// Answers with the list of TCP ports on which a pod listens, or with null if they are not known.
+async fn open_ports(inquiry: &Inquiry, name: &str) -> Result<Vec<u8>> {
+    let subject = Kind::POD.subject(&inquiry.namespace, name);
+    let pod = read(inquiry, Some(Kind::POD), &subject, "").await?;
+    serde_json::to_vec(&path::open_ports(inquiry, &pod).await).map_err(Status::internal)
 }
 
 /// Drops an explanation if its rules have seen an object on the path as empty, because it did not fit.

@@ -16,6 +16,12 @@ use crate::object::time;
 /// `GET /why?kind=&namespace=&name=` and `GET /why?url=`, which return an [`Explanation`].
 /// A kind that has no rules of its own also needs `apiVersion` and `resource`, its plural.
 pub(crate) const PATH: &str = "/clusterd/v1/diagnosis";
+/// The name of the step of an [`Explanation`] that checks a site's certificate.
+pub(crate) const CERTIFICATE_STEP: &str = "Certificate";
+/// The reason of the hint that a site is served over HTTP, because no ACME server is set.
+pub(crate) const CERTIFICATES_OFF: &str = "CertificatesOff";
+/// The command that turns automatic certificates on.
+pub(crate) const ENABLE_CERTIFICATES: &str = "sudo clusterd acme enable";
 
 /// The reason of a failure that no rule explains.
 pub(crate) const UNKNOWN_CAUSE: &str = "UnknownCause";

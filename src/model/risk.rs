@@ -39,6 +39,8 @@ pub(crate) enum Risk {
     NoRestoreTests,
     MonitoringOff,
     NoAlertReceiver,
+    SiteWithoutHttps,
+    ReadableVariables,
     TwoMasters,
     MasterJoinToken,
     UnencryptedPodTraffic,

@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use super::facts::Facts;
 use super::trace::{Trace, list};
 use crate::diagnosis::inventory::{Item, Kind, text};
-use crate::model::finding::{Finding, ctl_command, shell_word};
+use crate::model::finding::{
+    CERTIFICATES_OFF, ENABLE_CERTIFICATES, Finding, Severity, ctl_command, shell_word,
+};
 use crate::model::request_path::{CertificateFault, Offer};
+use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::well_known::annotation::{ACME_ORDER_PREFIX, CERT_MANAGER_ISSUERS, TLS_ACME};
 use crate::object::{Value, time};
 
-pub(super) const STEP: &str = "Certificate";
+pub(super) const STEP: &str = crate::model::finding::CERTIFICATE_STEP;
 /// The time that an issuer has for a new object's certificate.
 const ISSUE_SECONDS: i64 = 300;
 
@@ -29,6 +32,9 @@ pub(super) fn check(facts: &Facts, route: &Item, offers: &[Offer], trace: &mut T
             && (order.is_object() || facts.age(route) < ISSUE_SECONDS);
 
         match fault {
+            Some(CertificateFault::Missing) if is_turned_off(facts, route) => {
+                explain_turned_off(route, host, trace);
+            }
             Some(_) if is_pending => {
                 trace.skip(STEP, format!("The certificate for {host} has not been issued yet."));
             }
@@ -44,6 +50,27 @@ pub(super) fn check(facts: &Facts, route: &Item, offers: &[Offer], trace: &mut T
                 trace.fail(STEP, finding.about(route.subject()));
             }
         }
+    }
+}
+
+/// Whether a route waits for a certificate that nobody is going to order.
+fn is_turned_off(facts: &Facts, route: &Item) -> bool {
+    !facts.network.has_acme_server && asks_for_acme(route) && !names_cert_manager(route)
+}
+
+fn explain_turned_off(route: &Item, host: &str, trace: &mut Trace) {
+    let summary = format!("{host} has no certificate, because automatic certificates are off.");
+    let finding = Finding::broken(CERTIFICATES_OFF, &summary)
+        .advice("Turn them on with the next command, or set acme-server on every master.")
+        .command(ENABLE_CERTIFICATES)
+        .about(route.subject());
+
+    if route.value()["metadata"]["annotations"][HTTP_UNTIL_CERTIFICATE] == "true" {
+        trace.skip(STEP, format!("{summary} The site is served over HTTP."));
+        trace.hints.push(Finding { severity: Severity::Risk, ..finding });
+    } else {
+        // Scripts know this state by its released reason.
+        trace.fail(STEP, Finding { reason: "NotIssued".to_owned(), ..finding });
     }
 }
 
@@ -88,9 +115,17 @@ fn explain(facts: &Facts, route: &Item, offer: &Offer, fault: &CertificateFault)
 }
 
 fn has_issuer(route: &Item) -> bool {
+    asks_for_acme(route) || names_cert_manager(route)
+}
+
+fn asks_for_acme(route: &Item) -> bool {
+    let value = route.value()["metadata"]["annotations"][TLS_ACME].as_str();
+    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+}
+
+fn names_cert_manager(route: &Item) -> bool {
     let annotations = &route.value()["metadata"]["annotations"];
-    annotations[TLS_ACME].as_str().is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
-        || CERT_MANAGER_ISSUERS.iter().any(|key| annotations[*key].is_string())
+    CERT_MANAGER_ISSUERS.iter().any(|key| annotations[*key].is_string())
 }
 
 /// Returns the state of the ACME order for a Secret, or null if there is none.

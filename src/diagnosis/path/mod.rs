@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 pub(super) use self::facts::KINDS;
 use self::facts::{Facts, INGRESS, INGRESS_ROUTE, POLICY, Purpose};
+pub(super) use self::nodes::open_ports;
 pub(super) use self::sockets::forwards_all_ports;
 use self::trace::Trace;
 pub(super) use self::trace::list;

@@ -15,6 +15,7 @@ use crate::model::request_path::{
     PodSockets, ROUTE_SERVICE, RouteQuery, SOCKET_SERVICE, TABLE_PATH, TRAFFIC_PATH, Traffic, Url,
 };
 use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
 use crate::stdx::budget::MIB;
 
 /// For each of the three rounds: traffic, table and sockets.
@@ -86,6 +87,26 @@ pub(super) async fn read_sockets(inquiry: &Inquiry, facts: &mut Facts, pods: Pod
             facts.socket_errors.insert(failure.node.clone(), failure.to_string());
         }
     }
+}
+
+/// Returns the TCP ports on which a pod accepts connections from outside, or `None` if its node does not tell.
+pub(in crate::diagnosis) async fn open_ports(
+    inquiry: &Inquiry,
+    pod: &Value,
+) -> Option<BTreeSet<u16>> {
+    // The host's other sockets are not the caller's business.
+    if pod["spec"]["hostNetwork"] == true {
+        return None;
+    }
+
+    let node = pod["spec"]["nodeName"].as_str()?.to_owned();
+    let uid = meta::uid(pod).to_owned();
+    let fan_out = inquiry.context.fan_out.clone();
+    let (_, json) = ask_for_sockets(fan_out, node, [uid.clone()].into()).await.responses.pop()?;
+
+    let sockets = serde_json::from_slice::<PodSockets>(&json).ok()?.remove(&uid)?;
+    let open = sockets.iter().filter(|it| !it.is_udp && !it.address.ip().is_loopback());
+    Some(open.map(|socket| socket.address.port()).collect())
 }
 
 async fn ask_for_sockets(fan_out: FanOut, node: String, uids: BTreeSet<String>) -> Gathered {

@@ -15,6 +15,7 @@ use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::fitness::Check;
 use crate::model::request_path::Backend;
 use crate::object::Value;
+use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 
 pub(super) const STEP: &str = "Service";
@@ -97,11 +98,20 @@ pub(super) fn follow_port(
     let summary =
         format!("The {} has no {} port {}.", service.subject(), wanted.protocol, wanted.port);
     let role = wanted.port.parse().ok().and_then(|it| wording::port_role(service, it));
+    let declared = sockets::ports_to_check(service, None);
     let finding = Finding::broken("ServicePortNotFound", summary)
-        .evidence(format!("Its ports: {}.", list(ports.iter().map(port_name))))
-        .evidence(role.unwrap_or_default())
-        .advice("Use one of the Service's ports, not its targetPort or nodePort.")
-        .command(subject.command(if route.is_some() { "edit" } else { "get" }));
+        .evidence(format!("Its ports: {}.", list(declared.iter().map(port_name))))
+        .evidence(role.unwrap_or_default());
+
+    let finding = match service.metadata.labels.get(SERVICE_LABEL) {
+        Some(name) => finding.advice(format!(
+            "If {name} listens on that port, add the port to `expose` in the Compose file, and \
+             deploy the stack again. `stack deploy --host` makes a route without that step."
+        )),
+        None => finding
+            .advice("Use one of the Service's ports, not its targetPort or nodePort.")
+            .command(subject.command(if route.is_some() { "edit" } else { "get" })),
+    };
     trace.fail(STEP, finding.about(subject));
 }
 

@@ -6,6 +6,7 @@
 mod hosts;
 mod objects;
 mod restores;
+mod stacks;
 mod stray_data;
 mod tenants;
 #[cfg(test)]
@@ -83,6 +84,7 @@ fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Repo
     let mut observations = objects::assess(inventory, hosts.observations);
     stray_data::attribute(inventory, &mut observations);
     observations.extend(tenants::assess(inventory));
+    observations.extend(stacks::assess(inventory));
     observations.extend(restores::assess(inventory, annotations));
 
     let mut report = Report {

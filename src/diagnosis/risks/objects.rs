@@ -29,6 +29,8 @@ pub(super) const MIDDLEWARE: Kind =
     Kind::namespaced("traefik.io/v1alpha1", "Middleware", "middlewares");
 pub(super) const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
 pub(super) const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
+pub(super) const REVISION: Kind =
+    Kind::namespaced("apps/v1", "ControllerRevision", "controllerrevisions");
 const CLUSTER_BINDING: Kind = Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
 
 pub(in crate::diagnosis) const KINDS: &[Kind] = &[
@@ -41,6 +43,11 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
     Kind::VOLUME,
     Kind::CRON_JOB,
     Kind::SERVICE,
+    Kind::DEPLOYMENT,
+    Kind::REPLICA_SET,
+    Kind::DAEMON_SET,
+    Kind::JOB,
+    REVISION,
     QUOTA,
     LIMIT_RANGE,
     INGRESS,

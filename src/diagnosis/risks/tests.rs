@@ -297,3 +297,27 @@ fn data_outside_a_pvc_comes_with_its_pod_and_a_quoted_command() {
         json!({"accepted-risks.clusterd.io/DataOutsidePvc": "a cache"});
     assert!(commands(&pod).is_empty());
 }
+
+#[test]
+fn a_private_value_is_a_risk_until_its_last_revision_is_gone() {
+    let workload = |kind: &str, variable: Value| {
+        let labels = json!({"stack.clusterd.io/name": "shop", "stack.clusterd.io/service": "web"});
+        let template = json!({"spec": {"containers": [{"env": [variable]}]}});
+        object(kind, json!({"metadata": {"labels": labels}, "spec": {"template": template}}))
+    };
+    let evidence = |objects: &[Value]| {
+        let mut findings = assess(1, &[], objects, KINDS).findings.into_iter();
+        findings.find(|it| it.reason == "ReadableVariables").map(|it| it.evidence.concat())
+    };
+
+    let mut current = workload("Deployment", json!({"name": "LICENSE", "valueFrom": {}}));
+    current["metadata"]["annotations"]["stack.clusterd.io/private-variables"] = json!("LICENSE");
+    let old = workload("ReplicaSet", json!({"name": "LICENSE", "value": "walnut"}));
+    let found = evidence(&[current.clone(), old.clone()]);
+    assert_eq!(found.as_deref(), Some("LICENSE can be read in replicaset/web (shop/web)"));
+    assert_eq!(evidence(&[current]), None);
+
+    assert_eq!(evidence(&[old]), None, "nothing shows that the value is private");
+    let untouched = workload("Deployment", json!({"name": "DB_PASSWORD", "value": "walnut"}));
+    assert!(evidence(&[untouched]).is_some_and(|text| !text.contains("walnut")));
+}

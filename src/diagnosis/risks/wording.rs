@@ -1,5 +1,6 @@
 //! What an operator is told about each risk.
 
+use crate::model::finding::ENABLE_CERTIFICATES;
 use crate::model::risk::Risk;
 
 const EDIT_CONFIG: &str = "sudoedit /etc/clusterd/config.yaml";
@@ -186,6 +187,21 @@ pub(super) const ALL: &[Wording] = &[
         summary: "Alerts reach nobody",
         advice: "Add a chat or a mailbox, and try it with `clusterd ctl alerts test`.",
         command: "clusterd ctl alerts receiver set --help",
+    },
+    Wording {
+        risk: Risk::SiteWithoutHttps,
+        summary: "A site is served without HTTPS",
+        advice: "Turn on automatic certificates. If they are on, `clusterd ctl why https://HOST/` \
+                 says what the order is waiting for.",
+        command: ENABLE_CERTIFICATES,
+    },
+    Wording {
+        risk: Risk::ReadableVariables,
+        summary: "Viewers can read a stack's private values",
+        advice: "Treat these values as known to everyone with the role view. Change them, use them \
+                 only in `environment`, and deploy the stack. Then delete the old revisions that \
+                 are still listed here.",
+        command: "clusterd ctl stack deploy NAME",
     },
     Wording {
         risk: Risk::TwoMasters,

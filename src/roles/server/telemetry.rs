@@ -76,6 +76,16 @@ impl HttpService for DisabledService {
     }
 }
 
+fn new_image_service(
+    master: &Master,
+    informers: &Informers,
+    directory: Arc<ClusterDirectory>,
+) -> ImageService {
+    let store = master.store.clone();
+    let cluster_version = Arc::new(move || store.cluster_version());
+    ImageService::new(informers.client(), directory, master.clock.clone(), cluster_version)
+}
+
 impl Telemetry {
     /// Starts the enabled stores, and mounts their HTTP services on `api`.
     pub(super) fn start(
@@ -128,7 +138,7 @@ impl Telemetry {
 
         let directory =
             Arc::new(ClusterDirectory { store: store.clone(), registry: nodes.clone() });
-        let images = ImageService::new(informers.client(), directory.clone(), clock.clone());
+        let images = new_image_service(master, &informers, directory.clone());
         let fan_out = FanOut::new(directory);
         let querier = ClusterQuerier::new(
             fan_out.clone(),
@@ -284,6 +294,7 @@ fn new_diagnosis(
         domain: cluster.cluster_domain,
         has_dns: cluster.has_dns,
         enforces_policies: !master.options.disable.contains(NETWORK_POLICY),
+        has_acme_server: master.options.acme.has_server(),
     };
 
     let context = diagnosis::Context {

@@ -136,6 +136,7 @@ DOCUMENTS: dict[str, Route] = {
         url(f"{IMAGES}/uploads", namespace=NAMESPACE, node="none", key="a", offset=0), "PUT", "a" * 1000 * size
     ),
     f"{IMAGES}/commit": padded(f"{IMAGES}/commit", "POST", namespace=NAMESPACE, name="big", id="sha256:" + "0" * 64),
+    f"{IMAGES}/platforms": padded(f"{IMAGES}/platforms", namespace=NAMESPACE),
     # Only nodes get beyond the first check of these two.
     f"{IMAGES}/archive": padded(f"{IMAGES}/archive", refusals=(403,)),
     f"{IMAGES}/pulled": lambda size: Request(f"{IMAGES}/pulled", "POST", pairs(10 * size), (403,)),
@@ -144,6 +145,7 @@ DOCUMENTS: dict[str, Route] = {
 DIAGNOSES: dict[str, Route] = {
     f"{DIAGNOSIS}/status": padded(f"{DIAGNOSIS}/status"),
     f"{DIAGNOSIS}/why": padded(f"{DIAGNOSIS}/why", url="http://none.test/"),
+    f"{DIAGNOSIS}/ports": padded(f"{DIAGNOSIS}/ports", refusals=(400,)),
 }
 
 CHANGES: dict[str, Route] = {"/clusterd/v1/changes": padded("/clusterd/v1/changes", limit=1000)}
