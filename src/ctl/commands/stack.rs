@@ -13,6 +13,8 @@ use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::{GlobalFlags, Session};
 use crate::ctl::stack::convert::{Cluster, Inputs, Manifests, convert};
 use crate::ctl::stack::logs::LogOptions;
+use crate::ctl::stack::proxy::{Refusal, definitions};
+use crate::ctl::stack::routes::{HostFlag, Request, Routes, parse_host_name};
 use crate::ctl::stack::{
     SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, local_node, objects,
     progress,
@@ -20,9 +22,12 @@ use crate::ctl::stack::{
 use crate::ctl::view;
 use crate::ctl::view::pod::Pod;
 use crate::object::schema::encode;
-use crate::object::{Status, Value, meta, names};
+use crate::object::{Value, meta, names};
 use crate::stdx::encoding::duration;
 use crate::stdx::ids;
+
+/// How long a restored version may take to open its ports. It has worked before, so only `--timeout` limits it.
+const ROLLBACK_START_TIMEOUT: Duration = Duration::MAX;
 
 /// Arguments of `ctl stack`.
 #[derive(Args, Debug)]
@@ -118,9 +123,20 @@ struct Source {
     /// Size that each volume requests; the class local-path does not enforce it
     #[arg(long, value_name = "SIZE", default_value = "1Gi")]
     volume_size: String,
-    /// Time to pull and start a container, after which `failure_action: rollback` undoes an update
+    /// Time for a new version to start and open its ports, after which the update has failed
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse_flag)]
     start_timeout: Duration,
+    /// Publish a service under a host name, with a certificate; later deployments keep the site (repeatable)
+    #[arg(long, value_name = "SERVICE[:PORT]=HOST")]
+    host: Vec<HostFlag>,
+    /// Remove a site that an earlier --host has published (repeatable)
+    #[arg(long, value_name = "HOST", value_parser = parse_host_name)]
+    remove_host: Vec<String>,
+    /// Turn Traefik's labels and nginx-proxy's VIRTUAL_HOST into routes, and leave out the proxy; later
+    /// deployments keep the choice
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    proxy_routes: Option<bool>,
 }
 
 #[derive(Args, Debug)]
@@ -188,7 +204,12 @@ impl Stack {
             Action::Rollback { name, prune, detach, timeout } => {
                 let session = &Session::open(global)?;
                 let namespace = &namespace_of(global, name);
-                let options = deploy::Options { prune: *prune, detach: *detach, timeout: *timeout };
+                let options = deploy::Options {
+                    prune: *prune,
+                    detach: *detach,
+                    timeout: *timeout,
+                    start_timeout: ROLLBACK_START_TIMEOUT,
+                };
 
                 let stack = objects::Stack { session, name, namespace };
                 deploy::roll_back(&stack, &options).await.with_context(|| {
@@ -207,20 +228,40 @@ impl Stack {
 
 impl Source {
     fn load(&self) -> Result<Project> {
-        let project = compose::load(&compose::Options {
+        compose::load(&compose::Options {
             name: self.name.clone(),
             files: self.compose_file.clone(),
             project_directory: self.project_directory.clone(),
             env_files: self.env_file.clone(),
             profiles: self.profile.clone(),
             environment: compose::process_environment(),
-        })?;
-        print_warnings(&project.warnings);
-        Ok(project)
+        })
     }
 
-    fn inputs(&self, global: &GlobalFlags, project: &Project) -> Inputs {
-        Inputs {
+    /// Decides the routes, which may take services out of the project, and prints the project's warnings.
+    /// `deployed` has the Ingresses and Services that the stack has now.
+    fn inputs(
+        &self,
+        global: &GlobalFlags,
+        project: &mut Project,
+        deployed: &[Value],
+    ) -> Result<Inputs> {
+        let request = Request {
+            added: self.host.clone(),
+            removed: self.remove_host.clone(),
+            uses_proxy_routes: self.proxy_routes,
+        };
+        let routes = Routes::collect(project, &request, deployed);
+        print_warnings(&project.warnings);
+
+        let routes = routes?;
+        print_warnings(&routes.warnings);
+        for name in routes.proxy.iter().flat_map(|proxy| &proxy.left_out) {
+            notice!("{name} is left out, because the cluster's ingress takes its place.");
+        }
+
+        Ok(Inputs {
+            routes,
             stack: self.name.clone(),
             namespace: namespace_of(global, &self.name),
             local_node: self.local_node.clone(),
@@ -230,19 +271,26 @@ impl Source {
             start_timeout: self.start_timeout,
             cluster: Cluster { preferred_node: self.local_node.clone(), ..Cluster::default() },
             ..Inputs::default()
-        }
+        })
     }
 
     fn print(&self, global: &GlobalFlags, as_compose: bool) -> Result<()> {
-        let project = self.load()?;
+        let mut project = self.load()?;
         if as_compose {
+            print_warnings(&project.warnings);
             return output::print_data(&encode::yaml(&project.document));
         }
 
-        let mut inputs = self.inputs(global, &project);
+        let mut inputs = self.inputs(global, &mut project, &[])?;
         inputs.local_node.get_or_insert_with(local_node::hostname);
         let manifests = convert(&project, &inputs)?;
         print_warnings(&manifests.warnings);
+        report_refused_routes(&inputs.routes);
+        for service in inputs.routes.services_without_port() {
+            notice!(
+                "Warning: {service} has no route here, because only `deploy` can find its port"
+            );
+        }
 
         let is_own = explicit_namespace(global).is_none();
         let namespace = is_own.then(|| objects::namespace(&inputs.namespace));
@@ -253,11 +301,20 @@ impl Source {
 
 impl Deploy {
     async fn run(&self, global: &GlobalFlags) -> Result<()> {
-        let project = self.source.load()?;
-        let session = &Session::open(global)?;
-        let mut inputs = self.source.inputs(global, &project);
-        let namespace = &inputs.namespace.clone();
-        let stack = objects::Stack { session, name: &self.source.name, namespace };
+        let mut project = self.source.load()?;
+        let name = &self.source.name;
+        let namespace = &namespace_of(global, name);
+
+        let mut session = Session::open(global)?;
+        let stack = objects::Stack { session: &session, name, namespace };
+        let deployed = [stack.routes().await?, stack.list(&["services"]).await?].concat();
+        let mut inputs = self.source.inputs(global, &mut project, &deployed)?;
+        if inputs.routes.proxy.as_ref().is_some_and(|proxy| !proxy.routers.is_empty()) {
+            session = definitions::install(global, session).await?;
+        }
+
+        let session = &session;
+        let stack = objects::Stack { session, name, namespace };
         inputs.secrets = stack.list(&["secrets"]).await?;
         inputs.salt = ids::uid();
         let builds = !self.no_build && project.services.values().any(|it| it.build.is_some());
@@ -271,7 +328,8 @@ impl Deploy {
         let shares_images = builds && !self.push && may_push(&images).await?;
         if builds {
             inputs.is_pushed = self.push || shares_images;
-            self.build_images(&project, &mut inputs).await?;
+            let platform = images.node_platform().await;
+            self.build_images(&project, &mut inputs, platform.as_deref()).await?;
             if shares_images {
                 stack.create_namespace().await?;
                 for (service, image) in &inputs.images {
@@ -286,9 +344,15 @@ impl Deploy {
         }
         report_bound_services(&manifests, &inputs);
 
-        let options =
-            deploy::Options { prune: self.prune, detach: self.detach, timeout: self.timeout };
-        let history = deploy::run(&stack, &project, &manifests, &options).await?;
+        let options = deploy::Options {
+            prune: self.prune,
+            detach: self.detach,
+            timeout: self.timeout,
+            start_timeout: self.source.start_timeout,
+        };
+        let history = deploy::run(&stack, &project, &mut inputs, &options).await;
+        report_refused_routes(&inputs.routes);
+        let history = history?;
 
         let built = inputs.images.values().map(String::as_str);
         let needed: Vec<&str> = built.chain(history.needed_images()).collect();
@@ -298,7 +362,12 @@ impl Deploy {
         Ok(())
     }
 
-    async fn build_images(&self, project: &Project, inputs: &mut Inputs) -> Result<()> {
+    async fn build_images(
+        &self,
+        project: &Project,
+        inputs: &mut Inputs,
+        node_platform: Option<&str>,
+    ) -> Result<()> {
         ensure!(
             inputs.is_pushed || inputs.local_node.is_some(),
             "this machine is not a node, so the cluster cannot run the images that it builds. \
@@ -319,7 +388,7 @@ impl Deploy {
         for (name, service, definition) in builds {
             let image = build::image_name(&inputs.stack, name, service);
             output::print(&format!("{name}: building {image}\n"))?;
-            let built = build::build(&image, service, definition).await;
+            let built = build::build(&image, service, definition, node_platform).await;
             let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
             if self.push {
                 build::push(&image).await?;
@@ -366,6 +435,14 @@ fn empty_if_unreadable(list: Result<Vec<Value>>) -> Vec<Value> {
     list.inspect_err(|error| tracing::debug!(%error, "failed to list objects")).unwrap_or_default()
 }
 
+/// This comes after the progress of a deployment, where the user looks for the sites.
+fn report_refused_routes(routes: &Routes) {
+    for refusal in routes.proxy.iter().flat_map(|proxy| &proxy.refusals) {
+        let Refusal { service, router, reason, .. } = refusal;
+        notice!("Warning: {service}: the route {router} is not published, because {reason}");
+    }
+}
+
 fn report_bound_services(manifests: &Manifests, inputs: &Inputs) {
     for workload in manifests.workloads.iter().filter(|_| inputs.cluster.nodes.len() > 1) {
         let service = &workload.service;
@@ -390,15 +467,11 @@ fn service_of(object: &Value) -> [&str; 3] {
     [meta::namespace(object), label(object, STACK_LABEL), label(object, SERVICE_LABEL)]
 }
 
-fn is_forbidden(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Status>().is_some_and(|status| status.code == 403)
-}
-
 async fn list_stacks(global: &GlobalFlags) -> Result<()> {
     let session = Session::open(global)?;
     let mut namespace = explicit_namespace(global).unwrap_or("");
     let mut workloads = objects::list(&session, &objects::WORKLOADS, namespace, STACK_LABEL).await;
-    if namespace.is_empty() && workloads.as_ref().is_err_and(is_forbidden) {
+    if namespace.is_empty() && workloads.as_ref().is_err_and(objects::is_forbidden) {
         namespace = &session.namespace;
         notice!("Showing only the namespace {namespace}, as you may not list all; see -n.");
         workloads = objects::list(&session, &objects::WORKLOADS, namespace, STACK_LABEL).await;

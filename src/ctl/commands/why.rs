@@ -22,11 +22,9 @@ use crate::ctl::{changes, output};
 use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
 use crate::object::changes::Action;
 use crate::object::{Gvr, Value, time};
-use crate::stdx::encoding::excerpt;
 
 const LOG_LINES: &str = "10";
 const LOG_BYTES_MAX: &str = "1000000";
-const LOG_LINE_CHARS_MAX: usize = 300;
 /// How long before a failure a change is worth showing.
 const CHANGE_WINDOW: Duration = Duration::from_secs(3600);
 const LATER_CHANGES_MAX: usize = 20;
@@ -172,17 +170,10 @@ async fn last_log_lines(session: &Session, cause: &Finding) -> anyhow::Result<St
 
     let lines = match diagnosis::get(session, &path).await {
         Ok(bytes) if bytes.is_empty() => line(2, "It is empty."),
-        Ok(bytes) => String::from_utf8_lossy(&bytes).lines().map(quote).collect(),
+        Ok(bytes) => String::from_utf8_lossy(&bytes).lines().map(text::log_line).collect(),
         Err(status) => line(2, &format!("It cannot be read: {}", status.message)),
     };
     Ok(section(&format!("Log of {} in pod {}", log.container, log.pod), &lines))
-}
-
-/// The bar keeps an application's output from passing for our advice.
-fn quote(log_line: &str) -> String {
-    let start = excerpt::first_chars(log_line, LOG_LINE_CHARS_MAX);
-    let ellipsis = if start == log_line { "" } else { "..." };
-    line(2, &format!("| {start}{ellipsis}"))
 }
 
 async fn changes_before(session: &Session, cause: &Finding, related: &[Subject]) -> String {

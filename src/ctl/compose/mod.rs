@@ -77,7 +77,7 @@ fn load_in(working_directory: &Path, options: &Options) -> Result<Project> {
     };
 
     let mut environment = options.environment.clone();
-    environment.insert("COMPOSE_PROJECT_NAME".to_owned(), options.name.clone());
+    environment.insert(variables::PROJECT_NAME.to_owned(), options.name.clone());
     let env_files =
         paths(&reader, &options.env_files, listed(&environment, "COMPOSE_ENV_FILES", ','));
     let chosen = options.project_directory.as_ref().map(|path| reader.absolute(path));
@@ -128,6 +128,7 @@ pub(crate) fn from_text(text: &str) -> Result<Project> {
     let environment = &Pairs::from([
         ("COMPOSE_PROJECT_NAME".to_owned(), "app".to_owned()),
         ("HOME".to_owned(), "/home/user".to_owned()),
+        ("FROM_DOT_ENV".to_owned(), "walnut-41".to_owned()),
     ]);
     let scope = Scope { directory: Path::new("/project"), environment };
     let mut reader = Reader::new(scope.directory.to_owned());

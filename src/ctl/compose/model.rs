@@ -6,7 +6,7 @@
 use super::source::Locations;
 use serde::Deserialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// Labels, variables and the like.
@@ -40,6 +40,30 @@ impl Project {
     /// `["services", "web", "ports", "0"]`. An absent key has the line of its nearest parent.
     pub(crate) fn locate(&self, path: &[&str]) -> String {
         self.locations.describe(path)
+    }
+
+    /// Returns the variables from `.env`, an `env_file` or the environment that a key's value was made of.
+    pub(crate) fn variables_in(&self, path: &[&str]) -> BTreeSet<&str> {
+        self.locations.variables(path)
+    }
+
+    /// Removes a service, the references of other services to it, and the messages about its keys.
+    pub(crate) fn remove_service(&mut self, name: &str) {
+        self.services.remove(name);
+        for other in self.services.values_mut() {
+            other.depends_on.remove(name);
+        }
+
+        let own_key = format!(": services.{name}.");
+        self.warnings.retain(|message| !message.contains(&own_key));
+        self.unsupported.retain(|message| !message.contains(&own_key));
+
+        // Another service may trust the fixed address of this one, but can no longer connect to it.
+        let own_address = format!(" is the fixed address of {name},");
+        for message in self.unsupported.extract_if(.., |message| message.contains(&own_address)) {
+            let place = message.split(&own_address).next().unwrap_or_default();
+            self.warnings.push(format!("{place} was the address of {name}, which is left out"));
+        }
     }
 }
 
@@ -108,6 +132,20 @@ pub(crate) struct Service {
     pub ipc: Option<String>,
     /// Includes `scale`, `cpus`, `mem_limit` and `mem_reservation`.
     pub deploy: Deploy,
+    #[serde(rename = "x-clusterd")]
+    pub extension: Extension,
+}
+
+/// The settings of a service that Compose does not have.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Extension {
+    /// The host names under which the service is a site.
+    pub hosts: Vec<String>,
+    /// The port to which routes lead, unless they name one.
+    pub port: Option<u16>,
+    /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.
+    pub wait_for_ports: Option<Vec<u16>>,
 }
 
 #[derive(Debug, Default, Deserialize)]

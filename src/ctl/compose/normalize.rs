@@ -2,7 +2,7 @@
 
 use super::error::ValueError;
 use super::model::Pairs;
-use super::schema::{PROJECT, Shape};
+use super::schema::{EXTENSION, PROJECT, Shape};
 use super::source::{Content, Node, Tag, join};
 use super::variables::Shared;
 use super::{forms, merge};
@@ -51,6 +51,10 @@ pub(super) fn clean(path: &Path) -> PathBuf {
 }
 
 pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Result<()> {
+    if let Some(misplaced) = root.get(EXTENSION) {
+        let place = misplaced.at.describe(EXTENSION);
+        shared.warnings.push(format!("{place}: has no effect here: put it below a service"));
+    }
     if let Some(map) = root.map_mut() {
         map.retain(|key, _| !key.starts_with("x-"));
     }
@@ -139,7 +143,7 @@ impl Normalizer<'_> {
     ) -> Result<(), ValueError> {
         let expected = "a mapping, with lines such as `key: value`";
         let map = node.map_mut().ok_or(ValueError::WrongShape { expected })?;
-        map.retain(|key, _| !key.starts_with("x-"));
+        map.retain(|key, _| !key.starts_with("x-") || fields.iter().any(|(name, _)| name == key));
 
         for (key, value) in map {
             let child = join(path, key);
@@ -362,6 +366,9 @@ fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), ValueError>
             (Content::Null, None) => Some(String::new()),
             _ => Some(value.text().ok_or_else(|| ValueError::UnquotedValue { key: key.clone() })?),
         };
+        if value.is_null() && environment.is_some() {
+            value.at.variables = Some(key.as_str().into());
+        }
         // A variable without a value also hides that of an earlier file.
         *value = Node { tag: Tag::Override, ..Node::new(text.into(), &value.at) };
     }
@@ -421,6 +428,14 @@ pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     node.set_default("protocol", "tcp".into());
     node.set_default("mode", "ingress".into());
     Ok(())
+}
+
+pub(super) fn port_number(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    let text = node.text().unwrap_or_default();
+    match text.parse::<u16>() {
+        Ok(1..) => Ok(()),
+        _ => Err(ValueError::WrongScalar { expected: "a port from 1 to 65535", found: text }),
+    }
 }
 
 pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {

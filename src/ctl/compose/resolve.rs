@@ -3,7 +3,7 @@
 
 use super::files::Reader;
 use super::model::Pairs;
-use super::source::{Node, join};
+use super::source::{Node, Position, join};
 use crate::stdx::encoding::text::closest_name;
 use anyhow::{Result, bail};
 use serde_json::json;
@@ -147,6 +147,8 @@ fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader)
         service.set_default(key, json!({}));
         if let Some(map) = service.entry(key).map_mut() {
             for (name, value) in values {
+                let variables = (key == "environment").then(|| name.as_str().into());
+                let at = Position { variables, ..at.clone() };
                 map.entry(name).or_insert_with(|| Node::new(value.into(), &at));
             }
         }

@@ -169,6 +169,16 @@ const SERVICE: Shape = Fields(&[
     ("volumes", List(&Short(forms::mount, &Then(&MOUNT, normalize::mount)))),
     ("volumes_from", Refuse("mount the same named volumes in both services")),
     ("working_dir", Text),
+    (EXTENSION, CLUSTER_SETTINGS),
+]);
+
+/// The key of a service for the settings that Compose does not have.
+pub(super) const EXTENSION: &str = "x-clusterd";
+const PORT_NUMBER: Shape = Then(&Count, normalize::port_number);
+const CLUSTER_SETTINGS: Shape = Fields(&[
+    ("hosts", TEXT_OR_LIST),
+    ("port", PORT_NUMBER),
+    ("wait_for_ports", List(&PORT_NUMBER)),
 ]);
 
 fn one_unless_empty(text: &str) -> Result<Value, FormError> {

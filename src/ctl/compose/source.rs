@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow};
 use serde::de::{self, DeserializeSeed, Deserializer, VariantAccess as _};
 use serde_json::Value;
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +42,8 @@ impl Budget {
 pub(super) struct Position {
     pub file: Arc<str>,
     pub line: usize,
+    /// The names of the variables that have supplied a part of the value, separated by commas.
+    pub variables: Option<Arc<str>>,
 }
 
 impl Position {
@@ -197,6 +199,16 @@ impl Node {
         NODE_BYTES + own
     }
 
+    /// Adds the names of the variables that have supplied a part of this value, or of one below it.
+    fn collect_variables<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+        names.extend(self.at.variables.iter().flat_map(|list| list.split(',')));
+        match &self.content {
+            Content::List(items) => items.iter().for_each(|item| item.collect_variables(names)),
+            Content::Map(map) => map.values().for_each(|node| node.collect_variables(names)),
+            _ => {}
+        }
+    }
+
     /// The input of the model.
     pub(super) fn to_json(&self) -> Value {
         self.render(false)
@@ -230,6 +242,15 @@ impl Node {
 pub(super) struct Locations(pub Node);
 
 impl Locations {
+    /// Returns the variables that have supplied a part of the value of a key.
+    pub(super) fn variables(&self, keys: &[&str]) -> BTreeSet<&str> {
+        let mut names = BTreeSet::new();
+        if let Some(node) = keys.iter().try_fold(&self.0, |node, key| node.get(key)) {
+            node.collect_variables(&mut names);
+        }
+        names
+    }
+
     pub(super) fn describe(&self, keys: &[&str]) -> String {
         let mut node = Some(&self.0);
         let mut at = &self.0.at;
@@ -310,7 +331,7 @@ impl Seed<'_> {
     fn node<E: de::Error>(self, content: Content) -> Result<Node, E> {
         let text = if let Content::Scalar(Value::String(text)) = &content { text.len() } else { 0 };
         self.source.budget.spend(NODE_BYTES + text).map_err(E::custom)?;
-        let at = Position { file: self.source.file.clone(), line: self.line };
+        let at = Position { file: self.source.file.clone(), line: self.line, variables: None };
         Ok(Node { content, at, tag: Tag::Merge })
     }
 }

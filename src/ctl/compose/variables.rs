@@ -5,9 +5,12 @@ use super::source::{Budget, Content, Node, Position, TooLarge, join};
 use crate::stdx::encoding::duration::split_while;
 use anyhow::{Result, anyhow};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 const NESTING_MAX: usize = 32;
+/// The variable that holds the name of the stack.
+pub(super) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Gives the value of a variable.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -35,7 +38,18 @@ impl Shared {
     pub(super) fn interpolate(&mut self, node: &mut Node, path: &str, env: &Pairs) -> Result<()> {
         match &mut node.content {
             Content::Scalar(Value::String(text)) if text.contains('$') => {
-                *text = self.expand(text, &node.at.describe(path), &|key| env.get(key).cloned())?;
+                let used = RefCell::new(BTreeSet::new());
+                let lookup = |key: &str| {
+                    let value = env.get(key)?;
+                    if !value.is_empty() && key != PROJECT_NAME {
+                        used.borrow_mut().insert(key.to_owned());
+                    }
+                    Some(value.clone())
+                };
+                *text = self.expand(text, &node.at.describe(path), &lookup)?;
+
+                let used = Vec::from_iter(used.into_inner());
+                node.at.variables = (!used.is_empty()).then(|| used.join(",").into());
             }
             Content::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
@@ -69,7 +83,7 @@ impl Shared {
     ) -> Result<()> {
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let mut rest = text.as_str();
-        let mut at = Position { file: file.into(), line: 1 };
+        let mut at = Position { file: file.into(), line: 1, variables: None };
         let mut counted = 0;
         loop {
             rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');

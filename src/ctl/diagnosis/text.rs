@@ -5,12 +5,21 @@
 
 use crate::ctl::output::escape;
 use crate::model::finding::{Finding, Severity, Subject};
-use crate::stdx::encoding::excerpt::changes_layout;
+use crate::stdx::encoding::excerpt::{self, changes_layout};
+
+const LOG_LINE_CHARS_MAX: usize = 300;
 
 /// Returns `text` as one indented line, with its line feed.
 pub(in crate::ctl) fn line(indent: usize, text: &str) -> String {
     let text = text.trim_end().replace(changes_layout, " ");
     format!("{:indent$}{}\n", "", escape(&text))
+}
+
+/// Returns a line of a log. The bar keeps an application's output from passing for our advice.
+pub(in crate::ctl) fn log_line(text: &str) -> String {
+    let start = excerpt::first_chars(text, LOG_LINE_CHARS_MAX);
+    let ellipsis = if start == text { "" } else { "..." };
+    line(2, &format!("| {start}{ellipsis}"))
 }
 
 /// Names an object as `ctl why` takes it.

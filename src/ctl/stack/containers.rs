@@ -15,13 +15,15 @@ use crate::ctl::view;
 use crate::ctl::view::OwnerReference;
 use crate::ctl::view::pod::{ContainerStatus, Pod, Terminated};
 use crate::ctl::view::workload::Workload;
-use crate::object::annotations::{RESTART, Restart};
+use crate::object::annotations::{RESTART, Restart, TRIAL, trial_duration, trial_ports};
 use crate::object::rollout::AUTO_ROLLBACK;
 use crate::object::well_known::annotation::REVISION;
 use crate::object::{Value, meta, time};
 
 /// A container that has run for this long does not crash at its start.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// How long it may take until a pod that has passed its trial is reported as ready.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// After a crash, a container must also outlast its previous run, up to this time.
 const PREVIOUS_RUN_MAX: Duration = Duration::from_secs(50);
 /// With the node's back-off, these take over a minute. An application often crashes until its database is up.
@@ -79,11 +81,26 @@ pub(super) fn needs_new_start(pod: &Value) -> bool {
     }
 }
 
+/// Says how often a pod's container has been restarted, if at all.
+pub(super) fn describe_restarts(pod: &Pod) -> Option<String> {
+    let code = previous_run(pod)?.exit_code?;
+    Some(format!("Restarts: {}. The last run exited with code {code}.", restart_count(pod)))
+}
+
+/// Whether a pod runs, but is kept from serving because it has not passed its trial.
+pub(super) fn is_on_trial(pod: &Pod) -> bool {
+    let has_trial = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(TRIAL));
+    has_trial && container(pod).is_some_and(|it| it.state.running.is_some() && !it.ready)
+}
+
 fn is_owned_by(object: &Value, owner: &Value) -> bool {
     meta::owners(object).iter().any(|it| view::read::<OwnerReference>(it).uid == meta::uid(owner))
 }
 
-fn replica_sets<'a>(workload: &'a Value, live: &'a [Value]) -> impl Iterator<Item = &'a Value> {
+pub(super) fn replica_sets<'a>(
+    workload: &'a Value,
+    live: &'a [Value],
+) -> impl Iterator<Item = &'a Value> {
     live.iter().filter(move |object| kind(object) == "ReplicaSet" && is_owned_by(object, workload))
 }
 
@@ -113,6 +130,17 @@ pub(super) fn current_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'
     let owned = live.iter().filter(|object| kind(object) == "Pod" && is_owned_by(object, owner));
     let active = owned.filter(|pod| !view::read::<Pod>(pod).is_finished());
     active.filter(|pod| !meta::is_deleting(pod)).collect()
+}
+
+/// Returns the pods that show why an update does not succeed. Unlike [`current_pods`], they include the pods of a Job
+/// that have ended, and the first new pod of a DaemonSet.
+pub(super) fn suspect_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'a Value> {
+    if kind(workload) == "Deployment" {
+        return current_pods(workload, live);
+    }
+
+    let owned = live.iter().filter(|object| kind(object) == "Pod" && is_owned_by(object, workload));
+    owned.filter(|pod| !meta::is_deleting(pod) && !view::read::<Pod>(pod).is_ready()).collect()
 }
 
 /// Returns the state of a service whose current pods have ended or keep crashing.
@@ -158,9 +186,8 @@ fn failure(workload: &Workload, pod: &Pod) -> Option<String> {
     }
 
     let code = Value::from(previous_run(pod).and_then(|run| run.exit_code));
-    Some(format!(
-        "keeps exiting with code {code}, and is still being restarted; if it runs once, set restart: \"no\""
-    ))
+    let advice = if code == 0 { "; if it runs once, set restart: \"no\"" } else { "" };
+    Some(format!("keeps exiting with code {code}, and is still being restarted{advice}"))
 }
 
 /// Measures how long the containers of a service have been running.
@@ -185,6 +212,38 @@ impl Uptimes {
             have_settled &= self.uptime(pod, now).is_some_and(|uptime| uptime >= required);
         }
         have_settled
+    }
+
+    /// Returns the state of a service whose new pod should have passed its trial by now. It has failed if the pod has
+    /// had more than `patience` to open its ports.
+    pub(super) fn trial_state(
+        &mut self,
+        pods: &[&Value],
+        patience: Duration,
+        now: Timestamp,
+    ) -> Option<State> {
+        let pod = pods.iter().map(|pod| view::read::<Pod>(pod)).find(is_on_trial)?;
+        // Until its health check has passed, the node does not look at a container's ports.
+        let has_started = container(&pod)?.started == Some(true);
+        let ports =
+            Vec::from_iter(trial_ports(pod.metadata.annotation(TRIAL)).map(|it| it.to_string()));
+
+        let expected = trial_duration(restart_count(&pod) as u32) + REPORT_DELAY;
+        let uptime = self.uptime(&pod, now).filter(|uptime| *uptime > expected)?;
+        if !has_started || ports.is_empty() {
+            return None;
+        }
+
+        let ports = ports.join(" and ");
+        Some(match uptime > patience.max(expected) {
+            true => {
+                State { phase: Phase::Failed, text: format!("does not listen on port {ports}") }
+            }
+            false => State {
+                phase: Phase::Started,
+                text: format!("waiting until it listens on port {ports}"),
+            },
+        })
     }
 
     fn uptime(&mut self, pod: &Pod, now: Timestamp) -> Option<Duration> {

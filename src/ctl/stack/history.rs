@@ -13,9 +13,13 @@ use serde_json::json;
 
 use super::convert::{Manifests, Workload};
 use super::objects::{RESTARTED_AT, Stack, display_name};
+use super::proxy::definitions::API_VERSION as TRAEFIK_API_VERSION;
+use super::updates::set_template_annotation;
 use super::{STACK_LABEL, items, kind, label};
 use crate::client::Propagation;
 use crate::ctl::output::notice;
+use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
+use crate::object::annotations::{RESTART, TRIAL};
 use crate::object::{Value, meta};
 
 /// Another format needs another key.
@@ -28,6 +32,32 @@ pub(super) struct Release {
     pub workloads: Vec<Workload>,
 }
 
+impl Release {
+    fn of(manifests: &Manifests) -> Self {
+        let objects = manifests.objects.iter().map(without_content).collect();
+        Self { objects, workloads: manifests.workloads.clone() }
+    }
+
+    /// Returns the release without the parts that can differ between two deployments of the same files.
+    fn essence(&self) -> Self {
+        let mut release = self.clone();
+        for Workload { object, has_restart_policy, .. } in &mut release.workloads {
+            set_template_annotation(object, TRIAL, None);
+            if !*has_restart_policy {
+                set_template_annotation(object, RESTART, None);
+            }
+
+            for key in [PRIVATE_VARIABLES, EXPOSED_VARIABLES] {
+                meta::remove(object, &["metadata", "annotations", key]);
+            }
+            if meta::annotations(object).is_some_and(|annotations| annotations.is_empty()) {
+                meta::remove(object, &["metadata", "annotations"]);
+            }
+        }
+        release
+    }
+}
+
 /// Whether a rollback applies an object. A Job is not run again, as it may be an outdated migration. The list
 /// is closed, so that whoever can edit the record cannot have an administrator apply other kinds.
 pub(super) fn is_restored(object: &Value) -> bool {
@@ -35,7 +65,8 @@ pub(super) fn is_restored(object: &Value) -> bool {
         (meta::text(object, &["apiVersion"]), kind(object)),
         ("apps/v1", "Deployment" | "DaemonSet")
             | ("v1", "Service")
-            | ("networking.k8s.io/v1", "NetworkPolicy")
+            | ("networking.k8s.io/v1", "NetworkPolicy" | "Ingress")
+            | (TRAEFIK_API_VERSION, "IngressRoute" | "Middleware")
     )
 }
 
@@ -98,9 +129,8 @@ impl History {
     }
 
     pub(super) fn begin_deployment(&mut self, manifests: &Manifests, live: &[Value]) {
-        let objects = manifests.objects.iter().map(without_content).collect();
-        let release = Release { objects, workloads: manifests.workloads.clone() };
-        if self.latest.as_ref() == Some(&release) {
+        let release = Release::of(manifests);
+        if self.latest.as_ref().is_some_and(|latest| latest.essence() == release.essence()) {
             return;
         }
 
@@ -113,6 +143,16 @@ impl History {
                 .collect();
         }
         self.has_succeeded = false;
+    }
+
+    /// Replaces the record of the deployment in progress, which has gained the routes whose ports were found.
+    pub(super) fn amend_deployment(&mut self, manifests: &Manifests) {
+        self.latest = Some(Release::of(manifests));
+    }
+
+    /// Whether a rollback would restore what ran before the deployment in progress.
+    pub(super) fn can_undo_deployment(&self) -> bool {
+        self.previous.is_some() && !self.has_succeeded
     }
 
     /// Returns the release to restore. It stays the target, so an interrupted rollback can be repeated.

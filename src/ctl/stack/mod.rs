@@ -4,9 +4,14 @@
 //! |---|---|
 //! | `files` | reads the local files that become Secrets and ConfigMaps |
 //! | `build` | builds images with the local Docker |
+//! | `routes` | decides which host names lead to services, and checks the sites |
+//! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
 //! | `convert` | turns a project into manifests, without I/O |
 //! | `objects` | finds, validates, applies and deletes the objects of a stack |
-//! | `deploy` | applies services in the order of `depends_on`, and reports their progress |
+//! | `updates` | keeps unchanged services running, and puts changed ones on trial |
+//! | `deploy` | the steps of a deployment and of a rollback |
+//! | `rollout` | follows the services of one deployment until they have settled |
+//! | `failure` | describes a service whose deployment has failed |
 //! | `history` | records deployments for a rollback |
 //! | `logs` | prints the logs of all services |
 //! | `progress` | derives the state of a service from its workload and pods |
@@ -18,6 +23,7 @@ pub(super) mod build;
 pub(super) mod containers;
 pub(super) mod convert;
 pub(super) mod deploy;
+mod failure;
 pub(super) mod files;
 mod history;
 pub(super) mod import;
@@ -25,12 +31,14 @@ pub(super) mod local_node;
 pub(super) mod logs;
 pub(super) mod objects;
 pub(super) mod progress;
+pub(super) mod proxy;
+mod rollout;
+pub(super) mod routes;
+mod updates;
 
-pub(super) use crate::object::annotations::STACK_LABEL;
+pub(super) use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::{Value, meta};
 
-/// The label with the name of an object's service. Volumes, secrets and configs belong to no service.
-pub(super) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
 /// The annotation with a hash of a Job's spec, which cannot be updated.
 const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
 

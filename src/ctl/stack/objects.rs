@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::convert::{External, Manifests, Workload};
+use super::convert::{External, Manifests, label_value};
+use super::updates::set_template_annotation;
 use super::{
     SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, containers, items, kind, label, progress,
 };
@@ -18,7 +19,6 @@ use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
 use crate::ctl::view;
 use crate::ctl::view::service::Service;
-use crate::object::annotations::RESTART;
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::status::{self, Status};
@@ -27,6 +27,9 @@ use crate::object::{Value, meta};
 
 pub(crate) const WORKLOADS: [&str; 3] = ["deployments.apps", "daemonsets.apps", "jobs.batch"];
 const NETWORK: [&str; 2] = ["services", "networkpolicies.networking.k8s.io"];
+const INGRESSES: &str = "ingresses.networking.k8s.io";
+/// A cluster serves these only once their definitions are installed.
+pub(super) const TRAEFIK_ROUTES: [&str; 2] = ["ingressroutes.traefik.io", "middlewares.traefik.io"];
 const DATA: [&str; 2] = ["secrets", "configmaps"];
 pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
 const FIELD_MANAGER: &str = "clusterd-stack";
@@ -67,7 +70,7 @@ fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>> {
     }
 }
 
-fn template_of(workload: &Value) -> Value {
+pub(super) fn template_of(workload: &Value) -> Value {
     view::read::<view::workload::Workload>(workload).spec.template
 }
 
@@ -106,7 +109,28 @@ fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
             meta::set(&mut object, &SIZE, meta::text(live, &SIZE));
         }
     }
+
+    if let Some(live) = live {
+        clear_literal_values(live, &mut object);
+    }
     object
+}
+
+/// Empties the value of each variable that moves to a Secret. After `rollout undo` or an automatic rollback, another
+/// manager owns the value, so an apply would keep it, and the server refuses a variable with two sources.
+fn clear_literal_values(live: &Value, wanted: &mut Value) {
+    const VARIABLES: &str = "/spec/template/spec/containers/0/env";
+    let literals = live.pointer(VARIABLES).map_or(&[][..], items).iter();
+    let literals = literals.filter(|variable| variable["value"].is_string());
+    let names: BTreeSet<&str> = literals.map(|variable| meta::text(variable, &["name"])).collect();
+
+    for variable in
+        wanted.pointer_mut(VARIABLES).and_then(Value::as_array_mut).into_iter().flatten()
+    {
+        if variable["valueFrom"].is_object() && names.contains(meta::text(variable, &["name"])) {
+            variable["value"] = json!("");
+        }
+    }
 }
 
 /// Returns the JSON patch that makes the stack the only owner of a pod template. After a rollback the
@@ -126,27 +150,12 @@ fn take_template(applied: &Value, wanted: &Value) -> Value {
 
 /// Sets the mark of `rollout restart`, or removes it if `time` is empty.
 fn with_restart_time(mut workload: Value, time: &str) -> Value {
-    let annotations = &RESTARTED_AT[..RESTARTED_AT.len() - 1];
-    if !time.is_empty() {
-        meta::set(&mut workload, &RESTARTED_AT, time);
-    } else if meta::remove(&mut workload, &RESTARTED_AT).is_some()
-        && meta::at(&workload, annotations) == Some(&json!({}))
-    {
-        meta::remove(&mut workload, annotations);
-    }
+    set_template_annotation(
+        &mut workload,
+        RESTART_TIME,
+        Some(time).filter(|time| !time.is_empty()),
+    );
     workload
-}
-
-/// Returns a workload without the restart annotation of its pods, if it has one.
-fn without_restart(workload: &Value) -> Option<Value> {
-    const ANNOTATIONS: [&str; 4] = ["spec", "template", "metadata", "annotations"];
-    let mut workload = workload.clone();
-
-    meta::remove(&mut workload, &[&ANNOTATIONS[..], &[RESTART]].concat())?;
-    if meta::at(&workload, &ANNOTATIONS) == Some(&json!({})) {
-        meta::remove(&mut workload, &ANNOTATIONS);
-    }
-    Some(workload)
 }
 
 /// A stack in a cluster.
@@ -159,6 +168,22 @@ pub(crate) struct Stack<'s> {
 impl Stack<'_> {
     pub(crate) async fn list(&self, resources: &[&str]) -> Result<Vec<Value>> {
         list(self.session, resources, self.namespace, &format!("{STACK_LABEL}={}", self.name)).await
+    }
+
+    /// Lists the stack's Ingresses, IngressRoutes and Middlewares. A user who may not read a kind has none of it.
+    pub(crate) async fn routes(&self) -> Result<Vec<Value>> {
+        let mut found = Vec::new();
+        for resource in [&[INGRESSES][..], &TRAEFIK_ROUTES[..]].concat() {
+            if self.session.kind(resource).await.is_err() {
+                continue;
+            }
+
+            match self.list(&[resource]).await {
+                Err(error) if is_forbidden(&error) => {}
+                listed => found.extend(listed?),
+            }
+        }
+        Ok(found)
     }
 
     pub(super) async fn target(&self, object: &Value) -> Result<Target> {
@@ -270,25 +295,16 @@ impl Stack<'_> {
         Ok(self.patch(&target, PatchKind::Json, take_template(&applied, object), false).await?)
     }
 
-    /// Applies a workload. A running service whose file names no restart policy is not replaced only to get
-    /// the implied one, which a template from an earlier version of this command lacks.
-    pub(super) async fn apply_workload(&self, workload: &Workload) -> Result<Value> {
-        let wanted = &workload.object;
-        let Some(without) = without_restart(wanted).filter(|_| !workload.has_restart_policy) else {
-            return self.apply(wanted).await;
-        };
-
+    /// Returns the pod template that a workload would have after [`Self::apply`].
+    pub(super) async fn planned_template(&self, live: &Value, wanted: &Value) -> Result<Value> {
         let target = self.target(wanted).await?;
-        if let Some(live) = if_found(self.session.get(&target).await)?
-            && progress::is_ready(&live)
-            && without_restart(&live).is_none()
-        {
-            let result = self.patch(&target, PatchKind::Apply, without.clone(), true).await?;
-            if template_of(&result) == template_of(&live) {
-                return self.apply(&without).await;
+        let planned = match annotation(live, ROLLED_BACK) {
+            "" => {
+                self.patch(&target, PatchKind::Apply, adapted_to(Some(live), wanted), true).await?
             }
-        }
-        self.apply(wanted).await
+            _ => self.patch(&target, PatchKind::Json, take_template(live, wanted), true).await?,
+        };
+        Ok(template_of(&planned))
     }
 
     /// Undoes any `rollout restart` after the one at `time`, whose mark an apply would keep. The rest of
@@ -312,9 +328,10 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Returns the specs of the live workloads, Services and policies.
+    /// Returns the specs of the live workloads, Services, policies and routes.
     pub(super) async fn specs(&self) -> Result<Vec<Value>> {
-        let live = self.list(&[&WORKLOADS[..], &NETWORK[..]].concat()).await?;
+        let mut live = self.list(&[&WORKLOADS[..], &NETWORK[..]].concat()).await?;
+        live.extend(self.routes().await?);
         Ok(live.iter().map(|object| object["spec"].clone()).collect())
     }
 
@@ -352,9 +369,42 @@ impl Stack<'_> {
         output::print(&format!("{} deleted\n", display_name(object)))
     }
 
-    /// Deletes what the services no longer need, and with `prune` the services that the file no longer has.
-    pub(super) async fn delete_obsolete(&self, manifests: &Manifests, prune: bool) -> Result<()> {
-        let services: BTreeSet<&str> = manifests.all().map(|it| label(it, SERVICE_LABEL)).collect();
+    /// Deletes the routes that the stack no longer has. A Middleware stays as long as a route names it, because a
+    /// route that waits for a new version would answer 503 without it.
+    pub(super) async fn delete_obsolete_routes(&self, manifests: &Manifests) -> Result<()> {
+        // Manifests that lack ports also lack the routes to those ports.
+        if manifests.lacks_ports {
+            return Ok(());
+        }
+
+        let (kept, obsolete): (Vec<_>, Vec<_>) =
+            self.routes().await?.into_iter().partition(|live| {
+                !is_ours(live) || manifests.objects.iter().any(|wanted| is_same(wanted, live))
+            });
+
+        let rules = kept.iter().flat_map(|route| items(&route["spec"]["routes"]));
+        let named = rules.flat_map(|rule| items(&rule["middlewares"]));
+        let named: BTreeSet<&str> = named.map(|entry| meta::text(entry, &["name"])).collect();
+
+        for live in &obsolete {
+            if kind(live) != "Middleware" || !named.contains(meta::name(live)) {
+                self.delete_and_report(live, Propagation::Background).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes what the services no longer need, and the `replaced` services. With `prune`, it also deletes the
+    /// other services that the file no longer has.
+    pub(super) async fn delete_obsolete(
+        &self,
+        manifests: &Manifests,
+        prune: bool,
+        replaced: &[String],
+    ) -> Result<()> {
+        let wanted = manifests.all().map(|object| label(object, SERVICE_LABEL).to_owned());
+        let services: BTreeSet<String> =
+            wanted.chain(replaced.iter().map(|name| label_value(name))).collect();
         let mut kept = BTreeSet::new();
         let mut deleted = Vec::new();
 
@@ -382,7 +432,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Deletes the versions of secrets and configs that are not `needed`, and that no pod or revision uses.
+    /// Deletes the versions of secrets and configs that are not `needed`, and that no pod, revision or route uses.
     pub(super) async fn delete_unused_data(&self, needed: &[Value]) -> Result<()> {
         let mut old = self.list(&DATA).await?;
         old.retain(|live| is_ours(live) && !needed.iter().any(|wanted| is_same(wanted, live)));
@@ -391,7 +441,8 @@ impl Stack<'_> {
         }
 
         let revisions = ["replicasets.apps", "controllerrevisions.apps", "pods"];
-        let users = self.list(&[WORKLOADS, revisions].concat()).await?;
+        let mut users = self.list(&[WORKLOADS, revisions].concat()).await?;
+        users.extend(self.routes().await?);
         let specs = Value::from(users).to_string();
         for unused in old.iter().filter(|live| !specs.contains(meta::name(live))) {
             self.delete(unused, Propagation::Background).await?;
@@ -401,7 +452,8 @@ impl Stack<'_> {
 
     /// Deletes the stack, and waits until its pods are gone.
     pub(crate) async fn remove(&self, with_volumes: bool, wait: Duration) -> Result<()> {
-        let mut all = self.list(&[&WORKLOADS[..], &NETWORK, &DATA, &[CLAIMS]].concat()).await?;
+        let mut all = self.routes().await?;
+        all.extend(self.list(&[&WORKLOADS[..], &NETWORK, &DATA, &[CLAIMS]].concat()).await?);
         all.retain(is_ours);
         let Self { name, namespace, .. } = self;
         ensure!(!all.is_empty(), "there is no stack {name:?} in the namespace {namespace}");
@@ -422,6 +474,10 @@ impl Stack<'_> {
         }
         Ok(())
     }
+}
+
+pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code == 403)
 }
 
 /// Whether this command created an object. Controllers copy labels to the objects that they create.

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::common::{Condition, Metadata, Quantities, Scalar, Strings};
+use super::common::{Condition, Metadata, Quantities, Scalar, Strings, condition};
 use crate::object::Map;
 
 #[derive(Debug, Default, Deserialize)]
@@ -17,6 +17,10 @@ pub(crate) struct Pod {
 impl Pod {
     pub(crate) fn is_finished(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        condition(&self.status.conditions, "Ready").is_some_and(|ready| ready.status == "True")
     }
 
     /// Returns the image of the first container, or "".
@@ -305,6 +309,7 @@ pub(crate) struct ContainerStatus {
     #[serde(rename = "imageID")]
     pub image_id: String,
     pub ready: bool,
+    pub started: Option<bool>,
     pub restart_count: i64,
     pub state: ContainerState,
     pub last_state: ContainerState,

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Converter, append, object_name, push, quantity, seconds};
+use super::{Converter, object_name, push, quantity, seconds};
 use crate::ctl::compose::model::Healthcheck;
 use crate::ctl::stack::build::image_name;
 use crate::object::Value;
@@ -23,7 +23,7 @@ const SIGNALS: [&str; 15] = [
 ];
 
 /// Protects text from the expansion of `$(NAME)` and `$$` in commands, probes and variables.
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
@@ -67,10 +67,8 @@ impl<'a> Converter<'a> {
         self.container = json!({"name": object_name(self.name)});
         self.convert_image();
         self.convert_command();
+        self.convert_environment();
 
-        for (name, value) in &service.environment {
-            append(&mut self.container["env"], json!({"name": name, "value": escape(value)}));
-        }
         if let Some(directory) = &service.working_dir {
             self.container["workingDir"] = json!(directory);
         }

@@ -3,8 +3,10 @@
 mod colocation;
 mod container;
 mod devices;
+mod environment;
 mod network;
 mod placement;
+mod routes;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -13,11 +15,15 @@ mod workload;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 pub(crate) use self::colocation::Cluster;
 use super::files::Files;
+use super::routes::Routes;
+use super::routes::report::Site;
 use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, items, kind};
 use crate::ctl::compose::model::{Pairs, Project, Service};
 use crate::object::{Value, meta, names};
@@ -47,6 +53,43 @@ pub(crate) struct Inputs {
     /// How long a pod may take to start before an update is rolled back.
     pub start_timeout: Duration,
     pub cluster: Cluster,
+    pub routes: Routes,
+}
+
+impl Inputs {
+    /// Returns an object that belongs to the stack.
+    fn stack_object(&self, api_version: &str, kind: &str, name: &str) -> Value {
+        let labels = json!({STACK_LABEL: self.stack});
+        let metadata = json!({"name": name, "namespace": self.namespace, "labels": labels});
+        json!({"apiVersion": api_version, "kind": kind, "metadata": metadata})
+    }
+
+    /// Returns a Secret or ConfigMap whose name changes with its content. A change then replaces the pods,
+    /// and a rollback gets the previous content.
+    fn data_object(&self, kind: &str, name: &str, content: &[(String, &[u8])]) -> Value {
+        let mut object = self.stack_object("v1", kind, "");
+        for (key, bytes) in content {
+            match std::str::from_utf8(bytes) {
+                _ if kind == "Secret" => object["data"][key] = json!(STANDARD.encode(bytes)),
+                Ok(text) => object["data"][key] = json!(text),
+                Err(_) => object["binaryData"][key] = json!(STANDARD.encode(bytes)),
+            }
+        }
+
+        let base = object_name(name);
+        let (existing, salt) = match kind {
+            "Secret" => (self.secrets.as_slice(), self.salt.as_str()),
+            _ => (&[][..], ""),
+        };
+
+        let same = existing.iter().filter(|live| live["data"] == object["data"]).map(meta::name);
+        let mut same =
+            same.filter(|it| it.rsplit_once('-').is_some_and(|(start, _)| start == base));
+        let new = || format!("{base}-{}", short_hash(format!("{salt}{object}").as_bytes()));
+        let name = same.next().map_or_else(new, str::to_owned);
+        object["metadata"]["name"] = json!(name);
+        object
+    }
 }
 
 #[derive(Default)]
@@ -56,6 +99,20 @@ pub(crate) struct Manifests {
     pub workloads: Vec<Workload>,
     pub external: Vec<External>,
     pub warnings: Vec<String>,
+    /// The host names to check once the services run.
+    pub sites: Vec<Site>,
+    /// Whether some routes are missing, because their services' ports are still to be found.
+    pub lacks_ports: bool,
+    /// For each service with private variables, by its name.
+    pub literal_forms: BTreeMap<String, LiteralForm>,
+}
+
+/// The variables of a service as releases up to 0.3.0 wrote them, with all values in the pod template.
+pub(crate) struct LiteralForm {
+    /// The container's `env`.
+    pub variables: Value,
+    /// The name of the Secret that this form does not need.
+    pub secret: String,
 }
 
 impl Manifests {
@@ -83,6 +140,16 @@ pub(crate) struct Workload {
     pub needs_local_image: bool,
     /// Whether it uses a device or a GPU that other nodes may lack.
     pub needs_hardware: bool,
+    /// The ports on which a new version must listen, if the file names them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_for_ports: Option<Vec<u16>>,
+}
+
+impl Workload {
+    /// Whether an update stops the only pod before it starts the new one.
+    pub(super) fn stops_first(&self) -> bool {
+        self.object["spec"]["strategy"]["type"] == "Recreate"
+    }
 }
 
 /// An object that the stack uses and does not create.
@@ -117,10 +184,8 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
     colocation::keep_with_data(project, inputs, &mut workloads, &mut output);
 
     let objects = workloads.iter_mut().map(|workload| &mut workload.object);
-    for job in objects.filter(|object| kind(object) == "Job") {
-        let hash = short_hash(job["spec"].to_string().as_bytes());
-        job["metadata"]["annotations"][SPEC_HASH] = json!(hash);
-    }
+    objects.filter(|object| kind(object) == "Job").for_each(set_spec_hash);
+    let sites = routes::convert(inputs, &mut output);
 
     let errors = [project.unsupported.clone(), output.errors].concat();
     anyhow::ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {}", errors.join("\n  "));
@@ -129,7 +194,16 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
         workloads,
         external: output.external,
         warnings: output.warnings,
+        sites,
+        lacks_ports: !inputs.routes.services_without_port().is_empty(),
+        literal_forms: output.literal_forms,
     })
+}
+
+/// Notes the hash of a Job's spec, by which a later deployment tells whether the Job has changed.
+pub(super) fn set_spec_hash(job: &mut Value) {
+    let hash = short_hash(job["spec"].to_string().as_bytes());
+    job["metadata"]["annotations"][SPEC_HASH] = json!(hash);
 }
 
 #[derive(Default)]
@@ -139,6 +213,20 @@ struct Output {
     external: Vec<External>,
     warnings: Vec<String>,
     errors: Vec<String>,
+    literal_forms: BTreeMap<String, LiteralForm>,
+}
+
+impl Output {
+    /// Adds an object. Several services may add the same one.
+    fn add(&mut self, location: &str, object: Value) {
+        let key = (kind(&object).to_owned(), meta::name(&object).to_owned());
+        if *self.objects.entry(key.clone()).or_insert_with(|| object.clone()) != object {
+            let (kind, name) = key;
+            let text =
+                format!("{location}: another entry also becomes the {kind} {name:?}; rename one");
+            push_new(&mut self.errors, text);
+        }
+    }
 }
 
 /// The conversion of one service.
@@ -199,28 +287,21 @@ impl Converter<'_> {
         json!({STACK_LABEL: self.inputs.stack, SERVICE_LABEL: label_value(self.name)})
     }
 
-    /// Returns an object that belongs to the stack.
-    fn stack_object(&self, api_version: &str, kind: &str, name: &str) -> Value {
-        let labels = json!({STACK_LABEL: self.inputs.stack});
-        let metadata = json!({"name": name, "namespace": self.inputs.namespace, "labels": labels});
-        json!({"apiVersion": api_version, "kind": kind, "metadata": metadata})
-    }
-
     /// Returns an object that belongs to the service, and is named after it.
     fn service_object(&self, api_version: &str, kind: &str, suffix: &str) -> Value {
-        let mut object = self.stack_object(api_version, kind, &(object_name(self.name) + suffix));
+        let mut object =
+            self.inputs.stack_object(api_version, kind, &(object_name(self.name) + suffix));
         object["metadata"]["labels"] = self.selector();
         object
     }
 
-    /// Adds an object. Several services may add the same one.
     fn add(&mut self, location: &str, object: Value) {
-        let key = (kind(&object).to_owned(), meta::name(&object).to_owned());
-        if *self.output.objects.entry(key.clone()).or_insert_with(|| object.clone()) != object {
-            let (kind, name) = key;
-            let text = format!("another entry also becomes the {kind} {name:?}; rename one");
-            self.refuse_at(location, &text);
-        }
+        self.output.add(location, object);
+    }
+
+    /// Whether a route leads to the service.
+    fn has_route(&self) -> bool {
+        self.inputs.routes.backends().any(|backend| backend.service == self.name)
     }
 
     /// Adds Docker labels to an object. One that cannot be a Kubernetes label becomes an annotation.
@@ -282,7 +363,8 @@ pub(super) fn external_name(name: &str) -> String {
     name.to_lowercase().replace('_', "-")
 }
 
-fn label_value(name: &str) -> String {
+/// Returns the value of the label that selects the objects of a service.
+pub(super) fn label_value(name: &str) -> String {
     match names::validate_label_value(name).is_empty() {
         true => name.to_owned(),
         false => object_name(name),

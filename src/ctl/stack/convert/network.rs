@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{Converter, append, label_value, object_name, push};
 use crate::ctl::compose::model::{Port, Service};
 use crate::ctl::stack::STACK_LABEL;
+use crate::ctl::stack::routes::{FOUND_PORT, PROXY_ROUTES};
 use crate::model::network_policy::{COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT};
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
@@ -79,7 +80,22 @@ impl Converter<'_> {
             Some((number.parse().ok()?, protocol))
         });
         let targets = service.ports.iter().map(|port| (port.target, port.protocol.as_str()));
-        let mut ports: BTreeSet<(u16, &str)> = targets.chain(exposed).collect();
+        let declared: BTreeSet<(u16, &str)> = targets.chain(exposed).collect();
+
+        // A route reaches only the ports that its Service lists.
+        let routes = &self.inputs.routes;
+        let backends = routes.backends().filter(|backend| backend.service == self.name);
+        let routed = backends.filter_map(|backend| Some((backend.port?, "tcp")));
+        let mut ports =
+            BTreeSet::from_iter(declared.into_iter().take(LISTED_PORTS_MAX).chain(routed));
+
+        if let Some(port) = routes.found_ports.get(self.name) {
+            object["metadata"]["annotations"][FOUND_PORT] = json!(port.to_string());
+        }
+        if routes.proxy.is_some() {
+            object["metadata"]["annotations"][PROXY_ROUTES] = json!("true");
+        }
+
         if service.deploy.endpoint_mode.as_deref() == Some("dnsrr") {
             object["spec"]["clusterIP"] = json!("None");
         } else {
@@ -88,7 +104,7 @@ impl Converter<'_> {
                 ports.insert((PLACEHOLDER_PORT, "tcp"));
             }
         }
-        for (number, protocol) in ports.into_iter().take(LISTED_PORTS_MAX) {
+        for (number, protocol) in ports {
             append(&mut object["spec"]["ports"], service_port(number, number, protocol));
         }
 

@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use super::{Converter, External, external_name, object_name, push, quantity, short_hash};
@@ -212,7 +210,7 @@ impl Converter<'_> {
         }
 
         let size = volume.driver_opts.get("size").map(|size| size_quantity(size));
-        let mut claim = self.stack_object("v1", kind, &object_name(name));
+        let mut claim = self.inputs.stack_object("v1", kind, &object_name(name));
         self.add_labels(&location, &mut claim, &volume.labels);
         claim["metadata"]["annotations"][VOLUME_NAME] = json!(name);
         claim["spec"] = json!({"accessModes": ["ReadWriteOnce"], "resources":
@@ -301,7 +299,8 @@ impl Converter<'_> {
         }
 
         let base = mount.source.as_deref().and_then(|source| source.rsplit('/').next());
-        let secret = self.data_object("Secret", &format!("bind-{}", base.unwrap_or("")), &content);
+        let secret =
+            self.inputs.data_object("Secret", &format!("bind-{}", base.unwrap_or("")), &content);
         let source = data_source("Secret", meta::name(&secret), items);
         self.add(&self.locate(key), secret);
         let fields = json!({"readOnly": true, "subPath": is_one_file.then_some(CONTENT)});
@@ -332,34 +331,6 @@ impl Converter<'_> {
     fn set_file_table(&mut self, volume: &str, table: &FileTable) {
         let key = format!("{FILES_PREFIX}{volume}");
         self.template["metadata"]["annotations"][key] = json!(json!(table).to_string());
-    }
-
-    /// Returns a Secret or ConfigMap whose name changes with its content. A change then replaces the pods,
-    /// and a rollback gets the previous content.
-    fn data_object(&self, kind: &str, name: &str, content: &[(String, &[u8])]) -> Value {
-        let mut object = self.stack_object("v1", kind, "");
-        for (key, bytes) in content {
-            match std::str::from_utf8(bytes) {
-                _ if kind == "Secret" => object["data"][key] = json!(STANDARD.encode(bytes)),
-                Ok(text) => object["data"][key] = json!(text),
-                Err(_) => object["binaryData"][key] = json!(STANDARD.encode(bytes)),
-            }
-        }
-
-        let inputs = self.inputs;
-        let base = object_name(name);
-        let (existing, salt) = match kind {
-            "Secret" => (inputs.secrets.as_slice(), inputs.salt.as_str()),
-            _ => (&[][..], ""),
-        };
-
-        let same = existing.iter().filter(|live| live["data"] == object["data"]).map(meta::name);
-        let mut same =
-            same.filter(|it| it.rsplit_once('-').is_some_and(|(start, _)| start == base));
-        let new = || format!("{base}-{}", short_hash(format!("{salt}{object}").as_bytes()));
-        let name = same.next().map_or_else(new, str::to_owned);
-        object["metadata"]["name"] = json!(name);
-        object
     }
 
     fn owner_id(&mut self, location: &str, given: Option<&str>) -> u32 {
@@ -397,7 +368,7 @@ impl Converter<'_> {
                     return self.refuse_at(location, &text);
                 }
             };
-            let mut object = self.data_object(kind, name, &[(CONTENT.to_owned(), bytes)]);
+            let mut object = self.inputs.data_object(kind, name, &[(CONTENT.to_owned(), bytes)]);
             self.add_labels(location, &mut object, &data.labels);
             let name = meta::name(&object).to_owned();
             self.add(location, object);

@@ -50,7 +50,8 @@ impl Converter<'_> {
         let runs_to_completion =
             mode.ends_with("-job") || self.is_awaited("service_completed_successfully");
         let restart = restart_policy(service);
-        let runs_once = restart == Some(Restart::Never) && service.ports.is_empty();
+        let is_reached = !service.ports.is_empty() || self.has_route();
+        let runs_once = restart == Some(Restart::Never) && !is_reached;
         let mut object = if runs_to_completion || (runs_once && mode == "replicated") {
             if mode.starts_with("global") {
                 self.refuse("deploy.mode", "a Job cannot run once on every node; give replicas");
@@ -62,6 +63,7 @@ impl Converter<'_> {
         };
 
         self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
+        self.note_private_values(&mut object);
         Workload {
             service: self.name.to_owned(),
             object,
@@ -71,13 +73,14 @@ impl Converter<'_> {
             needs_local_files: self.needs_local_files,
             needs_local_image: self.needs_local_image,
             needs_hardware: self.needs_hardware,
+            wait_for_ports: service.extension.wait_for_ports.clone(),
         }
     }
 
     /// Without a policy, nothing tells a task that runs once from a server, which must survive a crash. So
     /// the service has ended when it exits with 0.
     fn limit_restarts(&mut self, restart: Option<Restart>) {
-        let implied = match is_server(self.service) {
+        let implied = match is_server(self.service) || self.has_route() {
             true => Restart::Always(None),
             false => Restart::OnFailure(None),
         };

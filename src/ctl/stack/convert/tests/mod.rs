@@ -7,6 +7,7 @@ use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTabl
 
 mod colocation;
 mod devices;
+mod routes;
 
 fn inputs() -> Inputs {
     let access = FileAccess { uid: 70, gid: 71, mode: 0o600 };
