@@ -77,6 +77,8 @@ try_block() {
 # run_block BLOCK PLACE: BLOCK is the path of its files, without the extension.
 run_block() {
   local BLOCK=$1 SKIP_REASON='' DEADLINE=0 EXPECTED_STATUS=0 STABLE='' hosts host
+  # A test comment can change it for one block.
+  local DEFAULT_HOST=$DEFAULT_HOST
   # shellcheck source=/dev/null
   . "$BLOCK.test"
   if [ -n "$SKIP_REASON" ]; then

@@ -11,9 +11,16 @@ while [ $# != 0 ]; do
     value=/etc/clusterd/join-token
     install -m 600 "$2" $value
   fi
+  touch /etc/clusterd/config.yaml
+  sed -i "/^${1#--}:/d" /etc/clusterd/config.yaml
   echo "${1#--}: $value" >>/etc/clusterd/config.yaml
   shift 2
 done
+
+# Like the installer, it reloads a server that runs.
+if [ -e /etc/clusterd/kubeconfig.yaml ] && clusterd ctl get --raw /readyz >/dev/null 2>&1; then
+  exec clusterd reload
+fi
 
 # As in scripts/dev-cluster: the hosts share this machine's disk and logind.
 export CLUSTERD_EVICTION_HARD="${CLUSTERD_EVICTION_HARD-memory.available<100Mi}" CLUSTERD_SHUTDOWN_GRACE_PERIOD=0

@@ -5,7 +5,8 @@
 SUITE=$ROOT/tests/suites/guides-test
 # The dev cluster's client, which runs the services.
 OUTSIDE=10.97.0.254
-INGRESS=10.97.0.202
+# Where the names of the sites lead.
+INGRESS=198.51.100.1
 TEST_CA=https://acme.example.com:14000/dir
 SERVICES=()
 
@@ -60,7 +61,7 @@ furnish() {
   mkdir -p "$etc"/{clusterd,ssl/certs} "$etc.work"
   cat "$WORK"/{ca,acme}.crt >"$etc/ssl/certs/ca-certificates.crt"
   echo "nameserver $OUTSIDE" >"$etc/resolv.conf"
-  printf '%s\n' "127.0.0.1 localhost" "$INGRESS shop.example.com" \
+  printf '%s\n' "127.0.0.1 localhost" "$INGRESS "{shop,guestbook,dashboard}.example.com \
     "$OUTSIDE "{acme,chat,ping,s3}.example.com >"$etc/hosts"
 
   on "$1" mount -t overlay -o "lowerdir=/etc,upperdir=$etc,workdir=$etc.work" overlay /etc
@@ -69,6 +70,7 @@ furnish() {
 
   load_images "$1"
   on "$1" docker build --quiet --network none --tag nginx:1.28 "$SUITE"
+  [ -z "${PYTHON_IMAGE:-}" ] || on "$1" docker import "$PYTHON_IMAGE" python:3.13-slim
 }
 
 # add_hosts HOST...: they must have the next numbers.
@@ -110,6 +112,31 @@ await() {
   done
 }
 
+# from HOST: runs the next block there. A host without a server is the reader's laptop or CI runner.
+from() { DEFAULT_HOST=$1; }
+
+# What the reader does in the provider's console.
+open_api_port() {
+  nsenter --target "$(<"$CLUSTER_DIR/switch.pid")" --net -- nft add rule ip provider firewall tcp dport 6443 accept
+}
+
+# Makes `docker compose` work in the blocks.
+need_compose() {
+  need_conda docker-compose docker-compose || not_run "install micromamba, or put docker-compose on PATH"
+  mkdir -p "$WORK/docker/cli-plugins"
+  ln -s "$(command -v docker-compose)" "$WORK/docker/cli-plugins/"
+  BLOCK_ENVIRONMENT+=("DOCKER_CONFIG=$WORK/docker")
+}
+
+# start_earlier_setup KIND: what runs on the reader's server before a guide to moving in.
+start_earlier_setup() {
+  cp -r "$SUITE/$1" "$WORK/home/shop"
+  # The stand-in for Traefik only has to hold the ports.
+  on host1 docker import --change 'ENTRYPOINT ["sh", "-c", "exec httpd -f"]' --change 'STOPSIGNAL SIGKILL' \
+    "$BASE" traefik:v3
+  as_reader host1 env --chdir shop sh -e start.sh
+}
+
 chat_has() { grep -q -- "$1" "$WORK/chat.log"; }
 
 standby_is_newer_than() {
@@ -127,3 +154,6 @@ save_everything() {
   ask ctl volume backup data-database-0 -n shop
   ask snapshot save
 }
+
+# has_shared_settings HOST: whether a master that has joined has got both kinds.
+has_shared_settings() { on "$1" ls /etc/clusterd/config.yaml.d/shared-{acme,backup}.yaml &>/dev/null; }

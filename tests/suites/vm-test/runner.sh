@@ -38,7 +38,7 @@ copy_tutorial() {
   copy_in "$(command -v restic)" /usr/local/bin/restic
   copy_in "$BASE" /opt/vm-test/base.tar
 
-  tar -C "$ROOT" -c docs/start/tutorial.md tests/harness/{pages.sh,base-image.sh,postgres} |
+  tar -C "$ROOT" -c docs/start/manifests-tutorial.md tests/harness/{pages.sh,base-image.sh,postgres} |
     guest 'mkdir -p /opt/vm-test/tree && tar -C /opt/vm-test/tree -xm'
 }
 

@@ -22,7 +22,7 @@ back_up() {
 }
 
 scenario() {
-  local page=docs/start/tutorial.md pid
+  local page=docs/start/manifests-tutorial.md pid
   (($(mebibytes MemTotal) <= 512)) || fail "the machine is too large: start it with --memory 512"
   expect "there is no swap" "$(mebibytes SwapTotal)" 0
 
