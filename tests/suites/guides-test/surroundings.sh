@@ -132,8 +132,7 @@ need_compose() {
 start_earlier_setup() {
   cp -r "$SUITE/$1" "$WORK/home/shop"
   # The stand-in for Traefik only has to hold the ports.
-  on host1 docker import --change 'ENTRYPOINT ["sh", "-c", "exec httpd -f"]' --change 'STOPSIGNAL SIGKILL' \
-    "$BASE" traefik:v3
+  on host1 docker import --change 'ENTRYPOINT ["sh", "-c", "exec httpd -f"]' "$BASE" traefik:v3
   as_reader host1 env --chdir shop sh -e start.sh
 }
 
