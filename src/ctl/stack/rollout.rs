@@ -1,11 +1,13 @@
-//! Applies the services of one deployment in the order of `depends_on`, and follows them until they have settled.
+//! Applies the services of one deployment in the order of `depends_on`, and follows them until they have
+//! settled.
 //!
 //! As in Compose, dependencies order a deployment. They do not hold back a pod that restarts later.
 //!
-//! A route or Service that moves requests to another port is applied only once the new version is ready. Until
-//! then, the old version keeps getting its requests.
+//! A route or Service that moves requests to another port is applied only once the new version is ready.
+//! Until then, the old version keeps getting its requests. When a route moves to another service, the
+//! former Service keeps its port until the route has moved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -18,7 +20,7 @@ use super::deploy::Options;
 use super::failure::{self, LastLog};
 use super::objects::{POLL_INTERVAL, Stack, WORKLOADS, is_same};
 use super::progress::{self, Counts, Phase, State};
-use super::routes::targets::{changes_target, is_route, loses_target, targets};
+use super::routes::targets::{abandoned_services, changes_target, is_route, loses_target, targets};
 use super::{SERVICE_LABEL, annotation, kind, label};
 use crate::client::Propagation;
 use crate::ctl::compose::model::{Dependency, Project};
@@ -190,6 +192,13 @@ fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
     }
 }
 
+/// A route or Service that waits for the new version of its pods.
+struct WaitingObject<'a> {
+    object: &'a Value,
+    /// The Services that get the route's requests until the route is applied.
+    former_services: BTreeSet<String>,
+}
+
 /// One deployment or rollback in progress.
 pub(super) struct Rollout<'a> {
     stack: &'a Stack<'a>,
@@ -197,8 +206,7 @@ pub(super) struct Rollout<'a> {
     project: Option<&'a Project>,
     options: &'a Options,
     services: BTreeMap<&'a str, Service<'a>>,
-    /// The routes and Services that wait for the new versions of their pods.
-    waiting_objects: Vec<&'a Value>,
+    waiting_objects: Vec<WaitingObject<'a>>,
 }
 
 impl<'a> Rollout<'a> {
@@ -216,16 +224,28 @@ impl<'a> Rollout<'a> {
         let routes = manifests.objects.iter().filter(|object| is_route(object));
         let others = manifests.objects.iter().filter(|object| !is_route(object));
 
+        // The deployment applies these routes, and the Services that they leave, when it has found the port.
+        let current_of = |object| live.iter().find(|it| is_same(it, object));
+        let lacks_port = |current, route| manifests.lacks_ports && loses_target(current, route);
+        let mut services_in_use = BTreeSet::new();
+        for route in routes.clone() {
+            if let Some(current) = current_of(route).filter(|current| lacks_port(current, route)) {
+                services_in_use.extend(abandoned_services(current, route));
+            }
+        }
+
         let mut waiting_objects = Vec::new();
         for object in others.chain(routes) {
-            let current = live.iter().find(|it| is_same(it, object));
-            if manifests.lacks_ports && current.is_some_and(|it| loses_target(it, object)) {
-                // The deployment applies this route when it has found the port.
+            let current = current_of(object);
+            let changed = current.filter(|current| changes_target(current, object));
+            let is_in_use = changed.is_some() && is_service_among(object, &services_in_use);
+            if is_in_use || current.is_some_and(|current| lacks_port(current, object)) {
                 continue;
             }
 
-            if !options.detach && current.is_some_and(|it| changes_target(it, object)) {
-                waiting_objects.push(object);
+            if let Some(current) = changed.filter(|_| !options.detach) {
+                let former_services = abandoned_services(current, object);
+                waiting_objects.push(WaitingObject { object, former_services });
             } else {
                 stack.apply(object).await?;
             }
@@ -300,21 +320,25 @@ impl<'a> Rollout<'a> {
     }
 
     async fn apply_objects_that_are_due(&mut self) -> Result<()> {
-        for object in std::mem::take(&mut self.waiting_objects) {
-            let backends = targets(object);
-            let mut own = self.services.values().filter(|service| {
-                let workload = &service.workload.object;
-                label(workload, SERVICE_LABEL) == label(object, SERVICE_LABEL)
-                    || backends.iter().any(|target| target.service == meta::name(workload))
-            });
-
-            if own.all(Service::has_taken_over) {
-                self.stack.apply(object).await?;
-            } else {
-                self.waiting_objects.push(object);
-            }
+        while let Some(index) = self.waiting_objects.iter().position(|it| self.is_due(it.object)) {
+            let due = self.waiting_objects.remove(index);
+            self.stack.apply(due.object).await?;
         }
         Ok(())
+    }
+
+    /// Whether the pods behind a route or Service have taken over, and no route still needs its old ports.
+    fn is_due(&self, object: &Value) -> bool {
+        let backends = targets(object);
+        let mut own = self.services.values().filter(|service| {
+            let workload = &service.workload.object;
+            label(workload, SERVICE_LABEL) == label(object, SERVICE_LABEL)
+                || backends.iter().any(|target| target.service == meta::name(workload))
+        });
+
+        let is_in_use =
+            self.waiting_objects.iter().any(|it| is_service_among(object, &it.former_services));
+        !is_in_use && own.all(Service::has_taken_over)
     }
 
     /// Returns the names of the services that have not settled.
@@ -350,6 +374,10 @@ impl<'a> Rollout<'a> {
         }
         Ok(text)
     }
+}
+
+fn is_service_among(object: &Value, names: &BTreeSet<String>) -> bool {
+    kind(object) == "Service" && names.contains(meta::name(object))
 }
 
 fn warn_of_ended_deployment(service: &Service<'_>) {

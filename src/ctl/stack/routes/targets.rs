@@ -82,6 +82,13 @@ pub(in crate::ctl::stack) fn changes_target(live: &Value, wanted: &Value) -> boo
     lost.any(|target| !is_route(wanted) || entrances.contains(target.entrance))
 }
 
+/// Returns the names of the Services that a route would stop using.
+pub(in crate::ctl::stack) fn abandoned_services(live: &Value, wanted: &Value) -> BTreeSet<String> {
+    let services = |route| targets(route).into_iter().map(|target| target.service.to_owned());
+    let kept = BTreeSet::from_iter(services(wanted));
+    services(live).filter(|name| is_route(wanted) && !kept.contains(name)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -104,8 +111,18 @@ mod tests {
     }
 
     #[test]
+    fn a_route_abandons_a_service_only_when_it_leads_to_none_of_its_ports() {
+        let live = ingress(&[("a", 80)]);
+        assert!(abandoned_services(&live, &ingress(&[("a", 81)])).is_empty());
+        assert_eq!(Vec::from_iter(abandoned_services(&live, &ingress(&[]))), ["web"]);
+    }
+
+    #[test]
     fn a_service_changes_when_it_loses_a_real_port() {
-        let service = |port: u16| json!({"kind": "Service", "spec": {"ports": [{"protocol": "TCP", "targetPort": port}]}});
+        let service = |port: u16| {
+            let entry = json!({"protocol": "TCP", "targetPort": port});
+            json!({"kind": "Service", "spec": {"ports": [entry]}})
+        };
         assert!(changes_target(&service(8000), &service(9000)));
         assert!(!changes_target(&service(PLACEHOLDER_PORT), &service(9000)));
     }
