@@ -28,6 +28,10 @@ const ROUTER_KEYS: [&str; 8] = [
     "observability",
 ];
 
+/// The types of middleware that turn no visitor away.
+const ADMITTING_TYPES: [&str; 5] =
+    ["addprefix", "compress", "headers", "redirectscheme", "stripprefix"];
+
 /// Whether a label is meant for Traefik.
 pub(in crate::ctl::stack) fn is_label(key: &str) -> bool {
     key.trim().to_lowercase().starts_with(PREFIX)
@@ -113,22 +117,23 @@ fn check_exposed(
     }
 }
 
-/// The routers of Traefik's file provider are not converted, but one may protect a path of a router in the labels.
+/// The routers of Traefik's file provider are not converted, but one may protect a path of a router in the
+/// labels.
 fn refuse_routers_of_files(server: &Server, routes: &mut ProxyRoutes) {
     let routers = server.files.below("http.routers");
     for name in routers.names() {
         let router = routers.below(name);
         let rule = Rule::parse(router.get("rule").unwrap_or_default());
 
-        // The usual redirect of all hosts to HTTPS protects no path.
-        let redirects = |name: &&str| {
+        let admits_all = |name: &&str| {
             let name = name.trim_end_matches("@file").to_lowercase();
-            server.files.has_section(&format!("http.middlewares.{name}.redirectscheme"))
+            let definition = server.files.below(&format!("http.middlewares.{name}"));
+            ADMITTING_TYPES.iter().any(|kind| definition.has_section(kind))
         };
         let middlewares = router.list("middlewares");
-        let only_redirects = !middlewares.is_empty() && middlewares.iter().all(redirects);
+        let is_open = !middlewares.is_empty() && middlewares.iter().all(admits_all);
 
-        let protected = (is_protected(&router) && !only_redirects).then_some(rule);
+        let protected = (is_protected(&router) && !is_open).then_some(rule);
         routes.refuse("Traefik", name, "it is in a file, and not in a label".to_owned(), protected);
     }
 }
@@ -154,7 +159,8 @@ fn what_was_not_read(server: &Server) -> Option<String> {
     ))
 }
 
-/// The labels of all services. As in Traefik, a router may name the middlewares and backends of another service.
+/// The labels of all services. As in Traefik, a router may name the middlewares and backends of another
+/// service.
 pub(super) struct Labels<'a> {
     server: &'a Server<'a>,
     by_service: BTreeMap<&'a str, Settings>,
@@ -319,8 +325,9 @@ impl<'a> Labels<'a> {
         let own = Vec::from_iter(settings.list("middlewares").into_iter().map(str::to_owned));
         let own_keys = self.definitions.resolve(&own, routes)?;
 
-        // Traefik's port 443 takes HTTPS only for a router with TLS, which its entry point may add. If that is not
-        // known, a router with access control must be there too, or an open router would get its requests.
+        // Traefik's port 443 takes HTTPS only for a router with TLS, which its entry point may add. If that
+        // is not known, a router with access control must be there too, or an open router would get its
+        // requests.
         let suggests_tls = is_named || redirects_all || routes.has_access_control(&own_keys);
         let assumes_tls = suggests_tls && !self.server.is_known();
 

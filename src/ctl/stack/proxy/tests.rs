@@ -135,7 +135,7 @@ fn mounted_files_provide_entry_points_and_middlewares() {
            web: {{image: web, labels: {{{RULE}}}}}"
     );
     let main = "entryPoints: {in: {address: ':80', http: {middlewares: [office@file]}}}
-providers: {file: {directory: /etc/traefik/more}}";
+providers: {docker: {}, file: {directory: /etc/traefik/more}}";
     let more = "http: {middlewares: {office: {ipAllowList: {sourceRange: [192.0.2.0/24]}}}}";
     let files = [("/project/traefik/traefik.yml", main), ("/project/traefik/more/a.yml", more)];
     let (_, routes) = routes_with_files(&text, &files);
@@ -214,7 +214,8 @@ fn with_unknown_entry_points_a_protected_route_covers_both_schemes() {
 fn a_protected_router_in_a_file_withholds_the_open_route_of_its_host() {
     let text = format!(
         "services:
-           proxy: {{{TRAEFIK}, command: [--providers.file.filename=/a.yml], volumes: ['./b:/a.yml']}}
+           proxy: {{{TRAEFIK}, volumes: ['./b:/a.yml'],
+                    command: [--providers.docker, --providers.file.filename=/a.yml]}}
            db: {{image: db, labels: {{traefik.enable: 'false'}}}}
            web: {{image: web, labels: {{{RULE}}}}}"
     );
