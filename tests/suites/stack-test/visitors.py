@@ -1,6 +1,6 @@
 """Requests a site on this host, over new and over kept connections, until a file appears.
 
-    load.py HOST STOP_FILE
+    visitors.py HOST STOP_FILE
 
 Prints one line for each request: the page, or FAILED and the reason.
 """
