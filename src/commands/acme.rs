@@ -36,7 +36,8 @@ enum Action {
         /// Contact address of the account at the CA [default: the address in use, or else none]
         #[arg(long, value_name = "ADDRESS", value_parser = parse_email)]
         email: Option<String>,
-        /// PEM file with the CAs that verify a private server's TLS certificate [default: the hosts' root CAs]
+        /// PEM file with the CAs that verify a private server's TLS certificate [default: the hosts' root
+        /// CAs]
         #[arg(long, value_name = "FILE")]
         ca_file: Option<PathBuf>,
     },

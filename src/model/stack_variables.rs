@@ -1,7 +1,7 @@
 //! Tells which variables of a Compose stack are private.
 //!
-//! `ctl stack deploy` keeps private values in a Secret, and `ctl status` lists the objects in which viewers can
-//! still read one. Only `deploy` knows where a value came from, so it notes that on each workload.
+//! `ctl stack deploy` keeps private values in a Secret, and `ctl status` lists the objects in which viewers
+//! can still read one. Only `deploy` knows where a value came from, so it notes that on each workload.
 
 /// On a workload: the names of the container's private variables, separated by commas.
 pub(crate) const PRIVATE_VARIABLES: &str = "stack.clusterd.io/private-variables";

@@ -26,8 +26,8 @@ pub(crate) const DEVICES: &str = "clusterd.io/devices";
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
 /// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
-/// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for the
-/// first time. Its containers must also have run for the [`trial_duration`]. The list may be empty.
+/// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for
+/// the first time. Its containers must also have run for the [`trial_duration`]. The list may be empty.
 pub(crate) const TRIAL: &str = "clusterd.io/trial";
 /// How long a container that has never crashed runs before it can pass its [`TRIAL`].
 const FIRST_TRIAL: Duration = Duration::from_secs(10);
@@ -118,8 +118,8 @@ pub(crate) fn dns_servers(text: &str) -> impl Iterator<Item = IpAddr> {
     text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(DNS_SERVERS_MAX)
 }
 
-/// Returns how long a container must run to pass its [`TRIAL`]. Each crash adds to that, or a version that keeps
-/// crashing would pass with the first run that happens to be slow.
+/// Returns how long a container must run to pass its [`TRIAL`]. Each crash adds to that, or a version that
+/// keeps crashing would pass with the first run that happens to be slow.
 pub(crate) fn trial_duration(restarts: u32) -> Duration {
     FIRST_TRIAL.saturating_mul(restarts.saturating_add(1)).min(LONGEST_TRIAL)
 }

@@ -123,6 +123,9 @@ pub(crate) mod label {
 pub(crate) mod annotation {
     /// With it, an Ingress or a Gateway asks for certificates.
     pub(crate) const TLS_ACME: &str = "kubernetes.io/tls-acme";
+    /// With "true", a route keeps no access control or redirect on requests that Traefik would not give to
+    /// it.
+    pub(crate) const STRICT_TRAEFIK: &str = "clusterd.io/strict-traefik";
     /// The prefix of the annotations that hold the state of an ACME order.
     pub(crate) const ACME_ORDER_PREFIX: &str = "acme.clusterd.io/";
     pub(crate) const CERT_MANAGER_ISSUERS: [&str; 2] =

@@ -200,7 +200,8 @@ impl SharingHosts {
         links[0]["stats64"]["rx"]["bytes"].as_u64().unwrap()
     }
 
-    /// Builds `name` as the image `app` with a small layer on top, and returns the digest of its configuration.
+    /// Builds `name` as the image `app` with a small layer on top, and returns the digest of its
+    /// configuration.
     fn build_on_app(&self, name: &str, line: &str) -> String {
         self.write("app/line", line);
         self.write("app/Dockerfile", "FROM app\nCOPY line /\n");

@@ -29,7 +29,8 @@ const TURN: Duration = Duration::from_secs(30);
 /// It also lets the request or the join that has brought the settings end before the reload.
 const TURN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Held during a reload. A master that joins gets all kinds of settings at once, and a second reload would fail.
+/// Held during a reload. A master that joins gets all kinds of settings at once, and a second reload would
+/// fail.
 static RELOADING: Mutex<()> = Mutex::const_new(());
 
 #[derive(Clone)]

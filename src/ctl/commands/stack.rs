@@ -26,7 +26,8 @@ use crate::object::{Value, meta, names};
 use crate::stdx::encoding::duration;
 use crate::stdx::ids;
 
-/// How long a restored version may take to open its ports. It has worked before, so only `--timeout` limits it.
+/// How long a restored version may take to open its ports. It has worked before, so only `--timeout` limits
+/// it.
 const ROLLBACK_START_TIMEOUT: Duration = Duration::MAX;
 
 /// Arguments of `ctl stack`.

@@ -1,7 +1,7 @@
 //! Pushes images from this host's Docker to the cluster, and lists and removes them.
 //!
-//! A push leaves out the layers that the cluster says it has. If the cluster then cannot complete the image, the
-//! push sends all of it.
+//! A push leaves out the layers that the cluster says it has. If the cluster then cannot complete the image,
+//! the push sends all of it.
 
 mod builds;
 mod platform;
@@ -132,7 +132,8 @@ impl Images<'_> {
         }
     }
 
-    /// Asks where to send an image, and which of the `layers` to leave out. Returns `None` if the cluster has it.
+    /// Asks where to send an image, and which of the `layers` to leave out. Returns `None` if the cluster has
+    /// it.
     async fn begin(&self, image: &Outgoing<'_>, layers: Bytes) -> status::Result<Option<Upload>> {
         let id = image.saved.id();
         self.call(Method::POST, UPLOADS, &[("name", image.name), ("id", id.as_str())], layers).await

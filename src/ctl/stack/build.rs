@@ -70,8 +70,8 @@ fn advice_for_foreign_build(platform: &str) -> String {
     format!(
         "the build for {platform}, which is the platform of the nodes, failed. If Docker reports \
          \"exec format error\", install an emulator (on Debian and Ubuntu, the package \
-         qemu-user-static), or deploy from a {platform} machine. If it finds no base image for that \
-         platform, choose another one"
+         qemu-user-static), or deploy from a {platform} machine. If it finds no base image for \
+         that platform, choose another one"
     )
 }
 

@@ -132,8 +132,8 @@ pub(super) fn current_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'
     active.filter(|pod| !meta::is_deleting(pod)).collect()
 }
 
-/// Returns the pods that show why an update does not succeed. Unlike [`current_pods`], they include the pods of a Job
-/// that have ended, and the first new pod of a DaemonSet.
+/// Returns the pods that show why an update does not succeed. Unlike [`current_pods`], they include the pods
+/// of a Job that have ended, and the first new pod of a DaemonSet.
 pub(super) fn suspect_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'a Value> {
     if kind(workload) == "Deployment" {
         return current_pods(workload, live);
@@ -214,8 +214,8 @@ impl Uptimes {
         have_settled
     }
 
-    /// Returns the state of a service whose new pod should have passed its trial by now. It has failed if the pod has
-    /// had more than `patience` to open its ports.
+    /// Returns the state of a service whose new pod should have passed its trial by now. It has failed if the
+    /// pod has had more than `patience` to open its ports.
     pub(super) fn trial_state(
         &mut self,
         pods: &[&Value],

@@ -1,7 +1,7 @@
 //! The steps of a deployment and of a rollback.
 //!
-//! Nothing changes until the server has accepted every object in a dry run. A failure says its cause, what serves
-//! now, and how to go back.
+//! Nothing changes until the server has accepted every object in a dry run. A failure says its cause, what
+//! serves now, and how to go back.
 
 use std::time::Duration;
 

@@ -109,8 +109,8 @@ async fn closed_ports(stack: &Stack<'_>, pods: &[&Value]) -> Option<String> {
     };
     Some(format!(
         "It listens on {found}. If it is meant to give up port {closed}, name the new port in \
-         `expose` and in its routes, or in `x-clusterd: {{wait_for_ports: [PORT]}}`. If it is slow, \
-         raise --start-timeout; it takes over once it listens."
+         `expose` and in its routes, or in `x-clusterd: {{wait_for_ports: [PORT]}}`. If it is \
+         slow, raise --start-timeout; it takes over once it listens."
     ))
 }
 

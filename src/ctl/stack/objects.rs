@@ -116,8 +116,9 @@ fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
     object
 }
 
-/// Empties the value of each variable that moves to a Secret. After `rollout undo` or an automatic rollback, another
-/// manager owns the value, so an apply would keep it, and the server refuses a variable with two sources.
+/// Empties the value of each variable that moves to a Secret. After `rollout undo` or an automatic rollback,
+/// another manager owns the value, so an apply would keep it, and the server refuses a variable with two
+/// sources.
 fn clear_literal_values(live: &Value, wanted: &mut Value) {
     const VARIABLES: &str = "/spec/template/spec/containers/0/env";
     let literals = live.pointer(VARIABLES).map_or(&[][..], items).iter();
@@ -170,7 +171,8 @@ impl Stack<'_> {
         list(self.session, resources, self.namespace, &format!("{STACK_LABEL}={}", self.name)).await
     }
 
-    /// Lists the stack's Ingresses, IngressRoutes and Middlewares. A user who may not read a kind has none of it.
+    /// Lists the stack's Ingresses, IngressRoutes and Middlewares. A user who may not read a kind has none of
+    /// it.
     pub(crate) async fn routes(&self) -> Result<Vec<Value>> {
         let mut found = Vec::new();
         for resource in [&[INGRESSES][..], &TRAEFIK_ROUTES[..]].concat() {
@@ -369,8 +371,8 @@ impl Stack<'_> {
         output::print(&format!("{} deleted\n", display_name(object)))
     }
 
-    /// Deletes the routes that the stack no longer has. A Middleware stays as long as a route names it, because a
-    /// route that waits for a new version would answer 503 without it.
+    /// Deletes the routes that the stack no longer has. A Middleware stays as long as a route names it,
+    /// because a route that waits for a new version would answer 503 without it.
     pub(super) async fn delete_obsolete_routes(&self, manifests: &Manifests) -> Result<()> {
         // Manifests that lack ports also lack the routes to those ports.
         if manifests.lacks_ports {
@@ -394,8 +396,8 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Deletes what the services no longer need, and the `replaced` services. With `prune`, it also deletes the
-    /// other services that the file no longer has.
+    /// Deletes what the services no longer need, and the `replaced` services. With `prune`, it also deletes
+    /// the other services that the file no longer has.
     pub(super) async fn delete_obsolete(
         &self,
         manifests: &Manifests,
@@ -432,7 +434,8 @@ impl Stack<'_> {
         Ok(())
     }
 
-    /// Deletes the versions of secrets and configs that are not `needed`, and that no pod, revision or route uses.
+    /// Deletes the versions of secrets and configs that are not `needed`, and that no pod, revision or route
+    /// uses.
     pub(super) async fn delete_unused_data(&self, needed: &[Value]) -> Result<()> {
         let mut old = self.list(&DATA).await?;
         old.retain(|live| is_ours(live) && !needed.iter().any(|wanted| is_same(wanted, live)));

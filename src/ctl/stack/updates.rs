@@ -1,11 +1,11 @@
 //! Adapts the manifests of a deployment to what the stack runs now.
 //!
-//! Deploying an unchanged file restarts nothing. A pod template has parts that the file does not decide: the trial,
-//! the implied restart policy, and whether private values are in a Secret, which earlier releases did not use. If a
-//! template that runs differs only in those parts, it is kept.
+//! Deploying an unchanged file restarts nothing. A pod template has parts that the file does not decide: the
+//! trial, the implied restart policy, and whether private values are in a Secret, which earlier releases did
+//! not use. If a template that runs differs only in those parts, it is kept.
 //!
-//! A real update gets a trial, unless the service stops first or nothing of it serves. The old version then serves
-//! until the new one has kept running and listens.
+//! A real update gets a trial, unless the service stops first or nothing of it serves. The old version then
+//! serves until the new one has kept running and listens.
 
 use std::collections::BTreeSet;
 
@@ -70,8 +70,8 @@ fn keep_job_if_unchanged(workload: &mut Workload, literal: Option<&LiteralForm>,
     }
 }
 
-/// Gives the workload the form of a revision that differs only incidentally. Returns whether that revision serves,
-/// so that the trial must stay as it is.
+/// Gives the workload the form of a revision that differs only incidentally. Returns whether that revision
+/// serves, so that the trial must stay as it is.
 async fn keep_if_unchanged(
     stack: &Stack<'_>,
     workload: &mut Workload,
@@ -193,8 +193,8 @@ struct PortFacts {
     open: BTreeSet<u16>,
 }
 
-/// A file may publish a port that its program never opens, so only a route or an open socket makes a port required.
-/// If some of those are named in the file, the others may be incidental, such as a debugger's.
+/// A file may publish a port that its program never opens, so only a route or an open socket makes a port
+/// required. If some of those are named in the file, the others may be incidental, such as a debugger's.
 fn required_ports(facts: &PortFacts) -> BTreeSet<u16> {
     let named = &facts.routed | &(&facts.declared & &facts.open);
     if !named.is_empty() {

@@ -89,7 +89,8 @@ pub(super) async fn read_sockets(inquiry: &Inquiry, facts: &mut Facts, pods: Pod
     }
 }
 
-/// Returns the TCP ports on which a pod accepts connections from outside, or `None` if its node does not tell.
+/// Returns the TCP ports on which a pod accepts connections from outside, or `None` if its node does not
+/// tell.
 pub(in crate::diagnosis) async fn open_ports(
     inquiry: &Inquiry,
     pod: &Value,

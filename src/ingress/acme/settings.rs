@@ -1,4 +1,5 @@
-//! The ACME settings in a form that names no file, so that `clusterd acme enable` can give them to all masters.
+//! The ACME settings in a form that names no file, so that `clusterd acme enable` can give them to all
+//! masters.
 
 use anyhow::{Context as _, anyhow, ensure};
 use instant_acme::LetsEncrypt;

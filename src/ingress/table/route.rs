@@ -36,7 +36,8 @@ pub(crate) struct HostCertificate {
     pub(crate) secret: Arc<SecretHandle>,
     /// Since when the object has named the host, in milliseconds since the epoch.
     pub(crate) since: i64,
-    /// Whether HTTP requests for the host are served, and not redirected, while the Secret has no certificate.
+    /// Whether HTTP requests for the host are served, and not redirected, while the Secret has no
+    /// certificate.
     pub(crate) allows_http_meanwhile: bool,
 }
 

@@ -23,12 +23,15 @@ use crate::stdx::ids;
 /// |---|---|---|
 /// | GET | `earlier=true` to include earlier builds | a list of [`SharedImage`] |
 /// | DELETE | `name` | |
-/// | POST [`UPLOADS`] | `name`, `id`, and optionally a list of [`LayerDigest`] as the body | an [`Upload`], or null if the cluster has the data |
+/// | POST [`UPLOADS`] | `name`, `id` | an [`Upload`], or null if the cluster has the data |
 /// | PUT [`UPLOADS`] | `node`, `key`, `offset` | |
 /// | POST [`COMMIT`] | `name`, `id`, and the upload's `node` and `key` | `Result<Pushed, Status>` |
 /// | GET [`PLATFORMS`] | | the platforms of the nodes |
-/// | GET [`ARCHIVE`] | `id`, `skip`, and optionally `layers`, a JSON list of indexes | the archive, only for nodes |
+/// | GET [`ARCHIVE`] | `id`, `skip`, `layers` | the archive, only for nodes |
 /// | POST [`PULLED`] | a [`PulledImage`] as the body | an archive or 404, only for nodes |
+///
+/// The optional body of POST [`UPLOADS`] is a list of [`LayerDigest`]. The optional parameter `layers` is a
+/// JSON list of indexes.
 pub(crate) const API_PATH: &str = "/clusterd/v1/images";
 pub(crate) const UPLOADS: &str = "/uploads";
 pub(crate) const COMMIT: &str = "/commit";

@@ -80,7 +80,8 @@ impl SavedImage {
         self.pack_without(&BTreeSet::new(), &ProgressBar::hidden(), output)
     }
 
-    /// Writes the archive without the `known` layers. `bar` counts the bytes of the others as Docker saved them.
+    /// Writes the archive without the `known` layers. `bar` counts the bytes of the others as Docker saved
+    /// them.
     pub(crate) fn pack_without(
         &self,
         known: &BTreeSet<LayerDigest>,

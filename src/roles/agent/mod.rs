@@ -105,8 +105,8 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
 
     let known_masters = masters.all()?;
     let http = api_client(&known_masters, &identity, tasks)?;
-    // The masters judge the certificates' dates by their own time. A renewal for this host's wrong clock would
-    // only close the connections that still work, and that clock may refuse to open new ones.
+    // The masters judge the certificates' dates by their own time. A renewal for this host's wrong clock
+    // would only close the connections that still work, and that clock may refuse to open new ones.
     let cluster_time = ClusterTime::of_process();
     identity.spawn_renewal(http.clone(), cluster_time.clone(), tasks);
 

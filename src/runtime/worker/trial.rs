@@ -24,7 +24,8 @@ const PASSED: &str = "clusterd.io/TrialPassed";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a probe stands for the trial. The API accepts no probe without a handler, so only the node adds one.
+/// Whether a probe stands for the trial. The API accepts no probe without a handler, so only the node adds
+/// one.
 pub(super) fn is_trial(kind: ProbeKind, probe: &core::Probe) -> bool {
     kind == ProbeKind::Readiness && *probe == core::Probe::default()
 }

@@ -1,5 +1,5 @@
-//! Finds the addresses at which a grantee's laptop or CI job can reach the API. Nothing here sends a packet to
-//! such an address.
+//! Finds the addresses at which a grantee's laptop or CI job can reach the API. Nothing here sends a packet
+//! to such an address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 

@@ -165,9 +165,10 @@ async fn wait_for_certificate(session: &Session, host: &str) -> Result<()> {
     while published_dashboard::host(&session.http).await.is_none() {
         if Instant::now() >= deadline {
             bail!(
-                "{host} has no certificate yet. The route stays, and works once it has one. An automatic \
-                 certificate needs `clusterd acme enable`, a DNS record that leads to this cluster, and an \
-                 open port 80. To see what is missing, run `clusterd ctl why https://{host}/ui/`"
+                "{host} has no certificate yet. The route stays, and works once it has one. An \
+                 automatic certificate needs `clusterd acme enable`, a DNS record that leads to \
+                 this cluster, and an open port 80. To see what is missing, run `clusterd ctl why \
+                 https://{host}/ui/`"
             );
         }
         sleep(POLL_INTERVAL).await;

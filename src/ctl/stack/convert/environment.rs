@@ -1,7 +1,7 @@
 //! Converts a service's variables, and keeps the private ones in a Secret.
 //!
-//! A value is private if it comes from `.env`, an `env_file` or the environment of `deploy`, or if it looks like a
-//! credential. Whoever has the role `view` can read workloads, but not Secrets.
+//! A value is private if it comes from `.env`, an `env_file` or the environment of `deploy`, or if it looks
+//! like a credential. Whoever has the role `view` can read workloads, but not Secrets.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,8 @@ impl<'a> Converter<'a> {
         private.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Warns about private values in commands and labels, and notes on the workload what `ctl status` must watch.
+    /// Warns about private values in commands and labels, and notes on the workload what `ctl status` must
+    /// watch.
     pub(super) fn note_private_values(&mut self, workload: &mut Value) {
         let mut exposed = BTreeSet::new();
         let in_keys = VISIBLE_KEYS.map(|key| (key, self.variables_visible_in(key)));

@@ -1,8 +1,8 @@
 //! Converts the routes of a stack to an Ingress, IngressRoutes and Middlewares.
 //!
 //! One Ingress has all host names, so that moving a site to another service is one change. It also orders the
-//! certificates of the IngressRoutes. Each host name has a certificate of its own, so that a missing DNS record
-//! holds up no other site.
+//! certificates of the IngressRoutes. Each host name has a certificate of its own, so that a missing DNS
+//! record holds up no other site.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,9 @@ use crate::ctl::stack::proxy::{Middleware, ProxyRoutes, Router};
 use crate::ctl::stack::routes::report::Site;
 use crate::ctl::stack::routes::{Backend, HOST_FLAGS};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
-use crate::object::well_known::annotation::TLS_ACME;
+use crate::object::well_known::annotation::{STRICT_TRAEFIK, TLS_ACME};
 use crate::object::{Value, meta};
 
-/// Makes the ingress choose among IngressRoutes by their priority alone, as Traefik does.
-const STRICT_TRAEFIK: &str = "clusterd.io/strict-traefik";
 /// The location of a conflict between the names of two routes or middlewares.
 const LOCATION: &str = "--proxy-routes";
 
@@ -173,6 +171,7 @@ fn route(router: &Router, middlewares: &[String], priority: Option<i64>) -> Valu
 
 fn ingress_route(inputs: &Inputs, name: &str, has_tls: bool, route: &Value) -> Value {
     let mut object = inputs.stack_object(API_VERSION, "IngressRoute", name);
+    // The ingress then chooses among the routes by their priority alone, as Traefik does.
     object["metadata"]["annotations"][STRICT_TRAEFIK] = json!("true");
     object["spec"] = match has_tls {
         true => json!({"entryPoints": ["websecure"], "tls": {}, "routes": [route]}),

@@ -41,7 +41,8 @@ async fn are_served(session: &Session) -> bool {
     session.kind(routes).await.is_ok() && session.kind(middlewares).await.is_ok()
 }
 
-/// Returns a session that knows both kinds. A session lists the server's kinds only once, so it may be a new one.
+/// Returns a session that knows both kinds. A session lists the server's kinds only once, so it may be a new
+/// one.
 pub(crate) async fn install(global: &GlobalFlags, session: Session) -> Result<Session> {
     if are_served(&session).await {
         return Ok(session);

@@ -47,7 +47,8 @@ pub(in crate::ctl::stack) fn read_local(path: &Path) -> io::Result<Vec<LocalFile
     Err(io::Error::other(format!("it has over {ENTRIES_MAX} files")))
 }
 
-/// Reads what a service has at a path in its container. Returns `None` if no file of this machine is mounted there.
+/// Reads what a service has at a path in its container. Returns `None` if no file of this machine is mounted
+/// there.
 pub(super) fn read_mounted(
     project: &Project,
     service: &Service,

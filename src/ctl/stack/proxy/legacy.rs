@@ -52,7 +52,8 @@ pub(super) fn protected_rule(labels: &Settings) -> Option<Rule> {
     (!text.is_empty()).then(|| Rule::parse(&text))
 }
 
-/// Returns the names and labels of the segments that have a rule. The service's own labels are their defaults.
+/// Returns the names and labels of the segments that have a rule. The service's own labels are their
+/// defaults.
 fn segments(service: &str, labels: &Settings) -> Vec<(String, Settings)> {
     let mut shared = Settings::default();
     let is_shared = |key: &str| key.starts_with("frontend.") || ["port", "protocol"].contains(&key);

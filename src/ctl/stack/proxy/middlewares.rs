@@ -1,7 +1,7 @@
 //! Turns the middlewares that a router names into the settings of Middleware objects.
 //!
-//! A middleware that only tunes Traefik, such as `compress`, is skipped. Any type or field that is not listed here
-//! may be access control, so it refuses the route.
+//! A middleware that only tunes Traefik, such as `compress`, is skipped. Any type or field that is not listed
+//! here may be access control, so it refuses the route.
 
 use std::collections::BTreeSet;
 
@@ -266,7 +266,8 @@ impl Definitions<'_> {
         }
     }
 
-    /// Returns the service that the address of a `forwardAuth` names, or `None` for a host outside the cluster.
+    /// Returns the service that the address of a `forwardAuth` names, or `None` for a host outside the
+    /// cluster.
     fn authenticator(&self, settings: &Value) -> Result<Option<Backend>, String> {
         let address = Url::parse(meta::text(settings, &["address"]));
         let address = address.map_err(|error| format!("has an invalid address: {error}"))?;

@@ -1,8 +1,8 @@
 //! Turns the settings that a Compose file has for a reverse proxy into routes, and leaves the proxy out.
 //!
-//! No route is less protected than it was behind the proxy. If a route's access control cannot be applied, the
-//! route is not published. Neither is any other route for its host names, because that route would then get the
-//! protected requests.
+//! No route is less protected than it was behind the proxy. If a route's access control cannot be applied,
+//! the route is not published. Neither is any other route for its host names, because that route would then
+//! get the protected requests.
 //!
 //! The result has the terms of Traefik, whose IngressRoute and Middleware the built-in ingress serves.
 //!
@@ -133,7 +133,8 @@ impl ProxyRoutes {
         &mut self.refusals[last]
     }
 
-    /// Whether a route with access control may take the requests for a host, even if the route is not published.
+    /// Whether a route with access control may take the requests for a host, even if the route is not
+    /// published.
     pub(crate) fn protects_host(&self, host: &str) -> bool {
         let published = self.routers.iter().filter(|it| self.has_access_control(&it.middlewares));
         let refused = self.refusals.iter().flat_map(|refusal| &refusal.protected_rule);
@@ -252,7 +253,8 @@ pub(super) fn replace(project: &mut Project, read: ReadFiles) -> Result<ProxyRou
         project.remove_service(name);
     }
     // Viewers can read labels, and these may hold password hashes. Changing a route also restarts no pod.
-    // A service without a route keeps its labels, because removing `traefik.enable=false` would restart a database.
+    // A service without a route keeps its labels, because removing `traefik.enable=false` would restart a
+    // database.
     for service in project.services.values_mut().filter(|service| routers::describes_route(service))
     {
         service.labels.retain(|key, _| !routers::is_label(key));

@@ -1,7 +1,7 @@
 //! Rewrites the variables of nginx-proxy, such as `VIRTUAL_HOST`, as labels of Traefik.
 //!
-//! nginx-proxy takes access control from files that are named after a host. Password files are applied. If any
-//! other mounted configuration has access control, no route is published.
+//! nginx-proxy takes access control from files that are named after a host. Password files are applied. If
+//! any other mounted configuration has access control, no route is published.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,8 @@ struct Proxy {
     passwords: Vec<LocalFile>,
     /// Whether it has certificates of its own, and so serves HTTPS without being asked.
     has_certificates: bool,
-    /// The paths of the container at which something is mounted that could not be read, such as a named volume.
+    /// The paths of the container at which something is mounted that could not be read, such as a named
+    /// volume.
     unread_paths: Vec<&'static str>,
 }
 

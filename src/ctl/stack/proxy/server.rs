@@ -1,7 +1,7 @@
 //! The configuration of the Traefik service itself: its entry points, and the files that it reads.
 //!
-//! It can protect routes whose labels do not show that, for example with a middleware on an entry point, or with a
-//! port that is published only on 127.0.0.1.
+//! It can protect routes whose labels do not show that, for example with a middleware on an entry point, or
+//! with a port that is published only on 127.0.0.1.
 
 use std::io;
 

@@ -102,8 +102,8 @@ impl Settings {
         }
     }
 
-    /// Reads the sections, scalars and lists of TOML, whose values are also valid YAML. Anything else, such as
-    /// an inline table, fails with its line number, so that no setting is overlooked.
+    /// Reads the sections, scalars and lists of TOML, whose values are also valid YAML. Anything else, such
+    /// as an inline table, fails with its line number, so that no setting is overlooked.
     fn add_toml(&mut self, text: &str) -> Result<(), usize> {
         let mut section = String::new();
         let mut lines = (1..).zip(text.lines().map(str::trim));

@@ -108,8 +108,8 @@ impl Routes {
         Ok(())
     }
 
-    /// A flag of this command replaces the file's entry and an earlier flag for the same host name. The file's
-    /// entry replaces an earlier flag, or moving a site into the file would have no effect.
+    /// A flag of this command replaces the file's entry and an earlier flag for the same host name. The
+    /// file's entry replaces an earlier flag, or moving a site into the file would have no effect.
     fn add_sites_of_flags(
         &mut self,
         project: &Project,
@@ -172,7 +172,8 @@ impl Routes {
         }
     }
 
-    /// Gives each route without a port that of the file, or else the one that an earlier deployment has found.
+    /// Gives each route without a port that of the file, or else the one that an earlier deployment has
+    /// found.
     fn fill_in_ports(&mut self, project: &Project, deployed: &[Value]) {
         for name in self.services_without_port() {
             let Some(service) = project.services.get(&name) else { continue };

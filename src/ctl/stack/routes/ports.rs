@@ -73,8 +73,8 @@ pub(in crate::ctl::stack) fn running_pod<'a>(
 }
 
 impl Routes {
-    /// Gives routes without a port the one on which their service listens now. Waits up to `patience` for each
-    /// service to open a port, and fails if that does not settle the matter.
+    /// Gives routes without a port the one on which their service listens now. Waits up to `patience` for
+    /// each service to open a port, and fails if that does not settle the matter.
     pub(crate) async fn find_ports(&mut self, stack: &Stack<'_>, patience: Duration) -> Result<()> {
         for service in self.services_without_port() {
             let deadline = Instant::now() + patience;

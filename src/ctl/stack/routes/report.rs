@@ -1,8 +1,8 @@
 //! Checks each site of a stack after a deployment, and prints its URL or what is still missing.
 //!
-//! A URL is called working only if the cluster finds no failure on its path, its name leads to this cluster, and
-//! a request from here gets an answer. While a user moves in, the name may still lead to the old server, so an
-//! answer alone proves nothing.
+//! A URL is called working only if the cluster finds no failure on its path, its name leads to this cluster,
+//! and a request from here gets an answer. While a user moves in, the name may still lead to the old server,
+//! so an answer alone proves nothing.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -173,8 +173,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Ends the pause after a failed order, which grows to a day. Its usual cause is a DNS record that the user
-    /// has added since.
+    /// Ends the pause after a failed order, which grows to a day. Its usual cause is a DNS record that the
+    /// user has added since.
     async fn retry_failed_order(&self, host: &str) -> Result<()> {
         for ingress in &self.routes {
             let mut entries = items(&ingress["spec"]["tls"]).iter();
@@ -233,7 +233,8 @@ impl Checker<'_> {
         Ok(Verdict { certificate, failure: self.other_route(site, &steps).or(failure) })
     }
 
-    /// Returns a finding if the requests for a site go to a route of somebody else, which may well be healthy.
+    /// Returns a finding if the requests for a site go to a route of somebody else, which may well be
+    /// healthy.
     fn other_route(&self, site: &Site, steps: &[Step]) -> Option<Finding> {
         let mut subjects = steps.iter().flat_map(|step| &step.subject);
         let route = subjects.find(|it| it.kind == "Ingress" || it.kind.ends_with("Route"))?;
@@ -254,10 +255,13 @@ impl Checker<'_> {
         match dns {
             Dns::Missing => steps.push(format!("Add a DNS record that leads {host} to {own}.")),
             // A valid certificate shows that the name leads here, if by way of a router.
-            Dns::Elsewhere(found) if verdict.certificate != Certificate::Valid => steps.push(format!(
-                "{host} leads to {}. Unless that forwards to this cluster, change the DNS record to {own}.",
-                describe(found)
-            )),
+            Dns::Elsewhere(found) if verdict.certificate != Certificate::Valid => {
+                let found = describe(found);
+                steps.push(format!(
+                    "{host} leads to {found}. Unless that forwards to this cluster, change the DNS \
+                     record to {own}."
+                ));
+            }
             _ => {}
         }
 

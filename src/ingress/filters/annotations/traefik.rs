@@ -10,12 +10,10 @@ use crate::ingress::table::{
     CHALLENGE_PATH, EntryPoints, Listener, PathMatch, Priority, TraefikMatch,
 };
 use crate::object::well_known::annotation::INGRESS_CLASS;
+pub(crate) use crate::object::well_known::annotation::STRICT_TRAEFIK;
 use crate::reconcile::Object;
 use crate::stdx::budget::Charge;
 use crate::stdx::regex::Error as RegexError;
-
-/// With "true", an object keeps no guard or redirect on requests that Traefik would not give to it.
-pub(crate) const STRICT_TRAEFIK: &str = "clusterd.io/strict-traefik";
 
 const PREFIX: &str = "traefik.ingress.kubernetes.io/";
 const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";

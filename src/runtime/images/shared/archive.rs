@@ -147,7 +147,8 @@ pub(super) fn verify_layer(file: impl Read, digest: &LayerDigest) -> Result<(), 
     Ok(())
 }
 
-/// Writes the input of `docker load`. The archive must leave out the lowest `present_layers`, which Docker has.
+/// Writes the input of `docker load`. The archive must leave out the lowest `present_layers`, which Docker
+/// has.
 ///
 /// The manifest is written last, so Docker loads nothing unless all layers are right.
 pub(super) fn write_for_docker(

@@ -81,10 +81,11 @@ impl Store {
         if terms.is_layered { draft.store_layered() } else { draft.store_whole() }
     }
 
-    /// Stores another node's copy in the format that it has there, which the cluster version must have allowed.
+    /// Stores another node's copy in the format that it has there, which the cluster version must have
+    /// allowed.
     ///
-    /// Returns the indexes of the layers that neither the archive nor this node has. If there are any, nothing
-    /// is stored.
+    /// Returns the indexes of the layers that neither the archive nor this node has. If there are any,
+    /// nothing is stored.
     pub(super) fn commit_copy(&self, key: &str, id: &ImageId) -> Result<Vec<usize>> {
         let _sweeps_wait = self.commits.read();
         let copy = Temporary(self.partial_path(key)?);

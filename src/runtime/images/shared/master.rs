@@ -59,7 +59,8 @@ struct Push {
 }
 
 impl ImageService {
-    /// `client` must be allowed to read Namespaces, Nodes and workloads, and to write ConfigMaps in kube-system.
+    /// `client` must be allowed to read Namespaces, Nodes and workloads, and to write ConfigMaps in
+    /// kube-system.
     pub(crate) fn new(
         client: SharedClient,
         nodes: Arc<dyn NodeDirectory>,
@@ -290,9 +291,9 @@ fn known_size(catalog: &Catalog, push: &Push) -> Option<u64> {
     same.map(|image| image.archive_bytes)
 }
 
-/// Returns the images whose layers a push may leave out: those of the same repository first, and of equals the
-/// newest. As in [`known_size`], another namespace's images do not count, nor do those of a deleted namespace
-/// that had the same name.
+/// Returns the images whose layers a push may leave out: those of the same repository first, and of equals
+/// the newest. As in [`known_size`], another namespace's images do not count, nor do those of a deleted
+/// namespace that had the same name.
 fn bases(catalog: &Catalog, push: &Push) -> Vec<ImageId> {
     let mut images: Vec<&SharedImage> = catalog.usable_in(&push.namespace).collect();
     images.retain(|image| image.namespace.is_empty() || image.namespace_uid == push.namespace_uid);

@@ -207,8 +207,8 @@ impl SharedImages {
         Ok(layers)
     }
 
-    /// Streams an image. `layers` is a JSON list of indexes, or empty for a node of release 0.3.0, which reads
-    /// only whole archives.
+    /// Streams an image. `layers` is a JSON list of indexes, or empty for a node of release 0.3.0, which
+    /// reads only whole archives.
     async fn read(&self, id: ImageId, layers: &[u8]) -> Result<NodeBody> {
         let wanted = id.clone();
         let layered = self.with_store(move |store| Ok(store.complete_config(&wanted)?)).await?;

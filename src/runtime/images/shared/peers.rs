@@ -95,7 +95,8 @@ impl Peers {
         holders.skip(skip).boxed().next().await.map(|probed| probed.node)
     }
 
-    /// Chooses the node that has most of the image's layers, or else the first one that should keep the image.
+    /// Chooses the node that has most of the image's layers, or else the first one that should keep the
+    /// image.
     pub(super) async fn choose_for_upload(
         &self,
         id: &ImageId,

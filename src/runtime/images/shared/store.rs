@@ -1,9 +1,9 @@
 //! A node's copies of pushed images. They are outside Docker, so neither image garbage collection nor
 //! `docker image prune` removes the last one.
 //!
-//! An image is either one whole archive that is named by its ID, as in release 0.3.0, or [layered](super::layers).
-//! That release ignores the files of a layered image. Every file but a partial one has been verified. The
-//! methods block.
+//! An image is either one whole archive that is named by its ID, as in release 0.3.0, or
+//! [layered](super::layers). That release ignores the files of a layered image. Every file but a partial one
+//! has been verified. The methods block.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
