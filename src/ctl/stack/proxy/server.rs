@@ -279,13 +279,18 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Fails if the TLS options of a name may ask clients for a certificate.
+    /// Fails if the TLS options of a name may turn away clients that the ingress would admit.
     pub(super) fn check_tls_options(&self, name: Option<&str>) -> Result<(), String> {
         let name = name.and_then(|it| it.split('@').next()).unwrap_or("default").to_lowercase();
         let options = self.files.below(&format!("tls.options.{name}"));
 
         if options.has_section("clientauth") {
             Err(format!("its TLS options {name} ask for client certificates"))
+        } else if options.get("minversion") == Some("VersionTLS13") {
+            Err(format!(
+                "its TLS options {name} ask for TLS 1.3, and the ingress also accepts 1.2; remove \
+                 minVersion to allow that"
+            ))
         } else if options.is_empty() && name != "default" {
             Err(format!(
                 "its TLS options {name} were not found, and may ask for client certificates"

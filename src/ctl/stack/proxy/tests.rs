@@ -146,6 +146,24 @@ providers: {docker: {}, file: {directory: /etc/traefik/more}}";
 }
 
 #[test]
+fn tls_options_that_are_stricter_than_the_ingress_withhold_the_route() {
+    let text = format!(
+        "services:
+           proxy: {{{TRAEFIK}, volumes: ['./a.yml:/a.yml'],
+                    command: [--providers.docker, --providers.file.filename=/a.yml]}}
+           web: {{image: web, labels: {{{RULE}, traefik.http.routers.shop.tls: 'true'}}}}"
+    );
+    let with_options = |options: &str| {
+        let file = format!("tls: {{options: {{default: {{{options}}}}}}}");
+        routes_with_files(&text, &[("/project/a.yml", &file)]).1
+    };
+
+    assert_eq!(with_options("minVersion: VersionTLS12").routers.len(), 1);
+    assert!(only_reason(&with_options("minVersion: VersionTLS13")).contains("TLS 1.3"));
+    assert!(only_reason(&with_options("clientAuth: {caFiles: [a]}")).contains("certificates"));
+}
+
+#[test]
 fn the_labels_of_traefik_1_are_translated() {
     let labels = "traefik.port: 81, traefik.frontend.auth.basic: 'ann:x',
         traefik.frontend.rule: 'Host:a.test,b.test;PathPrefixStrip:/api'";
