@@ -11,9 +11,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::allowance::{Allowance, Payment, must_stop};
+use super::cache::Cache;
 use super::kind::Kind;
+use super::views::reader::{read, read_within};
 use crate::model::finding::Subject;
 use crate::object::raw_json::member;
 use crate::object::schema::decode::decoded_size;
@@ -26,6 +29,8 @@ use crate::stdx::budget::KIB;
 const LIGHT_BYTES_MAX: usize = 64 * KIB;
 /// What an entry of a list or map in an outline takes, with its short texts and its place in an index.
 const OUTLINE_ENTRY_BYTES: usize = 192;
+/// What a view's place in the cache and its payment take.
+const VIEW_ENTRY_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct Item {
@@ -35,6 +40,7 @@ pub(crate) struct Item {
     pub status: ItemStatus,
     json: Bytes,
     value: OnceLock<Value>,
+    views: Cache,
     account: Option<Account>,
 }
 
@@ -46,6 +52,12 @@ struct Account {
     decoded_size: OnceLock<usize>,
     /// The payment for the decoded object, or `None` if it was refused.
     decoded: OnceLock<Option<Payment>>,
+}
+
+/// A view of an object, with the payment for its memory.
+struct Paid<V> {
+    view: V,
+    _payment: Option<Payment>,
 }
 
 /// An object for which its namespace has no memory left.
@@ -133,7 +145,16 @@ impl Item {
         let Outline { metadata, spec, status } =
             serde_json::from_slice(&json).unwrap_or_else(|_| outline_of_unusual(&json));
 
-        Self { kind, metadata, spec, status, json, value: OnceLock::new(), account: None }
+        Self {
+            kind,
+            metadata,
+            spec,
+            status,
+            json,
+            value: OnceLock::new(),
+            views: Cache::default(),
+            account: None,
+        }
     }
 
     /// Like [`Self::new`], at the expense of the object's namespace.
@@ -202,6 +223,41 @@ impl Item {
         self.kind.subject(&self.metadata.namespace, &self.metadata.name)
     }
 
+    /// Returns a view of the object, or `None` if the allowance is used up. The first call decodes it.
+    pub(super) fn view<V: DeserializeOwned + Default + Send + Sync + 'static>(&self) -> Option<&V> {
+        if must_stop() {
+            return None;
+        }
+
+        let paid = self.views.get_or_init(|| self.pay_and_read::<V>());
+        if paid.is_none()
+            && let Some(account) = &self.account
+        {
+            account.allowance.refuse_to_decode(self.kind, &self.metadata.namespace);
+        }
+        Some(&paid.as_ref()?.view)
+    }
+
+    /// Decodes a view within the memory that it has paid for beforehand.
+    ///
+    /// Most views are smaller than their object's JSON. One that is larger pays twice as much and starts
+    /// again, until it fits or its namespace has no memory left.
+    fn pay_and_read<V: DeserializeOwned + Default>(&self) -> Option<Box<Paid<V>>> {
+        let Some(account) = &self.account else {
+            return Some(Box::new(Paid { view: read(&self.json), _payment: None }));
+        };
+
+        let mut bytes = self.json.len() + size_of::<V>();
+        loop {
+            let payment =
+                account.allowance.pay(&self.metadata.namespace, VIEW_ENTRY_BYTES + bytes).ok()?;
+            if let Some(view) = read_within(&self.json, bytes) {
+                return Some(Box::new(Paid { view, _payment: Some(payment) }));
+            }
+            bytes *= 2;
+        }
+    }
+
     /// Returns the whole object. The first call decodes it. It is null if the allowance is used up.
     pub(crate) fn value(&self) -> &Value {
         if must_stop() || !self.reserve() {
@@ -220,16 +276,27 @@ impl Item {
 
     /// Decodes the object for a short use. It is `None` if the allowance is used up.
     pub(crate) fn decode<T: Object>(&self) -> Option<T> {
+        self.while_paid(|| self.decode_reserved())
+    }
+
+    /// Lends the whole object to a check that the API server shares, and that therefore takes JSON. Returns
+    /// `None` if the allowance is used up.
+    pub(crate) fn with_json<T>(&self, check: impl FnOnce(&Value) -> T) -> Option<T> {
+        self.while_paid(|| Some(check(&serde_json::from_slice(&self.json).ok()?)))
+    }
+
+    /// Pays for a decoded copy of the object for as long as `decode` runs.
+    fn while_paid<T>(&self, decode: impl FnOnce() -> Option<T>) -> Option<T> {
         if must_stop() {
             return None;
         }
 
-        let Some(account) = &self.account else { return self.decode_reserved() };
+        let Some(account) = &self.account else { return decode() };
         let Some(_payment) = self.pay_to_decode(account) else {
             account.allowance.refuse_to_decode(self.kind, &self.metadata.namespace);
             return None;
         };
-        self.decode_reserved()
+        decode()
     }
 
     /// Decodes an object that has paid with [`Self::reserve`], so that the result may be kept.

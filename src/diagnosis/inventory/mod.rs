@@ -3,11 +3,14 @@
 //! An object is absent only if its whole collection was read. Whatever was not permitted, not
 //! requested or not readable is unknown, so that no rule wrongly calls it missing.
 
+mod accessors;
 mod allowance;
+mod cache;
 mod item;
 mod kind;
 #[cfg(test)]
 mod tests;
+pub(super) mod views;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,7 +24,6 @@ use self::item::Refused;
 pub(super) use self::item::{Condition, Item, items, number, text};
 pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
-use crate::object::time;
 use crate::stdx::sort::StableSort;
 
 /// How long a failure must last that also occurs while related objects are being created.
@@ -190,9 +192,11 @@ impl Inventory {
 
     /// Returns the message of the newest warning with one of `reasons`, if it still recurs.
     pub(crate) fn current_warning(&self, item: &Item, reasons: &[&str]) -> Option<&str> {
-        let event =
-            self.warnings(item).into_iter().find(|it| reasons.contains(&it.text("/reason")))?;
-        (self.age(last_seen(event)) < WARNING_SECONDS).then(|| event.text("/message"))
+        let warnings = self.warnings(item);
+        let newest = warnings
+            .into_iter()
+            .find(|warning| reasons.contains(&warning.event().reason.as_str()))?;
+        (self.age(last_seen(newest)) < WARNING_SECONDS).then(|| newest.event().message.as_str())
     }
 
     /// Returns the visible pods of a namespace that have all `labels`.
@@ -250,8 +254,9 @@ impl Inventory {
 
 /// Returns when an event last occurred.
 pub(super) fn last_seen(event: &Item) -> Option<Timestamp> {
-    let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime"];
-    fields.iter().find_map(|it| time::parse(event.text(it))).or(event.metadata.creation_timestamp)
+    let view = event.event();
+    let times = [view.series.last_observed_time, view.last_timestamp, view.event_time];
+    times.into_iter().flatten().next().or(event.metadata.creation_timestamp)
 }
 
 fn index_by(items: &[Item], keys_of: fn(&Item) -> Vec<String>) -> Index {

@@ -30,7 +30,7 @@ fn inventory(allowance: &Arc<Allowance>, services: &[Value]) -> Inventory {
 }
 
 fn count_ports(inventory: &Inventory) -> Vec<usize> {
-    inventory.examine_each(inventory.all(Kind::SERVICE), |it| it.items("/spec/ports").len())
+    inventory.examine_each(inventory.all(Kind::SERVICE), |item| item.service().spec.ports.len())
 }
 
 #[test]
@@ -46,6 +46,20 @@ fn an_object_that_does_not_fit_is_not_decoded_and_gives_no_result() {
         allowance.not_checked(),
         ["some services in a: its objects need more than their share of the diagnosis's memory"]
     );
+}
+
+#[test]
+fn a_view_pays_once_and_for_more_than_its_text() {
+    let allowance = allowance(1000 * KIB, Duration::from_secs(600));
+    let tiny_ports =
+        json!({"metadata": {"namespace": "a"}, "spec": {"ports": vec![json!({}); 1000]}});
+    let inventory = inventory(&allowance, &[tiny_ports]);
+
+    for _ in 0..20 {
+        assert_eq!(count_ports(&inventory), [1000]);
+    }
+    let taken = 1000 * size_of::<views::network::ServicePort>();
+    assert!(allowance.keep("a", 1000 * KIB - taken).is_err());
 }
 
 #[test]
@@ -71,7 +85,7 @@ fn endless_rules_in_one_namespace_leave_time_for_the_others() {
     let inventory = inventory(&allowance, &services);
 
     let names = inventory.examine_each(inventory.all(Kind::SERVICE), |item| {
-        while item.metadata.namespace == "a" && !item.items("/spec/ports").is_empty() {}
+        while item.metadata.namespace == "a" && !item.service().spec.ports.is_empty() {}
         item.metadata.name.as_str()
     });
     assert_eq!(names, ["one", "two"]);

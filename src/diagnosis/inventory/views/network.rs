@@ -1,0 +1,127 @@
+//! The views of Services, their endpoints, and NetworkPolicies.
+
+use serde::Deserialize;
+
+use super::common::{Named, NumberOrName, Present, Strings};
+use crate::object::Value;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServiceView {
+    pub spec: ServiceSpec,
+    pub status: ServiceStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServiceSpec {
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub selector: Strings,
+    pub ports: Vec<ServicePort>,
+    #[serde(rename = "clusterIP")]
+    pub cluster_ip: String,
+    #[serde(rename = "clusterIPs")]
+    pub cluster_ips: Vec<String>,
+    #[serde(rename = "externalIPs")]
+    pub external_ips: Vec<String>,
+    pub external_name: String,
+    pub load_balancer_class: String,
+    pub internal_traffic_policy: String,
+    pub external_traffic_policy: String,
+    pub session_affinity: String,
+    pub publish_not_ready_addresses: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServicePort {
+    pub name: String,
+    pub protocol: String,
+    pub port: u16,
+    pub target_port: NumberOrName,
+    pub node_port: Option<u16>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServiceStatus {
+    pub load_balancer: LoadBalancer,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct LoadBalancer {
+    pub ingress: Vec<BalancerAddress>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct BalancerAddress {
+    pub ip: String,
+    pub hostname: String,
+}
+
+impl BalancerAddress {
+    /// Returns the IP address, or else the host name.
+    pub(crate) fn ip_or_hostname(&self) -> Option<&str> {
+        [self.ip.as_str(), self.hostname.as_str()].into_iter().find(|address| !address.is_empty())
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EndpointSliceView {
+    pub endpoints: Vec<Endpoint>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Endpoint {
+    pub node_name: Option<String>,
+    pub target_ref: Named,
+    pub conditions: EndpointConditions,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EndpointConditions {
+    /// An endpoint without it counts as ready.
+    pub ready: Option<bool>,
+}
+
+/// A NetworkPolicy. Its label selectors stay JSON for `Selector::from_label_selector`, and are null if absent.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct PolicyView {
+    pub spec: PolicySpec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct PolicySpec {
+    pub pod_selector: Value,
+    pub policy_types: Vec<String>,
+    pub ingress: Vec<IngressPermission>,
+    pub egress: Vec<EgressPermission>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct IngressPermission {
+    pub from: Vec<Peer>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EgressPermission {
+    pub to: Vec<Peer>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Peer {
+    pub pod_selector: Value,
+    pub namespace_selector: Value,
+    pub ip_block: Option<Present>,
+}

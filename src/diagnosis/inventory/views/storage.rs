@@ -1,0 +1,83 @@
+//! The views of PVCs, PersistentVolumes and StorageClasses.
+
+use serde::Deserialize;
+
+use super::common::Present;
+use super::nodes::NodeSelector;
+use crate::object::Value;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimView {
+    pub spec: ClaimSpec,
+    pub status: ClaimStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimSpec {
+    pub volume_name: String,
+    pub storage_class_name: String,
+    pub volume_mode: String,
+    pub access_modes: Vec<String>,
+    pub resources: ClaimResources,
+    /// A label selector, as `Selector::from_label_selector` takes it. It is null if absent.
+    pub selector: Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimResources {
+    pub requests: Capacity,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Capacity {
+    pub storage: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimStatus {
+    pub capacity: Capacity,
+    pub access_modes: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct VolumeView {
+    pub spec: VolumeSpec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct VolumeSpec {
+    pub storage_class_name: String,
+    pub volume_mode: String,
+    pub access_modes: Vec<String>,
+    pub capacity: Capacity,
+    pub claim_ref: ClaimReference,
+    pub host_path: Option<Present>,
+    pub node_affinity: Option<VolumeAffinity>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimReference {
+    pub namespace: String,
+    pub name: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct VolumeAffinity {
+    pub required: Option<NodeSelector>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct StorageClassView {
+    pub provisioner: String,
+    pub volume_binding_mode: String,
+}
