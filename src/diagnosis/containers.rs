@@ -4,12 +4,13 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 
-use super::inventory::{
-    GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, items, last_seen, number, text,
+use super::inventory::views::pods::{
+    ContainerSpec, ContainerStatus, Exit, PodView, Probe, Waiting,
 };
+use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
 use super::messages;
 use crate::model::finding::{ContainerLog, Finding, ctl_command, shell_word};
-use crate::object::{Value, time};
+use crate::object::time;
 
 /// How long an exit is reported. A crash loop would otherwise vanish during each attempt.
 pub(super) const RECENT_EXIT_SECONDS: i64 = 5 * 60;
@@ -27,23 +28,29 @@ pub(super) struct Container<'a> {
     inventory: &'a Inventory,
     pod: &'a Item,
     name: &'a str,
-    spec: &'a Value,
-    status: &'a Value,
+    spec: &'a ContainerSpec,
+    status: &'a ContainerStatus,
     /// Whether it must end before the others start. A sidecar need not.
     is_init: bool,
 }
 
 /// Returns the containers that have a status, in the order in which they start.
 pub(super) fn of_pod<'a>(inventory: &'a Inventory, pod: &'a Item) -> Vec<Container<'a>> {
-    let mut containers = Vec::new();
-    for list in ["initContainer", "container"] {
-        let specs = pod.items(&format!("/spec/{list}s"));
-        let specs: HashMap<&str, &Value> = specs.iter().map(|it| (text(it, "/name"), it)).collect();
+    let PodView { spec, status } = pod.pod();
+    let lists = [
+        (&spec.init_containers, &status.init_container_statuses, true),
+        (&spec.containers, &status.container_statuses, false),
+    ];
 
-        for status in pod.items(&format!("/status/{list}Statuses")) {
-            let name = text(status, "/name");
+    let mut containers = Vec::new();
+    for (specs, statuses, starts_first) in lists {
+        let specs: HashMap<&str, &ContainerSpec> =
+            specs.iter().map(|spec| (spec.name.as_str(), spec)).collect();
+
+        for status in statuses {
+            let name = status.name.as_str();
             let Some(&spec) = specs.get(name) else { continue };
-            let is_init = list == "initContainer" && spec["restartPolicy"] != "Always";
+            let is_init = starts_first && spec.restart_policy != "Always";
             containers.push(Container { inventory, pod, name, spec, status, is_init });
         }
     }
@@ -52,20 +59,22 @@ pub(super) fn of_pod<'a>(inventory: &'a Inventory, pod: &'a Item) -> Vec<Contain
 
 /// Names the container that keeps a pod from completing long after another has succeeded.
 pub(super) fn left_running(inventory: &Inventory, pod: &Item) -> Option<Finding> {
-    if pod.text("/spec/restartPolicy") == "Always" {
+    if pod.pod().spec.restart_policy == "Always" {
         return None;
     }
 
-    let statuses = pod.items("/status/containerStatuses");
-    let running = statuses.iter().find(|it| it["state"]["running"].is_object())?;
-    let finished = statuses.iter().find(|it| {
-        let exit = &it["state"]["terminated"];
-        exit["exitCode"] == 0 && inventory.age(time_at(exit, "/finishedAt")) > 2 * GRACE_SECONDS
+    let statuses = &pod.pod().status.container_statuses;
+    let running = statuses.iter().find(|status| status.state.running.is_some())?;
+    let finished = statuses.iter().find(|status| {
+        let exit = status.state.terminated.as_ref();
+        exit.is_some_and(|exit| {
+            exit.exit_code == 0 && inventory.age(exit.finished_at) > 2 * GRACE_SECONDS
+        })
     })?;
 
-    let summary = format!("Container {} keeps the pod from completing.", text(running, "/name"));
+    let summary = format!("Container {} keeps the pod from completing.", running.name);
     let finding = Finding::degraded("ContainerLeftRunning", summary)
-        .evidence(format!("It still runs, whereas {} has succeeded.", text(finished, "/name")))
+        .evidence(format!("It still runs, whereas {} has succeeded.", finished.name))
         .advice("If it is a sidecar, move it to initContainers with restartPolicy: Always.");
     Some(finding)
 }
@@ -73,10 +82,10 @@ pub(super) fn left_running(inventory: &Inventory, pod: &Item) -> Option<Finding>
 impl Container<'_> {
     /// Returns why the container cannot start, or has ended.
     pub(super) fn failure(&self) -> Option<Finding> {
-        let message = text(self.status, "/state/waiting/message");
-        let image = text(self.spec, "/image");
+        let Waiting { reason, message } = &self.status.state.waiting;
+        let image = &self.spec.image;
 
-        let finding = match text(self.status, "/state/waiting/reason") {
+        let finding = match reason.as_str() {
             "ErrImagePull" | "ImagePullBackOff" | "ImageInspectError" => {
                 self.pull_failure(message, image)
             }
@@ -101,7 +110,7 @@ impl Container<'_> {
 
     fn pull_failure(&self, message: &str, image: &str) -> Finding {
         let mut finding = messages::PULL.recognize(message, image);
-        if text(self.spec, "/imagePullPolicy") == "Always" {
+        if self.spec.image_pull_policy == "Always" {
             finding = finding.evidence(
                 "Its imagePullPolicy is Always. If the node has the image, IfNotPresent uses it.",
             );
@@ -132,8 +141,9 @@ impl Container<'_> {
         }
 
         let finding = messages::START.recognize(message, self.name);
-        let starts_with_flag = self.spec.pointer("/command/0").is_none()
-            && text(self.spec, "/args/0").starts_with('-');
+        let ContainerSpec { command, args, .. } = self.spec;
+        let starts_with_flag =
+            command.is_empty() && args.first().is_some_and(|first| first.starts_with('-'));
         if finding.reason == "CommandNotFound" && starts_with_flag && message.contains("\"-") {
             let summary = format!("The args of container {} replace the image's CMD.", self.name);
             return Finding::broken("ArgsReplaceCommand", summary)
@@ -141,8 +151,7 @@ impl Container<'_> {
                 .advice("The image has no ENTRYPOINT, so name the program in command.");
         }
 
-        let program = self.spec.pointer("/command/0").or(self.spec.pointer("/args/0"));
-        let program = program.and_then(Value::as_str).and_then(|it| it.split_once(' '));
+        let program = command.first().or(args.first()).and_then(|first| first.split_once(' '));
         let is_one_string =
             program.is_some_and(|(word, _)| message.contains(&format!("\"{word} ")));
         if finding.reason != "CommandNotFound" || !is_one_string {
@@ -156,37 +165,36 @@ impl Container<'_> {
     }
 
     fn exit(&self) -> Option<Finding> {
-        let current = self.status.pointer("/state/terminated");
-        let exit = current.or(self.status.pointer("/lastState/terminated"))?;
+        let exit = self.status.last_exit()?;
         let is_running = self.started_at().is_some();
 
-        let may_end = self.is_init || self.pod.text("/spec/restartPolicy") != "Always";
-        let has_succeeded = may_end && exit["exitCode"] == 0;
-        let is_past = self.inventory.age(time_at(exit, "/finishedAt")) > RECENT_EXIT_SECONDS;
+        let may_end = self.is_init || self.pod.pod().spec.restart_policy != "Always";
+        let has_succeeded = may_end && exit.exit_code == 0;
+        let is_past = self.inventory.age(exit.finished_at) > RECENT_EXIT_SECONDS;
         if has_succeeded || (is_running && is_past) {
             return None;
         }
 
-        let finding = match text(exit, "/reason") {
+        let finding = match exit.reason.as_str() {
             "ContainerStatusUnknown" => return None,
             "StartError" | "ContainerCannotRun" => {
-                return (!is_running).then(|| self.start_failure(text(exit, "/message")));
+                return (!is_running).then(|| self.start_failure(&exit.message));
             }
             "OOMKilled" => self.out_of_memory(),
             _ => self.kill_by_node(exit).or_else(|| self.own_exit(exit))?,
         };
 
-        let code = number(exit, "/exitCode");
-        let restarts = number(self.status, "/restartCount");
+        let code = exit.exit_code;
+        let restarts = self.status.restart_count;
         let facts = format!("Exit code {code} after {}s; restarts: {restarts}.", run_seconds(exit));
-        Some(self.with_log(finding.evidence(facts), current.is_none()))
+        Some(self.with_log(finding.evidence(facts), self.status.state.terminated.is_none()))
     }
 
     fn out_of_memory(&self) -> Finding {
         let finding =
             Finding::broken("OutOfMemory", format!("Container {} ran out of memory.", self.name));
 
-        match text(self.spec, "/resources/limits/memory") {
+        match self.spec.resources.limits.memory.as_str() {
             "" => finding
                 .evidence("It has no memory limit of its own.")
                 .advice("Request the memory that it needs, or make it use less."),
@@ -196,36 +204,36 @@ impl Container<'_> {
         }
     }
 
-    fn kill_by_node(&self, exit: &Value) -> Option<Finding> {
+    fn kill_by_node(&self, exit: &Exit) -> Option<Finding> {
         let hook = self.warning("FailedPostStartHook", "");
-        let hook = hook.filter(|event| last_seen(event) >= time_at(exit, "/startedAt"));
+        let hook = hook.filter(|event| last_seen(event) >= exit.started_at);
         // A hook also fails if the program has crashed under it.
         if let Some(event) = hook
-            && STOPPED_CODES.contains(&number(exit, "/exitCode"))
+            && STOPPED_CODES.contains(&exit.exit_code)
         {
-            return Some(self.hook_failure(event.text("/message")));
+            return Some(self.hook_failure(&event.event().message));
         }
-        ["Liveness", "Startup"].into_iter().find_map(|title| self.kill_by_probe(title, exit))
+
+        let probes =
+            [("Liveness", &self.spec.liveness_probe), ("Startup", &self.spec.startup_probe)];
+        probes
+            .into_iter()
+            .find_map(|(title, probe)| self.kill_by_probe(title, probe.as_deref()?, exit))
     }
 
     /// Probes also fail while a program starts or crashes, so the times must fit too.
-    fn kill_by_probe(&self, title: &str, exit: &Value) -> Option<Finding> {
+    fn kill_by_probe(&self, title: &str, probe: &Probe, exit: &Exit) -> Option<Finding> {
         let kind = title.to_lowercase();
-        let probe = self.spec.get(format!("{kind}Probe"))?;
         let event = self.warning("Unhealthy", title)?;
 
-        let period = number(probe, "/periodSeconds");
-        let slack =
-            self.pod.number("/spec/terminationGracePeriodSeconds").saturating_add(2 * period);
+        let period = probe.period_seconds;
+        let slack = self.pod.pod().spec.termination_grace_period_seconds.saturating_add(2 * period);
         let overtime = run_seconds(exit) - (patience(probe) - period);
-        let failed_from_start =
-            overtime <= slack && STOPPED_CODES.contains(&number(exit, "/exitCode"));
+        let failed_from_start = overtime <= slack && STOPPED_CODES.contains(&exit.exit_code);
 
-        let gap =
-            self.inventory.age(last_seen(event)) - self.inventory.age(time_at(exit, "/finishedAt"));
-        let failed_at_end = title == "Liveness"
-            && gap <= slack
-            && event.number("/count") >= number(probe, "/failureThreshold");
+        let gap = self.inventory.age(last_seen(event)) - self.inventory.age(exit.finished_at);
+        let failed_at_end =
+            title == "Liveness" && gap <= slack && event.event().count >= probe.failure_threshold;
         if overtime < 0 || !(failed_from_start || failed_at_end) {
             return None;
         }
@@ -234,21 +242,21 @@ impl Container<'_> {
             format!("Container {} is restarted because its {kind} probe fails.", self.name);
         let finding = Finding::broken(&format!("{title}ProbeFails"), summary)
             .evidence(describe_probe(probe))
-            .evidence(event.text("/message"))
-            .advice(probe_advice(event.text("/message")));
+            .evidence(&event.event().message)
+            .advice(probe_advice(&event.event().message));
         Some(finding)
     }
 
-    fn own_exit(&self, exit: &Value) -> Option<Finding> {
+    fn own_exit(&self, exit: &Exit) -> Option<Finding> {
         // One exit after a long run, as at a reboot, is repaired by the restart.
-        let is_looping = number(self.status, "/restartCount") >= CRASH_LOOP_RESTARTS
+        let is_looping = self.status.restart_count >= CRASH_LOOP_RESTARTS
             && run_seconds(exit) < 2 * RECENT_EXIT_SECONDS;
-        let is_backing_off = text(self.status, "/state/waiting/reason") == "CrashLoopBackOff";
-        if !is_looping && !is_backing_off && self.pod.text("/spec/restartPolicy") != "Never" {
+        let is_backing_off = self.status.state.waiting.reason == "CrashLoopBackOff";
+        if !is_looping && !is_backing_off && self.pod.pod().spec.restart_policy != "Never" {
             return None;
         }
 
-        let code = number(exit, "/exitCode");
+        let code = exit.exit_code;
         if [2, 127].contains(&code) && self.gives_shell_text_as_file() {
             let summary = format!("Container {} gives its shell a command without -c.", self.name);
             let finding = Finding::broken("ShellWithoutFlag", summary)
@@ -279,7 +287,7 @@ impl Container<'_> {
         } else {
             Finding::broken("ContainerExits", format!("Container {name} exits with code {code}."))
         };
-        Some(finding.evidence(text(exit, "/message")).advice(advice))
+        Some(finding.evidence(&exit.message).advice(advice))
     }
 
     fn gives_shell_text_as_file(&self) -> bool {
@@ -303,18 +311,18 @@ impl Container<'_> {
         }
 
         // Until its startup probe passes or gives up, a container has the time that it asked for.
-        let probe = self.spec.get("readinessProbe")?;
-        if self.status["ready"] == true || self.status["started"] == false {
+        let probe = self.spec.readiness_probe.as_deref()?;
+        if self.status.ready || self.status.started == Some(false) {
             return None;
         }
 
         let event = self.warning("Unhealthy", "Readiness");
-        let message = event.map_or("", |it| it.text("/message"));
+        let message = event.map_or("", |warning| &warning.event().message);
         let allowed = if message.contains("statuscode: 40") {
-            SETTLE_SECONDS + number(probe, "/initialDelaySeconds")
+            SETTLE_SECONDS + probe.initial_delay_seconds
         } else {
-            GRACE_SECONDS.max(patience(&self.spec["startupProbe"]))
-                + number(probe, "/initialDelaySeconds")
+            GRACE_SECONDS.max(self.spec.startup_probe.as_deref().map_or(0, patience))
+                + probe.initial_delay_seconds
         };
         let unready_for = self.inventory.age(self.pod.condition("Ready")?.last_transition_time);
         if running_for < allowed || unready_for < SETTLE_SECONDS {
@@ -330,16 +338,17 @@ impl Container<'_> {
     }
 
     fn started_at(&self) -> Option<Timestamp> {
-        time_at(self.status, "/state/running/startedAt")
+        self.status.state.running.as_ref()?.started_at
     }
 
     /// Returns this container's newest warning with `reason` whose message contains `phrase`.
     fn warning(&self, reason: &str, phrase: &str) -> Option<&Item> {
         let field = format!("{{{}}}", self.name);
-        self.inventory.warnings(self.pod).into_iter().find(|event| {
-            event.text("/reason") == reason
-                && event.text("/involvedObject/fieldPath").ends_with(&field)
-                && event.text("/message").contains(phrase)
+        self.inventory.warnings(self.pod).into_iter().find(|warning| {
+            let event = warning.event();
+            event.reason == reason
+                && event.involved_object.field_path.ends_with(&field)
+                && event.message.contains(phrase)
         })
     }
 
@@ -355,28 +364,24 @@ impl Container<'_> {
 }
 
 /// Returns a container's `command`, followed by its `args`.
-pub(super) fn arguments(spec: &Value) -> Vec<&str> {
-    items(spec, "/command").iter().chain(items(spec, "/args")).map(|it| text(it, "")).collect()
+pub(super) fn arguments(spec: &ContainerSpec) -> Vec<&str> {
+    spec.command.iter().chain(&spec.args).map(String::as_str).collect()
 }
 
 pub(super) fn is_shell(program: &str) -> bool {
     program.rsplit('/').next().is_some_and(|it| POSIX_SHELLS.contains(&it))
 }
 
-fn time_at(value: &Value, pointer: &str) -> Option<Timestamp> {
-    time::parse(text(value, pointer))
-}
-
-fn run_seconds(exit: &Value) -> i64 {
-    let times = time_at(exit, "/startedAt").zip(time_at(exit, "/finishedAt"));
+fn run_seconds(exit: &Exit) -> i64 {
+    let times = exit.started_at.zip(exit.finished_at);
     // The start of a very short run can be recorded after its end.
     times.map_or(0, |(start, end)| end.as_second() - start.as_second()).max(0)
 }
 
 /// Returns the seconds after a container's start within which a probe must pass.
-fn patience(probe: &Value) -> i64 {
-    let attempts = number(probe, "/failureThreshold") * number(probe, "/periodSeconds");
-    number(probe, "/initialDelaySeconds") + attempts
+fn patience(probe: &Probe) -> i64 {
+    let attempts = probe.failure_threshold * probe.period_seconds;
+    probe.initial_delay_seconds + attempts
 }
 
 fn probe_advice(message: &str) -> &'static str {
@@ -396,17 +401,13 @@ fn probe_advice(message: &str) -> &'static str {
     }
 }
 
-fn describe_probe(probe: &Value) -> String {
-    if let Some(request) = probe.get("httpGet") {
-        return format!(
-            "The probe requests {} on port {}.",
-            text(request, "/path"),
-            request["port"]
-        );
+fn describe_probe(probe: &Probe) -> String {
+    if let Some(request) = &probe.http_get {
+        return format!("The probe requests {} on port {}.", request.path, request.port.quoted());
     }
 
-    match probe.get("tcpSocket").or(probe.get("grpc")) {
-        Some(target) => format!("The probe connects to port {}.", target["port"]),
+    match probe.tcp_socket.as_ref().or(probe.grpc.as_ref()) {
+        Some(target) => format!("The probe connects to port {}.", target.port.quoted()),
         None => "The probe runs a command.".to_owned(),
     }
 }

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use super::inventory::views::pods::{ContainerSpec, PodVolume};
 use super::inventory::{Inventory, Item, Kind};
 use super::pods::{self, Stage};
 use super::{objects, settings, workloads};
 use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
-use crate::object::Value;
 
 const RELATED_MAX: usize = 20;
 
@@ -134,7 +134,7 @@ fn pod_steps(inventory: &Inventory, pod: &Item, cause: Option<&Finding>) -> Vec<
 
 /// Describes a pod that is not ready, but has not failed for long enough to say why.
 fn progress(inventory: &Inventory, pod: &Item) -> String {
-    let warning = inventory.warnings(pod).first().map(|it| it.text("/message"));
+    let warning = inventory.warnings(pod).first().map(|newest| newest.event().message.as_str());
     let unmet = pod.conditions().iter().find(|it| it.status == "False" && !it.message.is_empty());
 
     match warning.or(unmet.map(|it| it.message.as_str())) {
@@ -145,8 +145,17 @@ fn progress(inventory: &Inventory, pod: &Item) -> String {
 
 /// Returns a workload, its owner, and the objects that its pods read.
 fn related(inventory: &Inventory, item: &Item) -> Vec<Subject> {
-    let mut references = BTreeSet::new();
-    add_references(&item.value()["spec"], &item.metadata.namespace, &mut references);
+    let spec = match item.kind {
+        Kind::POD => &item.pod().spec,
+        _ => &item.workload().spec.pod_template().spec,
+    };
+    let containers = spec.all_containers().chain(&spec.ephemeral_containers);
+    let references: BTreeSet<Subject> = containers
+        .flat_map(references_of_container)
+        .chain(spec.volumes.iter().flat_map(references_of_volume))
+        .filter(|(_, name)| !name.is_empty())
+        .map(|(kind, name)| kind.subject(&item.metadata.namespace, name))
+        .collect();
 
     let mut related = vec![item.subject(), workloads::owner_of(inventory, item)];
     related.dedup();
@@ -154,25 +163,34 @@ fn related(inventory: &Inventory, item: &Item) -> Vec<Subject> {
     related
 }
 
-fn add_references(value: &Value, namespace: &str, found: &mut BTreeSet<Subject>) {
-    for element in value.as_array().into_iter().flatten() {
-        add_references(element, namespace, found);
+fn references_of_container(container: &ContainerSpec) -> Vec<(Kind, &String)> {
+    let mut found = Vec::new();
+    for source in container.env.iter().map(|variable| &variable.value_from) {
+        found.extend(source.config_map_key_ref.as_ref().map(|key| (Kind::CONFIG_MAP, &key.name)));
+        found.extend(source.secret_key_ref.as_ref().map(|key| (Kind::SECRET, &key.name)));
     }
 
-    for (field, inner) in value.as_object().into_iter().flatten() {
-        let kind = match field.as_str() {
-            "configMap" | "configMapRef" | "configMapKeyRef" => Kind::CONFIG_MAP,
-            "secret" | "secretRef" | "secretKeyRef" => Kind::SECRET,
-            "persistentVolumeClaim" => Kind::CLAIM,
-            _ => {
-                add_references(inner, namespace, found);
-                continue;
-            }
-        };
-
-        let name = ["name", "secretName", "claimName"].iter().find_map(|key| inner[*key].as_str());
-        found.extend(name.map(|name| kind.subject(namespace, name)));
+    for source in &container.env_from {
+        found.extend(source.config_map_ref.as_ref().map(|map| (Kind::CONFIG_MAP, &map.name)));
+        found.extend(source.secret_ref.as_ref().map(|secret| (Kind::SECRET, &secret.name)));
     }
+    found
+}
+
+fn references_of_volume(volume: &PodVolume) -> Vec<(Kind, &String)> {
+    let PodVolume { persistent_volume_claim, config_map, secret, projected, .. } = volume;
+
+    let mut found = Vec::new();
+    found.extend(persistent_volume_claim.as_ref().map(|claim| (Kind::CLAIM, &claim.claim_name)));
+    found.extend(config_map.as_ref().map(|map| (Kind::CONFIG_MAP, &map.name)));
+    found.extend(secret.as_ref().map(|secret| (Kind::SECRET, &secret.secret_name)));
+    found.extend(volume.login_secret().map(|secret| (Kind::SECRET, &secret.name)));
+
+    for source in projected.iter().flat_map(|projected| &projected.sources) {
+        found.extend(source.config_map.as_ref().map(|map| (Kind::CONFIG_MAP, &map.name)));
+        found.extend(source.secret.as_ref().map(|secret| (Kind::SECRET, &secret.name)));
+    }
+    found
 }
 
 /// Applies the rules for workloads and other objects to all of a namespace, or of the cluster.

@@ -1,16 +1,20 @@
 //! The rules for objects that run no pods: nodes, claims, autoscalers, webhooks and custom kinds.
 
 use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
 
-use super::inventory::{Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, text};
+use super::inventory::views::access::{Webhook, WebhookService};
+use super::inventory::views::storage::ClaimReference;
+use super::inventory::{Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS};
 use super::messages;
 use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command, shell_word};
 use crate::model::fitness::Check;
 use crate::model::storage::NO_PROVISIONER;
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
+use crate::object::time;
+use crate::object::well_known::annotation::PROVISIONED_BY;
 use crate::object::well_known::label::SERVICE_NAME;
-use crate::object::{Value, time};
 use crate::stdx::sort::StableSort;
 
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
@@ -24,7 +28,6 @@ const HELM_CHART: Kind = Kind::namespaced("helm.cattle.io/v1", "HelmChart", "hel
 pub(super) const OTHER: Kind = Kind::namespaced("", "", "");
 
 const COMPARED_VOLUMES_MAX: usize = 6;
-const PROVISIONED_BY: &str = "/metadata/annotations/pv.kubernetes.io~1provisioned-by";
 
 /// What these rules read, besides the kinds that workloads need.
 pub(super) const KINDS: &[Kind] = &[
@@ -57,7 +60,7 @@ pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
         Kind::AUTOSCALER => Vec::from_iter(autoscaler_failure(inventory, item)),
         Kind::DISRUPTION_BUDGET => Vec::from_iter(blocked_drain(item)),
         VALIDATING_WEBHOOKS | MUTATING_WEBHOOKS => {
-            let webhooks = item.items("/webhooks").iter();
+            let webhooks = item.webhooks().webhooks.iter();
             webhooks.filter_map(|webhook| dead_webhook(inventory, item, webhook)).collect()
         }
         API_SERVICE | HELM_CHART => failed_conditions(inventory, item, GRACE_SECONDS),
@@ -164,7 +167,7 @@ pub(super) fn claim_failure(inventory: &Inventory, claim: &Item) -> Option<Findi
         "Lost" => {
             let summary = format!("The volume of claim {} is gone.", claim.metadata.name);
             Finding::broken("VolumeLost", summary)
-                .evidence(format!("It was bound to {}.", claim.text("/spec/volumeName")))
+                .evidence(format!("It was bound to {}.", claim.claim().spec.volume_name))
                 .advice("Create the PersistentVolume again, or restore the claim from a backup.")
         }
         "Pending" if inventory.age(created) >= SETTLE_SECONDS => {
@@ -177,12 +180,12 @@ pub(super) fn claim_failure(inventory: &Inventory, claim: &Item) -> Option<Findi
 
 fn unbound_claim(inventory: &Inventory, claim: &Item) -> Option<Finding> {
     let name = &claim.metadata.name;
-    let class_name = claim.text("/spec/storageClassName");
+    let class_name = &claim.claim().spec.storage_class_name;
     let class = inventory.get(Kind::STORAGE_CLASS, "", class_name);
     let warning = inventory
         .current_warning(claim, &["ProvisioningFailed", "FailedBinding", "VolumeMismatch"]);
 
-    let volume = claim.text("/spec/volumeName");
+    let volume = &claim.claim().spec.volume_name;
     if !volume.is_empty() && inventory.get(Kind::VOLUME, "", volume).is_absent() {
         let summary = format!("Claim {name} names the volume {volume}, which does not exist.");
         let finding = Finding::broken("NoMatchingVolume", summary)
@@ -194,7 +197,7 @@ fn unbound_claim(inventory: &Inventory, claim: &Item) -> Option<Finding> {
     // A class that only joins claims to hand-made volumes needs no StorageClass.
     let candidates = candidate_volumes(inventory, claim);
     let has_no_provisioner =
-        class.found().is_some_and(|it| it.text("/provisioner") == NO_PROVISIONER);
+        class.found().is_some_and(|class| class.storage_class().provisioner == NO_PROVISIONER);
     let is_static = class_name.is_empty()
         || !volume.is_empty()
         || (class.is_absent() && !candidates.is_empty())
@@ -224,20 +227,26 @@ fn unbound_claim(inventory: &Inventory, claim: &Item) -> Option<Finding> {
     }
 
     // With the other mode, a claim just waits for its first pod.
-    let class = class.found().filter(|it| it.text("/volumeBindingMode") == "Immediate")?;
+    let class = class
+        .found()
+        .map(Item::storage_class)
+        .filter(|class| class.volume_binding_mode == "Immediate")?;
     let finding = finding
-        .evidence(format!("It waits for the provisioner {}.", class.text("/provisioner")))
+        .evidence(format!("It waits for the provisioner {}.", class.provisioner))
         .advice("Check that this provisioner is installed and runs.");
     (inventory.age(claim.metadata.creation_timestamp) > GRACE_SECONDS).then_some(finding)
 }
 
 /// Returns the volume that a claim names, or else the hand-made volumes of its class.
 fn candidate_volumes<'a>(inventory: &'a Inventory, claim: &Item) -> Vec<&'a Item> {
-    let class = "/spec/storageClassName";
+    let wanted = &claim.claim().spec;
     let volumes =
-        inventory.all(Kind::VOLUME).iter().filter(|it| match claim.text("/spec/volumeName") {
-            "" => it.text(class) == claim.text(class) && it.text(PROVISIONED_BY).is_empty(),
-            name => it.metadata.name == name,
+        inventory.all(Kind::VOLUME).iter().filter(|volume| match wanted.volume_name.as_str() {
+            "" => {
+                volume.volume().spec.storage_class_name == wanted.storage_class_name
+                    && volume.annotation(PROVISIONED_BY).is_none_or(str::is_empty)
+            }
+            name => volume.metadata.name == name,
         });
     volumes.collect()
 }
@@ -275,35 +284,36 @@ pub(super) fn volume_difference(claim: &Item, volume: &Item) -> Option<String> {
         return Some(format!("Volume {name} is Released: its claimRef names a deleted claim."));
     }
 
-    let holder = volume.text("/spec/claimRef/name");
-    let namespace = volume.text("/spec/claimRef/namespace");
+    let offer = &volume.volume().spec;
+    let ClaimReference { namespace, name: holder } = &offer.claim_ref;
     if !holder.is_empty() && Kind::CLAIM.subject(namespace, holder) != claim.subject() {
         return Some(format!("Volume {name} is taken by the claim {namespace}/{holder}."));
     }
 
-    let selector = claim.value().pointer("/spec/selector").map(Selector::from_label_selector);
-    if let Some(Ok(selector)) = selector
+    let request = &claim.claim().spec;
+    if !request.selector.is_null()
+        && let Ok(selector) = Selector::from_label_selector(&request.selector)
         && !selector.matches_labels(Some(&volume.metadata.labels))
     {
         return Some(format!("Volume {name} does not match the selector {selector}."));
     }
 
-    for field in ["storageClassName", "volumeMode"] {
-        let pointer = format!("/spec/{field}");
-        let offered = volume.text(&pointer);
-        let wanted = claim.text(&pointer);
+    for (field, offered, wanted) in [
+        ("storageClassName", &offer.storage_class_name, &request.storage_class_name),
+        ("volumeMode", &offer.volume_mode, &request.volume_mode),
+    ] {
         if offered != wanted {
             return Some(format!("Volume {name} has the {field} {offered:?}, not {wanted:?}."));
         }
     }
 
-    let modes = volume.items("/spec/accessModes");
-    if let Some(mode) = claim.items("/spec/accessModes").iter().find(|it| !modes.contains(it)) {
-        return Some(format!("Volume {name} lacks {mode} in its accessModes."));
+    if let Some(mode) = request.access_modes.iter().find(|mode| !offer.access_modes.contains(mode))
+    {
+        return Some(format!("Volume {name} lacks {} in its accessModes.", json!(mode)));
     }
 
-    let offered = volume.text("/spec/capacity/storage");
-    let wanted = claim.text("/spec/resources/requests/storage");
+    let offered = &offer.capacity.storage;
+    let wanted = &request.resources.requests.storage;
     let is_small = Quantity::parse(offered).ok()? < Quantity::parse(wanted).ok()?;
     is_small.then(|| format!("Volume {name} has a capacity of {offered}, less than {wanted}."))
 }
@@ -324,8 +334,8 @@ pub(super) fn remark(inventory: &Inventory, item: &Item) -> Option<Finding> {
 fn disabled_autoscaler(autoscaler: &Item) -> Option<Finding> {
     let condition =
         autoscaler.condition("ScalingActive").filter(|it| it.reason == "ScalingDisabled")?;
-    let kind = autoscaler.text("/spec/scaleTargetRef/kind").to_lowercase();
-    let target = format!("{kind}/{}", autoscaler.text("/spec/scaleTargetRef/name"));
+    let reference = &autoscaler.autoscaler().spec.scale_target_ref;
+    let target = format!("{}/{}", reference.kind.to_lowercase(), reference.name);
     let command = format!("scale --replicas 1 {}", shell_word(&target));
 
     let summary = "Its target has no replicas, and it starts only one that it has stopped itself.";
@@ -337,14 +347,16 @@ fn disabled_autoscaler(autoscaler: &Item) -> Option<Finding> {
 
 fn unused_claim(inventory: &Inventory, claim: &Item) -> Option<Finding> {
     let name = &claim.metadata.name;
-    let class = inventory.get(Kind::STORAGE_CLASS, "", claim.text("/spec/storageClassName"));
-    class.found().filter(|it| it.text("/volumeBindingMode") == "WaitForFirstConsumer")?;
+    let class = inventory.get(Kind::STORAGE_CLASS, "", &claim.claim().spec.storage_class_name);
+    class
+        .found()
+        .filter(|class| class.storage_class().volume_binding_mode == "WaitForFirstConsumer")?;
 
     let pods = inventory.list(Kind::POD, &claim.metadata.namespace)?;
-    let mut volumes = pods.iter().flat_map(|it| it.items("/spec/volumes"));
+    let mut volumes = pods.iter().flat_map(|pod| &pod.pod().spec.volumes);
     // A pod does not name the claim of an ephemeral volume, but owns it.
     let is_used = claim.controller().is_some_and(|it| it.kind == Kind::POD.name)
-        || volumes.any(|it| text(it, "/persistentVolumeClaim/claimName") == name);
+        || volumes.any(|volume| volume.claim_name() == Some(name.as_str()));
 
     let finding = Finding::degraded(
         "ClaimUnused",
@@ -361,7 +373,7 @@ fn autoscaler_failure(inventory: &Inventory, autoscaler: &Item) -> Option<Findin
 
     let message = format!("{}: {}", failed.reason, failed.message);
     let finding =
-        messages::SCALING.recognize(&message, autoscaler.text("/spec/scaleTargetRef/name"));
+        messages::SCALING.recognize(&message, &autoscaler.autoscaler().spec.scale_target_ref.name);
 
     // New pods have no metrics for a while, and a target without replicas is left alone.
     let allowed =
@@ -373,8 +385,8 @@ fn autoscaler_failure(inventory: &Inventory, autoscaler: &Item) -> Option<Findin
 }
 
 fn blocked_drain(budget: &Item) -> Option<Finding> {
-    let pods = budget.number("/status/expectedPods");
-    let required = budget.number("/status/desiredHealthy");
+    let pods = budget.disruption_budget().status.expected_pods;
+    let required = budget.disruption_budget().status.desired_healthy;
 
     let finding =
         Finding::risk("BudgetBlocksDrain", "The budget allows no eviction, so a drain never ends.")
@@ -383,19 +395,15 @@ fn blocked_drain(budget: &Item) -> Option<Finding> {
     (pods > 0 && required >= pods).then_some(finding)
 }
 
-fn dead_webhook(inventory: &Inventory, configuration: &Item, webhook: &Value) -> Option<Finding> {
-    let reference = webhook.pointer("/clientConfig/service")?;
+fn dead_webhook(inventory: &Inventory, configuration: &Item, webhook: &Webhook) -> Option<Finding> {
+    let WebhookService { namespace, name } = webhook.client_config.service.as_ref()?;
     let is_new = inventory.age(configuration.metadata.creation_timestamp) < SETTLE_SECONDS;
-    if is_new || webhook["failurePolicy"] == "Ignore" || webhook.pointer("/rules/0").is_none() {
+    if is_new || webhook.failure_policy == "Ignore" || webhook.rules.is_empty() {
         return None;
     }
 
-    let namespace = text(reference, "/namespace");
-    let name = text(reference, "/name");
-    let summary = format!(
-        "Webhook {} has no server, so the writes that it checks fail.",
-        text(webhook, "/name")
-    );
+    let summary =
+        format!("Webhook {} has no server, so the writes that it checks fail.", webhook.name);
     let finding = Finding::broken("WebhookUnavailable", summary)
         .advice("Repair the webhook's server, or delete its configuration if it is left over.");
 
@@ -404,13 +412,14 @@ fn dead_webhook(inventory: &Inventory, configuration: &Item, webhook: &Value) ->
         return Some(finding.evidence(format!("Service {namespace}/{name} does not exist.")));
     }
 
-    let service = service.found().filter(|it| it.text("/spec/type") != "ExternalName")?;
+    let service =
+        service.found().filter(|service| service.service().spec.kind != "ExternalName")?;
     let is_served = inventory
         .list(Kind::ENDPOINT_SLICE, namespace)?
         .iter()
         .filter(|slice| slice.metadata.labels.get(SERVICE_NAME).is_some_and(|it| it == name))
-        .flat_map(|slice| slice.items("/endpoints"))
-        .any(|endpoint| endpoint["conditions"]["ready"] != false);
+        .flat_map(|slice| &slice.endpoint_slice().endpoints)
+        .any(|endpoint| endpoint.conditions.ready != Some(false));
 
     let finding = finding.evidence(format!("Service {namespace}/{name} has no ready endpoint."));
     (!is_served).then(|| finding.command(service.subject().command("why")))

@@ -1,43 +1,46 @@
 //! Quotes the settings that tie a pod or a volume to nodes, without judging them.
 
-use super::inventory::{Inventory, Item, Kind, items, text};
-use crate::object::Value;
+use serde_json::json;
 
-const REQUIRED_AFFINITY: &str =
-    "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution";
+use super::inventory::views::nodes::{NodeSelector, Requirement};
+use super::inventory::views::pods::PodSpec;
+use super::inventory::{Inventory, Item, Kind};
 
 /// States which nodes a pod's spec asks for, or returns "".
-pub(super) fn selection(spec: &Value) -> String {
+pub(super) fn selection(spec: &PodSpec) -> String {
     let mut facts = Vec::new();
-    if let Some(selector) = spec.get("nodeSelector") {
-        facts.push(format!("Its nodeSelector is {selector}."));
+    if let Some(selector) = &spec.node_selector {
+        facts.push(format!("Its nodeSelector is {}.", json!(selector)));
     }
-    if let Some(required) = spec.pointer(REQUIRED_AFFINITY) {
+
+    let affinity = spec.affinity.node_affinity.as_ref();
+    if let Some(required) = affinity.and_then(|affinity| affinity.required.as_ref()) {
         facts.push(format!("Its node affinity requires {}.", terms(required)));
     }
     facts.join(" ")
 }
 
-/// States the node affinity of the PersistentVolume behind an entry of a pod's `volumes`.
-pub(super) fn volume(inventory: &Inventory, pod: &Item, entry: &Value) -> Option<String> {
-    let claim = text(entry, "/persistentVolumeClaim/claimName");
+/// States the node affinity of the PersistentVolume behind one of a pod's PVCs.
+pub(super) fn volume(inventory: &Inventory, pod: &Item, claim: &str) -> Option<String> {
     let bound = inventory.get(Kind::CLAIM, &pod.metadata.namespace, claim).found()?;
-    let name = bound.text("/spec/volumeName");
+    let name = &bound.claim().spec.volume_name;
 
     let volume = inventory.get(Kind::VOLUME, "", name).found()?;
-    let required = volume.value().pointer("/spec/nodeAffinity/required")?;
+    let required = volume.volume().spec.node_affinity.as_ref()?.required.as_ref()?;
     Some(format!("Volume {name} of claim {claim} needs a node with {}.", terms(required)))
 }
 
-fn terms(selector: &Value) -> String {
-    let alternatives = items(selector, "/nodeSelectorTerms").iter().map(|term| {
-        let all = items(term, "/matchExpressions").iter().chain(items(term, "/matchFields"));
+fn terms(selector: &NodeSelector) -> String {
+    let alternatives = selector.node_selector_terms.iter().map(|term| {
+        let all = term.match_expressions.iter().chain(&term.match_fields);
         Vec::from_iter(all.map(requirement)).join(" and ")
     });
     Vec::from_iter(alternatives).join(", or ")
 }
 
-fn requirement(entry: &Value) -> String {
-    let values = entry.get("values").map(|it| format!(" {it}")).unwrap_or_default();
-    format!("{} {}{values}", text(entry, "/key"), text(entry, "/operator"))
+fn requirement(Requirement { key, operator, values }: &Requirement) -> String {
+    if values.is_empty() {
+        return format!("{key} {operator}");
+    }
+    format!("{key} {operator} {}", json!(values))
 }

@@ -3,12 +3,10 @@
 use jiff::Timestamp;
 
 use super::containers::{self, Container, RECENT_EXIT_SECONDS};
-use super::inventory::{
-    GRACE_SECONDS, Inventory, Item, Kind, Lookup, SETTLE_SECONDS, items, number, text,
-};
+use super::inventory::views::pods::{ContainerPort, PodStatus, PodVolume};
+use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, Lookup, SETTLE_SECONDS};
 use super::{messages, objects, placement};
 use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command};
-use crate::object::Value;
 
 /// How long a start may take without any warning. Pulling a large image is slow.
 const SILENT_START_SECONDS: i64 = 10 * 60;
@@ -96,9 +94,9 @@ fn node_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
 }
 
 fn final_failure(inventory: &Inventory, pod: &Item) -> Finding {
-    let message = pod.text("/status/message");
+    let PodStatus { reason, message, .. } = &pod.pod().status;
 
-    match pod.text("/status/reason") {
+    match reason.as_str() {
         "" => container_failure(inventory, pod).unwrap_or_else(|| unknown(pod, "has failed")),
         "Evicted" => Finding::broken("Evicted", "The node evicted the pod.")
             .evidence(message)
@@ -111,38 +109,35 @@ fn final_failure(inventory: &Inventory, pod: &Item) -> Finding {
 
 fn scheduling_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
     let age = inventory.age(pod.metadata.creation_timestamp);
-    if age < SETTLE_SECONDS || !pod.items("/spec/schedulingGates").is_empty() {
+    if age < SETTLE_SECONDS || !pod.pod().spec.scheduling_gates.is_empty() {
         return None;
     }
 
-    let mut claims = pod
-        .items("/spec/volumes")
-        .iter()
-        .map(|it| text(it, "/persistentVolumeClaim/claimName"))
-        .filter(|name| !name.is_empty());
+    let spec = &pod.pod().spec;
+    let mut claims = spec.volumes.iter().filter_map(PodVolume::claim_name);
     if let Some(finding) = claims.find_map(|name| claim_failure(inventory, pod, name)) {
         return Some(finding);
     }
 
     if let Some(condition) = pod.condition_with("PodScheduled", "False") {
         let message = condition.message.split(" preemption: ").next().unwrap_or_default();
-        let makes_room = !pod.text("/status/nominatedNodeName").is_empty();
+        let makes_room = !pod.pod().status.nominated_node_name.is_empty();
         let awaits_volume = message.contains("unbound immediate");
         let is_early = (makes_room || awaits_volume) && age < GRACE_SECONDS;
 
         let mut finding = messages::SCHEDULING.recognize(message, "");
         if finding.reason == "VolumeUnavailable" {
-            let volumes = pod.items("/spec/volumes").iter();
-            finding = volumes
-                .filter_map(|it| placement::volume(inventory, pod, it))
+            let claims = spec.volumes.iter().filter_map(PodVolume::claim_name);
+            finding = claims
+                .filter_map(|claim| placement::volume(inventory, pod, claim))
                 .fold(finding, Finding::evidence);
         } else if finding.reason == "NoMatchingNode" {
-            finding = finding.evidence(placement::selection(&pod.value()["spec"]));
+            finding = finding.evidence(placement::selection(spec));
         }
         return (!is_early).then_some(finding);
     }
 
-    let scheduler = pod.text("/spec/schedulerName");
+    let scheduler = &spec.scheduler_name;
     let finding = Finding::broken(
         "NotScheduled",
         format!("The scheduler {scheduler} has not placed the pod."),
@@ -170,10 +165,11 @@ fn claim_failure(inventory: &Inventory, pod: &Item, name: &str) -> Option<Findin
 fn setup_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
     // A warning outlives its cause. The node reports the pod's own address only after the mounts,
     // whereas PodReadyToStartContainers of a 0.2.0 node does not wait for them.
-    let has_address =
-        !pod.text("/status/podIP").is_empty() && pod.value()["spec"]["hostNetwork"] != true;
+    let status = &pod.pod().status;
+    let has_address = !status.pod_ip.is_empty() && !pod.spec.host_network;
+    let first_init = status.init_container_statuses.first();
     let has_started = pod.status.phase == "Running"
-        || !pod.text("/status/initContainerStatuses/0/containerID").is_empty();
+        || first_init.is_some_and(|container| !container.container_id.is_empty());
     if has_address || has_started || inventory.age(last_change(pod)) < SETTLE_SECONDS {
         return None;
     }
@@ -227,22 +223,22 @@ pub(super) fn has_ended(pod: &Item) -> bool {
     ["Succeeded", "Failed"].contains(&pod.status.phase.as_str())
 }
 
-pub(super) fn host_ports(pod: &Item) -> impl Iterator<Item = &Value> {
-    let ports = pod.items("/spec/containers").iter().flat_map(|it| items(it, "/ports"));
-    ports.filter(|it| number(it, "/hostPort") > 0)
+pub(super) fn host_ports(pod: &Item) -> impl Iterator<Item = &ContainerPort> {
+    let ports = pod.pod().spec.containers.iter().flat_map(|container| &container.ports);
+    ports.filter(|port| port.host_port > 0)
 }
 
 /// Returns the visible pods that hold a port on their nodes.
 pub(super) fn on_host_port<'a>(
     inventory: &'a Inventory,
-    port: i64,
+    port: u16,
     protocol: &str,
 ) -> Vec<&'a Item> {
     let holders = inventory.all(Kind::POD).iter().filter(|pod| {
         !pod.spec.node_name.is_empty()
             && !has_ended(pod)
             && pod.mentions("hostPort")
-            && host_ports(pod).any(|it| it["hostPort"] == port && it["protocol"] == protocol)
+            && host_ports(pod).any(|entry| entry.host_port == port && entry.protocol == protocol)
     });
     holders.collect()
 }
@@ -253,8 +249,8 @@ pub(super) fn add_port_holders(inventory: &Inventory, mut finding: Finding) -> F
     let pod = named.and_then(|(it, name)| inventory.get(Kind::POD, &it.namespace, name).found());
 
     for entry in pod.into_iter().flat_map(host_ports).take(HOST_PORTS_MAX) {
-        let port = number(entry, "/hostPort");
-        let holders = on_host_port(inventory, port, text(entry, "/protocol"));
+        let port = entry.host_port;
+        let holders = on_host_port(inventory, port, &entry.protocol);
         if holders.is_empty() {
             finding = finding.evidence(format!("No pod that you may list holds hostPort {port}."));
         }

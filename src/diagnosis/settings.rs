@@ -5,34 +5,43 @@
 
 use std::collections::BTreeSet;
 
-use super::inventory::{Inventory, Item, Kind, items, number, text};
+use super::inventory::views::nodes::Taint;
+use super::inventory::views::pods::{PodVolume, VariablesSource};
+use super::inventory::views::storage::ClaimView;
+use super::inventory::views::workloads::{AutoscalerView, WorkloadView};
+use super::inventory::{Inventory, Item, Kind};
 use super::path::list;
 use super::placement;
 use super::workloads::Replicas;
 use crate::model::finding::{Outcome, Step};
-use crate::object::Value;
+use crate::object::time;
 use crate::object::time_zone::UTC;
 
 const MOUNTS_MAX: usize = 50;
-const CONFIGURATION_VOLUMES: &[&str] = &["configMap", "secret"];
-const TEMPORARY_VOLUMES: &[&str] = &["emptyDir", "ephemeral"];
-const LASTING_VOLUMES: &[&str] = &["persistentVolumeClaim", "hostPath", "nfs", "iscsi", "csi"];
+
+/// What the files of a volume are for.
+#[derive(Clone, Copy, PartialEq)]
+enum Content {
+    Configuration,
+    Temporary,
+    Lasting,
+}
 
 pub(super) fn workload(inventory: &Inventory, item: &Item) -> String {
-    let spec = &item.value()["spec"];
+    let WorkloadView { spec, status } = item.workload();
     match item.kind {
         Kind::CRON_JOB => format!(
             "Its schedule is \"{}\" in {}, with concurrencyPolicy {}. Last run: {}.",
-            text(spec, "/schedule"),
-            spec["timeZone"].as_str().or(inventory.cron_job_zone.as_deref()).unwrap_or(UTC),
-            text(spec, "/concurrencyPolicy"),
-            item.value()["status"]["lastScheduleTime"].as_str().unwrap_or("none"),
+            spec.schedule,
+            spec.time_zone.as_deref().or(inventory.cron_job_zone.as_deref()).unwrap_or(UTC),
+            spec.concurrency_policy,
+            status.last_schedule_time.map_or("none".to_owned(), time::seconds),
         ),
         Kind::JOB => format!(
             "Completions: {} of {}, {} at a time. A pod completes when its containers exit.",
-            item.number("/status/succeeded"),
-            spec["completions"].as_i64().unwrap_or(1),
-            number(spec, "/parallelism"),
+            status.succeeded,
+            spec.completions.unwrap_or(1),
+            spec.parallelism,
         ),
         Kind::POD if item.controller().is_none() => {
             "It has no controller, so nothing replaces it.".to_owned()
@@ -56,49 +65,56 @@ pub(super) fn vacant_nodes(inventory: &Inventory, item: &Item) -> Option<String>
         return None;
     }
 
-    let selection = placement::selection(&item.value()["spec"]["template"]["spec"]);
+    let selection = placement::selection(&item.workload().spec.template.spec);
     Some(format!("It has no pod on {}. {selection}", list(vacant)).trim_end().to_owned())
 }
 
 fn with_taints(node: &Item) -> String {
-    let taints = node.items("/spec/taints").iter().map(|taint| {
-        let pair = format!("{}={}", text(taint, "/key"), text(taint, "/value"));
-        format!("{}:{}", pair.trim_end_matches('='), text(taint, "/effect"))
+    let taints = node.node().spec.taints.iter().map(|Taint { key, value, effect }| {
+        let pair = format!("{key}={value}");
+        format!("{}:{effect}", pair.trim_end_matches('='))
     });
     format!("{} (taints: {})", node.metadata.name, list(taints))
 }
 
 pub(super) fn object(item: &Item) -> String {
     match item.kind {
-        Kind::CLAIM if item.status.phase == "Bound" => format!(
-            "It is bound to the volume {}: {}, {}.",
-            item.text("/spec/volumeName"),
-            item.text("/status/capacity/storage"),
-            list(item.items("/status/accessModes").iter().filter_map(Value::as_str)),
-        ),
-        Kind::AUTOSCALER => format!(
-            "It sets the replicas of {} to {}, within {} to {}.",
-            item.text("/spec/scaleTargetRef/name"),
-            item.number("/status/desiredReplicas"),
-            item.number("/spec/minReplicas"),
-            item.number("/spec/maxReplicas"),
-        ),
+        Kind::CLAIM if item.status.phase == "Bound" => {
+            let ClaimView { spec, status } = item.claim();
+            format!(
+                "It is bound to the volume {}: {}, {}.",
+                spec.volume_name,
+                status.capacity.storage,
+                list(&status.access_modes)
+            )
+        }
+        Kind::AUTOSCALER => {
+            let AutoscalerView { spec, status } = item.autoscaler();
+            format!(
+                "It sets the replicas of {} to {}, within {} to {}.",
+                spec.scale_target_ref.name,
+                status.desired_replicas,
+                spec.min_replicas,
+                spec.max_replicas
+            )
+        }
         _ => "It reports no failure.".to_owned(),
     }
 }
 
 pub(super) fn containers(pod: &Item) -> String {
-    let images = pod
-        .items("/spec/containers")
-        .iter()
-        .map(|it| format!("{} (pull policy {})", text(it, "/image"), text(it, "/imagePullPolicy")));
-    let statuses = pod.items("/status/containerStatuses").iter();
-    let restarts = statuses.map(|it| number(it, "/restartCount")).fold(0, i64::saturating_add);
+    let containers = pod.pod().spec.containers.iter();
+    let images = containers.map(|container| {
+        format!("{} (pull policy {})", container.image, container.image_pull_policy)
+    });
+
+    let statuses = pod.pod().status.container_statuses.iter();
+    let restarts = statuses.map(|status| status.restart_count).fold(0, i64::saturating_add);
     format!("They run {}. Restarts: {restarts}.", list(images))
 }
 
 pub(super) fn readiness(pod: &Item) -> &'static str {
-    if pod.items("/spec/containers").iter().any(|it| it["readinessProbe"].is_object()) {
+    if pod.pod().spec.containers.iter().any(|container| container.readiness_probe.is_some()) {
         "The pod is ready."
     } else {
         "The pod has no readiness probe, so it counts as ready once it has started."
@@ -108,15 +124,16 @@ pub(super) fn readiness(pod: &Item) -> &'static str {
 /// Says where the containers get their configuration, and which of their files last.
 pub(super) fn data_steps(pod: &Item) -> Vec<Step> {
     let mut variables: Vec<String> = Vec::new();
-    for container in pod.items("/spec/containers") {
-        variables.extend(items(container, "/env").iter().map(|it| text(it, "/name").to_owned()));
-        variables.extend(items(container, "/envFrom").iter().map(|it| {
-            format!("the keys of {}{}", text(it, "/configMapRef/name"), text(it, "/secretRef/name"))
-        }));
+    for container in &pod.pod().spec.containers {
+        variables.extend(container.env.iter().map(|variable| variable.name.clone()));
+        for VariablesSource { config_map_ref, secret_ref } in &container.env_from {
+            let sources = config_map_ref.iter().chain(secret_ref);
+            variables.extend(sources.map(|source| format!("the keys of {}", source.name)));
+        }
     }
 
     let mut steps = Vec::new();
-    let files = mounts(pod, CONFIGURATION_VOLUMES);
+    let files = mounts(pod, Content::Configuration);
     if !variables.is_empty() || !files.is_empty() {
         let detail = format!("Variables: {}. Mounts: {}.", list(variables), list(files));
         steps.push(Step::new("Configuration", Outcome::Passed, detail));
@@ -127,8 +144,8 @@ pub(super) fn data_steps(pod: &Item) -> Vec<Step> {
 }
 
 fn storage(pod: &Item) -> String {
-    let lasting = mounts(pod, LASTING_VOLUMES);
-    let temporary = mounts(pod, TEMPORARY_VOLUMES);
+    let lasting = mounts(pod, Content::Lasting);
+    let temporary = mounts(pod, Content::Temporary);
     if lasting.is_empty() && temporary.is_empty() {
         return "No claim is mounted: files that a container writes are lost at a restart.".into();
     }
@@ -143,26 +160,41 @@ fn storage(pod: &Item) -> String {
     detail + "Files written elsewhere are lost at a restart."
 }
 
-/// Returns `PATH (TYPE)` for each mount of a volume that has one of `types`.
-fn mounts(pod: &Item, types: &[&str]) -> Vec<String> {
-    let all = pod.items("/spec/containers").iter().flat_map(|it| items(it, "/volumeMounts"));
+/// Returns `PATH (TYPE)` for each mount of a volume that has this content.
+fn mounts(pod: &Item, content: Content) -> Vec<String> {
+    let spec = &pod.pod().spec;
+    let all = spec.containers.iter().flat_map(|container| &container.volume_mounts);
     let described = all.take(MOUNTS_MAX).filter_map(|mount| {
-        let volume = pod.items("/spec/volumes").iter().find(|it| it["name"] == mount["name"])?;
-        let kind = types.iter().find(|it| volume[**it].is_object())?;
-        Some(format!("{} ({kind})", text(mount, "/mountPath")))
+        let kind = type_with(spec.volume_of(mount)?, content)?;
+        Some(format!("{} ({kind})", mount.mount_path))
     });
     described.collect()
 }
 
-/// Returns the volumes of a pod that none of its containers uses.
-pub(super) fn unmounted_volumes(pod: &Item) -> impl Iterator<Item = &Value> {
-    let containers = pod.items("/spec/initContainers").iter().chain(pod.items("/spec/containers"));
-    let used: BTreeSet<&str> = containers
-        .flat_map(|container| {
-            items(container, "/volumeMounts").iter().chain(items(container, "/volumeDevices"))
-        })
-        .map(|mount| text(mount, "/name"))
-        .collect();
+/// Returns the name of a volume's type, if that type has this content.
+fn type_with(volume: &PodVolume, content: Content) -> Option<&'static str> {
+    let types = [
+        ("configMap", Content::Configuration, volume.config_map.is_some()),
+        ("secret", Content::Configuration, volume.secret.is_some()),
+        ("emptyDir", Content::Temporary, volume.empty_dir.is_some()),
+        ("ephemeral", Content::Temporary, volume.ephemeral.is_some()),
+        ("persistentVolumeClaim", Content::Lasting, volume.persistent_volume_claim.is_some()),
+        ("hostPath", Content::Lasting, volume.host_path.is_some()),
+        ("nfs", Content::Lasting, volume.nfs.is_some()),
+        ("iscsi", Content::Lasting, volume.iscsi.is_some()),
+        ("csi", Content::Lasting, volume.csi.is_some()),
+    ];
+    types.into_iter().find_map(|(name, own, is_set)| (is_set && own == content).then_some(name))
+}
 
-    pod.items("/spec/volumes").iter().filter(move |volume| !used.contains(text(volume, "/name")))
+/// Returns the volumes of a pod that none of its containers uses.
+pub(super) fn unmounted_volumes(pod: &Item) -> impl Iterator<Item = &PodVolume> {
+    let spec = &pod.pod().spec;
+    let mut used = BTreeSet::new();
+    for container in spec.all_containers() {
+        used.extend(container.volume_mounts.iter().map(|mount| &mount.name));
+        used.extend(container.volume_devices.iter().map(|device| &device.name));
+    }
+
+    spec.volumes.iter().filter(move |volume| !used.contains(&volume.name))
 }

@@ -223,7 +223,7 @@ fn rules_never_see_the_values_of_a_secret() {
     let secret = json!({"metadata": {"annotations": {"a": "hidden"}}, "data": {"key": "hidden"}});
     let item = Item::new(Kind::SECRET, secret.to_string().into());
 
-    assert_eq!(*item.value(), json!({"metadata": {}, "data": {"key": ""}}));
+    assert_eq!(item.with_json(Value::clone), Some(json!({"metadata": {}, "data": {"key": ""}})));
 }
 
 #[test]
@@ -366,8 +366,7 @@ fn what_keeps_pods_from_nodes_is_stated() {
     let vacant = settings::vacant_nodes(&all, &all.all(Kind::DAEMON_SET)[0]);
     assert_eq!(vacant.unwrap(), "It has no pod on b (taints: gpu:NoSchedule).");
 
-    let entry = json!({"persistentVolumeClaim": {"claimName": "data"}});
-    let needs = placement::volume(&all, &all.all(Kind::POD)[0], &entry);
+    let needs = placement::volume(&all, &all.all(Kind::POD)[0], "data");
     assert_eq!(needs.unwrap(), "Volume disk of claim data needs a node with zone Exists.");
 }
 

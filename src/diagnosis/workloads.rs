@@ -2,12 +2,15 @@
 
 use std::iter::successors;
 
+use serde_json::json;
+
+use super::inventory::views::workloads::WorkloadView;
 use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen};
 use super::objects::shown_by;
 use super::{containers, messages, pods};
 use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command, shell_word};
 use crate::object::rollout::ROLLED_BACK;
-use crate::object::{meta, time};
+use crate::object::well_known::annotation::REVISION;
 use crate::stdx::sort::StableSort;
 
 /// What the rules for workloads and pods read.
@@ -100,9 +103,9 @@ pub(super) fn cause_of_pods(inventory: &Inventory, pods: &[&Item]) -> Option<Fin
 
 /// Whether a pod belongs to an earlier revision of its Deployment.
 pub(super) fn is_superseded(inventory: &Inventory, pod: &Item) -> bool {
-    let revision = "/metadata/annotations/deployment.kubernetes.io~1revision";
     let Some(set) = parent(inventory, pod) else { return false };
-    parent(inventory, set).is_some_and(|it| it.text(revision) != set.text(revision))
+    parent(inventory, set)
+        .is_some_and(|deployment| deployment.annotation(REVISION) != set.annotation(REVISION))
 }
 
 /// Returns the pods that are worth decoding: first the unready, of the newest revision, by age.
@@ -163,7 +166,8 @@ fn pod_failures(inventory: &Inventory, workload: &Item) -> Vec<Finding> {
         // A StatefulSet does not replace an unready pod, even after its template is repaired.
         let revision = pod.metadata.labels.get("controller-revision-hash");
         let is_outdated = workload.kind == Kind::STATEFUL_SET
-            && revision.is_some_and(|it| it != workload.text("/status/updateRevision"));
+            && revision
+                .is_some_and(|revision| *revision != workload.workload().status.update_revision);
         if is_outdated {
             return Some(
                 finding.evidence("The pod has an older template. Delete it to update it."),
@@ -183,21 +187,26 @@ pub(super) struct Replicas {
 
 impl Replicas {
     pub(super) fn of(workload: &Item) -> Option<Self> {
-        let fields = match workload.kind {
-            Kind::DAEMON_SET => [
-                "/status/desiredNumberScheduled",
-                "/status/numberReady",
-                "/status/updatedNumberScheduled",
-            ],
-            Kind::REPLICA_SET => ["/spec/replicas", "/status/readyReplicas", "/status/replicas"],
-            Kind::DEPLOYMENT | Kind::STATEFUL_SET => {
-                ["/spec/replicas", "/status/readyReplicas", "/status/updatedReplicas"]
-            }
-            _ => return None,
-        };
+        let kinds = [Kind::DEPLOYMENT, Kind::REPLICA_SET, Kind::STATEFUL_SET, Kind::DAEMON_SET];
+        if !kinds.contains(&workload.kind) {
+            return None;
+        }
 
-        let [desired, ready, updated] = fields.map(|field| workload.number(field));
-        Some(Self { desired, ready, updated })
+        let WorkloadView { spec, status } = workload.workload();
+        if workload.kind == Kind::DAEMON_SET {
+            return Some(Self {
+                desired: status.desired_number_scheduled,
+                ready: status.number_ready,
+                updated: status.updated_number_scheduled,
+            });
+        }
+
+        let updated = if workload.kind == Kind::REPLICA_SET {
+            status.replicas
+        } else {
+            status.updated_replicas
+        };
+        Some(Self { desired: spec.replicas.unwrap_or(0), ready: status.ready_replicas, updated })
     }
 
     pub(super) fn describe(&self) -> String {
@@ -241,11 +250,11 @@ fn creation_failure(inventory: &Inventory, workload: &Item) -> Option<Finding> {
 
     let kind = child_kind(workload.kind)?;
     let warnings = inventory.warnings(workload);
-    let event = warnings.iter().find(|it| it.text("/reason") == "FailedCreate")?;
+    let event = warnings.iter().find(|warning| warning.event().reason == "FailedCreate")?;
 
     // The warning outlives its cause, so it counts only if nothing was created after it.
     let children = inventory.children(kind, workload);
-    let scheduled = time::parse(workload.text("/status/lastScheduleTime"));
+    let scheduled = workload.workload().status.last_schedule_time;
     let newest =
         children.iter().filter_map(|it| it.metadata.creation_timestamp).max().max(scheduled);
     let is_known = inventory.list(kind, &workload.metadata.namespace).is_some();
@@ -254,14 +263,14 @@ fn creation_failure(inventory: &Inventory, workload: &Item) -> Option<Finding> {
         return None;
     }
 
-    let finding = messages::CREATION.recognize(event.text("/message"), &format!("{}s", kind.name));
+    let finding = messages::CREATION.recognize(&event.event().message, &format!("{}s", kind.name));
     Some(finding.since(event.metadata.creation_timestamp))
 }
 
 fn stalled_rollout(inventory: &Inventory, workload: &Item, replicas: &Replicas) -> Option<Finding> {
     let progress = workload.condition("Progressing")?;
 
-    let is_held = workload.value()["spec"]["paused"] == true && replicas.updated < replicas.desired;
+    let is_held = workload.workload().spec.paused && replicas.updated < replicas.desired;
     let finding = if is_held && inventory.age(progress.last_transition_time) >= SETTLE_SECONDS {
         Finding::degraded("RolloutPaused", "The rollout is paused, so changes do not take effect.")
             .advice("Resume it when you are ready.")
@@ -313,20 +322,23 @@ fn cron_job_failures(inventory: &Inventory, cron_job: &Item) -> Vec<Finding> {
 
 /// Returns a state that may be intended, but answers someone who asks why a workload does not run.
 pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> {
-    let rollback = meta::text(workload.value(), &["metadata", "annotations", ROLLED_BACK]);
+    let WorkloadView { spec, status } = workload.workload();
+    let rollback = workload.annotation(ROLLED_BACK).unwrap_or("");
     let wants_no_pods = Replicas::of(workload).is_some_and(|it| it.desired == 0);
-    let is_observed = workload.number("/status/observedGeneration") > 0;
+    let is_observed = status.observed_generation > 0;
 
     let finding = if let Some(waiting) = workload.condition_with("Admitted", "False") {
         shown_by(Finding::degraded("Queued", "The Job waits in its queue."), waiting)
             .advice("Wait, or raise the queue's limit.")
-    } else if workload.value()["spec"]["suspend"] == true {
+    } else if spec.suspend {
         Finding::degraded("Suspended", "It is suspended, so it starts no pods.")
             .evidence("spec.suspend is true.")
             .advice("Set spec.suspend to false.")
-    } else if let Some(gate) = workload.items("/spec/schedulingGates").first() {
+    } else if workload.kind == Kind::POD
+        && let Some(gate) = workload.pod().spec.scheduling_gates.first()
+    {
         Finding::degraded("SchedulingGated", "The pod waits for a scheduling gate.")
-            .evidence(format!("It has the gate {}.", gate["name"]))
+            .evidence(format!("It has the gate {}.", json!(gate.name)))
             .advice("Check the controller that removes the gate.")
     } else if stopped_by_autoscaler(inventory, workload).is_some() {
         return None;
@@ -340,10 +352,7 @@ pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> 
             .advice("Compare its node selector and tolerations with the nodes' labels and taints.")
     } else if holds_update(workload) {
         Finding::degraded("UpdateHeld", "Its updateStrategy keeps pods on an older template.")
-            .evidence(format!(
-                "spec.updateStrategy is {}.",
-                workload.value()["spec"]["updateStrategy"]
-            ))
+            .evidence(format!("spec.updateStrategy is {}.", json!(spec.update_strategy)))
             .advice("With OnDelete, delete the pods. With a partition, lower it.")
     } else if !rollback.is_empty() {
         Finding::degraded("RolledBack", "The last rollout failed and was rolled back.")
@@ -357,27 +366,30 @@ pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> 
 
 /// Describes a workload that is idle by its autoscaler's decision, which is no failure.
 pub(super) fn stopped_by_autoscaler(inventory: &Inventory, workload: &Item) -> Option<String> {
-    let autoscaler =
-        inventory.list(Kind::AUTOSCALER, &workload.metadata.namespace)?.iter().find(|it| {
-            it.condition_with("ScaledToZero", "True").is_some()
-                && it.text("/spec/scaleTargetRef/kind") == workload.kind.name
-                && it.text("/spec/scaleTargetRef/name") == workload.metadata.name
-        })?;
+    let autoscalers = inventory.list(Kind::AUTOSCALER, &workload.metadata.namespace)?;
+    let mut idle = autoscalers
+        .iter()
+        .filter(|autoscaler| autoscaler.condition_with("ScaledToZero", "True").is_some());
+    let autoscaler = idle.find(|autoscaler| {
+        let target = &autoscaler.autoscaler().spec.scale_target_ref;
+        target.kind == workload.kind.name && target.name == workload.metadata.name
+    })?;
 
     let detail =
         format!("The {} has stopped all pods until its metric rises.", autoscaler.subject());
-    (workload.value()["spec"]["replicas"] == 0).then_some(detail)
+    (workload.workload().spec.replicas == Some(0)).then_some(detail)
 }
 
 fn holds_update(workload: &Item) -> bool {
-    let is_manual = workload.text("/spec/updateStrategy/type") == "OnDelete"
-        || workload.number("/spec/updateStrategy/rollingUpdate/partition") > 0;
+    let strategy = &workload.workload().spec.update_strategy;
+    let partition = strategy.rolling_update.as_ref().and_then(|update| update.partition);
+    let is_manual = strategy.kind == "OnDelete" || partition.unwrap_or(0) > 0;
     is_manual && Replicas::of(workload).is_some_and(|it| it.updated < it.ready)
 }
 
 /// Returns why the pods of a StatefulSet have no names in DNS.
 fn missing_service(inventory: &Inventory, workload: &Item) -> Option<Finding> {
-    let name = workload.text("/spec/serviceName");
+    let name = &workload.workload().spec.service_name;
     let service = inventory.get(Kind::SERVICE, &workload.metadata.namespace, name);
     if name.is_empty() || !service.is_absent() {
         return None;
@@ -392,11 +404,12 @@ fn missing_service(inventory: &Inventory, workload: &Item) -> Option<Finding> {
 
 /// Returns why a CronJob starts no new run.
 fn missed_runs(inventory: &Inventory, cron_job: &Item) -> Option<Finding> {
-    let last_run = time::parse(cron_job.text("/status/lastScheduleTime"));
-    let job =
-        Kind::JOB.subject(&cron_job.metadata.namespace, cron_job.text("/status/active/0/name"));
+    let WorkloadView { spec, status } = cron_job.workload();
+    let last_run = status.last_schedule_time;
+    let active = status.active.first().map_or("", |job| &job.name);
+    let job = Kind::JOB.subject(&cron_job.metadata.namespace, active);
 
-    let is_blocked = !job.name.is_empty() && cron_job.text("/spec/concurrencyPolicy") == "Forbid";
+    let is_blocked = !job.name.is_empty() && spec.concurrency_policy == "Forbid";
     if is_blocked && inventory.age(last_run) > LONG_RUN_SECONDS {
         let finding =
             Finding::degraded("PreviousRunActive", format!("No run starts until {job} ends."))
@@ -407,10 +420,10 @@ fn missed_runs(inventory: &Inventory, cron_job: &Item) -> Option<Finding> {
 
     let event = inventory.warnings(cron_job).into_iter().find(|event| {
         let reasons = ["MissSchedule", "InvalidSchedule", "UnparseableSchedule", "UnknownTimeZone"];
-        reasons.contains(&event.text("/reason")) && last_seen(event) > last_run
+        reasons.contains(&event.event().reason.as_str()) && last_seen(event) > last_run
     })?;
     let finding = Finding::degraded("ScheduleMissed", "A scheduled run has not started.")
-        .evidence(event.text("/message"))
+        .evidence(&event.event().message)
         .advice("Check the schedule, its timeZone and startingDeadlineSeconds.");
     Some(finding)
 }

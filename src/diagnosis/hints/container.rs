@@ -6,11 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use super::pod;
 use crate::diagnosis::containers::{arguments, is_shell};
 use crate::diagnosis::inquiry::Network;
-use crate::diagnosis::inventory::{Inventory, Item, Kind, items, number, text};
+use crate::diagnosis::inventory::views::common::Strings;
+use crate::diagnosis::inventory::views::pods::{
+    ContainerSpec, ContainerStatus, Exit, PodVolume, VolumeMount,
+};
+use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::forwards_all_ports;
 use crate::model::finding::Finding;
 use crate::object::quantity::Quantity;
-use crate::object::{Value, time};
 
 const WORDS_MAX: usize = 500;
 const MOUNTS_MAX: usize = 50;
@@ -28,7 +31,7 @@ const HOST_SUFFIXES: &[&str] = &["HOST", "HOSTNAME", "ADDR", "ADDRESS", "SERVER"
 pub(super) struct Container<'a> {
     pub pod: &'a Item,
     pub name: &'a str,
-    pub spec: &'a Value,
+    pub spec: &'a ContainerSpec,
 }
 
 /// A variable's value, or an argument if `variable` is empty.
@@ -39,31 +42,32 @@ struct Setting<'a> {
 
 impl<'a> Container<'a> {
     pub(super) fn all(pod: &'a Item) -> Vec<Self> {
-        let specs = pod.items("/spec/initContainers").iter().chain(pod.items("/spec/containers"));
-        specs.map(|spec| Self { pod, name: text(spec, "/name"), spec }).collect()
+        let specs = pod.pod().spec.all_containers();
+        specs.map(|spec| Self { pod, name: &spec.name, spec }).collect()
     }
 
-    pub(super) fn status(&self) -> Option<&'a Value> {
-        let init = self.pod.items("/status/initContainerStatuses").iter();
-        init.chain(self.pod.items("/status/containerStatuses")).find(|it| it["name"] == self.name)
+    pub(super) fn status(&self) -> Option<&'a ContainerStatus> {
+        let status = &self.pod.pod().status;
+        let mut all = status.init_container_statuses.iter().chain(&status.container_statuses);
+        all.find(|container| container.name == self.name)
     }
 
-    pub(super) fn mounts(&self) -> &'a [Value] {
-        let mounts = items(self.spec, "/volumeMounts");
+    pub(super) fn mounts(&self) -> &'a [VolumeMount] {
+        let mounts = &self.spec.volume_mounts;
         &mounts[..mounts.len().min(MOUNTS_MAX)]
     }
 
-    pub(super) fn volume(&self, mount: &Value) -> Option<&'a Value> {
-        self.pod.items("/spec/volumes").iter().find(|it| it["name"] == mount["name"])
+    pub(super) fn volume(&self, mount: &VolumeMount) -> Option<&'a PodVolume> {
+        self.pod.pod().spec.volume_of(mount)
     }
 
     /// Returns the settings in the order in which they are expanded.
     fn settings(&self) -> Vec<Setting<'a>> {
-        let variables = items(self.spec, "/env")
-            .iter()
-            .map(|it| Setting { variable: text(it, "/name"), value: text(it, "/value") });
-        let arguments = items(self.spec, "/command").iter().chain(items(self.spec, "/args"));
-        variables.chain(arguments.map(|it| Setting { variable: "", value: text(it, "") })).collect()
+        let ContainerSpec { env, command, args, .. } = self.spec;
+        let variables =
+            env.iter().map(|variable| Setting { variable: &variable.name, value: &variable.value });
+        let arguments = command.iter().chain(args).map(|value| Setting { variable: "", value });
+        variables.chain(arguments).collect()
     }
 
     fn place(&self, setting: &Setting<'_>) -> String {
@@ -139,9 +143,10 @@ impl<'a> Container<'a> {
 
         let service = service.found()?;
         let port = address.port?;
-        let has_port = ["", "None"].contains(&service.text("/spec/clusterIP"))
+        let spec = &service.service().spec;
+        let has_port = ["", "None"].contains(&spec.cluster_ip.as_str())
             || forwards_all_ports(service)
-            || service.items("/spec/ports").iter().any(|it| it["port"] == port);
+            || spec.ports.iter().any(|entry| entry.port == port);
 
         let summary = format!("{place} names a port that the Service {name} lacks.");
         let finding = Finding::risk("PortNotInService", summary)
@@ -159,13 +164,15 @@ impl<'a> Container<'a> {
     ) -> Option<Finding> {
         let namespace = address.namespace.unwrap_or(&self.pod.metadata.namespace);
         let service = cluster.get(Kind::SERVICE, namespace, address.name).found()?;
-        let labels = serde_json::from_value(service.value()["spec"]["selector"].clone()).ok()?;
-        if selects(service, self.pod.value()) && namespace == self.pod.metadata.namespace {
+        let labels = &service.service().spec.selector;
+        let is_own =
+            selects(service, &self.pod.metadata.labels) && namespace == self.pod.metadata.namespace;
+        if labels.is_empty() || is_own {
             return None;
         }
 
         let server =
-            local.pods_with_labels(namespace, &labels).into_iter().find(|it| it.is_ready());
+            local.pods_with_labels(namespace, labels).into_iter().find(|pod| pod.is_ready());
         if server.is_none() && local.list(Kind::POD, namespace).is_some() {
             let summary =
                 format!("The pod names the {}, which has no ready pod.", service.subject());
@@ -184,7 +191,8 @@ impl<'a> Container<'a> {
     ) -> Option<Finding> {
         let name = address.name;
         let namespace = self.pod.metadata.namespace.as_str();
-        let subdomain = local.get(Kind::POD, namespace, name).found()?.text("/spec/subdomain");
+        let subdomain =
+            local.get(Kind::POD, namespace, name).found()?.pod().spec.subdomain.as_str();
         let parent = address.namespace.unwrap_or(namespace).split('.').next()?;
         let is_internal = [namespace, subdomain].contains(&parent)
             || cluster.get(Kind::SERVICE, namespace, parent).found().is_some();
@@ -217,15 +225,15 @@ impl<'a> Container<'a> {
         port: u16,
     ) -> Option<Finding> {
         let containers = Self::all(self.pod);
-        let mut declared = containers.iter().flat_map(|it| items(it.spec, "/ports"));
-        if declared.any(|it| it["containerPort"] == port) {
+        let mut declared = containers.iter().flat_map(|container| &container.spec.ports);
+        if declared.any(|entry| entry.container_port == port) {
             return None;
         }
 
         let services = cluster.list(Kind::SERVICE, &self.pod.metadata.namespace)?;
         let service = services.iter().find(|service| {
-            service.items("/spec/ports").iter().any(|it| it["port"] == port)
-                && !selects(service, self.pod.value())
+            service.service().spec.ports.iter().any(|entry| entry.port == port)
+                && !selects(service, &self.pod.metadata.labels)
         })?;
 
         let place = self.place(setting);
@@ -244,12 +252,12 @@ impl<'a> Container<'a> {
     ) -> Option<Finding> {
         let name = address.name;
         let namespace = self.pod.metadata.namespace.as_str();
-        let mut aliases =
-            self.pod.items("/spec/hostAliases").iter().flat_map(|it| items(it, "/hostnames"));
+        let spec = &self.pod.pod().spec;
+        let mut aliases = spec.host_aliases.iter().flat_map(|alias| &alias.hostnames);
         if address.namespace.is_some_and(|it| it != namespace)
             || !name.starts_with(|it: char| it.is_ascii_lowercase())
             || name.contains('$')
-            || name == self.pod.text("/spec/hostname")
+            || name == spec.hostname
             || aliases.any(|it| it == name)
             || !cluster.get(Kind::SERVICE, namespace, name).is_absent()
         {
@@ -259,7 +267,7 @@ impl<'a> Container<'a> {
         let advice = if name != self.name && Self::all(self.pod).iter().any(|it| it.name == name) {
             format!("To reach container {name} of the same pod, write localhost.")
         } else if let Some(deployment) = local.get(Kind::DEPLOYMENT, namespace, name).found() {
-            let template = &deployment.value()["spec"]["template"];
+            let template = &deployment.workload().spec.template.metadata.labels;
             match cluster.list(Kind::SERVICE, namespace)?.iter().find(|it| selects(it, template)) {
                 Some(it) => format!("To reach the Deployment {name}, name the {}.", it.subject()),
                 None => format!("To reach the Deployment {name}, create a Service for it."),
@@ -276,8 +284,10 @@ impl<'a> Container<'a> {
 
     /// A container gets variables only for the Services that exist when it starts.
     pub(super) fn late_service(&self, cluster: &Inventory) -> Option<Finding> {
-        let run = self.status()?.pointer("/state/running").or(self.failed_exit())?;
-        let started = time::parse(text(run, "/startedAt"))?;
+        let started = match &self.status()?.state.running {
+            Some(running) => running.started_at?,
+            None => self.failed_exit()?.started_at?,
+        };
         let settings = self.settings();
         let references = settings.iter().flat_map(|it| it.value.split('$').skip(1));
 
@@ -297,9 +307,9 @@ impl<'a> Container<'a> {
 
     pub(super) fn variable(&self) -> Option<Finding> {
         let settings = self.settings();
-        let has_unknown_names = !items(self.spec, "/envFrom").is_empty();
+        let has_unknown_names = !self.spec.env_from.is_empty();
         // Without a command, the image's entrypoint may be a shell.
-        let may_have_shell = items(self.spec, "/command").is_empty()
+        let may_have_shell = self.spec.command.is_empty()
             || settings.iter().filter(|it| it.variable.is_empty()).any(|it| {
                 it.value.rsplit(['/', '.']).next().is_some_and(|name| SHELLS.contains(&name))
             });
@@ -344,7 +354,10 @@ impl<'a> Container<'a> {
 
     /// Nodes set `NAME_PORT` to a URL for each Service, where many programs expect a number.
     pub(super) fn service_link(&self, cluster: &Inventory, log: &str) -> Option<Finding> {
-        self.failed_exit().filter(|_| self.pod.value()["spec"]["enableServiceLinks"] != false)?;
+        if self.failed_exit().is_none() || self.pod.pod().spec.enable_service_links == Some(false) {
+            return None;
+        }
+
         let script = arguments(self.spec).join(" ");
         let used: BTreeSet<&str> = script
             .split('$')
@@ -354,7 +367,7 @@ impl<'a> Container<'a> {
         let defined: BTreeSet<&str> = self.settings().iter().map(|it| it.variable).collect();
 
         cluster.list(Kind::SERVICE, &self.pod.metadata.namespace)?.iter().find_map(|service| {
-            let address: IpAddr = service.text("/spec/clusterIP").parse().ok()?;
+            let address: IpAddr = service.service().spec.cluster_ip.parse().ok()?;
             let name = &service.metadata.name;
             let variable = format!("{}_PORT", name.to_uppercase().replace('-', "_"));
             let is_used =
@@ -369,10 +382,10 @@ impl<'a> Container<'a> {
     }
 
     pub(super) fn cpu_limit(&self) -> Option<Finding> {
-        let millis = Quantity::parse(text(self.spec, "/resources/limits/cpu")).ok()?.millis();
-        let was_killed = self.failed_exit().is_some_and(|it| number(it, "/exitCode") > 128);
-        let status = self.status().filter(|it| was_killed || it["state"]["running"].is_object())?;
-        let small = if status["ready"] == true { TINY_CPU_MILLIS } else { SMALL_CPU_MILLIS };
+        let millis = Quantity::parse(&self.spec.resources.limits.cpu).ok()?.millis();
+        let was_killed = self.failed_exit().is_some_and(|exit| exit.exit_code > 128);
+        let status = self.status().filter(|status| was_killed || status.state.running.is_some())?;
+        let small = if status.ready { TINY_CPU_MILLIS } else { SMALL_CPU_MILLIS };
 
         let summary = format!("Container {} has a CPU limit of only {millis}m.", self.name);
         let finding = Finding::risk("CpuLimitSmall", summary)
@@ -408,15 +421,13 @@ impl<'a> Container<'a> {
     }
 
     /// Returns the last exit of an unready container, unless that was a success.
-    pub(super) fn failed_exit(&self) -> Option<&'a Value> {
-        let status = self.status().filter(|it| it["ready"] != true)?;
-        let exit = status.pointer("/state/terminated").or(status.pointer("/lastState/terminated"));
-        exit.filter(|it| number(it, "/exitCode") != 0)
+    pub(super) fn failed_exit(&self) -> Option<&'a Exit> {
+        let status = self.status().filter(|status| !status.ready)?;
+        status.last_exit().filter(|exit| exit.exit_code != 0)
     }
 
     pub(super) fn user(&self) -> Option<i64> {
-        let specs = [self.spec, &self.pod.value()["spec"]];
-        specs.into_iter().find_map(|it| it["securityContext"]["runAsUser"].as_i64())
+        self.spec.security_context.run_as_user.or(self.pod.pod().spec.security_context.run_as_user)
     }
 }
 
@@ -432,11 +443,10 @@ fn ip_in(word: &str) -> Option<IpAddr> {
     with_port.or_else(|_| authority.trim_matches(['[', ']']).parse::<IpAddr>()).ok()
 }
 
-/// Whether a Service selects a pod, or the pods of a template.
-fn selects(service: &Item, pod: &Value) -> bool {
-    let labels = &pod["metadata"]["labels"];
-    let selector = service.value()["spec"]["selector"].as_object().filter(|it| !it.is_empty());
-    selector.is_some_and(|it| it.iter().all(|(key, value)| labels[key.as_str()] == *value))
+/// Whether a Service selects the pods that have these labels.
+fn selects(service: &Item, labels: &Strings) -> bool {
+    let selector = &service.service().spec.selector;
+    !selector.is_empty() && selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
 /// Returns the variable's name at the start of `rest`, or "". A shell's `$(date)` has none.

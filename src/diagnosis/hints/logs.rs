@@ -45,7 +45,7 @@ pub(super) fn key(container: &Container<'_>) -> String {
 
 pub(super) fn wanted(pods: &[&Item]) -> Vec<Wanted> {
     let wanted = pods.iter().copied().flat_map(Container::all).filter_map(|container| {
-        let is_running = container.status()?["state"]["running"].is_object();
+        let is_running = container.status()?.state.running.is_some();
         let query = match container.failed_exit() {
             Some(_) if is_running => "tailLines=40&previous=true",
             Some(_) => "tailLines=40",
@@ -102,7 +102,7 @@ impl<'a> Symptom<'a> {
             return Self::find(log);
         }
 
-        let is_ready = container.status().is_some_and(|it| it["ready"] == true);
+        let is_ready = container.status().is_some_and(|status| status.ready);
         let known = Self::find(log).filter(|it| !is_ready || !it.is_past(log));
         known.or_else(|| Self::unrecognized(log.trim_end().lines().next_back()?))
     }
@@ -168,14 +168,14 @@ impl<'a> Symptom<'a> {
     pub(super) fn hint(&self, container: &Container<'_>) -> Option<Finding> {
         // A healthy server logs these for the mistakes of its clients.
         let is_routine = ["FileNotFound", "LoginRefused", "VariableUnset"].contains(&self.reason)
-            && container.status().is_some_and(|it| it["ready"] == true);
+            && container.status().is_some_and(|status| status.ready);
         if self.reason.is_empty() || is_routine {
             return None;
         }
 
         let Container { pod, name, spec } = container;
         let fact = match self.reason {
-            "ReadOnlyPath" if spec["securityContext"]["readOnlyRootFilesystem"] == true => {
+            "ReadOnlyPath" if spec.security_context.read_only_root_filesystem => {
                 "It has readOnlyRootFilesystem: true.".to_owned()
             }
             "AccessDenied" | "PrivilegedPort" => {

@@ -18,7 +18,7 @@ use self::container::Container;
 use self::logs::{Logs, Symptom};
 use self::sources::Sources;
 use super::inquiry::{Inquiry, Network, compute};
-use super::inventory::{Inventory, Item, Kind, text};
+use super::inventory::{Inventory, Item, Kind};
 use super::path::facts::POLICY;
 use super::workloads;
 use crate::model::finding::{Finding, Subject};
@@ -103,8 +103,7 @@ impl Scene {
         let logged = Symptom::current(container, &log).unwrap_or_default();
 
         // A container that could not start has no log, but the node's message names the path.
-        let message =
-            container.failed_exit().map_or("", |it| text(it, "/message")).to_ascii_lowercase();
+        let message = container.failed_exit().map_or("", |exit| &exit.message).to_ascii_lowercase();
         let at_start = Symptom::find(&message);
 
         let mut hints = Vec::new();

@@ -3,14 +3,13 @@
 use super::container::Container;
 use super::logs::Symptom;
 use super::sources::{self, Sources};
-use crate::diagnosis::inventory::text;
+use crate::diagnosis::inventory::views::pods::PodVolume;
 use crate::diagnosis::path::list;
 use crate::model::finding::Finding;
-use crate::object::Value;
 
 struct Mount<'a> {
     container: &'a Container<'a>,
-    volume: &'a Value,
+    volume: &'a PodVolume,
     path: &'a str,
     sub_path: &'a str,
     /// The files of a ConfigMap or Secret that the caller may read.
@@ -24,9 +23,9 @@ pub(super) fn hint(
 ) -> Option<Finding> {
     let hints = container.mounts().iter().filter_map(|spec| {
         let volume = container.volume(spec)?;
-        let path = text(spec, "/mountPath").trim_end_matches('/');
+        let path = spec.mount_path.trim_end_matches('/');
         let files = sources::files(volume, sources);
-        let mount = Mount { container, volume, path, sub_path: text(spec, "/subPath"), files };
+        let mount = Mount { container, volume, path, sub_path: &spec.sub_path, files };
 
         let finding = mount.misplaced_file(symptom).or_else(|| mount.explain(symptom))?;
         let files = mount.files.map(|it| format!("The volume's files: {}.", list(it)));
@@ -76,15 +75,15 @@ impl Mount<'_> {
 
     fn explain(&self, symptom: &Symptom<'_>) -> Option<Finding> {
         let is_relative = !symptom.line.contains('/') || symptom.line.contains("./");
-        let is_current = text(self.container.spec, "/workingDir") == self.path && is_relative;
+        let is_current = self.container.spec.working_dir == self.path && is_relative;
         let file = self.named_file(symptom).or(is_current.then_some(""))?;
 
         let pod = self.container.pod;
         let is_missing = !self.files.iter().flatten().any(|it| it.eq_ignore_ascii_case(file));
-        let is_configuration =
-            ["configMap", "secret", "projected"].iter().any(|it| self.volume[*it].is_object());
-        let is_on_host = self.volume["hostPath"].is_object();
-        let lacks_group = pod.value()["spec"]["securityContext"]["fsGroup"].is_null();
+        let PodVolume { config_map, secret, projected, host_path, .. } = self.volume;
+        let is_configuration = config_map.is_some() || secret.is_some() || projected.is_some();
+        let is_on_host = host_path.is_some();
+        let lacks_group = pod.pod().spec.security_context.fs_group.is_none();
 
         let finding = match symptom.reason {
             "ReadOnlyPath" if is_configuration => self
@@ -103,7 +102,7 @@ impl Mount<'_> {
                 .risk("HostPathLacksFile", "is a hostPath, and a file in it is reported missing")
                 .evidence(format!("It has only the files of node {}.", pod.spec.node_name))
                 .advice("Put the files on that node, or select the node that has them."),
-            "FileNotFound" if is_missing && self.container.status()?["ready"] != true => self
+            "FileNotFound" if is_missing && !self.container.status()?.ready => self
                 .risk("MountHidesDirectory", "is a mount, and a file in it is reported missing")
                 .advice("A mount hides the image's files. Check the name, or use subPath."),
             _ => return None,

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
+use crate::diagnosis::inventory::views::access::RoleReference;
+use crate::diagnosis::inventory::views::network::{Endpoint, PolicySpec};
+use crate::diagnosis::inventory::views::pods::PodVolume;
+use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::facts::POLICY;
 use crate::diagnosis::path::list;
 use crate::diagnosis::settings::unmounted_volumes;
@@ -21,8 +24,8 @@ const POLICIES_MAX: usize = 100;
 const PEERS_MAX: usize = 20;
 
 pub(super) fn dns(pod: &Item) -> Option<Finding> {
-    let is_on_host = pod.value()["spec"]["hostNetwork"] == true;
-    let setting = match pod.text("/spec/dnsPolicy") {
+    let is_on_host = pod.spec.host_network;
+    let setting = match pod.spec.dns_policy.as_str() {
         "Default" => "dnsPolicy: Default",
         "ClusterFirst" if is_on_host => "hostNetwork",
         _ => return None,
@@ -35,34 +38,40 @@ pub(super) fn dns(pod: &Item) -> Option<Finding> {
 }
 
 pub(super) fn host_path(local: &Inventory, pod: &Item) -> Option<Finding> {
-    let spec = &pod.value()["spec"];
-    let node = spec["nodeName"].as_str()?;
-    let volume = items(spec, "/volumes")
+    let node = &pod.spec.node_name;
+    if node.is_empty() {
+        return None;
+    }
+
+    let spec = &pod.pod().spec;
+    let volume = spec
+        .volumes
         .iter()
-        .find(|it| it["hostPath"].is_object() || claims_host_path(local, pod, it))?;
+        .find(|volume| volume.host_path.is_some() || claims_host_path(local, pod, volume))?;
     // The pods of a DaemonSet have a node affinity.
     let may_move = local.all(Kind::NODE).len() > 1
-        && spec["nodeSelector"].is_null()
-        && spec["affinity"]["nodeAffinity"].is_null();
+        && spec.node_selector.is_none()
+        && spec.affinity.node_affinity.is_none();
 
-    let summary = format!("Volume {} has only the files of node {node}.", text(volume, "/name"));
+    let summary = format!("Volume {} has only the files of node {node}.", volume.name);
     let finding = Finding::risk("HostPathPerNode", summary)
         .advice("It is a hostPath. If the files are on another node, select that node.");
     may_move.then_some(finding)
 }
 
 /// Whether a pod's volume leads to a hostPath PersistentVolume that is tied to no node.
-fn claims_host_path(local: &Inventory, pod: &Item, volume: &Value) -> bool {
-    let name = text(volume, "/persistentVolumeClaim/claimName");
+fn claims_host_path(local: &Inventory, pod: &Item, volume: &PodVolume) -> bool {
+    let Some(name) = volume.claim_name() else { return false };
     let claim = local.get(Kind::CLAIM, &pod.metadata.namespace, name).found();
-    let bound =
-        claim.and_then(|it| local.get(Kind::VOLUME, "", it.text("/spec/volumeName")).found());
-    let spec = bound.map(|it| &it.value()["spec"]);
-    spec.is_some_and(|it| it["hostPath"].is_object() && it["nodeAffinity"].is_null())
+    let bound = claim
+        .and_then(|claim| local.get(Kind::VOLUME, "", &claim.claim().spec.volume_name).found());
+
+    let spec = bound.map(|bound| &bound.volume().spec);
+    spec.is_some_and(|spec| spec.host_path.is_some() && spec.node_affinity.is_none())
 }
 
 pub(super) fn unmounted_volume(pod: &Item) -> Option<Finding> {
-    let name = text(unmounted_volumes(pod).next()?, "/name");
+    let name = &unmounted_volumes(pod).next()?.name;
 
     let finding = Finding::risk("VolumeNotMounted", format!("No container mounts volume {name}."));
     Some(finding.advice("Add it to the volumeMounts of the container that needs it."))
@@ -70,16 +79,16 @@ pub(super) fn unmounted_volume(pod: &Item) -> Option<Finding> {
 
 /// Returns the accounts of the pod's namespace that a binding names.
 pub(super) fn accounts<'a>(binding: &'a Item, pod: &Item) -> Vec<&'a str> {
-    let subjects = binding.items("/subjects").iter().filter(|it| {
-        let namespace = it["namespace"].as_str().unwrap_or(&binding.metadata.namespace);
-        it["kind"] == "ServiceAccount" && namespace == pod.metadata.namespace
+    let subjects = binding.binding().subjects.iter().filter(|subject| {
+        let namespace = subject.namespace.as_ref().unwrap_or(&binding.metadata.namespace);
+        subject.kind == "ServiceAccount" && *namespace == pod.metadata.namespace
     });
-    subjects.map(|it| text(it, "/name")).collect()
+    subjects.map(|subject| subject.name.as_str()).collect()
 }
 
 pub(super) fn binding(local: &Inventory, cluster: &Inventory, pod: &Item) -> Option<Finding> {
     let namespace = pod.metadata.namespace.as_str();
-    let account = pod.text("/spec/serviceAccountName");
+    let account = pod.pod().spec.service_account_name.as_str();
 
     // Other namespaces often have an account of the same name, with bindings of its own.
     let mut all = cluster.all(BINDING).iter().chain(cluster.all(CLUSTER_BINDING));
@@ -91,16 +100,16 @@ pub(super) fn binding(local: &Inventory, cluster: &Inventory, pod: &Item) -> Opt
 
     local.list(BINDING, namespace)?.iter().chain(cluster_wide).find_map(|binding| {
         let namespaces: Vec<&str> = binding
-            .items("/subjects")
+            .binding()
+            .subjects
             .iter()
-            .filter(|it| it["kind"] == "ServiceAccount" && it["name"] == account)
-            .map(|it| text(it, "/namespace"))
+            .filter(|subject| subject.kind == "ServiceAccount" && subject.name == account)
+            .map(|subject| subject.namespace.as_deref().unwrap_or(""))
             .collect();
         let first = namespaces.first()?;
 
-        let kind = binding.text("/roleRef/kind");
-        let name = binding.text("/roleRef/name");
-        let role = match kind {
+        let RoleReference { kind, name } = &binding.binding().role_ref;
+        let role = match kind.as_str() {
             "Role" => local.get(ROLE, namespace, name),
             _ => cluster.get(CLUSTER_ROLE, "", name),
         };
@@ -135,23 +144,23 @@ pub(super) fn policy(local: &Inventory, cluster: &Inventory, pod: &Item) -> Opti
     let namespaces = cluster.list(Kind::NAMESPACE, "");
 
     local.list(POLICY, namespace)?.iter().take(POLICIES_MAX).find_map(|policy| {
-        let selector = &policy.value()["spec"]["podSelector"];
-        let clients = policy.items("/spec/ingress").iter().flat_map(|it| items(it, "/from"));
-        let servers = policy.items("/spec/egress").iter().flat_map(|it| items(it, "/to"));
+        let PolicySpec { pod_selector: selector, ingress, egress, .. } = &policy.policy().spec;
+        let clients = ingress.iter().flat_map(|rule| &rule.from);
+        let servers = egress.iter().flat_map(|rule| &rule.to);
 
         let summary = if matches_none(selector, pods) {
             "Its podSelector matches no pod."
         } else if matches_none(selector, Some(std::slice::from_ref(pod))) {
             return None;
         } else {
-            clients.chain(servers).take(PEERS_MAX).find_map(
-                |peer| match &peer["namespaceSelector"] {
-                    Value::Null => matches_none(&peer["podSelector"], pods)
+            clients.chain(servers).take(PEERS_MAX).find_map(|peer| {
+                match &peer.namespace_selector {
+                    Value::Null => matches_none(&peer.pod_selector, pods)
                         .then_some("A peer's podSelector matches no pod of this namespace."),
                     selector => matches_none(selector, namespaces)
                         .then_some("A peer's namespaceSelector matches no namespace."),
-                },
-            )?
+                }
+            })?
         };
 
         let finding = Finding::risk("PolicyMatchesNothing", summary)
@@ -165,8 +174,9 @@ fn may_match(selector: &Value, item: Option<&Item>) -> bool {
 }
 
 fn may_isolate(policy: &Item, pod: Option<&Item>, direction: &str) -> bool {
-    policy.items("/spec/policyTypes").iter().any(|it| it == direction)
-        && may_match(&policy.value()["spec"]["podSelector"], pod)
+    let spec = &policy.policy().spec;
+    spec.policy_types.iter().any(|isolated| isolated == direction)
+        && may_match(&spec.pod_selector, pod)
 }
 
 pub(super) fn egress(local: &Inventory, pod: &Item) -> Option<Finding> {
@@ -188,29 +198,34 @@ pub(super) fn admission(
     let all =
         cluster.list(POLICY, &service.metadata.namespace).filter(|it| it.len() <= POLICIES_MAX)?;
     let policies: Vec<&Item> = all.iter().filter(|it| may_isolate(it, server, "Ingress")).collect();
-    let labels = service.value()["spec"]["selector"].as_object()?;
-    let isolating = policies.iter().find(|it| {
-        let selector = Selector::from_label_selector(&it.value()["spec"]["podSelector"]);
-        server.is_some() || selector.is_ok_and(|it| it.matches(Some(labels)))
+    let labels = &service.service().spec.selector;
+    if labels.is_empty() {
+        return None;
+    }
+
+    let isolating = policies.iter().find(|policy| {
+        let selector = Selector::from_label_selector(&policy.policy().spec.pod_selector);
+        server.is_some() || selector.is_ok_and(|selector| selector.matches_labels(Some(labels)))
     })?;
 
     let namespace = &client.metadata.namespace;
-    let is_admitted = policies.iter().flat_map(|it| it.items("/spec/ingress")).any(|rule| {
-        let peers = items(rule, "/from");
-        peers.is_empty()
-            || peers.len() > PEERS_MAX
-            || peers.iter().any(|peer| {
-                let is_in_scope = match &peer["namespaceSelector"] {
-                    Value::Null => {
-                        peer["ipBlock"].is_object() || *namespace == service.metadata.namespace
-                    }
-                    selector => {
-                        may_match(selector, cluster.get(Kind::NAMESPACE, "", namespace).found())
-                    }
-                };
-                is_in_scope && may_match(&peer["podSelector"], Some(client))
-            })
-    });
+    let is_admitted =
+        policies.iter().flat_map(|policy| &policy.policy().spec.ingress).any(|rule| {
+            let peers = &rule.from;
+            peers.is_empty()
+                || peers.len() > PEERS_MAX
+                || peers.iter().any(|peer| {
+                    let is_in_scope = match &peer.namespace_selector {
+                        Value::Null => {
+                            peer.ip_block.is_some() || *namespace == service.metadata.namespace
+                        }
+                        selector => {
+                            may_match(selector, cluster.get(Kind::NAMESPACE, "", namespace).found())
+                        }
+                    };
+                    is_in_scope && may_match(&peer.pod_selector, Some(client))
+                })
+        });
 
     let summary =
         format!("The pod names the {}, whose policies do not admit it.", service.subject());
@@ -226,18 +241,24 @@ pub(super) fn local_traffic(local: &Inventory, cluster: &Inventory, pod: &Item) 
     let slices = local.list(Kind::ENDPOINT_SLICE, namespace)?;
 
     cluster.list(Kind::SERVICE, namespace)?.iter().find_map(|service| {
-        let fields = ["internalTrafficPolicy", "externalTrafficPolicy"];
-        let field = fields.into_iter().find(|it| service.value()["spec"][*it] == "Local")?;
-        let endpoints: Vec<&Value> = slices
+        let spec = &service.service().spec;
+        let fields = [
+            ("internalTrafficPolicy", &spec.internal_traffic_policy),
+            ("externalTrafficPolicy", &spec.external_traffic_policy),
+        ];
+        let (field, _) = fields.into_iter().find(|(_, policy)| *policy == "Local")?;
+
+        let endpoints: Vec<&Endpoint> = slices
             .iter()
             .filter(|it| it.metadata.labels.get(SERVICE_NAME) == Some(&service.metadata.name))
-            .flat_map(|it| it.items("/endpoints"))
+            .flat_map(|slice| &slice.endpoint_slice().endpoints)
             .collect();
-        if !endpoints.iter().any(|it| it["targetRef"]["name"] == pod.metadata.name) {
+        if !endpoints.iter().any(|endpoint| endpoint.target_ref.name == pod.metadata.name) {
             return None;
         }
 
-        let served: BTreeSet<&str> = endpoints.iter().map(|it| text(it, "/nodeName")).collect();
+        let served: BTreeSet<&str> =
+            endpoints.iter().filter_map(|endpoint| endpoint.node_name.as_deref()).collect();
         let mut nodes = local.all(Kind::NODE).iter().map(|it| it.metadata.name.as_str());
         let node = nodes.find(|it| !served.contains(it))?;
 

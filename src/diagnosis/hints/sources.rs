@@ -11,23 +11,17 @@ use jiff::Timestamp;
 use super::container::Container;
 use crate::client::Target;
 use crate::diagnosis::inquiry::Inquiry;
-use crate::diagnosis::inventory::{Item, Kind, items, text};
+use crate::diagnosis::inventory::views::configuration::SourceView;
+use crate::diagnosis::inventory::views::pods::{PodVolume, ValueSource, VariablesSource};
+use crate::diagnosis::inventory::views::reader;
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::model::finding::Finding;
+use crate::object::Value;
 use crate::object::selector::is_dns_subdomain;
-use crate::object::{Value, time};
 
 const SOURCES_MAX: usize = 20;
 /// What a key of a source takes, without its text.
 const KEY_BYTES: usize = 64;
-/// Where an entry of `env`, `envFrom` or `volumes` names its source.
-const POINTERS: [(Kind, &str); 6] = [
-    (Kind::CONFIG_MAP, "/valueFrom/configMapKeyRef/name"),
-    (Kind::CONFIG_MAP, "/configMapRef/name"),
-    (Kind::CONFIG_MAP, "/configMap/name"),
-    (Kind::SECRET, "/valueFrom/secretKeyRef/name"),
-    (Kind::SECRET, "/secretRef/name"),
-    (Kind::SECRET, "/secret/secretName"),
-];
 
 pub(super) type Sources = BTreeMap<Id, Source>;
 
@@ -45,46 +39,69 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(object: &Value) -> Self {
-        let written = items(object, "/metadata/managedFields")
+        let SourceView { metadata, data, binary_data } =
+            reader::read(object.to_string().as_bytes());
+        let written = metadata
+            .managed_fields
             .iter()
-            .filter(|it| {
-                ["f:data", "f:stringData"].iter().any(|key| it["fieldsV1"][*key].is_object())
-            })
-            .filter_map(|it| time::parse(text(it, "/time")))
+            .filter(|entry| entry.fields_v1.data.is_some() || entry.fields_v1.string_data.is_some())
+            .filter_map(|entry| entry.time)
             .max();
 
         let mut keys_with_newline = BTreeSet::new();
-        for (key, value) in object["data"].as_object().into_iter().flatten() {
+        for (key, value) in &data {
             // A text of several lines, such as a certificate, is meant to end in one.
-            let bytes = STANDARD.decode(text(value, "")).unwrap_or_default();
+            let bytes = STANDARD.decode(value).unwrap_or_default();
             if bytes.strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n')) {
                 keys_with_newline.insert(key.clone());
             }
         }
 
-        let maps = ["data", "binaryData"].into_iter().filter_map(|it| object[it].as_object());
-        let keys = maps.flat_map(|it| it.keys().cloned()).collect();
+        let keys = data.into_keys().chain(binary_data.into_keys()).collect();
         Self { written, keys, keys_with_newline }
     }
 }
 
-fn entries<'a>(container: &Container<'a>) -> Vec<&'a Value> {
-    let files = container.mounts().iter().filter(|it| !text(it, "/subPath").is_empty());
-    let variables = items(container.spec, "/env").iter().chain(items(container.spec, "/envFrom"));
-    variables.chain(files.filter_map(|it| container.volume(it))).collect()
+/// An entry of `env`, `envFrom` or `volumes`, which may name a source.
+#[derive(Clone, Copy)]
+enum Entry<'a> {
+    Variable(&'a ValueSource),
+    Variables(&'a VariablesSource),
+    Volume(&'a PodVolume),
 }
 
-fn id_in(entry: &Value) -> Option<Id> {
-    POINTERS.into_iter().find_map(|(kind, pointer)| {
-        Some(Id { kind, name: entry.pointer(pointer)?.as_str()?.to_owned() })
-    })
+fn entries<'a>(container: &Container<'a>) -> Vec<Entry<'a>> {
+    let mut entries = Vec::new();
+    entries.extend(container.spec.env.iter().map(|variable| Entry::Variable(&variable.value_from)));
+    entries.extend(container.spec.env_from.iter().map(Entry::Variables));
+
+    let files = container.mounts().iter().filter(|mount| !mount.sub_path.is_empty());
+    entries.extend(files.filter_map(|mount| container.volume(mount)).map(Entry::Volume));
+    entries
+}
+
+fn id_in(entry: Entry<'_>) -> Option<Id> {
+    let (kind, name) = match entry {
+        Entry::Variable(ValueSource { config_map_key_ref: Some(key), .. }) => {
+            (Kind::CONFIG_MAP, &key.name)
+        }
+        Entry::Variables(VariablesSource { config_map_ref: Some(map), .. }) => {
+            (Kind::CONFIG_MAP, &map.name)
+        }
+        Entry::Volume(PodVolume { config_map: Some(map), .. }) => (Kind::CONFIG_MAP, &map.name),
+        Entry::Variable(source) => (Kind::SECRET, &source.secret_key_ref.as_ref()?.name),
+        Entry::Variables(source) => (Kind::SECRET, &source.secret_ref.as_ref()?.name),
+        Entry::Volume(volume) => (Kind::SECRET, &volume.secret.as_ref()?.secret_name),
+    };
+    Some(Id { kind, name: name.clone() })
 }
 
 pub(super) fn wanted(pods: &[&Item]) -> BTreeSet<Id> {
     let containers = pods.iter().copied().flat_map(Container::all);
     let used = containers.flat_map(|container| {
         let mut used = entries(&container);
-        used.extend(container.mounts().iter().filter_map(|it| container.volume(it)));
+        let volumes = container.mounts().iter().filter_map(|mount| container.volume(mount));
+        used.extend(volumes.map(Entry::Volume));
         used
     });
 
@@ -112,27 +129,32 @@ pub(super) async fn read(inquiry: &Inquiry, namespace: &str, wanted: BTreeSet<Id
 }
 
 /// Lists the files in the volume of a ConfigMap or Secret.
-pub(super) fn files<'a>(volume: &'a Value, sources: &'a Sources) -> Option<Vec<&'a str>> {
-    let source = sources.get(&id_in(volume)?)?;
-    let chosen = items(volume, "/configMap/items").iter().chain(items(volume, "/secret/items"));
-    let paths: Vec<&str> = chosen.map(|it| text(it, "/path")).collect();
+pub(super) fn files<'a>(volume: &'a PodVolume, sources: &'a Sources) -> Option<Vec<&'a str>> {
+    let source = sources.get(&id_in(Entry::Volume(volume))?)?;
+    let of_config_map = volume.config_map.iter().flat_map(|map| &map.items);
+    let of_secret = volume.secret.iter().flat_map(|secret| &secret.items);
+
+    let paths: Vec<&str> = of_config_map.chain(of_secret).map(|file| file.path.as_str()).collect();
     Some(if paths.is_empty() { source.keys.iter().map(String::as_str).collect() } else { paths })
 }
 
 pub(super) fn hint(container: &Container<'_>, sources: &Sources) -> Option<Finding> {
     let name = container.name;
-    let started =
-        container.status().and_then(|it| time::parse(text(it, "/state/running/startedAt")));
+    let started = container.status().and_then(|status| status.state.running.as_ref()?.started_at);
 
     entries(container).into_iter().find_map(|entry| {
         let id = id_in(entry)?;
         let source = sources.get(&id)?;
         let subject = id.kind.subject("", &id.name);
 
-        let key = if entry["secretRef"].is_object() {
-            source.keys_with_newline.first()
-        } else {
-            source.keys_with_newline.get(text(entry, "/valueFrom/secretKeyRef/key"))
+        let key = match entry {
+            Entry::Variables(VariablesSource { secret_ref: Some(_), .. }) => {
+                source.keys_with_newline.first()
+            }
+            Entry::Variable(ValueSource { secret_key_ref: Some(reference), .. }) => {
+                source.keys_with_newline.get(&reference.key)
+            }
+            _ => None,
         };
         if let Some(key) = key {
             let summary = format!("Key {key} of the {subject}, used in env, ends in a newline.");

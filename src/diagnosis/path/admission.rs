@@ -4,10 +4,10 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::facts::{Facts, GATEWAY, GATEWAY_CLASS, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use super::trace::list;
-use crate::diagnosis::inventory::{Item, items, number, split_api_version, text};
+use crate::diagnosis::inventory::views::routes::RouteCondition;
+use crate::diagnosis::inventory::{Item, split_api_version};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
 use crate::model::ingress_classes::{Classes, class_name};
-use crate::object::Value;
 use crate::object::ingress::CONTROLLER_NAME;
 
 /// The time that a controller has to publish an address.
@@ -24,7 +24,7 @@ pub(super) fn check(facts: &Facts, route: &Item) -> Option<Finding> {
 }
 
 fn check_ingress(facts: &Facts, item: &Item) -> Option<Finding> {
-    if !item.items("/status/loadBalancer/ingress").is_empty() {
+    if !item.route().status.load_balancer.ingress.is_empty() {
         return None;
     }
 
@@ -36,10 +36,9 @@ fn check_ingress(facts: &Facts, item: &Item) -> Option<Finding> {
         }
     }
 
-    if let Some(event) = facts.warning(item, &["NoServingNode", "PortConflict"]) {
-        let finding =
-            Finding::broken(event.text("/reason"), "No node takes this Ingress's requests.");
-        return Some(finding.evidence(event.text("/message")).advice("Do what the event says."));
+    if let Some(event) = facts.warning(item, &["NoServingNode", "PortConflict"]).map(Item::event) {
+        let finding = Finding::broken(&event.reason, "No node takes this Ingress's requests.");
+        return Some(finding.evidence(&event.message).advice("Do what the event says."));
     }
 
     if facts.served(item).is_some() || facts.age(item) < ADDRESS_GRACE_SECONDS {
@@ -58,7 +57,10 @@ fn check_class(ingress: &Item, wanted: Option<&str>, classes: &[Item]) -> Option
         Some(name) if classes.iter().any(|class| class.metadata.name == name) => return None,
         Some(name) => format!("The ingress class {name} does not exist."),
         // Some controllers take Ingresses without a class.
-        None if classes.iter().any(|it| it.text("/spec/controller") != CONTROLLER_NAME) => {
+        None if classes
+            .iter()
+            .any(|class| class.ingress_class().spec.controller != CONTROLLER_NAME) =>
+        {
             return None;
         }
         None => "The Ingress names no ingress class, and none is the default.".to_owned(),
@@ -72,7 +74,7 @@ fn check_class(ingress: &Item, wanted: Option<&str>, classes: &[Item]) -> Option
 }
 
 fn check_gateway(facts: &Facts, gateway: &Item) -> Option<Finding> {
-    let class = gateway.text("/spec/gatewayClassName");
+    let class = &gateway.route().spec.gateway_class_name;
     if facts.inventory.get(GATEWAY_CLASS, "", class).is_absent() {
         let classes = facts.inventory.all(GATEWAY_CLASS).iter().map(|it| &it.metadata.name);
         let summary = format!("The GatewayClass {class} does not exist.");
@@ -83,21 +85,23 @@ fn check_gateway(facts: &Facts, gateway: &Item) -> Option<Finding> {
         return Some(finding);
     }
 
-    let mut statuses =
-        gateway.items("/status/listeners").iter().chain([&gateway.value()["status"]]);
-    statuses.find_map(|status| check_conditions(facts, gateway, status))
+    let status = &gateway.route().status;
+    let of_listeners = status.listeners.iter().map(|listener| &listener.conditions);
+    of_listeners
+        .chain([&status.conditions])
+        .find_map(|conditions| check_conditions(facts, gateway, conditions))
 }
 
 /// Returns the Gateways that a route of Gateway API names.
 pub(super) fn gateways(route: &Item) -> Vec<Subject> {
     let (group, _) = split_api_version(GATEWAY.api_version);
-    let parents = route.items("/spec/parentRefs").iter();
+    let parents = route.route().spec.parent_refs.iter();
 
     parents
-        .filter(|parent| parent["group"] == group && parent["kind"] == GATEWAY.name)
+        .filter(|parent| parent.group == group && parent.kind == GATEWAY.name)
         .map(|parent| {
-            let namespace = parent["namespace"].as_str().unwrap_or(&route.metadata.namespace);
-            GATEWAY.subject(namespace, text(parent, "/name"))
+            let namespace = parent.namespace.as_ref().unwrap_or(&route.metadata.namespace);
+            GATEWAY.subject(namespace, &parent.name)
         })
         .collect()
 }
@@ -115,27 +119,28 @@ fn check_parents(facts: &Facts, route: &Item) -> Option<Finding> {
         }
     }
 
-    route.items("/status/parents").iter().find_map(|it| check_conditions(facts, route, it))
+    let mut parents = route.route().status.parents.iter();
+    parents.find_map(|parent| check_conditions(facts, route, &parent.conditions))
 }
 
-fn check_conditions(facts: &Facts, item: &Item, status: &Value) -> Option<Finding> {
+fn check_conditions(facts: &Facts, item: &Item, conditions: &[RouteCondition]) -> Option<Finding> {
     // The later steps tell more about these, and know when a certificate is still being issued.
     let explained = ["BackendNotFound", "InvalidCertificateRef", "Invalid"];
     let is_served = facts.served(item).is_some();
 
-    let condition = items(status, "/conditions").iter().find(|condition| {
-        let reason = text(condition, "/reason");
-        ["Accepted", "ResolvedRefs", "Programmed"].contains(&text(condition, "/type"))
-            && condition["status"] == "False"
-            && number(condition, "/observedGeneration") == item.number("/metadata/generation")
+    let condition = conditions.iter().find(|condition| {
+        let reason = condition.reason.as_str();
+        ["Accepted", "ResolvedRefs", "Programmed"].contains(&condition.name.as_str())
+            && condition.status == "False"
+            && condition.observed_generation == item.route().metadata.generation
             && reason != "Pending"
             && !(is_served && explained.contains(&reason))
     })?;
 
-    let message = text(condition, "/message").trim_end_matches('.');
+    let message = condition.message.trim_end_matches('.');
     let summary = format!("The {} does not work as written: {message}.", item.subject());
-    let finding = Finding::new(severity(facts, item), text(condition, "/reason"), &summary)
-        .evidence(format!("Its condition {} is False.", text(condition, "/type")))
+    let finding = Finding::new(severity(facts, item), &condition.reason, &summary)
+        .evidence(format!("Its condition {} is False.", condition.name))
         .advice("Correct it, or what it refers to.");
     Some(finding)
 }
@@ -155,8 +160,8 @@ fn check_refusal(facts: &Facts, route: &Item) -> Option<Finding> {
 
     // An Ingress, such as a canary, can work without rules of its own.
     let reason = if route.kind == INGRESS_ROUTE { "InvalidConfiguration" } else { "LimitExceeded" };
-    let event = facts.warning(route, &[reason])?;
+    let event = facts.warning(route, &[reason])?.event();
     let summary = format!("The ingress serves no rule of the {}.", route.subject());
-    let finding = Finding::broken(event.text("/reason"), summary).evidence(event.text("/message"));
+    let finding = Finding::broken(&event.reason, summary).evidence(&event.message);
     Some(finding.advice("Correct what the event names."))
 }

@@ -2,20 +2,30 @@
 
 use std::collections::BTreeSet;
 
+use serde::Deserialize;
+
 use super::facts::Facts;
 use super::trace::{Trace, list};
-use crate::diagnosis::inventory::{Item, Kind, text};
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::model::finding::{
     CERTIFICATES_OFF, ENABLE_CERTIFICATES, Finding, Severity, ctl_command, shell_word,
 };
 use crate::model::request_path::{CertificateFault, Offer};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
+use crate::object::time;
 use crate::object::well_known::annotation::{ACME_ORDER_PREFIX, CERT_MANAGER_ISSUERS, TLS_ACME};
-use crate::object::{Value, time};
 
 pub(super) const STEP: &str = crate::model::finding::CERTIFICATE_STEP;
 /// The time that an issuer has for a new object's certificate.
 const ISSUE_SECONDS: i64 = 300;
+
+/// What the ingress records about an ACME order, as JSON in an annotation of the route.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OrderState {
+    secret: String,
+    error: String,
+}
 
 pub(super) fn check(facts: &Facts, route: &Item, offers: &[Offer], trace: &mut Trace) {
     let faulty = offers.iter().filter(|offer| offer.fault.is_some());
@@ -26,10 +36,10 @@ pub(super) fn check(facts: &Facts, route: &Item, offers: &[Offer], trace: &mut T
         trace.related.insert(Kind::SECRET.subject(&route.metadata.namespace, secret));
 
         let order = order_state(route, secret);
-        let error = text(&order, "/error");
+        let error = order.as_ref().map_or("", |order| &order.error);
         let is_pending = error.is_empty()
             && has_issuer(route)
-            && (order.is_object() || facts.age(route) < ISSUE_SECONDS);
+            && (order.is_some() || facts.age(route) < ISSUE_SECONDS);
 
         match fault {
             Some(CertificateFault::Missing) if is_turned_off(facts, route) => {
@@ -65,7 +75,7 @@ fn explain_turned_off(route: &Item, host: &str, trace: &mut Trace) {
         .command(ENABLE_CERTIFICATES)
         .about(route.subject());
 
-    if route.value()["metadata"]["annotations"][HTTP_UNTIL_CERTIFICATE] == "true" {
+    if route.annotation(HTTP_UNTIL_CERTIFICATE) == Some("true") {
         trace.skip(STEP, format!("{summary} The site is served over HTTP."));
         trace.hints.push(Finding { severity: Severity::Risk, ..finding });
     } else {
@@ -119,21 +129,19 @@ fn has_issuer(route: &Item) -> bool {
 }
 
 fn asks_for_acme(route: &Item) -> bool {
-    let value = route.value()["metadata"]["annotations"][TLS_ACME].as_str();
-    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+    route.annotation(TLS_ACME).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
 fn names_cert_manager(route: &Item) -> bool {
-    let annotations = &route.value()["metadata"]["annotations"];
-    CERT_MANAGER_ISSUERS.iter().any(|key| annotations[*key].is_string())
+    CERT_MANAGER_ISSUERS.iter().any(|key| route.annotation(key).is_some())
 }
 
-/// Returns the state of the ACME order for a Secret, or null if there is none.
-fn order_state(route: &Item, secret: &str) -> Value {
-    let annotations = route.value()["metadata"]["annotations"].as_object().into_iter().flatten();
-    annotations
+/// Returns the state of the ACME order for a Secret, if there is one.
+fn order_state(route: &Item, secret: &str) -> Option<OrderState> {
+    route
+        .annotations()
+        .iter()
         .filter(|(key, _)| key.starts_with(ACME_ORDER_PREFIX))
-        .filter_map(|(_, state)| serde_json::from_str::<Value>(state.as_str()?).ok())
-        .find(|state| state["secret"] == secret)
-        .unwrap_or_default()
+        .filter_map(|(_, state)| serde_json::from_str::<OrderState>(state).ok())
+        .find(|state| state.secret == secret)
 }

@@ -102,12 +102,13 @@ impl Facts {
 
     /// Returns the newest warning event with one of these reasons.
     pub(super) fn warning(&self, item: &Item, reasons: &[&str]) -> Option<&Item> {
-        self.inventory.warnings(item).into_iter().find(|it| reasons.contains(&it.text("/reason")))
+        let mut warnings = self.inventory.warnings(item).into_iter();
+        warnings.find(|warning| reasons.contains(&warning.event().reason.as_str()))
     }
 
     /// Returns the message of [`Self::warning`], or "".
     pub(super) fn warning_text(&self, item: &Item, reasons: &[&str]) -> &str {
-        self.warning(item, reasons).map_or("", |event| event.text("/message"))
+        self.warning(item, reasons).map_or("", |warning| &warning.event().message)
     }
 
     /// Returns the policies of a namespace as nodes enforce them.

@@ -6,7 +6,7 @@ use super::facts::Facts;
 use super::services::{self, Usage};
 use super::trace::{Trace, list};
 use super::{routes, sockets, wording};
-use crate::diagnosis::inventory::{Item, Kind, text};
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::diagnosis::{pods, workloads};
 use crate::model::finding::{Finding, ctl_command};
 use crate::model::request_path::Url;
@@ -28,8 +28,8 @@ pub(super) fn follow_pod_address(facts: &Facts, url: &Url, trace: &mut Trace) ->
     let pod = facts.inventory.all(Kind::POD).iter().find(|pod| {
         pod.mentions(&written)
             && !pods::has_ended(pod)
-            && pod.value()["spec"]["hostNetwork"] != true
-            && pod.items("/status/podIPs").iter().any(|it| it["ip"] == written)
+            && !pod.spec.host_network
+            && pod.pod().status.pod_ips.iter().any(|entry| entry.ip == written)
     });
 
     if let Some(pod) = pod {
@@ -80,14 +80,8 @@ pub(super) fn pod_name(facts: &Facts, url: &Url) -> Option<Finding> {
                 }
                 [] => inventory.get(Kind::SERVICE, namespace, name).is_absent(),
                 [parent] => {
-                    inventory.get(Kind::SERVICE, namespace, parent).found().is_some_and(|it| {
-                        let pods = services::selected_pods(facts, it);
-                        it.value()["spec"]["selector"].is_object()
-                            && !pods.iter().any(|it| {
-                                it.text("/spec/hostname") == name
-                                    && it.text("/spec/subdomain") == *parent
-                            })
-                    })
+                    let service = inventory.get(Kind::SERVICE, namespace, parent).found();
+                    service.is_some_and(|service| lacks_host_name(facts, service, name))
                 }
                 _ => false,
             }
@@ -97,8 +91,8 @@ pub(super) fn pod_name(facts: &Facts, url: &Url) -> Option<Finding> {
     let finding = Finding::broken("PodNameNotInDns", summary)
         .evidence(format!(
             "Its hostname is {:?}, and its subdomain {:?}.",
-            pod.text("/spec/hostname"),
-            pod.text("/spec/subdomain")
+            pod.pod().spec.hostname,
+            pod.pod().spec.subdomain
         ))
         .advice(
             "Use a Service's name. A pod is in DNS as HOSTNAME.SUBDOMAIN, if it has both fields \
@@ -107,10 +101,19 @@ pub(super) fn pod_name(facts: &Facts, url: &Url) -> Option<Finding> {
     Some(finding.about(pod.subject()))
 }
 
+/// Whether a Service has a selector, but no pod that is in DNS as `HOSTNAME.SERVICE`.
+fn lacks_host_name(facts: &Facts, service: &Item, hostname: &str) -> bool {
+    let pods = services::selected_pods(facts, service);
+    let mut specs = pods.iter().map(|pod| &pod.pod().spec);
+
+    !service.service().spec.selector.is_empty()
+        && !specs.any(|spec| spec.hostname == hostname && spec.subdomain == service.metadata.name)
+}
+
 pub(super) fn node<'a>(facts: &'a Facts, url: &Url) -> Option<&'a Item> {
     let host = url.host.trim_matches(['[', ']']);
     let mut nodes = facts.inventory.all(Kind::NODE).iter();
-    nodes.find(|node| node.items("/status/addresses").iter().any(|it| it["address"] == host))
+    nodes.find(|node| node.node().status.addresses.iter().any(|entry| entry.address == host))
 }
 
 /// Follows a nodePort or a hostPort. Returns false if the URL has neither.
@@ -119,7 +122,8 @@ pub(super) fn follow_node_port(facts: &Facts, url: &Url, trace: &mut Trace) -> b
     let node = node(facts, url);
 
     for service in facts.inventory.all(Kind::SERVICE) {
-        let port = service.items("/spec/ports").iter().find(|it| it["nodePort"] == *number);
+        let port =
+            service.service().spec.ports.iter().find(|entry| entry.node_port == Some(*number));
         if port.is_none() {
             continue;
         }
@@ -134,14 +138,14 @@ pub(super) fn follow_node_port(facts: &Facts, url: &Url, trace: &mut Trace) -> b
     }
 
     let Some(node) = node else { return false };
-    for pod in pods::on_host_port(&facts.inventory, (*number).into(), "TCP") {
-        let entry = pods::host_ports(pod).find(|it| it["hostPort"] == *number);
-        let target = entry.and_then(|it| u16::try_from(it["containerPort"].as_u64()?).ok());
-        if let Some(target) = target.filter(|_| pod.spec.node_name == node.metadata.name) {
+    for pod in pods::on_host_port(&facts.inventory, *number, "TCP") {
+        if pod.spec.node_name == node.metadata.name
+            && let Some(entry) = pods::host_ports(pod).find(|entry| entry.host_port == *number)
+        {
             let detail =
                 format!("{host} is a node, and {number} a hostPort of the {}.", pod.subject());
             trace.pass(STEP, node, detail);
-            follow_pod(facts, pod, target, trace);
+            follow_pod(facts, pod, entry.container_port, trace);
             return true;
         }
     }
@@ -151,16 +155,18 @@ pub(super) fn follow_node_port(facts: &Facts, url: &Url, trace: &mut Trace) -> b
 /// Explains the address of a node or of the ingress, at which nothing has matched.
 pub(super) fn unmatched_address(facts: &Facts, url: &Url) -> Option<Finding> {
     let Url { host, port, .. } = url;
-    let mut published = facts.routes().flat_map(|it| it.items("/status/loadBalancer/ingress"));
+    let mut published =
+        facts.routes().flat_map(|route| &route.route().status.load_balancer.ingress);
     let place = if node(facts, url).is_some() {
         "a node"
     } else {
-        published.find(|it| it["ip"] == host.trim_matches(['[', ']']))?;
+        published
+            .find(|entry| !entry.ip.is_empty() && entry.ip == host.trim_matches(['[', ']']))?;
         "the ingress"
     };
 
-    let mut rules = facts.routes().flat_map(|it| it.items("/spec/rules"));
-    let has_names = rules.any(|it| !text(it, "/host").is_empty());
+    let mut rules = facts.routes().flat_map(|route| &route.route().spec.rules);
+    let has_names = rules.any(|rule| !rule.host.is_empty());
     let mut finding = if has_names && [HTTP_PORT, HTTPS_PORT].contains(port) {
         let summary = format!("{host} is {place}, where routes on port {port} need a host name.");
         Finding::broken("HostNameNeeded", summary)
@@ -175,7 +181,7 @@ pub(super) fn unmatched_address(facts: &Facts, url: &Url) -> Option<Finding> {
             .command(ctl_command("get services -A", ""))
     };
 
-    let holders = pods::on_host_port(&facts.inventory, (*port).into(), "TCP");
+    let holders = pods::on_host_port(&facts.inventory, *port, "TCP");
     if !holders.is_empty() {
         let nodes = list(holders.iter().map(|it| &it.spec.node_name));
         finding = finding.evidence(format!("{port} is a hostPort only on {nodes}."));
@@ -184,7 +190,9 @@ pub(super) fn unmatched_address(facts: &Facts, url: &Url) -> Option<Finding> {
     // Those with a nodePort are more likely to be meant.
     let mut services = Vec::from_iter(facts.inventory.all(Kind::SERVICE));
     services.retain(|it| it.subject() != Kind::SERVICE.subject("default", "kubernetes"));
-    services.sort_unstable_by_key(|it| it.number("/spec/ports/0/nodePort") == 0);
+    services.sort_unstable_by_key(|service| {
+        service.service().spec.ports.first().is_none_or(|first| first.node_port.is_none())
+    });
     let roles = services.into_iter().filter_map(|it| wording::port_role(it, *port));
     Some(roles.take(ROLES_MAX).fold(finding, Finding::evidence))
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::facts::{Facts, POLICY};
 use super::sockets::{ports_to_check, target_number};
 use super::trace::{Trace, list};
+use crate::diagnosis::inventory::views::network::ServicePort;
 use crate::diagnosis::inventory::{Item, Kind};
 use crate::diagnosis::workloads;
 use crate::model::finding::{Finding, Subject};
@@ -16,7 +17,6 @@ use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Port, Protocol, ROUTES_COMPONENT, Rule,
 };
 use crate::model::policy_components::Components;
-use crate::object::Value;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::IpCidr;
@@ -93,7 +93,7 @@ fn incoming<'a>(facts: &'a Facts, pod: &Item, trace: &mut Trace) -> Option<Isola
 pub(super) fn check_ingress(
     facts: &Facts,
     route: &Item,
-    port: &Value,
+    port: &ServicePort,
     pods: &[&Item],
     trace: &mut Trace,
 ) {
@@ -117,7 +117,7 @@ pub(super) fn check_ingress(
         .evidence(format!("Only the requests that arrive at {} reach it.", pod.spec.node_name))
         .advice(format!(
             "Allow port {} from the pods with k8s-app={ROUTES_COMPONENT} in {SYSTEM_NAMESPACE}.",
-            port["targetPort"]
+            port.target_port.quoted()
         ));
     trace.fail(STEP, finding.about(route.subject()));
 }
@@ -134,7 +134,7 @@ fn admits_ingress(facts: &Facts, rule: &Rule) -> bool {
 pub(super) fn check_clients(
     facts: &Facts,
     service: &Item,
-    port: Option<&Value>,
+    port: Option<&ServicePort>,
     pod: &Item,
     trace: &mut Trace,
 ) {
@@ -152,7 +152,8 @@ pub(super) fn check_clients(
             .advice("Allow its clients. A policy names the targetPort, not the Service's port.");
         trace.fail(STEP, finding.about(service.subject()));
     } else {
-        let is_exposed = ["NodePort", "LoadBalancer"].contains(&service.text("/spec/type"));
+        let is_exposed =
+            ["NodePort", "LoadBalancer"].contains(&service.service().spec.kind.as_str());
         let mut peers = isolation.rules.iter().flat_map(|rule| &rule.peers);
         if is_exposed && peers.all(|it| it.blocks.is_empty()) {
             let summary = "It is exposed outside the cluster, but its policies admit only pods.";
@@ -169,12 +170,12 @@ pub(super) fn check_clients(
     }
 }
 
-fn allows_port(rule: &Rule, port: &Value, pod: &Item) -> bool {
+fn allows_port(rule: &Rule, port: &ServicePort, pod: &Item) -> bool {
     // A target port that does not exist is a fault of its own.
     let Some((allowed, number)) = rule.ports.as_ref().zip(target_number(port, pod)) else {
         return true;
     };
-    let wanted = Protocol::parse(port["protocol"].as_str());
+    let wanted = Protocol::parse(Some(&port.protocol));
     let decoded = LazyCell::new(|| pod.decode::<Pod>().unwrap_or_default());
 
     allowed.iter().any(|allowed| match allowed {

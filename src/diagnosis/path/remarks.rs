@@ -3,20 +3,23 @@
 use std::net::IpAddr;
 
 use super::facts::{Facts, Purpose};
-use crate::diagnosis::inventory::{Item, Kind, items, text};
+use crate::diagnosis::inventory::views::common::NumberOrName;
+use crate::diagnosis::inventory::views::routes::{IngressPath, ServiceBackend};
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::model::finding::Finding;
-use crate::object::Value;
 
-const REWRITE_TARGET: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1rewrite-target";
+const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 
 pub(super) fn service(service: &Item) -> Option<Finding> {
-    let mut ports = service.items("/spec/ports").iter();
-    let maps_port = ports.any(|it| it["targetPort"].is_number() && it["targetPort"] != it["port"]);
+    let spec = &service.service().spec;
+    let maps_port = spec.ports.iter().any(
+        |entry| matches!(entry.target_port, NumberOrName::Number(target) if target != entry.port),
+    );
 
-    let finding = if service.text("/spec/externalName").parse::<IpAddr>().is_ok() {
+    let finding = if spec.external_name.parse::<IpAddr>().is_ok() {
         Finding::risk("ExternalNameIsAddress", "Its externalName is an address, not a DNS name.")
             .advice("For an address, use a Service without a selector, and an EndpointSlice.")
-    } else if maps_port && service.text("/spec/clusterIP") == "None" {
+    } else if maps_port && spec.cluster_ip == "None" {
         Finding::risk("HeadlessPortNotMapped", "It is headless, so it translates no ports.")
             .advice("Pods that use its name must connect to the targetPort.")
     } else {
@@ -30,16 +33,17 @@ pub(super) fn route(facts: &Facts, route: &Item) -> Option<Finding> {
         return None;
     }
 
-    let mut paths = route.items("/spec/rules").iter().flat_map(|it| items(it, "/http/paths"));
+    let mut paths = route.route().spec.rules.iter().flat_map(|rule| &rule.http.paths);
     let hint =
         paths.find_map(|it| tls_backend(facts, route, it).or_else(|| ingress_path(route, it)));
     Some(hint?.about(route.subject()))
 }
 
-fn tls_backend(facts: &Facts, route: &Item, entry: &Value) -> Option<Finding> {
-    let port = &entry["backend"]["service"]["port"];
-    let suggests_tls = port["number"] == 443 || port["number"] == 8443 || port["name"] == "https";
-    let name = text(entry, "/backend/service/name");
+fn tls_backend(facts: &Facts, route: &Item, entry: &IngressPath) -> Option<Finding> {
+    let ServiceBackend { name, port } = &entry.backend.service;
+    let suggests_tls = port
+        .as_ref()
+        .is_some_and(|port| matches!(port.number, Some(443 | 8443)) || port.name == "https");
     let service = facts.inventory.get(Kind::SERVICE, &route.metadata.namespace, name).found()?;
     let has_protocol = service.mentions("appProtocol")
         || route.mentions("/backend-protocol")
@@ -53,14 +57,14 @@ fn tls_backend(facts: &Facts, route: &Item, entry: &Value) -> Option<Finding> {
     (suggests_tls && !has_protocol).then_some(finding)
 }
 
-fn ingress_path(route: &Item, entry: &Value) -> Option<Finding> {
-    let path = text(entry, "/path");
+fn ingress_path(route: &Item, entry: &IngressPath) -> Option<Finding> {
+    let path = &entry.path;
 
     // The class traefik ignores the usual targets on a plain path.
-    let target = route.text(REWRITE_TARGET);
+    let target = route.annotation(REWRITE_TARGET).unwrap_or("");
     let rewrites = target.starts_with('/')
-        && entry["pathType"] != "Exact"
-        && route.text("/spec/ingressClassName") != "traefik";
+        && entry.path_type != "Exact"
+        && route.route().spec.ingress_class_name != "traefik";
     let has_groups = (1..=path.matches('(').count()).any(|it| target.contains(&format!("${it}")));
     let has_variable = target.split('$').skip(1).any(|it| !it.starts_with(char::is_numeric));
 

@@ -1,20 +1,19 @@
 //! Follows a Service to its pods. A port that nobody is known to use fails only if all others do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Node;
-use serde::Deserialize;
-use serde_json::json;
 
 use super::facts::{Facts, Purpose};
 use super::trace::{Trace, list};
 use super::{policies, remarks, sockets, wording};
-use crate::diagnosis::inventory::{Item, Kind, Lookup, text};
+use crate::diagnosis::inventory::views::common::{NumberOrName, Strings};
+use crate::diagnosis::inventory::views::network::{ServicePort, ServiceView};
+use crate::diagnosis::inventory::{Item, Kind, Lookup};
 use crate::diagnosis::workloads;
 use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::fitness::Check;
 use crate::model::request_path::Backend;
-use crate::object::Value;
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 
@@ -32,7 +31,7 @@ const WORKLOADS: [Kind; 5] =
 pub(super) struct Usage<'a> {
     pub route: Option<&'a Item>,
     /// An entry of `spec.ports`, or `None` if it is not known which are used.
-    pub port: Option<&'a Value>,
+    pub port: Option<&'a ServicePort>,
 }
 
 pub(super) fn follow_backend(facts: &Facts, route: &Item, backend: &Backend, trace: &mut Trace) {
@@ -73,15 +72,16 @@ pub(super) fn follow_port(
     wanted: &Backend,
     trace: &mut Trace,
 ) {
-    let ports = service.items("/spec/ports");
+    let ports = &service.service().spec.ports;
     let port = ports.iter().find(|port| {
-        let has_number = wanted.port.parse::<u16>().is_ok_and(|number| port["port"] == number);
-        (has_number || port["name"] == wanted.port) && port["protocol"] == wanted.protocol
+        let has_number = wanted.port.parse::<u16>().is_ok_and(|number| port.port == number);
+        let has_name = !port.name.is_empty() && port.name == wanted.port;
+        (has_number || has_name) && port.protocol == wanted.protocol
     });
 
     // The name of a headless Service leads to all ports of its pods.
     let has_any_port =
-        service.text("/spec/type") == "ExternalName" || (route.is_none() && is_headless(service));
+        service.service().spec.kind == "ExternalName" || (route.is_none() && is_headless(service));
     if port.is_some() || has_any_port {
         return follow(facts, service, Usage { route, port }, trace);
     }
@@ -90,7 +90,12 @@ pub(super) fn follow_port(
         && sockets::forwards_all_ports(service)
         && let Ok(number) = wanted.port.parse::<u16>()
     {
-        let port = json!({"port": number, "targetPort": number, "protocol": wanted.protocol});
+        let port = ServicePort {
+            port: number,
+            target_port: NumberOrName::Number(number),
+            protocol: wanted.protocol.clone(),
+            ..ServicePort::default()
+        };
         return follow(facts, service, Usage { route, port: Some(&port) }, trace);
     }
 
@@ -115,15 +120,16 @@ pub(super) fn follow_port(
     trace.fail(STEP, finding.about(subject));
 }
 
-fn port_name(port: &Value) -> String {
-    let name = format!("{} {}/{}", text(port, "/name"), port["port"], text(port, "/protocol"));
+fn port_name(port: &ServicePort) -> String {
+    let name = format!("{} {}/{}", port.name, port.port, port.protocol);
     name.trim_start().to_owned()
 }
 
 pub(super) fn follow_alone(facts: &Facts, service: &Item, trace: &mut Trace) {
-    if service.text("/spec/type") == "LoadBalancer"
-        && service.text("/spec/loadBalancerClass").is_empty()
-        && service.items("/status/loadBalancer/ingress").is_empty()
+    let ServiceView { spec, status } = service.service();
+    if spec.kind == "LoadBalancer"
+        && spec.load_balancer_class.is_empty()
+        && status.load_balancer.ingress.is_empty()
     {
         check_pending_address(facts, service, trace);
     }
@@ -135,7 +141,7 @@ fn check_pending_address(facts: &Facts, service: &Item, trace: &mut Trace) {
     let reasons = ["SyncLoadBalancerFailed", "AllocationFailed", "AddressConflict"];
     let warning = facts.warning_text(service, &reasons);
     // With this policy, only the nodes of ready pods lend their addresses.
-    let awaits_pods = service.text("/spec/externalTrafficPolicy") == "Local"
+    let awaits_pods = service.service().spec.external_traffic_policy == "Local"
         && !selected_pods(facts, service).into_iter().any(Item::is_ready);
     if warning.is_empty() && (awaits_pods || facts.age(service) < ADDRESS_GRACE_SECONDS) {
         return;
@@ -153,8 +159,8 @@ pub(super) fn follow(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mu
         trace.hints.extend(remarks::service(service));
     }
 
-    if service.text("/spec/type") == "ExternalName" {
-        let name = service.text("/spec/externalName");
+    if service.service().spec.kind == "ExternalName" {
+        let name = &service.service().spec.external_name;
         return trace.skip(STEP, format!("It stands for {name}, which is not followed."));
     }
     if facts.inventory.list(Kind::POD, &service.metadata.namespace).is_none() {
@@ -169,7 +175,7 @@ pub(super) fn follow(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mu
         add_addresses(facts, service, trace);
     }
 
-    let takes_unready = service.value()["spec"]["publishNotReadyAddresses"] == true;
+    let takes_unready = service.service().spec.publish_not_ready_addresses;
     let ready: Vec<&Item> = pods.iter().copied().filter(|pod| pod.is_ready()).collect();
     if ready.is_empty() {
         // A readiness probe cannot reach such a socket either.
@@ -219,11 +225,11 @@ fn add_addresses(facts: &Facts, service: &Item, trace: &mut Trace) {
 }
 
 fn is_headless(service: &Item) -> bool {
-    service.text("/spec/clusterIP") == "None"
+    service.service().spec.cluster_ip == "None"
 }
 
-fn selector(service: &Item) -> BTreeMap<String, String> {
-    BTreeMap::deserialize(&service.value()["spec"]["selector"]).unwrap_or_default()
+fn selector(service: &Item) -> &Strings {
+    &service.service().spec.selector
 }
 
 fn selector_text(service: &Item) -> String {
@@ -237,7 +243,7 @@ pub(super) fn selected_pods<'a>(facts: &'a Facts, service: &Item) -> Vec<&'a Ite
         return Vec::new();
     }
 
-    let mut pods = facts.inventory.pods_with_labels(&service.metadata.namespace, &selector);
+    let mut pods = facts.inventory.pods_with_labels(&service.metadata.namespace, selector);
     pods.retain(|pod| !["Succeeded", "Failed"].contains(&pod.status.phase.as_str()));
     pods.sort_unstable_by_key(|pod| pod.metadata.creation_timestamp);
     pods
@@ -250,7 +256,7 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
 
     let mut candidates = WORKLOADS.iter().filter_map(|it| inventory.list(*it, namespace)).flatten();
     if !selector.is_empty()
-        && let Some(workload) = candidates.find(|it| makes_pods_with(it, &selector))
+        && let Some(workload) = candidates.find(|candidate| makes_pods_with(candidate, selector))
     {
         return explain_idle(facts, workload, trace);
     }
@@ -263,7 +269,7 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
     let slices = inventory.list(Kind::ENDPOINT_SLICE, namespace).unwrap_or_default();
     let has_endpoints = slices.iter().any(|slice| {
         slice.metadata.labels.get(SERVICE_NAME) == Some(&service.metadata.name)
-            && !slice.items("/endpoints").is_empty()
+            && !slice.endpoint_slice().endpoints.is_empty()
     });
     if has_endpoints {
         return trace.pass(STEP, service, "It has endpoints that are not its pods.");
@@ -284,11 +290,9 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
     }
 }
 
-fn makes_pods_with(workload: &Item, selector: &BTreeMap<String, String>) -> bool {
-    let spec = &workload.value()["spec"];
-    let labels =
-        &spec.pointer("/jobTemplate/spec").unwrap_or(spec)["template"]["metadata"]["labels"];
-    selector.iter().all(|(key, value)| labels[key] == *value)
+fn makes_pods_with(workload: &Item, selector: &Strings) -> bool {
+    let labels = &workload.workload().spec.pod_template().metadata.labels;
+    selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
 /// The selector is right, but its workload has no pods at present.
@@ -301,7 +305,7 @@ fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
         return;
     } else if let Some(detail) = workloads::stopped_by_autoscaler(&facts.inventory, workload) {
         return trace.pass(PODS_STEP, workload, detail);
-    } else if workload.value()["spec"]["replicas"] == 0 {
+    } else if workload.workload().spec.replicas == Some(0) {
         let finding =
             Finding::degraded("ScaledToZero", format!("The {subject} is scaled to zero."))
                 .evidence("Its spec.replicas is 0.")

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
 
 use super::facts::Facts;
 use super::trace::{Trace, list};
-use crate::diagnosis::inventory::{Item, Kind, items, text};
+use crate::diagnosis::inventory::views::common::NumberOrName;
+use crate::diagnosis::inventory::views::network::ServicePort;
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::diagnosis::workloads;
 use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::network_policy::{NamedPort, Protocol};
 use crate::model::request_path::Socket;
-use crate::object::Value;
 use crate::object::annotations::{ALL_PORTS, PLACEHOLDER_PORT};
 use crate::stdx::net::DOCKER_RESOLVER;
 
@@ -34,7 +34,7 @@ enum Verdict {
 pub(super) fn check(
     facts: &Facts,
     service: &Item,
-    port: Option<&Value>,
+    port: Option<&ServicePort>,
     pods: &[&Item],
     trace: &mut Trace,
 ) {
@@ -81,7 +81,11 @@ pub(super) fn check_pod(facts: &Facts, pod: &Item, port: u16, roles: &[String], 
     let uid = &pod.metadata.uid;
     trace.wanted_pods.entry(pod.spec.node_name.clone()).or_default().insert(uid.clone());
 
-    let entry = json!({"targetPort": port, "protocol": "TCP"});
+    let entry = ServicePort {
+        target_port: NumberOrName::Number(port),
+        protocol: "TCP".to_owned(),
+        ..ServicePort::default()
+    };
     match judge(facts, pod, &entry, pod) {
         Verdict::Listens(socket) => trace.pass(STEP, pod, format!("It listens on {socket}.")),
         Verdict::Unknown(reason) => {
@@ -120,14 +124,17 @@ fn blame_selector(facts: &Facts, finding: Finding, failing: &Item, serving: &Ite
 }
 
 pub(in crate::diagnosis) fn forwards_all_ports(service: &Item) -> bool {
-    service.value()["metadata"]["annotations"][ALL_PORTS] == "true"
+    service.annotation(ALL_PORTS) == Some("true")
 }
 
 /// Returns `port`, or else the ports that the Service's author has declared.
-pub(super) fn ports_to_check<'a>(service: &'a Item, port: Option<&'a Value>) -> &'a [Value] {
-    match (port, service.items("/spec/ports")) {
+pub(super) fn ports_to_check<'a>(
+    service: &'a Item,
+    port: Option<&'a ServicePort>,
+) -> &'a [ServicePort] {
+    match (port, service.service().spec.ports.as_slice()) {
         (Some(port), _) => std::slice::from_ref(port),
-        (None, [only]) if only["port"] == PLACEHOLDER_PORT && forwards_all_ports(service) => &[],
+        (None, [only]) if only.port == PLACEHOLDER_PORT && forwards_all_ports(service) => &[],
         (None, ports) => ports,
     }
 }
@@ -135,9 +142,11 @@ pub(super) fn ports_to_check<'a>(service: &'a Item, port: Option<&'a Value>) -> 
 /// Whether each container has answered a readiness probe over the network, and so has started.
 fn has_answered_probes(pod: &Item) -> bool {
     pod.is_ready()
-        && pod.items("/spec/containers").iter().all(|container| {
-            let probe = &container["readinessProbe"];
-            ["httpGet", "tcpSocket", "grpc"].into_iter().any(|kind| probe[kind].is_object())
+        && pod.pod().spec.containers.iter().all(|container| {
+            let probe = container.readiness_probe.as_ref();
+            probe.is_some_and(|probe| {
+                probe.http_get.is_some() || probe.tcp_socket.is_some() || probe.grpc.is_some()
+            })
         })
 }
 
@@ -152,18 +161,19 @@ impl Verdict {
 }
 
 /// Returns the number in a pod to which an entry of a Service's `spec.ports` leads.
-pub(super) fn target_number(port: &Value, pod: &Item) -> Option<u16> {
-    let Some(name) = port["targetPort"].as_str() else {
-        return port["targetPort"].as_u64()?.try_into().ok();
+pub(super) fn target_number(port: &ServicePort, pod: &Item) -> Option<u16> {
+    let name = match &port.target_port {
+        NumberOrName::Number(number) => return Some(*number),
+        NumberOrName::Name(name) => name,
     };
 
-    let protocol = Protocol::parse(port["protocol"].as_str())?;
+    let protocol = Protocol::parse(Some(&port.protocol))?;
     let pod: Pod = pod.decode()?;
     NamedPort { name: name.to_owned(), protocol }.numbers_in(&pod).first().copied()
 }
 
 /// `addressee` is the Service that requests are sent to, or the pod itself.
-fn judge(facts: &Facts, addressee: &Item, port: &Value, pod: &Item) -> Verdict {
+fn judge(facts: &Facts, addressee: &Item, port: &ServicePort, pod: &Item) -> Verdict {
     let Some(number) = target_number(port, pod) else {
         return Verdict::Fails(Box::new(name_not_found(addressee, port, pod)));
     };
@@ -180,7 +190,7 @@ fn judge(facts: &Facts, addressee: &Item, port: &Value, pod: &Item) -> Verdict {
         it.address.ip() != DOCKER_RESOLVER && (!is_on_host || it.address.port() == number)
     });
 
-    let protocol = text(port, "/protocol");
+    let protocol = port.protocol.as_str();
     let at_port =
         sockets.iter().filter(|it| it.address.port() == number && protocol == protocol_of(it));
     let best = at_port.min_by_key(|it| it.address.ip().is_loopback());
@@ -239,13 +249,11 @@ fn protocol_of(socket: &Socket) -> &'static str {
 
 /// A sandboxed runtime has its own network stack, and a pod with NET_ADMIN can redirect packets.
 fn may_serve_unseen(pod: &Item) -> bool {
-    let mut containers =
-        pod.items("/spec/containers").iter().chain(pod.items("/spec/initContainers"));
-    !pod.text("/spec/runtimeClassName").is_empty()
-        || containers.any(|container| {
-            let context = &container["securityContext"];
-            context["privileged"] == true
-                || items(context, "/capabilities/add").iter().any(|it| it == "NET_ADMIN")
+    let spec = &pod.pod().spec;
+    !spec.runtime_class_name.is_empty()
+        || spec.all_containers().any(|container| {
+            let context = &container.security_context;
+            context.privileged || context.capabilities.add.iter().any(|added| added == "NET_ADMIN")
         })
 }
 
@@ -257,7 +265,8 @@ fn closed_port(
     sockets: &BTreeSet<Socket>,
 ) -> Option<Finding> {
     // Such a port comes from the URL, and the Service has no entry to correct.
-    let is_declared = service.items("/spec/ports").iter().any(|it| it["targetPort"] == number);
+    let mut ports = service.service().spec.ports.iter();
+    let is_declared = ports.any(|entry| entry.target_port == NumberOrName::Number(number));
     if forwards_all_ports(service) && !is_declared {
         return None;
     }
@@ -282,17 +291,17 @@ fn closed_port(
     Some(Finding::broken("WrongTargetPort", summary).advice(advice).command(edit))
 }
 
-fn name_not_found(service: &Item, port: &Value, pod: &Item) -> Finding {
-    let declared = pod.items("/spec/containers").iter().flat_map(|it| items(it, "/ports"));
-    let declared = declared.map(|it| {
-        let name = it["name"].as_str().unwrap_or("unnamed");
-        format!("{}/{} ({name})", it["containerPort"], text(it, "/protocol"))
+fn name_not_found(service: &Item, port: &ServicePort, pod: &Item) -> Finding {
+    let declared = pod.pod().spec.containers.iter().flat_map(|container| &container.ports);
+    let declared = declared.map(|entry| {
+        let name = if entry.name.is_empty() { "unnamed" } else { &entry.name };
+        format!("{}/{} ({name})", entry.container_port, entry.protocol)
     });
 
     let summary = format!(
         "The Service's targetPort is {}, but its pods have no {} port of that name.",
-        port["targetPort"],
-        text(port, "/protocol")
+        port.target_port.quoted(),
+        port.protocol
     );
     Finding::broken(NAME_NOT_FOUND, summary)
         .evidence(format!("Ports of the {}: {}.", pod.subject(), list(declared)))

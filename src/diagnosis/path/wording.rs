@@ -2,9 +2,10 @@
 
 use super::sockets::forwards_all_ports;
 use super::trace::list;
-use crate::diagnosis::inventory::{Item, items, text};
+use crate::diagnosis::inventory::Item;
+use crate::diagnosis::inventory::views::common::NumberOrName;
+use crate::diagnosis::inventory::views::network::{BalancerAddress, ServicePort, ServiceView};
 use crate::model::request_path::Served;
-use crate::object::Value;
 
 pub(super) fn route(route: &Item, served: &Served) -> String {
     if served.backends.is_empty() {
@@ -25,28 +26,22 @@ pub(super) fn backends(served: &Served) -> String {
 
 fn ingress_pairs(route: &Item) -> Vec<String> {
     let mut pairs = Vec::new();
-    for rule in route.items("/spec/rules") {
-        for entry in items(rule, "/http/paths") {
-            let Some(port) = entry.pointer("/backend/service/port") else { continue };
-            pairs.push(format!(
-                "{}{} to Service {}:{}",
-                text(rule, "/host"),
-                text(entry, "/path"),
-                text(entry, "/backend/service/name"),
-                number_or_name(port.get("number").unwrap_or(&port["name"])),
-            ));
+    for rule in &route.route().spec.rules {
+        for entry in &rule.http.paths {
+            let backend = &entry.backend.service;
+            let Some(port) = &backend.port else { continue };
+
+            let port = port.number.map_or_else(|| port.name.clone(), |number| number.to_string());
+            pairs.push(format!("{}{} to Service {}:{port}", rule.host, entry.path, backend.name));
         }
     }
     pairs
 }
 
-fn number_or_name(port: &Value) -> String {
-    port.as_str().map_or_else(|| port.to_string(), str::to_owned)
-}
-
 pub(super) fn address(service: &Item, domain: &str) -> String {
     let name = format!("{}.{}.svc.{domain}", service.metadata.name, service.metadata.namespace);
-    let address = service.text("/spec/clusterIP");
+    let spec = &service.service().spec;
+    let address = &spec.cluster_ip;
     if address == "None" {
         return format!("{name} gives the addresses of its pods.");
     }
@@ -54,28 +49,29 @@ pub(super) fn address(service: &Item, domain: &str) -> String {
         return format!("{name} is {address}, with all ports.");
     }
 
-    let ports = service.items("/spec/ports").iter().map(|it| {
-        format!("{}/{} to {}", it["port"], text(it, "/protocol"), number_or_name(&it["targetPort"]))
-    });
+    let ports = spec
+        .ports
+        .iter()
+        .map(|entry| format!("{}/{} to {}", entry.port, entry.protocol, entry.target_port));
     format!("{name} is {address}, and answers no ping. Ports: {}.", list(ports))
 }
 
 pub(super) fn reach(service: &Item) -> String {
-    let balanced = service.items("/status/loadBalancer/ingress").iter();
-    let balanced = balanced.map(|it| it.get("ip").unwrap_or(&it["hostname"]));
-    let addresses = balanced.chain(service.items("/spec/externalIPs")).filter_map(Value::as_str);
+    let ServiceView { spec, status } = service.service();
+    let balanced = status.load_balancer.ingress.iter().filter_map(BalancerAddress::ip_or_hostname);
+    let addresses = balanced.chain(spec.external_ips.iter().map(String::as_str));
     let mut entries: Vec<String> = addresses.map(str::to_owned).collect();
 
-    let ports = service.items("/spec/ports").iter().filter_map(|it| it["nodePort"].as_u64());
+    let ports = spec.ports.iter().filter_map(|entry| entry.node_port);
     entries.extend(ports.map(|it| format!("port {it} of a node")));
 
-    let kind = service.text("/spec/type");
+    let kind = &spec.kind;
     let mut detail = if entries.is_empty() {
         format!("Type {kind}: reachable only inside the cluster, or through a route.")
     } else {
         format!("Type {kind}: from outside, use {}.", list(entries))
     };
-    if service.text("/spec/sessionAffinity") == "ClientIP" {
+    if spec.session_affinity == "ClientIP" {
         detail += " sessionAffinity keeps each client on one pod.";
     }
     detail
@@ -83,15 +79,22 @@ pub(super) fn reach(service: &Item) -> String {
 
 /// Says what a number is to a Service, and which number belongs to which address.
 pub(super) fn port_role(service: &Item, number: u16) -> Option<String> {
-    service.items("/spec/ports").iter().find_map(|entry| {
-        let field =
-            ["port", "nodePort", "targetPort"].into_iter().find(|it| entry[*it] == number)?;
+    service.service().spec.ports.iter().find_map(|entry| {
+        let ServicePort { port, node_port, target_port, .. } = entry;
+        let field = if *port == number {
+            "port"
+        } else if *node_port == Some(number) {
+            "nodePort"
+        } else if *target_port == NumberOrName::Number(number) {
+            "targetPort"
+        } else {
+            return None;
+        };
+
         Some(format!(
-            "{number} is a {field} of the {}. Its own address takes {}, its pods {}, and nodes {}.",
-            service.subject(),
-            entry["port"],
-            number_or_name(&entry["targetPort"]),
-            list(entry["nodePort"].as_u64()),
+            "{number} is a {field} of the {}. Its own address takes {port}, its pods {target_port}, \
+             and nodes {}.", service.subject(),
+            list(node_port),
         ))
     })
 }

@@ -7,7 +7,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
+use crate::diagnosis::inventory::views::pods::PodVolume;
+use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use crate::diagnosis::settings::unmounted_volumes;
 use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
@@ -18,9 +19,9 @@ use crate::model::volume_operations::{
     BACKED_UP, BACKUP_SCHEDULE, BACKUPS_PRESENT, DATA_CURRENT, HISTORY_FORKED, STANDBY_READY,
 };
 use crate::object::schedule::{Schedule, means_off};
+use crate::object::time;
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::SERVICE_NAME;
-use crate::object::{Value, meta, time};
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::volume_worker::job::Origin;
 
@@ -74,8 +75,7 @@ struct LocalClaim<'a> {
 impl LocalClaim<'_> {
     /// An ephemeral claim, or one that opts out of backups, holds nothing worth a copy.
     fn is_valuable(&self) -> bool {
-        let schedule =
-            meta::text(self.claim.value(), &["metadata", "annotations", BACKUP_SCHEDULE]);
+        let schedule = self.claim.annotation(BACKUP_SCHEDULE).unwrap_or("");
         if schedule.is_empty() {
             return self.claim.metadata.owner_references.iter().all(|owner| owner.kind != "Pod");
         }
@@ -155,14 +155,15 @@ fn applies(observation: &Observation, inventory: &Inventory, claims: &[LocalClai
 }
 
 fn uses_the_clusters_time_zone(cron_job: &Item) -> bool {
-    let schedule = Schedule::parse(cron_job.text("/spec/schedule"));
-    cron_job.text("/spec/timeZone").is_empty()
+    let spec = &cron_job.workload().spec;
+    let schedule = Schedule::parse(&spec.schedule);
+    spec.time_zone.as_deref().is_none_or(str::is_empty)
         && schedule.is_ok_and(|schedule| schedule.depends_on_time_zone())
 }
 
 fn local_claims(inventory: &Inventory) -> Vec<LocalClaim<'_>> {
     let claims = inventory.all(Kind::CLAIM).iter().filter_map(|claim| {
-        let volume = inventory.get(Kind::VOLUME, "", claim.text("/spec/volumeName")).found()?;
+        let volume = inventory.get(Kind::VOLUME, "", &claim.claim().spec.volume_name).found()?;
         Some(LocalClaim { claim, volume: origin_of(&volume.decode::<PersistentVolume>()?)? })
     });
     claims.collect()
@@ -176,8 +177,7 @@ fn unmounted_claims(inventory: &Inventory) -> Vec<Observation> {
         .iter()
         .filter(|pod| pod.status.phase == "Running" && pod.mentions("claimName"))
     {
-        let claims = unmounted_volumes(pod)
-            .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+        let claims = unmounted_volumes(pod).filter_map(PodVolume::claim_name);
         seen.extend(claims.map(|claim| {
             at(pod, Risk::ClaimNotMounted, &format!("no container mounts PVC {claim}"))
         }));
@@ -193,9 +193,9 @@ fn lacks_receiver(inventory: &Inventory, is_wanted: fn(&str) -> bool) -> bool {
 }
 
 fn has_public_address(node: &Item) -> bool {
-    let primary = node.items("/status/addresses").iter().find(|it| it["type"] == "InternalIP");
+    let primary = node.node().status.addresses.iter().find(|entry| entry.kind == "InternalIP");
 
-    match primary.and_then(|it| text(it, "/address").parse().ok()) {
+    match primary.and_then(|entry| entry.address.parse().ok()) {
         // VPNs such as Tailscale use the shared range, 100.64.0.0/10.
         Some(IpAddr::V4(ip)) if matches!(ip.octets(), [100, 64..=127, ..]) => false,
         Some(IpAddr::V4(ip)) => !(ip.is_private() || ip.is_loopback() || ip.is_link_local()),
@@ -206,7 +206,7 @@ fn has_public_address(node: &Item) -> bool {
 
 /// An expired certificate is no risk: either a route is broken by it, or nothing uses it.
 fn expiring(secret: &Item, inventory: &Inventory) -> Option<Observation> {
-    let chain = STANDARD.decode(secret.text("/data/tls.crt")).ok()?;
+    let chain = STANDARD.decode(&secret.secret().data.certificate).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&chain).ok()?;
     let validity = pem.parse_x509().ok()?.validity().clone();
 
@@ -222,9 +222,9 @@ fn expiring(secret: &Item, inventory: &Inventory) -> Option<Observation> {
 }
 
 pub(super) fn binds_people(binding: &Item) -> bool {
-    binding.items("/subjects").iter().any(|subject| match text(subject, "/kind") {
-        "ServiceAccount" => subject["namespace"] == GRANTEES_NAMESPACE,
-        _ => !text(subject, "/name").starts_with("system:"),
+    binding.binding().subjects.iter().any(|subject| match subject.kind.as_str() {
+        "ServiceAccount" => subject.namespace.as_deref() == Some(GRANTEES_NAMESPACE),
+        _ => !subject.name.starts_with("system:"),
     })
 }
 
@@ -238,15 +238,17 @@ fn site_services(inventory: &Inventory) -> BTreeSet<String> {
     let mut services = BTreeSet::new();
 
     for route in inventory.all(INGRESS).iter().chain(inventory.all(HTTP_ROUTE)) {
-        let mut backends: Vec<&Value> = vec![&route.value()["spec"]["defaultBackend"]["service"]];
-        for rule in route.items("/spec/rules") {
-            backends.extend(items(rule, "/http/paths").iter().map(|it| &it["backend"]["service"]));
-            backends.extend(items(rule, "/backendRefs"));
-        }
+        let own = &route.metadata.namespace;
+        let spec = &route.route().spec;
 
-        for backend in backends {
-            let namespace = backend["namespace"].as_str().unwrap_or(&route.metadata.namespace);
-            services.extend(backend["name"].as_str().map(|name| format!("{namespace}/{name}")));
+        let paths = spec.rules.iter().flat_map(|rule| &rule.http.paths);
+        let backends = spec.default_backend.iter().chain(paths.map(|path| &path.backend));
+        let names = backends.map(|backend| &backend.service.name).filter(|name| !name.is_empty());
+        services.extend(names.map(|name| format!("{own}/{name}")));
+
+        for backend in spec.rules.iter().flat_map(|rule| &rule.backend_refs) {
+            let namespace = backend.namespace.as_ref().unwrap_or(own);
+            services.insert(format!("{namespace}/{}", backend.name));
         }
     }
     services
@@ -261,7 +263,8 @@ fn sites_on_one_node(inventory: &Inventory) -> Vec<Observation> {
         if let Some(nodes) =
             nodes_by_service.get_mut(&format!("{}/{name}", slice.metadata.namespace))
         {
-            nodes.extend(slice.items("/endpoints").iter().filter_map(|it| it["nodeName"].as_str()));
+            let endpoints = slice.endpoint_slice().endpoints.iter();
+            nodes.extend(endpoints.filter_map(|endpoint| endpoint.node_name.as_deref()));
         }
     }
 

@@ -8,15 +8,15 @@ use crate::model::finding::{RestoredClaim, ctl_command, shell_word};
 use crate::model::restore_testing::{LAST_RESTORE, LastRestore, RESTORE_TESTED};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_operations::BACKED_UP;
+use crate::object::Value;
 use crate::object::restore_testing::Settings;
-use crate::object::{Value, meta};
 
 const LISTED_MAX: usize = 200;
 /// How long after its time a scheduled test counts as missed.
 const GRACE: Duration = Duration::from_secs(24 * 3600);
 
 fn last_restore(claim: &Item) -> Option<LastRestore> {
-    LastRestore::parse(meta::text(claim.value(), &["metadata", "annotations", LAST_RESTORE]))
+    LastRestore::parse(claim.annotation(LAST_RESTORE)?)
 }
 
 /// Returns the PVCs that have been restored, beginning with the one whose last restore is the oldest.

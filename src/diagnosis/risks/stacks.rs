@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::objects::{REVISION, at};
-use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
+use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::facts::INGRESS;
 use crate::diagnosis::path::list;
 use crate::model::risk::{Observation, Risk};
@@ -13,7 +13,6 @@ use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
 };
 use crate::object::annotations::{HTTP_UNTIL_CERTIFICATE, SERVICE_LABEL, STACK_LABEL};
-use crate::object::meta;
 
 /// The kinds that hold a pod template. Each pod has the template of one of these objects.
 const TEMPLATE_KINDS: [Kind; 5] =
@@ -42,7 +41,7 @@ pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
 }
 
 fn listed<'a>(item: &'a Item, annotation: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    meta::text(item.value(), &["metadata", "annotations", annotation]).split_terminator(',')
+    item.annotation(annotation).unwrap_or("").split_terminator(',')
 }
 
 fn readable_variables(id: &ServiceId, objects: &[&Item]) -> Option<Observation> {
@@ -67,13 +66,14 @@ fn readable_variables(id: &ServiceId, objects: &[&Item]) -> Option<Observation> 
 
 /// Returns the names of the private variables whose values an object holds.
 fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
-    let root = if object.kind == REVISION { "/data" } else { "" };
-    let containers = object.items(&format!("{root}/spec/template/spec/containers"));
+    let workload =
+        if object.kind == REVISION { &object.revision().data } else { object.workload() };
+    let containers = &workload.spec.template.spec.containers;
 
     let mut names = Vec::from_iter(listed(object, EXPOSED_VARIABLES));
-    for variable in containers.iter().flat_map(|container| items(container, "/env")) {
-        let name = text(variable, "/name");
-        let value = text(variable, "/value");
+    for variable in containers.iter().flat_map(|container| &container.env) {
+        let name = variable.name.as_str();
+        let value = variable.value.as_str();
         let is_private = private.contains(name) && !is_harmless(name);
         if is_credential(name, value) || (is_private && !value.is_empty()) {
             names.push(name);
@@ -84,18 +84,16 @@ fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
 
 fn without_https(inventory: &Inventory, ingress: &Item) -> Option<Observation> {
     if !ingress.mentions(HTTP_UNTIL_CERTIFICATE)
-        || ingress.value()["metadata"]["annotations"][HTTP_UNTIL_CERTIFICATE] != "true"
+        || ingress.annotation(HTTP_UNTIL_CERTIFICATE) != Some("true")
     {
         return None;
     }
 
     let namespace = &ingress.metadata.namespace;
-    let entries = ingress.items("/spec/tls").iter();
-    let waiting = entries.filter(|entry| {
-        inventory.get(Kind::SECRET, namespace, text(entry, "/secretName")).is_absent()
-    });
-    let hosts = waiting.flat_map(|entry| items(entry, "/hosts")).filter_map(|host| host.as_str());
-    let hosts = Vec::from_iter(hosts);
+    let entries = ingress.route().spec.tls.iter();
+    let waiting = entries
+        .filter(|entry| inventory.get(Kind::SECRET, namespace, &entry.secret_name).is_absent());
+    let hosts = Vec::from_iter(waiting.flat_map(|entry| &entry.hosts));
 
     let detail = format!("there is no certificate for {}", list(&hosts));
     (!hosts.is_empty()).then(|| at(ingress, Risk::SiteWithoutHttps, &detail))

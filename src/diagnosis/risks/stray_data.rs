@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::objects::at;
-use crate::diagnosis::inventory::{Inventory, Kind, text};
+use crate::diagnosis::inventory::{Inventory, Kind};
 use crate::model::finding::shell_word;
 use crate::model::restore_testing::CHECK_POD_PREFIX;
 use crate::model::risk::{ACCEPTED_PREFIX, Observation, Risk};
@@ -29,18 +29,13 @@ pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
     let acceptance = format!("{ACCEPTED_PREFIX}{}", Risk::DataOutsidePvc);
     for pod in inventory.all(Kind::POD) {
         let name = &pod.metadata.name;
-        if name.starts_with(CHECK_POD_PREFIX)
-            || pod.value()["metadata"]["annotations"][&acceptance].is_string()
-        {
+        if name.starts_with(CHECK_POD_PREFIX) || pod.annotation(&acceptance).is_some() {
             continue;
         }
 
-        for container in pod
-            .items("/status/containerStatuses")
-            .iter()
-            .chain(pod.items("/status/initContainerStatuses"))
-        {
-            let id = text(container, "/containerID").trim_start_matches("docker://");
+        let status = &pod.pod().status;
+        for container in status.container_statuses.iter().chain(&status.init_container_statuses) {
+            let id = container.container_id.trim_start_matches("docker://");
             let Some(directories) = directories.get(id) else { continue };
             let command =
                 rescue_command(id.get(..SHORT_ID_LENGTH).unwrap_or(id), directories, name);
@@ -48,7 +43,7 @@ pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
             // A finding has one command for all its pods, so each detail has its own too.
             let detail = format!(
                 "container {} on node {} has data in {}; copy it with `{command}`",
-                text(container, "/name"),
+                container.name,
                 pod.spec.node_name,
                 directories.join(" and ")
             );

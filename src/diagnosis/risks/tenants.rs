@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 
 use super::objects::{BINDING, LIMIT_RANGE, MIDDLEWARE, QUOTA, at, binds_people, is_confined};
-use crate::diagnosis::inventory::{Inventory, Item, Kind, items, text};
+use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use crate::model::confinement_rules::{
     LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
@@ -25,10 +25,10 @@ use crate::model::risk::{Observation, Risk};
 use crate::object::ingress::{CLASS_NAME, ports_in_use};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::POD_SECURITY;
-use crate::object::{meta, pod_security};
+use crate::object::{Map, pod_security};
 use crate::reconcile::Object;
 
-const SERVER_ALIAS: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1server-alias";
+const SERVER_ALIAS: &str = "nginx.ingress.kubernetes.io/server-alias";
 
 /// A route of any kind, as far as the rule for host names reads it.
 struct NamedRoute {
@@ -67,7 +67,8 @@ fn has_tenant(namespace: &str, inventory: &Inventory) -> bool {
     let mut bindings = inventory.list(BINDING, namespace).unwrap_or_default().iter();
 
     !namespace.starts_with("kube-")
-        && bindings.any(|binding| binding.text("/roleRef/name") != "view" && binds_people(binding))
+        && bindings
+            .any(|binding| binding.binding().role_ref.name != "view" && binds_people(binding))
 }
 
 /// Says what the users of a namespace without confinement can do. A NetworkPolicy in their own namespace does
@@ -102,8 +103,9 @@ fn gaps_in_confinement(
     }
 
     if let Some(quota) = inventory.get(QUOTA, name, LIMITS_NAME).found() {
-        let hard = &quota.value()["spec"]["hard"];
-        let unlimited = LIMITED_RESOURCES.into_iter().find(|resource| hard[*resource].is_null());
+        let hard = &quota.quota().spec.hard;
+        let unlimited =
+            LIMITED_RESOURCES.into_iter().find(|resource| !hard.contains_key(*resource));
         gaps.extend(unlimited.map(|resource| format!("the quota does not limit {resource}")));
     }
 
@@ -111,18 +113,14 @@ fn gaps_in_confinement(
         gaps.push("connections are not limited, because of --disable network-policy".to_owned());
     }
 
-    let labels = meta::labels(namespace.value());
+    let labels = namespace.metadata.labels.iter();
+    let labels: Map = labels.map(|(key, value)| (key.clone(), value.as_str().into())).collect();
     let running =
         listed(Kind::POD).filter(|pod| !["Succeeded", "Failed"].contains(&&*pod.status.phase));
-    for pod in running {
-        if pod_security::enforce(labels, pod.value()).is_err() {
-            gaps.push(format!("the {} exceeds the Pod Security level", pod.subject()));
-        } else if let Some(forbidden) = forbidden_in(pod.value()) {
-            gaps.push(format!("the {} has {forbidden}", pod.subject()));
-        }
-    }
+    gaps.extend(running.filter_map(|pod| gap_in_pod(pod, &labels)));
 
-    let services = listed(Kind::SERVICE).filter(|service| has_external_ips(service.value()));
+    let services =
+        listed(Kind::SERVICE).filter(|service| service.with_json(has_external_ips) == Some(true));
     gaps.extend(services.map(|service| format!("the {} has externalIPs", service.subject())));
 
     gaps.extend(check_hosts(name, routes).err().map(|trespass| match trespass {
@@ -130,6 +128,16 @@ fn gaps_in_confinement(
         Trespass::ForeignHost(host) => format!("a route is on {host}, which another namespace has"),
     }));
     gaps
+}
+
+/// Says what a pod has that its namespace's confinement forbids.
+fn gap_in_pod(pod: &Item, namespace_labels: &Map) -> Option<String> {
+    pod.with_json(|json| {
+        if pod_security::enforce(Some(namespace_labels), json).is_err() {
+            return Some(format!("the {} exceeds the Pod Security level", pod.subject()));
+        }
+        forbidden_in(json).map(|forbidden| format!("the {} has {forbidden}", pod.subject()))
+    })?
 }
 
 fn check_hosts(namespace: &str, routes: &[NamedRoute]) -> Result<(), Trespass> {
@@ -142,29 +150,29 @@ fn check_hosts(namespace: &str, routes: &[NamedRoute]) -> Result<(), Trespass> {
 
 fn named_routes(inventory: &Inventory) -> Vec<NamedRoute> {
     let all = [INGRESS, HTTP_ROUTE, INGRESS_ROUTE].into_iter().flat_map(|kind| inventory.all(kind));
-    let named = all.map(|route| NamedRoute {
-        metadata: ObjectMeta::deserialize(&route.value()["metadata"]).unwrap_or_default(),
-        hosts: hosts_of(route),
-    });
-    named.collect()
+    all.map(|route| NamedRoute { metadata: metadata_of(route), hosts: hosts_of(route) }).collect()
+}
+
+fn metadata_of(route: &Item) -> ObjectMeta {
+    let metadata = route.with_json(|json| ObjectMeta::deserialize(&json["metadata"]).ok());
+    metadata.flatten().unwrap_or_default()
 }
 
 fn hosts_of(route: &Item) -> BTreeSet<String> {
-    let mut hosts = Vec::new();
-    hosts.extend(route.items("/spec/hostnames").iter().filter_map(|host| host.as_str()));
+    let spec = &route.route().spec;
+    let mut hosts = Vec::from_iter(spec.hostnames.iter().map(String::as_str));
 
     if route.kind == INGRESS {
-        hosts.extend(route.items("/spec/rules").iter().map(|rule| text(rule, "/host")));
-        hosts.extend(route.value()["spec"].get("defaultBackend").map(|_| ""));
+        hosts.extend(spec.rules.iter().map(|rule| rule.host.as_str()));
+        hosts.extend(spec.default_backend.is_some().then_some(""));
+        hosts.extend(spec.tls.iter().flat_map(|tls| &tls.hosts).map(String::as_str));
 
-        let with_certificates =
-            route.items("/spec/tls").iter().flat_map(|tls| items(tls, "/hosts"));
-        hosts.extend(with_certificates.filter_map(|host| host.as_str()));
-        hosts.extend(route.text(SERVER_ALIAS).split([',', ' ']).filter(|alias| !alias.is_empty()));
+        let aliases = route.annotation(SERVER_ALIAS).unwrap_or("");
+        hosts.extend(aliases.split([',', ' ']).filter(|alias| !alias.is_empty()));
     }
 
-    for rule in route.items("/spec/routes") {
-        hosts.extend(hosts_in_rule(text(rule, "/match")));
+    for rule in &spec.routes {
+        hosts.extend(hosts_in_rule(&rule.expression));
     }
 
     hosts.extend(hosts.is_empty().then_some(""));
