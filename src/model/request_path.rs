@@ -73,6 +73,8 @@ pub(crate) struct Traffic {
     /// The error for each listener's port that is not bound.
     pub unbound: BTreeMap<u16, String>,
     pub failing: Vec<FailingRule>,
+    /// The rules whose backend redirects requests to their own URL.
+    pub looping: Vec<FailingRule>,
     /// The rules that have answered nothing but 404, apart from server errors.
     pub not_found: Vec<FailingRule>,
 }
@@ -84,6 +86,9 @@ pub(crate) struct FailingRule {
     pub route: RouteId,
     pub rule: String,
     pub percent: u64,
+    /// The seconds since the first and the last failed request. Nodes of release 0.3.0 send neither.
+    pub first_error_age: Option<u64>,
+    pub last_error_age: Option<u64>,
     /// This and the following fields describe the last failed request.
     pub status: u16,
     pub endpoint: Option<SocketAddr>,

@@ -32,6 +32,8 @@ pub(super) struct Counters {
     /// The Service of the route's first backend.
     pub(super) service: Mutex<String>,
     pub(super) streak: Mutex<Option<Box<ErrorStreak>>>,
+    /// The requests that the backend has redirected to their own URL.
+    pub(super) redirect_loops: Mutex<Option<Box<ErrorStreak>>>,
     _charge: Option<Charge>,
 }
 
@@ -60,6 +62,7 @@ impl Counters {
             response_bytes: AtomicU64::new(0),
             service: Mutex::default(),
             streak: Mutex::default(),
+            redirect_loops: Mutex::default(),
             _charge: charge,
         })
     }
@@ -71,12 +74,20 @@ impl Counters {
 
     /// Returns whether an event about the error is due.
     pub(super) fn add_error(&self, error: ServerError) -> bool {
-        let mut streak = self.streak.lock();
-        if let Some(streak) = streak.as_mut() {
-            return streak.add(error);
-        }
-
-        *streak = Some(Box::new(ErrorStreak::new(error)));
-        false
+        extend(&mut self.streak.lock(), error)
     }
+
+    pub(super) fn add_redirect_loop(&self, redirect: ServerError) {
+        extend(&mut self.redirect_loops.lock(), redirect);
+    }
+}
+
+/// Adds an error to a streak, or starts one. Returns whether an event about the error is due.
+fn extend(streak: &mut Option<Box<ErrorStreak>>, error: ServerError) -> bool {
+    if let Some(streak) = streak {
+        return streak.add(error);
+    }
+
+    *streak = Some(Box::new(ErrorStreak::new(error)));
+    false
 }

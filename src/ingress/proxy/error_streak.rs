@@ -21,7 +21,7 @@ const SPARED_FOR_END: u64 = 20;
 const ERRORS_MAX: u64 = 64;
 const EVENT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// A request that ended with 5xx.
+/// A request that ended with 5xx, or with a redirect to its own URL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerError {
     pub at: Instant,
@@ -35,7 +35,7 @@ pub(super) struct ServerError {
 #[derive(Debug)]
 pub(super) struct ErrorStreak {
     pub last: ServerError,
-    began: Instant,
+    pub began: Instant,
     errors: u64,
     requests: u64,
     last_event: Option<Instant>,
@@ -73,9 +73,19 @@ impl ErrorStreak {
 
     /// Returns the share of failed requests, if the route has failed for a while and still does.
     pub(super) fn failing_percent(&self, now: Instant, request_count: u64) -> Option<u64> {
+        if self.last.at.duration_since(self.began) < DURATION_MIN {
+            return None;
+        }
+        self.current_percent(now, request_count)
+    }
+
+    /// Returns the share of failed requests, if the route still fails, however short the streak is.
+    pub(super) fn current_percent(&self, now: Instant, request_count: u64) -> Option<u64> {
         let percent = 100 * self.errors / self.requests;
-        let is_failing = self.continues(now, request_count, SPARED_FOR_RECOVERY)
-            && self.last.at.duration_since(self.began) >= DURATION_MIN
+
+        // If every request has failed so far, the first that does not fail shows a repair.
+        let spared_max = if self.errors == self.requests { 1 } else { SPARED_FOR_RECOVERY };
+        let is_failing = self.continues(now, request_count, spared_max)
             && self.errors >= ERRORS_MIN
             && percent >= PERCENT_MIN;
         is_failing.then_some(percent)
@@ -112,7 +122,7 @@ mod tests {
 
         let now = streak.last.at;
         assert_eq!(streak.failing_percent(now, 400), Some(100));
-        assert_eq!(streak.failing_percent(now, 405), None);
+        assert_eq!(streak.failing_percent(now, 401), None);
         assert_eq!(streak.failing_percent(now + QUIET_PERIOD, 400), None);
     }
 

@@ -47,6 +47,7 @@ impl Proxy {
             objects: self.state.router.sources().len(),
             unbound: unbound.collect(),
             failing: self.state.metrics.failing_rules(&query.namespaces),
+            looping: self.state.metrics.looping_rules(&query.namespaces),
             not_found: self.state.metrics.not_found_rules(&query.namespaces),
         }
     }

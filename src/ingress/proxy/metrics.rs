@@ -11,6 +11,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use super::counters::{CLASSES, Counters, RouteMetrics, STATUS_CODES, class_index};
+use super::error_streak::ErrorStreak;
 use super::failure::Failure;
 use crate::ingress::table::{Action, Route, Router, Source};
 use crate::interfaces::service::Namespaces;
@@ -116,9 +117,14 @@ impl Metrics {
         RouteMetrics(counters.clone())
     }
 
-    /// Removes and returns the counters of deleted routes. An edited route holds no reference to its
-    /// counters until its next request, so only the router can tell the two apart.
+    /// Removes and returns the counters of deleted routes.
     fn remove_deleted(&self, all: &mut CountersByLabels) -> Vec<(RouteLabels, Arc<Counters>)> {
+        self.deleted(all).iter().filter_map(|labels| all.remove_entry(labels)).collect()
+    }
+
+    /// Returns the labels of deleted routes. An edited route holds no reference to its counters until its
+    /// next request, so only the router can tell the two apart.
+    fn deleted(&self, all: &CountersByLabels) -> HashSet<RouteLabels> {
         let unreferenced = all.iter().filter(|(_, counters)| Arc::strong_count(counters) == 1);
         let mut deleted: HashSet<_> = unreferenced.map(|(labels, _)| labels.clone()).collect();
 
@@ -126,12 +132,15 @@ impl Metrics {
         for route in sources.iter().flat_map(|source| self.router.routes_of(source)) {
             deleted.remove(&RouteLabels::new(&route));
         }
-
-        deleted.iter().filter_map(|labels| all.remove_entry(labels)).collect()
+        deleted
     }
 
     pub(super) fn failing_rules(&self, namespaces: &Namespaces) -> Vec<FailingRule> {
         self.rules(namespaces, failing_rule)
+    }
+
+    pub(super) fn looping_rules(&self, namespaces: &Namespaces) -> Vec<FailingRule> {
+        self.rules(namespaces, looping_rule)
     }
 
     pub(super) fn not_found_rules(&self, namespaces: &Namespaces) -> Vec<FailingRule> {
@@ -144,8 +153,9 @@ impl Metrics {
         select: fn(&RouteLabels, &Counters) -> Option<FailingRule>,
     ) -> Vec<FailingRule> {
         let all = self.counters.lock();
-        let visible = all.iter().filter(|(labels, counters)| {
-            Arc::strong_count(counters) > 1 && namespaces.contains(&labels.namespace)
+        let deleted = self.deleted(&all);
+        let visible = all.iter().filter(|(labels, _)| {
+            !deleted.contains(labels) && namespaces.contains(&labels.namespace)
         });
         visible.filter_map(|(labels, counters)| select(labels, counters)).collect()
     }
@@ -173,14 +183,30 @@ fn failing_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule
     // The Service tells better why it has no endpoint, and whether that is intended.
     let streak = streak.as_ref().filter(|it| it.last.failure != Some(Failure::NoEndpoint))?;
 
-    Some(FailingRule {
-        percent: streak.failing_percent(Instant::now(), counters.request_count())?,
+    let percent = streak.failing_percent(Instant::now(), counters.request_count())?;
+    Some(describe_streak(labels, streak, percent))
+}
+
+/// A browser gives up on a loop within a second, so this streak counts at once.
+fn looping_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule> {
+    let streak = counters.redirect_loops.lock();
+    let streak = streak.as_ref()?;
+
+    let percent = streak.current_percent(Instant::now(), counters.request_count())?;
+    Some(describe_streak(labels, streak, percent))
+}
+
+fn describe_streak(labels: &RouteLabels, streak: &ErrorStreak, percent: u64) -> FailingRule {
+    FailingRule {
+        percent,
+        first_error_age: Some(streak.began.elapsed().as_secs()),
+        last_error_age: Some(streak.last.at.elapsed().as_secs()),
         route: labels.route_id(),
         rule: rule_name(&labels.host, &labels.path),
         status: streak.last.status,
         endpoint: streak.last.endpoint,
         failure: streak.last.failure.map(|failure| failure.to_string()),
-    })
+    }
 }
 
 fn not_found_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule> {

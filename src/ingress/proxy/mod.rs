@@ -29,6 +29,7 @@ mod metrics;
 mod path;
 mod peer;
 mod proxy_protocol;
+mod redirect_loop;
 mod request;
 mod request_body;
 mod response;

@@ -18,6 +18,7 @@ use super::connection::Client;
 use super::displaced::Displaced;
 use super::failure::Failure;
 use super::forwarded::Forwarded;
+use super::redirect_loop::{self, Asked};
 use super::request_body::RequestBody;
 use super::response::{self, RequestRecord, ResponseBody};
 use super::tls_policy::required_tls;
@@ -163,6 +164,9 @@ async fn respond(
         Lookup { client, request, info: &info, forwarded: &forwarded, upgrade: upgrade.as_ref() };
     let Found { route, canary, displaced } = find_route(lookup, &mut written, record).await?;
 
+    // A backend may rightly redirect an unusual spelling to the normalized target.
+    let asked_target = if written.is_none() { request.uri.path_and_query().cloned() } else { None };
+
     let mut pending = Some(&forwarded);
     if route.filters.has_rules() {
         let run = run_filters(client, &route.filters, request, &info, pending.take());
@@ -197,7 +201,22 @@ async fn respond(
     let mut request = BackendRequest { head: request, target, forwarded: pending, upgrade, body };
     let pool = &client.state.pool;
     let endpoint = &mut record.endpoint;
-    Ok(backend::forward(pool, &mut request, destination, settings, endpoint).await?)
+    let response = backend::forward(pool, &mut request, destination, settings, endpoint).await?;
+
+    if response.status().is_redirection()
+        && let Some(asked_target) = &asked_target
+    {
+        let asked = Asked {
+            method: &request.head.method,
+            is_https: info.https,
+            authority: authority.to_str().unwrap_or_default(),
+            target: asked_target.as_str(),
+            insists_on_https: client.state.router.table().redirects_to_https(&host, &route),
+        };
+        record.is_redirect_loop =
+            redirect_loop::leads_back(&asked, response.status(), response.headers());
+    }
+    Ok(response)
 }
 
 /// Refuses a malformed request and normalizes its URI. Returns the target as it was written, if that differs.

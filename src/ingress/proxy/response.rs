@@ -108,6 +108,8 @@ pub(super) struct RequestRecord {
     pub status: Option<StatusCode>,
     pub failure: Option<Failure>,
     pub response_bytes: u64,
+    /// Whether the backend has redirected the client to the same URL.
+    pub is_redirect_loop: bool,
 }
 
 impl RequestRecord {
@@ -125,6 +127,7 @@ impl RequestRecord {
             status: None,
             failure: None,
             response_bytes: 0,
+            is_redirect_loop: false,
         };
         record.set_waiting(true);
         record
@@ -150,7 +153,7 @@ impl RequestRecord {
     }
 
     #[cold]
-    fn record_server_error(&self) {
+    fn record_error(&self) {
         let Some(route) = self.route.as_deref() else { return };
         let state = &self.client.state;
         let counters = &state.metrics.of_route(Some(route)).0;
@@ -162,7 +165,9 @@ impl RequestRecord {
             endpoint: self.endpoint,
             failure: self.failure,
         };
-        if counters.add_error(error)
+        if self.is_redirect_loop {
+            counters.add_redirect_loop(error);
+        } else if counters.add_error(error)
             && let Some((endpoint, failure)) = self.endpoint.zip(self.failure)
         {
             let message = format!("requests to {endpoint} fail with {}: {failure}", error.status);
@@ -181,8 +186,8 @@ impl Drop for RequestRecord {
         let duration = self.started.elapsed();
         let route = self.route.as_deref();
         state.metrics.of_route(route).observe(self.status_code(), duration, self.response_bytes);
-        if self.status.is_some_and(|status| status.is_server_error()) {
-            self.record_server_error();
+        if self.is_redirect_loop || self.status.is_some_and(|status| status.is_server_error()) {
+            self.record_error();
         }
 
         if let Some(log) = &state.access_log

@@ -41,3 +41,28 @@ async fn a_quiet_route_keeps_its_counters_through_an_edit_until_its_path_is_remo
     assert_eq!(scrape_request_count(&fixture), Some(2));
     assert_eq!(scrape_request_count(&fixture), None);
 }
+
+#[tokio::test]
+async fn a_redirect_loop_is_reported_through_an_edit_until_a_request_succeeds() {
+    use crate::interfaces::service::Namespaces;
+
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let loops = || fixture.proxy.state.metrics.looping_rules(&Namespaces::All);
+
+    for _ in 0..4 {
+        assert!(loops().is_empty());
+        let mut client =
+            fixture.send("GET /a HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n").await;
+        let redirect = "HTTP/1.1 301 Moved\r\nLocation: http://web/a\r\nContent-Length: 0\r\n\
+                        Connection: close\r\n\r\n";
+        server.accept().await.answer(redirect).await;
+        assert!(client.read_rest().await.starts_with("HTTP/1.1 301"));
+    }
+    assert_eq!(loops()[0].percent, 100);
+
+    edit_route(&fixture, "/");
+    assert_eq!(loops()[0].endpoint, Some(server.address));
+    request(&fixture).await;
+    assert!(loops().is_empty());
+}
