@@ -127,7 +127,8 @@ groups:
     annotations:
       summary: A site answers with server errors.
       description: >-
-        Requests to {{ $labels.kind }} {{ $labels.namespace }}/{{ $labels.name }} fail.
+        Requests to {{ if $labels.host }}{{ $labels.host }} through {{ end }}{{ $labels.kind }}
+        {{ $labels.namespace }}/{{ $labels.name }} fail.
         See why with: clusterd ctl why -n {{ $labels.namespace }} {{ $labels.kind }}/{{ $labels.name }}
   - alert: KubeHpaMaxedOut
     expr: >-

@@ -3,10 +3,11 @@
 use std::collections::HashSet;
 
 use super::inquiry::Inquiry;
-use super::inventory::{Inventory, Kind, Lookup, items, text};
+use super::inventory::views::monitoring::{Alert, Data, Series};
+use super::inventory::{Inventory, Item, Kind, Lookup};
 use super::{path, risks, workloads};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
-use crate::object::{Value, time};
+use crate::object::time;
 use crate::stdx::encoding::percent;
 
 /// The floating addresses that have failed for a minute, and still do. Their alert waits longer.
@@ -26,26 +27,23 @@ const LABELLED_KINDS: &[Kind] = &[
 ];
 
 /// `alerts` is the data of the Prometheus API's `/alerts`.
-pub(super) fn unexplained(
-    inventory: &Inventory,
-    alerts: &Value,
-    known: &[Finding],
-) -> Vec<Finding> {
+pub(super) fn unexplained(inventory: &Inventory, alerts: &Data, known: &[Finding]) -> Vec<Finding> {
     let failures = known.iter().filter(|it| it.severity != Severity::Risk);
     let explained: HashSet<&Subject> = failures.filter_map(|it| it.subject.as_ref()).collect();
 
-    items(alerts, "/alerts")
+    alerts
+        .alerts
         .iter()
-        .filter(|alert| alert["state"] == "firing" && alert["silencedUntil"].is_null())
-        .filter(|alert| !risks::COVERED_ALERTS.contains(&text(alert, "/labels/alertname")))
+        .filter(|alert| alert.state == "firing" && alert.silenced_until.is_none())
+        .filter(|alert| !risks::COVERED_ALERTS.contains(&alert.label("alertname")))
         .filter_map(|alert| to_finding(inventory, alert))
         .filter(|finding| finding.subject.as_ref().is_none_or(|it| !explained.contains(it)))
         .collect()
 }
 
 /// Names the namespaces whose own rules have more alerts than monitoring puts into one answer.
-pub(super) fn left_out(alerts: &Value) -> Vec<String> {
-    let namespaces = items(alerts, "/truncatedNamespaces").iter().filter_map(Value::as_str);
+pub(super) fn left_out(alerts: &Data) -> Vec<String> {
+    let namespaces = alerts.truncated_namespaces.iter();
     namespaces.map(|it| format!("some alerts of the rules in {it}: there are too many")).collect()
 }
 
@@ -57,13 +55,13 @@ pub(super) async fn failing_addresses(inquiry: &Inquiry) -> Vec<Finding> {
     // If monitoring does not answer, the report already says so of the alerts.
     let query = format!("query={}", percent::encode(FAILING_ADDRESSES));
     let data = inquiry.prometheus("query", &query).await.unwrap_or_default();
-    items(&data, "/result").iter().map(failing_address).collect()
+    data.result.iter().map(failing_address).collect()
 }
 
-fn failing_address(series: &Value) -> Finding {
+fn failing_address(series: &Series) -> Finding {
     let reason = "FloatingAddressFailed";
-    let address = text(series, "/metric/target");
-    let node = text(series, "/metric/node");
+    let address = &series.metric.target;
+    let node = &series.metric.node;
 
     Finding::degraded(reason, format!("Node {node} reports that floating address {address} fails."))
         .evidence("Its background job floating-address is failing.")
@@ -71,25 +69,25 @@ fn failing_address(series: &Value) -> Finding {
         .command(ctl_command(&format!("get events --field-selector reason={reason}"), "default"))
 }
 
-fn to_finding(inventory: &Inventory, alert: &Value) -> Option<Finding> {
-    let severity = match text(alert, "/labels/severity") {
+fn to_finding(inventory: &Inventory, alert: &Alert) -> Option<Finding> {
+    let severity = match alert.label("severity") {
         "info" | "none" => return None,
         "critical" => Severity::Broken,
         _ => Severity::Degraded,
     };
 
-    let name = text(alert, "/labels/alertname");
-    let namespace = text(alert, "/labels/namespace");
-    let summary = format!("The alert {name} is firing. {}", text(alert, "/annotations/summary"));
+    let name = alert.label("alertname");
+    let namespace = alert.label("namespace");
+    let summary = format!("The alert {name} is firing. {}", alert.annotations.summary);
     let finding = Finding::new(severity, "AlertFiring", summary.trim_end())
-        .evidence(text(alert, "/annotations/description"))
+        .evidence(&alert.annotations.description)
         .advice("Follow the alert's description.")
         .command(ctl_command("alerts", namespace))
-        .since(time::parse(text(alert, "/activeAt")));
+        .since(time::parse(&alert.active_at));
 
     if namespace.is_empty() {
         // Every series has the label of the node that stores it.
-        let node = text(alert, "/labels/node");
+        let node = alert.label("node");
         let is_about_node = !node.is_empty() && (name.contains("Node") || name.contains("Host"));
         return Some(Finding {
             subject: is_about_node.then(|| Kind::NODE.subject("", node)),
@@ -97,8 +95,14 @@ fn to_finding(inventory: &Inventory, alert: &Value) -> Option<Finding> {
         });
     }
 
-    if let Some(route) = path::KINDS.iter().find(|it| alert["labels"]["kind"] == it.name) {
-        let subject = route.subject(namespace, text(alert, "/labels/name"));
+    // The rules end the alerts of a deleted namespace only at their next evaluation.
+    let holder = inventory.get(Kind::NAMESPACE, "", namespace);
+    if holder.is_absent() || holder.found().is_some_and(Item::is_deleting) {
+        return None;
+    }
+
+    if let Some(route) = path::KINDS.iter().find(|it| alert.label("kind") == it.name) {
+        let subject = route.subject(namespace, alert.label("name"));
         if inventory.get(*route, namespace, &subject.name).is_absent() {
             return None;
         }
@@ -120,7 +124,7 @@ fn to_finding(inventory: &Inventory, alert: &Value) -> Option<Finding> {
 }
 
 /// Returns the label with which kube-state-metrics names an object of `kind`.
-fn label(alert: &Value, kind: Kind) -> &str {
+fn label(alert: &Alert, kind: Kind) -> &str {
     let key = if kind == Kind::JOB { "job_name".to_owned() } else { kind.name.to_lowercase() };
-    alert["labels"][key].as_str().unwrap_or("")
+    alert.label(&key)
 }

@@ -16,6 +16,10 @@ use crate::object::time;
 pub(super) const RECENT_EXIT_SECONDS: i64 = 5 * 60;
 /// Fewer restarts are common while an application waits for its database.
 const CRASH_LOOP_RESTARTS: i64 = 3;
+/// The node waits this long before a restart, and then twice as long each time, up to the maximum.
+const BACKOFF_SECONDS_MIN: i64 = 10;
+const BACKOFF_SECONDS_MAX: i64 = 5 * 60;
+const BACKOFF_DOUBLINGS: i64 = 5;
 /// How long an init container may run before it is reported.
 const INIT_SECONDS: i64 = 3 * 60;
 /// This may be a long migration, so it is never more than degraded.
@@ -190,6 +194,34 @@ impl Container<'_> {
         Some(self.with_log(finding.evidence(facts), self.status.state.terminated.is_none()))
     }
 
+    /// Returns when the series of restarts began. The pod's conditions change with each attempt.
+    pub(super) fn restarting_since(&self) -> Option<Timestamp> {
+        let exit = self.status.last_exit()?;
+        let restarts = self.status.restart_count.max(0);
+
+        // If the restarts account for the pod's whole life, its container has never worked.
+        let created = self.pod.metadata.creation_timestamp;
+        let attempts = (restarts + 1).saturating_mul(run_seconds(exit) + SETTLE_SECONDS);
+        let doublings = restarts.min(BACKOFF_DOUBLINGS);
+        let waiting =
+            (BACKOFF_SECONDS_MIN << doublings) + (restarts - doublings) * BACKOFF_SECONDS_MAX;
+        let life = self.inventory.age(created) - self.inventory.age(exit.finished_at);
+        if life <= attempts.saturating_add(waiting) {
+            return created;
+        }
+
+        // The node repeats one event for the whole series, so its creation is the first back-off.
+        let field = format!("{{{}}}", self.name);
+        let back_offs = self.inventory.warnings(self.pod).into_iter().filter(|warning| {
+            warning.event().reason == "BackOff"
+                && warning.event().involved_object.field_path.ends_with(&field)
+        });
+        back_offs
+            .filter_map(|warning| warning.metadata.creation_timestamp)
+            .min()
+            .or(exit.finished_at)
+    }
+
     fn out_of_memory(&self) -> Finding {
         let finding =
             Finding::broken("OutOfMemory", format!("Container {} ran out of memory.", self.name));
@@ -358,7 +390,12 @@ impl Container<'_> {
         let arguments =
             format!("logs {} -c {}{flag}", shell_word(&pod.name), shell_word(self.name));
 
-        let log = ContainerLog { pod: pod.name.clone(), container: self.name.to_owned(), previous };
+        let log = ContainerLog {
+            pod: pod.name.clone(),
+            container: self.name.to_owned(),
+            previous,
+            ..ContainerLog::default()
+        };
         Finding { log: Some(log), ..finding }.command(ctl_command(&arguments, &pod.namespace))
     }
 }

@@ -10,18 +10,19 @@ use bytes::Bytes;
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt;
 
-use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed, text};
+use super::inventory::views::monitoring::{Answer, Data};
+use super::inventory::views::reader;
+use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::interfaces::fan_out::FanOut;
 use crate::interfaces::service::{
     Caller, Namespaces, Parameters, Permission, ServiceRequest, SharedHttpService,
 };
 use crate::interfaces::session::Credential;
-use crate::object::Value;
 use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
-use crate::object::time_zone;
 use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::object::{meta, time_zone};
 use crate::stdx::budget::{Turn, spawn_for_request};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
@@ -111,6 +112,25 @@ impl Inquiry {
         Status::failure(422, "DiagnosisTooSlow", text)
     }
 
+    /// Gives up a part of a diagnosis when the time for checking is over, so that the rest is still answered.
+    pub(crate) async fn in_time<T>(&self, part: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = tokio::time::timeout(self.allowance.time_left(), part).await;
+        result.unwrap_or_else(|_| Err(Status::timeout("the time for the diagnosis ran out")))
+    }
+
+    /// Returns the error for a request that the caller's permissions do not cover.
+    pub(crate) fn forbidden(&self, verb: &str, target: &Target) -> Status {
+        let scope = match &target.namespace {
+            Some(namespace) => format!("in the namespace {namespace:?}"),
+            None => "at the cluster scope".to_owned(),
+        };
+
+        let user = &self.caller.user.name;
+        let text =
+            format!("User {user:?} cannot {verb} resource {:?} {scope}", target.gvr.resource);
+        Status::forbidden(&target.gvr, &target.name, &text)
+    }
+
     /// Charges the memory for decoding what nodes or monitoring have answered about a tenant's namespaces.
     pub(crate) fn pay_for_answer(&self, bytes: usize) -> Result<()> {
         let account = if sees_cluster(&self.caller) { "" } else { ANSWERS_ACCOUNT };
@@ -169,7 +189,9 @@ impl Inquiry {
     async fn cron_job_zone(&self) -> Result<Option<String>> {
         let target = Target::object(&Kind::NAMESPACE.gvr(), "", SYSTEM_NAMESPACE);
         let namespace = self.context.client.get(&target).await?;
-        Ok(namespace["metadata"]["annotations"][time_zone::ANNOTATION].as_str().map(str::to_owned))
+        Ok(meta::annotations(&namespace)
+            .and_then(|all| all.get(time_zone::ANNOTATION)?.as_str())
+            .map(str::to_owned))
     }
 
     fn scope(&self, kind: Kind, namespace: &str) -> Namespaces {
@@ -233,7 +255,7 @@ impl Inquiry {
     }
 
     /// Returns the `data` of `/api/v1/ENDPOINT?PARAMETERS` in the Prometheus API.
-    pub(crate) async fn prometheus(&self, endpoint: &str, parameters: &str) -> Result<Value> {
+    pub(crate) async fn prometheus(&self, endpoint: &str, parameters: &str) -> Result<Data> {
         let Some(service) = &self.context.prometheus else {
             return Err(Status::unavailable("this server runs with --disable monitoring"));
         };
@@ -254,12 +276,11 @@ impl Inquiry {
 
         let text_of_answer = body.clone();
         self.pay_for_answer(compute(move || decoded_size(&text_of_answer)).await?)?;
-        let mut answer: Value =
-            compute(move || serde_json::from_slice(&body)).await?.map_err(Status::internal)?;
-        if answer["status"] != "success" {
-            return Err(Status::unavailable(text(&answer, "/error")));
+        let answer: Answer = compute(move || reader::read(&body)).await?;
+        if answer.status != "success" {
+            return Err(Status::unavailable(answer.error));
         }
-        Ok(answer["data"].take())
+        Ok(answer.data)
     }
 }
 

@@ -3,23 +3,40 @@
 //! Each request reads an [`inventory`] of what its caller may see, and pure rules turn that into
 //! findings. Nothing runs or is cached between requests. A rule names a cause only if its evidence
 //! proves it, and is silent about what a healthy start or rollout looks like.
+//!
+//! | Step | Modules |
+//! |---|---|
+//! | Take a question | `service`, and then `report` for `status`, or `why` |
+//! | Find the symptoms | `workloads`, `pods`, `containers`, `objects`, `path`, `risks`, `alerts` |
+//! | Widen a question to its application | `analysis`, `application` |
+//! | Confirm suspicions with logs and measurements | `hints`, `causes` |
+//! | Say what to do | `next_step` |
 
 mod alerts;
+mod analysis;
+mod application;
+#[cfg(test)]
+mod application_tests;
+mod causes;
 mod containers;
 mod explain;
 mod hints;
 mod inquiry;
 mod inventory;
 mod messages;
+mod next_step;
 mod objects;
 mod path;
 mod placement;
 mod pods;
+mod report;
 mod risks;
 mod service;
 mod settings;
+mod sites;
 #[cfg(test)]
 mod tests;
+mod why;
 mod workloads;
 
 pub(crate) use inquiry::{Context, Network};

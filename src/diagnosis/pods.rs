@@ -63,7 +63,12 @@ pub(super) fn examine(inventory: &Inventory, pod: &Item) -> Option<Finding> {
     let may_work = pod.is_ready() || finding.reason == containers::INIT_RUNNING;
     let severity = if may_work { Severity::Degraded } else { Severity::Broken };
     let pods = vec![pod.metadata.name.clone()];
-    Some(Finding { severity, pods, ..finding }.about(pod.subject()).since(last_change(pod)))
+    let failing = containers::of_pod(inventory, pod)
+        .into_iter()
+        .find(|container| container.failure().is_some());
+    let since =
+        failing.and_then(|container| container.restarting_since()).or_else(|| last_change(pod));
+    Some(Finding { severity, pods, ..finding }.about(pod.subject()).since(since))
 }
 
 /// Returns when a pod was created, or last became ready or unready.

@@ -3,8 +3,10 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::inventory::views::monitoring::Data;
+use super::inventory::views::reader;
 use super::inventory::{Inventory, Item, Kind};
-use super::{alerts, explain, messages, objects, placement, service, settings, workloads};
+use super::{alerts, explain, messages, objects, placement, report, settings, workloads};
 use crate::model::finding::{Finding, Outcome, Report, Severity, shell_word};
 
 const NOW: i64 = 1_800_000_000;
@@ -94,6 +96,94 @@ fn a_waiting_container_is_explained_by_its_message() {
     }
 }
 
+/// The messages are built as the sources of Docker 20.10, 26 and 29 build them.
+#[test]
+fn each_release_of_docker_has_its_own_words_for_a_failed_pull_or_start() {
+    let limit = "You have reached your unauthenticated pull rate limit.";
+    let resolve = r#"failed to resolve reference "r.test/a:1""#;
+
+    for (message, expected) in [
+        (format!("toomanyrequests: {limit}"), "RegistryRateLimit"),
+        (format!("error from registry: {limit}"), "RegistryRateLimit"),
+        ("error from registry: Rate exceeded".to_owned(), "RegistryRateLimit"),
+        (
+            format!(
+                "{resolve}: unexpected status from HEAD request to https://r.test: 429 Too Many Requests"
+            ),
+            "RegistryRateLimit",
+        ),
+        ("denied: requested access to the resource is denied".to_owned(), "ImageAccessDenied"),
+        ("error from registry: denied\ndenied".to_owned(), "ImageAccessDenied"),
+        (
+            "error from registry: requested access to the resource is denied".to_owned(),
+            "ImageAccessDenied",
+        ),
+        ("error from registry: authentication required".to_owned(), "ImageAccessDenied"),
+        (
+            "authentication required - incorrect username or password".to_owned(),
+            "ImageAccessDenied",
+        ),
+        (
+            format!(
+                "{resolve}: pull access denied, repository does not exist or may require authorization: authorization failed: no basic auth credentials"
+            ),
+            "ImageAccessDenied",
+        ),
+        (format!("{resolve}: r.test/a:1: not found"), "ImageNotFound"),
+        ("error from registry: repository name not known to registry".to_owned(), "ImageNotFound"),
+        (
+            format!("{resolve}: failed to do request: dial tcp: lookup r.test: no such host"),
+            "RegistryUnreachable",
+        ),
+        (
+            format!(
+                "{resolve}: failed to do request: tls: failed to verify certificate: x509: unknown"
+            ),
+            "RegistryNotTrusted",
+        ),
+        (
+            "no matching manifest for linux/arm64 in the manifest list entries: not found"
+                .to_owned(),
+            "WrongArchitecture",
+        ),
+        ("error from registry: service unavailable".to_owned(), "ImagePullFailed"),
+    ] {
+        assert_eq!(messages::PULL.recognize(&message, "a").reason, expected, "{message}");
+    }
+
+    for (message, expected) in [
+        ("No command specified", "NoCommand"),
+        ("no command specified", "NoCommand"),
+        (r#"exec: "/app": permission denied"#, "CommandNotExecutable"),
+        (r#"exec: "/app": is a directory: unknown: permission denied"#, "CommandNotExecutable"),
+        (
+            r#"chdir to cwd ("/a") set in config.json failed: permission denied"#,
+            "WorkingDirectoryUnusable",
+        ),
+        ("unable to find user app: no matching entries in passwd file", "UnknownUser"),
+        ("Minimum memory limit allowed is 6MB", "MemoryLimitTooLow"),
+    ] {
+        assert_eq!(messages::START.recognize(message, "a").reason, expected, "{message}");
+    }
+}
+
+#[test]
+fn a_crash_loop_keeps_the_time_at_which_it_began() {
+    let since = |restarts: i64, others: &[Value]| {
+        let mut pod = crashed(1, 3);
+        pod["status"]["containerStatuses"][0]["restartCount"] = restarts.into();
+        findings(&[&[pod], others].concat()).remove(0).since.unwrap()
+    };
+
+    // The pod is 900 s old, which seven restarts explain, but three do not.
+    assert_eq!(since(7, &[]), ago(900).to_string());
+
+    let mut back_off = probe_warning("Back-off restarting failed container", 0);
+    back_off["reason"] = "BackOff".into();
+    back_off["metadata"]["creationTimestamp"] = json!(ago(70));
+    assert_eq!(since(3, &[back_off]), ago(70).to_string());
+}
+
 #[test]
 fn a_probe_is_blamed_only_if_the_times_fit() {
     for (code, run_seconds, probe, age, expected) in [
@@ -173,11 +263,12 @@ fn replicas_and_their_alert_are_one_finding_about_the_deployment() {
 
     let labels = json!({"alertname": "KubePodCrashLooping", "namespace": "shop", "pod": "pod"});
     let mut firing = json!({"alerts": [{"state": "firing", "labels": labels}]});
-    assert_eq!(alerts::unexplained(&inventory, &firing, &found), []);
-    assert_eq!(alerts::unexplained(&inventory, &firing, &[]).len(), 1);
+    let data = |json: &Value| reader::read::<Data>(json.to_string().as_bytes());
+    assert_eq!(alerts::unexplained(&inventory, &data(&firing), &found), []);
+    assert_eq!(alerts::unexplained(&inventory, &data(&firing), &[]).len(), 1);
 
     firing["alerts"][0]["silencedUntil"] = json!(ago(-60));
-    assert_eq!(alerts::unexplained(&inventory, &firing, &[]), []);
+    assert_eq!(alerts::unexplained(&inventory, &data(&firing), &[]), []);
 
     let steps = explain::workload(&inventory, &inventory.all(Kind::DEPLOYMENT)[0]).steps;
     assert_eq!(steps.iter().find(|it| it.outcome == Outcome::Failed).unwrap().name, "Containers");
@@ -267,7 +358,7 @@ fn an_annotation_accepts_only_its_reason() {
         items[0]["metadata"]["annotations"] = json!({"accepted-risks.clusterd.io/ProgramEnds": ""});
         let mut report = Report { findings: findings(&items), ..Report::default() };
 
-        service::set_accepted_apart(&inventory(&items), &mut report);
+        report::set_accepted_apart(&inventory(&items), &mut report);
         assert_eq!(report.accepted.len(), accepted);
         assert_eq!(report.findings.len(), 1 - accepted);
     }

@@ -50,6 +50,12 @@ pub(super) fn is_workload(kind: Kind) -> bool {
     kind == Kind::POD || child_kind(kind).is_some()
 }
 
+/// Returns the kind of `subject` if it is a workload or a pod.
+pub(super) fn kind_of(subject: &Subject) -> Option<Kind> {
+    let mut kinds = KINDS.iter().copied().filter(|kind| is_workload(*kind));
+    kinds.find(|kind| kind.name == subject.kind && kind.api_version == subject.api_version)
+}
+
 /// Returns the visible workload that has created `item`.
 pub(super) fn parent<'a>(inventory: &'a Inventory, item: &Item) -> Option<&'a Item> {
     let owner = item.controller()?;

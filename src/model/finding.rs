@@ -14,8 +14,11 @@ use crate::object::time;
 
 /// The prefix of `GET /status[?namespace=]`, which returns a [`Report`], and of
 /// `GET /why?kind=&namespace=&name=` and `GET /why?url=`, which return an [`Explanation`].
-/// A kind that has no rules of its own also needs `apiVersion` and `resource`, its plural.
+/// A kind that has no rules of its own also needs `apiVersion` and `resource`, its plural. With
+/// `applications=true`, `/status` returns an [`Overview`].
 pub(crate) const PATH: &str = "/clusterd/v1/diagnosis";
+/// The `kind` with which `/why` is asked about a stack, without an `apiVersion`.
+pub(crate) const STACK_KIND: &str = "Stack";
 /// The name of the step of an [`Explanation`] that checks a site's certificate.
 pub(crate) const CERTIFICATE_STEP: &str = "Certificate";
 /// The reason of the hint that a site is served over HTTP, because no ACME server is set.
@@ -99,9 +102,16 @@ pub(crate) struct Finding {
     pub severity: Severity,
     /// A stable identifier for scripts, such as `ListensOnLoopback`.
     pub reason: String,
+    /// The identifier of the suspicion that evidence has confirmed, such as `LoginRefused`. The reason then
+    /// names only the symptom, and the summary, the advice and the command are about this cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
     /// `None` stands for the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Subject>,
+    /// The workloads that a finding about another object, such as a route or a policy, bears on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub affects: Vec<Subject>,
     /// The cause, in one short sentence.
     pub summary: String,
     /// The observations that prove the summary.
@@ -119,6 +129,9 @@ pub(crate) struct Finding {
     /// The log that explains the failure. Clients read it with their own permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<ContainerLog>,
+    /// Whether this is a risk that is shown only on request, so that it does not bury the urgent ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_minor: bool,
 }
 
 impl Finding {
@@ -126,7 +139,9 @@ impl Finding {
         Self {
             severity,
             reason: shorten(reason),
+            cause: None,
             subject: None,
+            affects: Vec::new(),
             summary: shorten(summary),
             evidence: Vec::new(),
             advice: String::new(),
@@ -134,7 +149,13 @@ impl Finding {
             since: None,
             pods: Vec::new(),
             log: None,
+            is_minor: false,
         }
+    }
+
+    /// Whether something is broken or degraded, and not only at risk.
+    pub(crate) fn is_failure(&self) -> bool {
+        self.severity != Severity::Risk
     }
 
     pub(crate) fn broken(reason: &str, summary: impl AsRef<str>) -> Self {
@@ -180,11 +201,21 @@ impl Finding {
 }
 
 /// The log of a container in the subject's namespace.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContainerLog {
     pub pod: String,
     pub container: String,
     pub previous: bool,
+    /// For a failing site, the lines from the time of its last error. Only `why` has them, and only for a
+    /// caller who may read the log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lines: Vec<String>,
+    /// The line that confirms the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The seconds since the site's last error, which tell the server which lines to read.
+    #[serde(skip)]
+    pub error_age: Option<u64>,
 }
 
 /// The state of all that a caller may see.
@@ -202,6 +233,45 @@ pub(crate) struct Report {
     /// The PVCs of which a backup has been restored. The oldest restore comes first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub restores: Vec<RestoredClaim>,
+}
+
+/// A [`Report`] with the applications that it is about, for the dashboard.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Overview {
+    #[serde(flatten)]
+    pub report: Report,
+    pub applications: Vec<Application>,
+    /// The number of applications beyond the limit of a response.
+    pub applications_omitted: usize,
+    pub has_automatic_certificates: bool,
+}
+
+/// Workloads of one namespace that belong together, with the objects around them.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Application {
+    pub kind: ApplicationKind,
+    pub namespace: String,
+    pub name: String,
+    /// The topmost workloads, and their Services, routes, PVCs and autoscalers.
+    pub objects: Vec<Subject>,
+    pub sites: Vec<Site>,
+}
+
+/// What holds the workloads of an [`Application`] together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum ApplicationKind {
+    Stack,
+    Helm,
+    Labels,
+}
+
+/// An address at which an [`Application`] is published.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Site {
+    pub url: String,
+    pub route: Subject,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -254,9 +324,12 @@ pub(crate) enum Outcome {
     NotChecked,
 }
 
-/// Finds causes for alerts.
+/// Looks at the objects that alerts are about.
 #[async_trait]
 pub(crate) trait Diagnose: Send + Sync + 'static {
     /// Returns the first thing that fails for `subject`, whose API version may be empty.
     async fn cause(&self, subject: &Subject) -> Option<Finding>;
+
+    /// Whether `subject` is known not to exist. An object that cannot be read in time still exists.
+    async fn is_deleted(&self, subject: &Subject) -> bool;
 }

@@ -14,6 +14,7 @@
 //! | `grants` | nodes' access to named objects |
 //! | `confinement`, `confinement_rules` | namespaces that are handed to tenants |
 //! | `published_dashboard` | the route that serves the dashboard under a host name |
+//! | `stack`, `stack_variables` | Compose stacks |
 //! | `hub_view` | a federation hub's share of a workload |
 
 pub(crate) mod alerting;
@@ -49,6 +50,7 @@ pub(crate) mod risk;
 pub(crate) mod saved_namespace;
 pub(crate) mod service_budget;
 pub(crate) mod shared_images;
+pub(crate) mod stack;
 pub(crate) mod stack_variables;
 pub(crate) mod storage;
 pub(crate) mod volume_copies;

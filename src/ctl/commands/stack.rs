@@ -21,6 +21,7 @@ use crate::ctl::stack::{
 };
 use crate::ctl::view;
 use crate::ctl::view::pod::Pod;
+use crate::model::stack::default_namespace;
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
 use crate::stdx::encoding::duration;
@@ -173,7 +174,7 @@ fn explicit_namespace(global: &GlobalFlags) -> Option<&str> {
 }
 
 fn namespace_of(global: &GlobalFlags, stack: &str) -> String {
-    explicit_namespace(global).map_or_else(|| stack.replace('_', "-"), str::to_owned)
+    explicit_namespace(global).map_or_else(|| default_namespace(stack), str::to_owned)
 }
 
 fn print_warnings(warnings: &[String]) {

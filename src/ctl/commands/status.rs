@@ -28,7 +28,7 @@ enum FailOn {
 /// Arguments of `ctl status`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
-    /// Show every finding with its evidence and advice, however long that is
+    /// Show every finding with its evidence and advice, and the minor risks too
     #[arg(long)]
     all: bool,
     /// Check the cluster and all namespaces, which is the default without --namespace

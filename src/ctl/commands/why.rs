@@ -19,7 +19,8 @@ use crate::ctl::diagnosis::{self, Format};
 use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::session::Session;
 use crate::ctl::{changes, output};
-use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
+use crate::model::finding::{Explanation, Finding, Outcome, STACK_KIND, Severity, Step, Subject};
+use crate::model::stack::default_namespace;
 use crate::object::changes::Action;
 use crate::object::{Gvr, Value, time};
 
@@ -28,12 +29,12 @@ const LOG_BYTES_MAX: &str = "1000000";
 /// How long before a failure a change is worth showing.
 const CHANGE_WINDOW: Duration = Duration::from_secs(3600);
 const LATER_CHANGES_MAX: usize = 20;
-const USAGE: &str = "name an object or a URL, such as deploy/web or https://shop.example.com/cart";
+const USAGE: &str = "name an object or a URL, such as deploy/web, stack/shop or shop.example.com";
 
 /// Arguments of `ctl why`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Why {
-    /// An object such as deploy/web, or a URL that the cluster serves
+    /// An object such as deploy/web, a stack such as stack/shop, or a URL or host name that the cluster serves
     #[arg(value_name = "TYPE/NAME | TYPE | URL")]
     target: String,
     /// The object's name, after a TYPE
@@ -66,14 +67,23 @@ impl Why {
 
         let (type_name, name) = match &self.name {
             Some(name) => (self.target.as_str(), name.as_str()),
-            None => self.target.split_once('/').context(USAGE)?,
+            None => self.target.split_once('/').unwrap_or((&self.target, "")),
         };
-        ensure!(!name.is_empty(), USAGE);
 
+        // A kind wins, because its full name looks like a host, and a custom kind may be named Stack.
         let kind = timeout(diagnosis::time_limit(session), session.kind(type_name))
             .await
-            .context("the server does not answer; see `clusterd ctl status`")?
-            .context(USAGE)?;
+            .context("the server does not answer; see `clusterd ctl status`")?;
+        if kind.is_err() && self.name.is_none() && type_name.contains(['.', ':']) {
+            return diagnosis::request(session, "why", &[("url", &self.target)]).await;
+        }
+
+        ensure!(!name.is_empty(), USAGE);
+        if kind.is_err() && ["stack", "stacks"].contains(&type_name) {
+            return ask_about_stack(session, name).await;
+        }
+
+        let kind = kind.context(USAGE)?;
         let namespace = if kind.namespaced { session.namespace.as_str() } else { "" };
         let api_version = kind.gvk().api_version();
         let query = [
@@ -85,6 +95,13 @@ impl Why {
         ];
         diagnosis::request(session, "why", &query).await
     }
+}
+
+async fn ask_about_stack(session: &Session, name: &str) -> anyhow::Result<Value> {
+    let own = default_namespace(name);
+    let namespace = if session.namespace_is_explicit { &session.namespace } else { &own };
+    let query = [("kind", STACK_KIND), ("namespace", namespace), ("name", name)];
+    diagnosis::request(session, "why", &query).await
 }
 
 /// Names a variable that sets a proxy for a URL. Its value may contain a password.
@@ -158,6 +175,11 @@ fn verdict_without_cause(steps: &[Step]) -> &'static str {
 async fn last_log_lines(session: &Session, cause: &Finding) -> anyhow::Result<String> {
     let Some(subject) = &cause.subject else { return Ok(String::new()) };
     let Some(log) = &cause.log else { return Ok(String::new()) };
+    if !log.lines.is_empty() {
+        let heading = format!("Log of {} in pod {}, at the last error", log.container, log.pod);
+        let lines: String = log.lines.iter().map(|line| text::log_line(line)).collect();
+        return Ok(section(&heading, &lines));
+    }
 
     let target = Target::object(&Gvr::new("", "v1", "pods"), &subject.namespace, &log.pod);
     let query = [

@@ -17,7 +17,7 @@ use crate::client::error::ErrorKind;
 use crate::client::http::with_query;
 use crate::ctl::output::{self, OutputFormat};
 use crate::ctl::session::Session;
-use crate::model::finding::{Finding, PATH, Severity};
+use crate::model::finding::{Finding, PATH};
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::encoding::duration;
@@ -85,20 +85,14 @@ fn explain_failure(status: Status) -> anyhow::Result<Finding> {
         return Err(status.into());
     }
 
-    let unavailable = Finding {
-        severity: Severity::Broken,
-        reason: "ServerUnavailable".to_owned(),
-        subject: None,
-        summary: "The master cannot report the cluster's state.".to_owned(),
-        evidence: vec![status.message.clone()],
-        advice: "It needs a quorum, so check that more than half of the masters run and reach \
-                 each other. Pods keep running without one."
-            .to_owned(),
-        command: "sudo journalctl -u clusterd -n 50".to_owned(),
-        since: None,
-        pods: Vec::new(),
-        log: None,
-    };
+    let unavailable =
+        Finding::broken("ServerUnavailable", "The master cannot report the cluster's state.")
+            .evidence(&status.message)
+            .advice(
+                "It needs a quorum, so check that more than half of the masters run and reach \
+             each other. Pods keep running without one.",
+            )
+            .command("sudo journalctl -u clusterd -n 50");
     if ErrorKind::from_status(&status) != ErrorKind::Transport {
         return Ok(unavailable);
     }

@@ -59,7 +59,11 @@ fn describe_restore(claim: &RestoredClaim) -> String {
 }
 
 pub(in crate::ctl) fn everything(report: &Report) -> String {
-    let mut text = headline(report) + &sections(&report.findings, &text::in_full);
+    in_full(report, &report.findings)
+}
+
+fn in_full(report: &Report, shown: &[Finding]) -> String {
+    let mut text = headline(report) + &sections(shown, &text::in_full);
 
     if !report.restores.is_empty() {
         text += "\nLast restored:\n";
@@ -79,24 +83,32 @@ pub(in crate::ctl) fn everything(report: &Report) -> String {
     text
 }
 
-/// Returns everything if that fits, and otherwise the most urgent findings in brief.
+/// Returns all but the minor risks if that fits, and otherwise the most urgent findings in brief.
 pub(in crate::ctl) fn one_screen(report: &Report, columns: usize) -> String {
-    let mut text = everything(report);
-    for shown in (0..=report.findings.len().min(ROWS_MAX)).rev() {
+    let major: Vec<Finding> =
+        report.findings.iter().filter(|finding| !finding.is_minor).cloned().collect();
+    let mut text = in_full(report, &major);
+    match report.findings.len() - major.len() {
+        0 => {}
+        1 => text += "Add --all for 1 minor risk.\n",
+        minor => text += &format!("Add --all for {minor} minor risks.\n"),
+    }
+
+    for shown in (0..=major.len().min(ROWS_MAX)).rev() {
         if rows(&text, columns) <= ROWS_MAX {
             break;
         }
-        text = in_brief(report, shown, columns);
+        text = in_brief(report, &major[..shown], columns);
     }
     text
 }
 
-fn in_brief(report: &Report, shown: usize, columns: usize) -> String {
-    let findings = sections(&report.findings[..shown], &|finding| {
+fn in_brief(report: &Report, shown: &[Finding], columns: usize) -> String {
+    let findings = sections(shown, &|finding| {
         cut(&line(2, &text::title(finding)), TITLE_ROWS_MAX * columns) + &text::command(finding)
     });
 
-    let rest = match report.findings.len() - shown {
+    let rest = match report.findings.len() - shown.len() {
         0 => String::new(),
         hidden => format!("{hidden} more, and "),
     };
@@ -161,6 +173,21 @@ mod tests {
             }
         }
         assert_eq!(one_screen(&Report::default(), 80), "Nothing is broken.\n");
+    }
+
+    #[test]
+    fn a_minor_risk_is_counted_but_needs_the_flag() {
+        let mut report = report("urgent", 0, 3);
+        for minor in &mut report.findings[1..] {
+            minor.is_minor = true;
+            minor.summary = "tiny".to_owned();
+        }
+
+        let screen = one_screen(&report, 80);
+        assert!(screen.starts_with("Nothing is broken, 3 at risk"), "{screen}");
+        assert!(screen.contains("urgent") && !screen.contains("tiny"), "{screen}");
+        assert!(screen.ends_with("Add --all for 2 minor risks.\n"), "{screen}");
+        assert_eq!(everything(&report).matches("tiny").count(), 2);
     }
 
     #[test]

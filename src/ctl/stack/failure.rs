@@ -10,7 +10,6 @@ use crate::client::http::{object_path, with_query};
 use crate::ctl::diagnosis;
 use crate::ctl::diagnosis::text::{line, log_line};
 use crate::ctl::view::{self, pod::Pod};
-use crate::model::finding::shell_word;
 use crate::object::annotations::{TRIAL, trial_ports};
 use crate::object::{Value, meta};
 
@@ -140,9 +139,5 @@ fn what_serves(workload: &Workload, current: &Value, live: &[Value]) -> String {
 
 /// Returns the command that restores the last successful deployment.
 pub(super) fn rollback_command(stack: &Stack<'_>) -> String {
-    let command = format!("clusterd ctl stack rollback {}", stack.name);
-    match stack.namespace == stack.name.replace('_', "-") {
-        true => command,
-        false => format!("{command} -n {}", shell_word(stack.namespace)),
-    }
+    crate::model::stack::command("rollback", stack.name, stack.namespace)
 }

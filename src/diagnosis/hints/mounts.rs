@@ -1,8 +1,8 @@
 //! Hints about mounts. An ordinary mount is mentioned only if the container's error concerns it.
 
 use super::container::Container;
-use super::logs::Symptom;
 use super::sources::{self, Sources};
+use super::symptom::Symptom;
 use crate::diagnosis::inventory::views::pods::PodVolume;
 use crate::diagnosis::path::list;
 use crate::model::finding::Finding;
@@ -98,11 +98,11 @@ impl Mount<'_> {
             "AccessDenied" if lacks_group && self.container.user() != Some(0) => self
                 .risk("NoFsGroup", "is a volume, and the pod has no fsGroup")
                 .advice("If the program does not run as root, set the pod's fsGroup."),
-            "FileNotFound" if is_on_host => self
+            "FileNotFound" | "ModuleNotFound" if is_on_host => self
                 .risk("HostPathLacksFile", "is a hostPath, and a file in it is reported missing")
                 .evidence(format!("It has only the files of node {}.", pod.spec.node_name))
                 .advice("Put the files on that node, or select the node that has them."),
-            "FileNotFound" if is_missing && !self.container.status()?.ready => self
+            "FileNotFound" | "ModuleNotFound" if is_missing && self.container.is_failing() => self
                 .risk("MountHidesDirectory", "is a mount, and a file in it is reported missing")
                 .advice("A mount hides the image's files. Check the name, or use subPath."),
             _ => return None,

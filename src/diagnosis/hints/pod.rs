@@ -86,7 +86,7 @@ pub(super) fn accounts<'a>(binding: &'a Item, pod: &Item) -> Vec<&'a str> {
     subjects.map(|subject| subject.name.as_str()).collect()
 }
 
-pub(super) fn binding(local: &Inventory, cluster: &Inventory, pod: &Item) -> Option<Finding> {
+pub(super) fn binding(cluster: &Inventory, pod: &Item) -> Option<Finding> {
     let namespace = pod.metadata.namespace.as_str();
     let account = pod.pod().spec.service_account_name.as_str();
 
@@ -98,7 +98,7 @@ pub(super) fn binding(local: &Inventory, cluster: &Inventory, pod: &Item) -> Opt
         .iter()
         .filter(|it| lacks_binding || accounts(it, pod).contains(&account));
 
-    local.list(BINDING, namespace)?.iter().chain(cluster_wide).find_map(|binding| {
+    cluster.list(BINDING, namespace)?.iter().chain(cluster_wide).find_map(|binding| {
         let namespaces: Vec<&str> = binding
             .binding()
             .subjects
@@ -110,7 +110,7 @@ pub(super) fn binding(local: &Inventory, cluster: &Inventory, pod: &Item) -> Opt
 
         let RoleReference { kind, name } = &binding.binding().role_ref;
         let role = match kind.as_str() {
-            "Role" => local.get(ROLE, namespace, name),
+            "Role" => cluster.get(ROLE, namespace, name),
             _ => cluster.get(CLUSTER_ROLE, "", name),
         };
 
@@ -180,7 +180,7 @@ fn may_isolate(policy: &Item, pod: Option<&Item>, direction: &str) -> bool {
 }
 
 pub(super) fn egress(local: &Inventory, pod: &Item) -> Option<Finding> {
-    let mut policies = local.all(POLICY).iter().take(POLICIES_MAX);
+    let mut policies = local.list(POLICY, &pod.metadata.namespace)?.iter().take(POLICIES_MAX);
     let policy = policies.find(|it| may_isolate(it, Some(pod), "Egress"))?.subject();
 
     let finding = Finding::risk("EgressLimited", format!("The {policy} governs the pod's egress."))

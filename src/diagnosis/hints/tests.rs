@@ -22,7 +22,11 @@ fn reasons_with(container: Value, other: Value, volumes: &[Value], log: &str) ->
     Vec::from_iter(hints.into_iter().map(|it| it.reason)).join(" ")
 }
 
-fn hints_with(mut container: Value, other: Value, volumes: &[Value], log: &str) -> Vec<Finding> {
+fn hints_with(container: Value, other: Value, volumes: &[Value], log: &str) -> Vec<Finding> {
+    examine(container, other, volumes, log).hints
+}
+
+fn examine(mut container: Value, other: Value, volumes: &[Value], log: &str) -> Examination {
     container["name"] = "app".into();
     let spec = json!({"containers": [container], "serviceAccountName": "app", "volumes": volumes});
     let status = json!({"containerStatuses": [{"name": "app",
@@ -43,14 +47,16 @@ fn hints_with(mut container: Value, other: Value, volumes: &[Value], log: &str) 
         other,
     ];
 
-    let kinds = [workloads::KINDS, LOCAL_KINDS, CLUSTER_KINDS].concat();
+    let kinds = [workloads::KINDS, &[Kind::ENDPOINT_SLICE], CLUSTER_KINDS].concat();
     let local = Arc::new(Inventory::of(Timestamp::UNIX_EPOCH, &kinds, &objects));
     let related = vec![Kind::POD.subject("shop", "pod")];
-    let scene = Scene { cluster: local.clone(), local, network: Network::for_tests(), related };
+    let request = Request { related, is_thorough: true, ..Request::default() };
+    let scene = Scene { cluster: local.clone(), local, network: Network::for_tests(), request };
 
-    let hints = scene.hints(&sources, &[("shop/pod/app".to_owned(), log.to_owned())].into());
-    assert!(!format!("{hints:?}").contains("HIDDEN"));
-    hints
+    let logs = [("shop/pod/app".to_owned(), log.to_owned())].into();
+    let examination = scene.examine(&sources, &logs).remove(0);
+    assert!(!format!("{:?}", examination.hints).contains("HIDDEN"));
+    examination
 }
 
 #[test]
@@ -284,7 +290,7 @@ fn a_refusal_names_the_other_account_or_the_closest_rule() {
 
         let line = r#"it cannot list resource "pods""#;
         let hint =
-            subjects::add_bindings(Finding::risk("", ""), &all, &all, &all.all(Kind::POD)[0], line);
+            subjects::add_bindings(Finding::risk("", ""), &all, &all.all(Kind::POD)[0], line);
         assert!(format!("{hint:?}").contains(expected), "{hint:?}");
     }
 }
@@ -301,4 +307,108 @@ fn an_unresolved_name_is_compared_with_the_workloads() {
         let hints = hints_with(json!({}), workload.clone(), &[], log);
         assert!(hints[0].advice.contains(expected), "{hints:?}");
     }
+}
+
+/// Returns the reason and the summary of the cause, or "".
+fn cause(container: Value, other: Value, log: &str) -> String {
+    let cause = examine(container, other, &[], log).cause;
+    cause
+        .map(|cause| format!("{}: {}", cause.finding.reason, cause.finding.summary))
+        .unwrap_or_default()
+}
+
+#[test]
+fn only_the_last_thing_that_went_wrong_is_the_cause() {
+    let traceback =
+        "Traceback (most recent call last):\n  File a.py\nPermissionError: permission denied";
+
+    for (log, expected) in [
+        ("FATAL: password authentication failed for user a\nexiting", "LoginRefused"),
+        (traceback, "AccessDenied"),
+        ("cannot open a.ini: no such file\nfatal: the license has expired", ""),
+        ("WARNING: a.ini: no such file, using defaults", ""),
+        ("connection refused\nconnected\n1\n2\n3\n4\n5\n6", ""),
+        ("panic: something new", ""),
+    ] {
+        let cause = cause(json!({}), Value::Null, log);
+        assert_eq!(cause.split(':').next().unwrap(), expected, "{log}");
+    }
+}
+
+#[test]
+fn a_suspicious_setting_is_the_cause_only_with_the_error_that_it_predicts() {
+    let secret = json!({"data": {"key": "YQo="}});
+    let reads_secret = json!({"envFrom": [{"secretRef": {"name": "it"}}]});
+    assert!(
+        cause(reads_secret.clone(), secret.clone(), "access denied for user a")
+            .starts_with("SecretEndsInNewline")
+    );
+    assert!(
+        cause(reads_secret.clone(), secret.clone(), "no space left on device")
+            .starts_with("NoSpace")
+    );
+    assert_eq!(cause(reads_secret, secret, "bye"), "");
+
+    let wrong_port = json!({"args": ["db.data:81"]});
+    assert!(
+        cause(wrong_port.clone(), Value::Null, "[Errno 111] Connection refused")
+            .starts_with("PortNotInService")
+    );
+    assert!(
+        cause(wrong_port, Value::Null, "dial tcp 192.0.2.1:25: connection refused")
+            .starts_with("ConnectionFails")
+    );
+}
+
+#[test]
+fn a_logged_address_leads_to_its_service() {
+    let spec = json!({"clusterIP": "10.43.0.3", "clusterIPs": ["10.43.0.3"], "selector": {"app": "db"},
+        "ports": [{"port": 5432}]});
+    let service = object("Service", "shop", "pg", json!({"spec": spec}));
+
+    for (log, expected) in [
+        (
+            "12:00:01 main.go:7: dial tcp 10.43.0.3:5432: connection refused",
+            "Service pg, which has no ready pod",
+        ),
+        (
+            r#"connection to server at "pg" (10.43.0.3), port 5433 failed: Connection refused"#,
+            "port 5433 of the Service pg",
+        ),
+        ("Error 111 connecting to pg:5432. Connection refused.", "DependencyDown"),
+    ] {
+        let cause = cause(json!({}), service.clone(), log);
+        assert!(cause.contains(expected), "{cause}");
+    }
+}
+
+#[test]
+fn another_applications_service_is_never_offered() {
+    let log = "could not translate host name \"postgres\" to address";
+    let service = |namespace| object("Service", namespace, "postgres", json!({}));
+    let mut of_stack = service("blog");
+    of_stack["metadata"]["labels"] = json!({"stack.clusterd.io/name": "blog"});
+
+    assert!(cause(json!({}), service("databases"), log).contains("a Service in databases"));
+    for other in [service("production"), service("shop-prod"), of_stack] {
+        let namespace = other["metadata"]["namespace"].as_str().unwrap().to_owned();
+        let examination =
+            examine(json!({"env": [{"name": "DB_HOST", "value": "postgres"}]}), other, &[], log);
+        assert!(
+            !format!("{:?}", examination.hints).contains(&namespace),
+            "{:?}",
+            examination.hints
+        );
+    }
+
+    // The namespace's own workload comes before any other namespace's Service.
+    let own = object("Deployment", "shop", "db", json!({}));
+    assert!(cause(json!({}), own, "bad address 'db'").contains("the Deployment db has no Service"));
+}
+
+#[test]
+fn a_summary_has_no_text_of_the_log() {
+    let cause =
+        cause(json!({}), Value::Null, "could not translate host name \"s3cret\" to address");
+    assert!(cause.starts_with("NameNotResolved") && !cause.contains("s3cret"), "{cause}");
 }

@@ -22,7 +22,7 @@ macro_rules! accessors {
         impl Item {
             $(pub(crate) fn $name(&self) -> &$view {
                 static EMPTY: LazyLock<$view> = LazyLock::new(<$view>::default);
-                self.view::<$view>().unwrap_or(&EMPTY)
+                self.view().unwrap_or(&*EMPTY)
             })*
         }
     };

@@ -39,7 +39,6 @@ pub(crate) struct Item {
     pub spec: Spec,
     pub status: ItemStatus,
     json: Bytes,
-    value: OnceLock<Value>,
     views: Cache,
     account: Option<Account>,
 }
@@ -145,16 +144,7 @@ impl Item {
         let Outline { metadata, spec, status } =
             serde_json::from_slice(&json).unwrap_or_else(|_| outline_of_unusual(&json));
 
-        Self {
-            kind,
-            metadata,
-            spec,
-            status,
-            json,
-            value: OnceLock::new(),
-            views: Cache::default(),
-            account: None,
-        }
+        Self { kind, metadata, spec, status, json, views: Cache::default(), account: None }
     }
 
     /// Like [`Self::new`], at the expense of the object's namespace.
@@ -258,17 +248,6 @@ impl Item {
         }
     }
 
-    /// Returns the whole object. The first call decodes it. It is null if the allowance is used up.
-    pub(crate) fn value(&self) -> &Value {
-        if must_stop() || !self.reserve() {
-            return &Value::Null;
-        }
-
-        self.value.get_or_init(|| {
-            serde_json::from_slice(&without_managed_fields(&self.json)).unwrap_or_default()
-        })
-    }
-
     /// Whether the JSON contains `text`, which spares decoding most objects in a search.
     pub(crate) fn mentions(&self, text: &str) -> bool {
         str::from_utf8(&self.json).is_ok_and(|it| it.contains(text))
@@ -302,18 +281,6 @@ impl Item {
     /// Decodes an object that has paid with [`Self::reserve`], so that the result may be kept.
     pub(crate) fn decode_reserved<T: Object>(&self) -> Option<T> {
         T::from_json(&without_managed_fields(&self.json)).ok()
-    }
-
-    pub(crate) fn text(&self, pointer: &str) -> &str {
-        text(self.value(), pointer)
-    }
-
-    pub(crate) fn items(&self, pointer: &str) -> &[Value] {
-        items(self.value(), pointer)
-    }
-
-    pub(crate) fn number(&self, pointer: &str) -> i64 {
-        number(self.value(), pointer)
     }
 
     pub(crate) fn conditions(&self) -> &[Condition] {
@@ -361,21 +328,6 @@ impl Item {
     }
 }
 
-/// Returns the string at a JSON pointer, or "".
-pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or("")
-}
-
-/// Returns the array at a JSON pointer, or an empty one.
-pub(crate) fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
-    value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
-/// Returns the integer at a JSON pointer, or 0.
-pub(crate) fn number(value: &Value, pointer: &str) -> i64 {
-    value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
-}
-
 /// Keeps what is readable of an object whose fields have other types, as a custom resource's may.
 fn outline_of_unusual(json: &[u8]) -> Outline {
     let part = |key| member(json, key).and_then(|it| serde_json::from_slice::<Value>(it).ok());
@@ -386,7 +338,7 @@ fn outline_of_unusual(json: &[u8]) -> Outline {
         ..Metadata::deserialize(&object["metadata"]).unwrap_or_default()
     };
 
-    let conditions = items(&object, "/status/conditions").iter();
+    let conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     let conditions = Some(conditions.filter_map(|it| Condition::deserialize(it).ok()).collect());
     Outline {
         metadata,

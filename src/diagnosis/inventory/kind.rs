@@ -34,6 +34,8 @@ impl Kind {
     pub(crate) const STATEFUL_SET: Self =
         Self::namespaced("apps/v1", "StatefulSet", "statefulsets");
     pub(crate) const DAEMON_SET: Self = Self::namespaced("apps/v1", "DaemonSet", "daemonsets");
+    pub(crate) const REVISION: Self =
+        Self::namespaced("apps/v1", "ControllerRevision", "controllerrevisions");
     pub(crate) const JOB: Self = Self::namespaced("batch/v1", "Job", "jobs");
     pub(crate) const CRON_JOB: Self = Self::namespaced("batch/v1", "CronJob", "cronjobs");
     pub(crate) const AUTOSCALER: Self =

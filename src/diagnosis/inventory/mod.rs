@@ -21,7 +21,7 @@ use jiff::Timestamp;
 use self::allowance::must_stop;
 pub(super) use self::allowance::{Allowance, Limits};
 use self::item::Refused;
-pub(super) use self::item::{Condition, Item, items, text};
+pub(super) use self::item::{Condition, Item};
 pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
 use crate::stdx::sort::StableSort;

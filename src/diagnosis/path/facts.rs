@@ -15,14 +15,14 @@ const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 pub(crate) const INGRESS: Kind = Kind::namespaced(NETWORKING, "Ingress", "ingresses");
 pub(crate) const INGRESS_CLASS: Kind = Kind::cluster(NETWORKING, "IngressClass", "ingressclasses");
 pub(crate) const POLICY: Kind = Kind::namespaced(NETWORKING, "NetworkPolicy", "networkpolicies");
-pub(super) const GATEWAY: Kind = Kind::namespaced(GATEWAY_API, "Gateway", "gateways");
+pub(crate) const GATEWAY: Kind = Kind::namespaced(GATEWAY_API, "Gateway", "gateways");
 pub(super) const GATEWAY_CLASS: Kind = Kind::cluster(GATEWAY_API, "GatewayClass", "gatewayclasses");
 pub(crate) const INGRESS_ROUTE: Kind =
     Kind::namespaced("traefik.io/v1alpha1", "IngressRoute", "ingressroutes");
 pub(crate) const HTTP_ROUTE: Kind = Kind::namespaced(GATEWAY_API, "HTTPRoute", "httproutes");
 const GRPC_ROUTE: Kind = Kind::namespaced(GATEWAY_API, "GRPCRoute", "grpcroutes");
 
-pub(super) const ROUTE_KINDS: &[Kind] = &[INGRESS, INGRESS_ROUTE, HTTP_ROUTE, GRPC_ROUTE, GATEWAY];
+pub(crate) const ROUTE_KINDS: &[Kind] = &[INGRESS, INGRESS_ROUTE, HTTP_ROUTE, GRPC_ROUTE, GATEWAY];
 
 /// What the rules read, apart from workloads.
 pub(in crate::diagnosis) const KINDS: &[Kind] = &[
@@ -45,6 +45,8 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
     Status,
+    /// Someone wonders about another part of the same application. Its sites are checked as for `Why`.
+    Application,
     /// Someone wonders about this path, so a state that may be intended is a finding too.
     Why,
 }
@@ -95,9 +97,7 @@ impl Facts {
     }
 
     pub(super) fn served(&self, route: &Item) -> Option<&Served> {
-        let objects = &self.table.as_ref()?.objects;
-        let id = route_id(route);
-        objects.get(objects.binary_search_by(|it| it.id.cmp(&id)).ok()?)
+        served_in(self.table.as_ref(), route)
     }
 
     /// Returns the newest warning event with one of these reasons.
@@ -135,6 +135,13 @@ impl Facts {
     }
 }
 
+/// Returns what a route has in a node's table.
+pub(crate) fn served_in<'a>(table: Option<&'a Table>, route: &Item) -> Option<&'a Served> {
+    let objects = &table?.objects;
+    let id = route_id(route);
+    objects.get(objects.binary_search_by(|served| served.id.cmp(&id)).ok()?)
+}
+
 pub(super) fn route_id(route: &Item) -> RouteId {
     RouteId {
         kind: route.kind.name.to_owned(),
@@ -144,7 +151,7 @@ pub(super) fn route_id(route: &Item) -> RouteId {
 }
 
 /// Returns the kind of a Service or route. Other API groups have kinds with the same names.
-pub(super) fn kind_of(subject: &Subject) -> Option<Kind> {
+pub(crate) fn kind_of(subject: &Subject) -> Option<Kind> {
     let (group, _) = split_api_version(&subject.api_version);
     ROUTE_KINDS.iter().copied().chain([Kind::SERVICE]).find(|kind| {
         kind.name == subject.kind

@@ -101,7 +101,7 @@ pub(super) fn pod_name(facts: &Facts, url: &Url) -> Option<Finding> {
     Some(finding.about(pod.subject()))
 }
 
-/// Whether a Service has a selector, but no pod that is in DNS as `HOSTNAME.SERVICE`.
+/// Whether a Service selects pods, but none that is in DNS as `HOSTNAME.SERVICE`.
 fn lacks_host_name(facts: &Facts, service: &Item, hostname: &str) -> bool {
     let pods = services::selected_pods(facts, service);
     let mut specs = pods.iter().map(|pod| &pod.pod().spec);

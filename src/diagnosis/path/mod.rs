@@ -4,6 +4,7 @@
 //! count only if their object is in the caller's inventory. Nothing is dialled.
 
 mod admission;
+mod applications;
 mod certificates;
 pub(super) mod facts;
 mod hosts;
@@ -11,6 +12,7 @@ mod nodes;
 mod ownership;
 mod policies;
 mod remarks;
+mod responses;
 mod routes;
 mod services;
 mod sockets;
@@ -23,17 +25,19 @@ mod wording;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(super) use self::applications::Selection;
 pub(super) use self::facts::KINDS;
 use self::facts::{Facts, INGRESS, INGRESS_ROUTE, POLICY, Purpose};
 pub(super) use self::nodes::open_ports;
+pub(super) use self::routes::BACKEND_UNAVAILABLE;
 pub(super) use self::sockets::forwards_all_ports;
 use self::trace::Trace;
 pub(super) use self::trace::list;
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Item, Kind, Lookup};
 use super::workloads;
-use crate::model::finding::{Explanation, Report, Subject};
-use crate::model::request_path::Url;
+use crate::model::finding::{Explanation, Report, Step, Subject};
+use crate::model::request_path::{Table, Url};
 use crate::object::status::Result;
 
 /// In `status`, what a newer object refers to may still be on its way from the same manifest.
@@ -44,15 +48,48 @@ enum Question {
     Url(Url),
     Object(Kind, Subject),
     Pods(Vec<Subject>),
+    Application(Selection),
 }
 
-pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Result<Report> {
+/// What the rules have found, with the route table that they have read.
+struct Answer {
+    trace: Trace,
+    table: Option<Table>,
+}
+
+/// The part of `status` about Services and routes.
+pub(super) struct Traffic {
+    pub report: Report,
+    pub table: Option<Table>,
+}
+
+pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Result<Traffic> {
     let mut facts = Facts::new(inventory.clone(), &inquiry.context.network, Purpose::Status);
     nodes::read_routes(inquiry, &mut facts, None).await?;
 
-    let trace = answer(inquiry, facts, Question::Status).await?;
+    let Answer { trace, table } = answer(inquiry, facts, Question::Status).await?;
     let not_checked = trace.not_checked.into_iter().collect();
-    Ok(Report { findings: trace.findings, not_checked, ..Report::default() })
+    Ok(Traffic {
+        report: Report { findings: trace.findings, not_checked, ..Report::default() },
+        table,
+    })
+}
+
+/// Returns the findings of whole applications, with a step for each workload and those of their routes.
+pub(super) async fn explain_application(
+    inquiry: &Inquiry,
+    inventory: &Arc<Inventory>,
+    selection: Selection,
+) -> Result<Explanation> {
+    let mut facts = Facts::new(inventory.clone(), &inquiry.context.network, Purpose::Application);
+    nodes::read_routes(inquiry, &mut facts, None).await?;
+
+    Ok(answer(inquiry, facts, Question::Application(selection)).await?.trace.into_explanation())
+}
+
+/// Whether a step is about a route itself, and not about what lies behind it.
+pub(super) fn is_about_route(step: &Step) -> bool {
+    [routes::STEP, certificates::STEP, responses::STEP].contains(&step.name.as_str())
 }
 
 pub(super) async fn explain_url(inquiry: &Inquiry, text: &str) -> Result<Explanation> {
@@ -60,7 +97,7 @@ pub(super) async fn explain_url(inquiry: &Inquiry, text: &str) -> Result<Explana
     let mut facts = read_objects(inquiry, "").await?;
     nodes::read_routes(inquiry, &mut facts, Some(url.clone())).await?;
 
-    Ok(answer(inquiry, facts, Question::Url(url)).await?.into_explanation())
+    Ok(answer(inquiry, facts, Question::Url(url)).await?.trace.into_explanation())
 }
 
 /// Returns `None` for a kind that is not on the path of requests.
@@ -74,7 +111,7 @@ pub(super) async fn explain(inquiry: &Inquiry, subject: &Subject) -> Result<Opti
     let mut facts = read_objects(inquiry, namespace).await?;
     nodes::read_routes(inquiry, &mut facts, None).await?;
 
-    let trace = answer(inquiry, facts, Question::Object(kind, subject.clone())).await?;
+    let trace = answer(inquiry, facts, Question::Object(kind, subject.clone())).await?.trace;
     Ok(Some(trace.into_explanation()))
 }
 
@@ -85,7 +122,7 @@ pub(super) async fn explain_pods(
     pods: &[Subject],
 ) -> Result<Explanation> {
     let facts = Facts::new(inventory.clone(), &inquiry.context.network, Purpose::Status);
-    Ok(answer(inquiry, facts, Question::Pods(pods.to_vec())).await?.into_explanation())
+    Ok(answer(inquiry, facts, Question::Pods(pods.to_vec())).await?.trace.into_explanation())
 }
 
 async fn read_objects(inquiry: &Inquiry, namespace: &str) -> Result<Facts> {
@@ -94,15 +131,15 @@ async fn read_objects(inquiry: &Inquiry, namespace: &str) -> Result<Facts> {
 }
 
 /// The first run of the rules tells whose sockets they need, so that each node is called once.
-async fn answer(inquiry: &Inquiry, facts: Facts, question: Question) -> Result<Trace> {
+async fn answer(inquiry: &Inquiry, facts: Facts, question: Question) -> Result<Answer> {
     let first_run = compute(move || (follow(&facts, &question), facts, question));
     let (trace, mut facts, question) = first_run.await?;
     if trace.wanted_pods.is_empty() {
-        return Ok(trace);
+        return Ok(Answer { trace, table: facts.table });
     }
 
     nodes::read_sockets(inquiry, &mut facts, trace.wanted_pods).await;
-    compute(move || follow(&facts, &question)).await
+    compute(move || Answer { trace: follow(&facts, &question), table: facts.table }).await
 }
 
 fn follow(facts: &Facts, question: &Question) -> Trace {
@@ -117,6 +154,7 @@ fn follow(facts: &Facts, question: &Question) -> Trace {
             }
         }
         Question::Pods(pods) => follow_pods(facts, pods, &mut trace),
+        Question::Application(selection) => applications::follow(facts, selection, &mut trace),
     }
     trace
 }
@@ -131,10 +169,15 @@ fn follow_object(facts: &Facts, item: &Item, trace: &mut Trace) {
     }
 }
 
+/// Whether a route or Service is old enough to be judged without being asked about.
+fn is_settled(facts: &Facts, item: &Item) -> bool {
+    !item.is_deleting() && facts.age(item) >= CREATION_GRACE_SECONDS
+}
+
 fn follow_all(facts: &Facts, trace: &mut Trace) {
     let inventory = &facts.inventory;
     let items = facts.routes().chain(inventory.all(Kind::SERVICE));
-    let items = items.filter(|it| !it.is_deleting() && facts.age(it) >= CREATION_GRACE_SECONDS);
+    let items = items.filter(|item| is_settled(facts, item));
 
     let of_objects = inventory.examine_each(items, |item| {
         let mut own = Trace::default();

@@ -8,14 +8,13 @@ use futures::{FutureExt, StreamExt, stream};
 use super::facts::Facts;
 use super::trace::PodsByNode;
 use crate::diagnosis::inquiry::{Inquiry, compute};
-use crate::diagnosis::inventory::Kind;
+use crate::diagnosis::inventory::{Item, Kind};
 use crate::interfaces::fan_out::{FanOut, Gathered, NodeCall};
 use crate::interfaces::service::Namespaces;
 use crate::model::request_path::{
     PodSockets, ROUTE_SERVICE, RouteQuery, SOCKET_SERVICE, TABLE_PATH, TRAFFIC_PATH, Traffic, Url,
 };
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
 use crate::stdx::budget::MIB;
 
 /// For each of the three rounds: traffic, table and sockets.
@@ -93,15 +92,15 @@ pub(super) async fn read_sockets(inquiry: &Inquiry, facts: &mut Facts, pods: Pod
 /// tell.
 pub(in crate::diagnosis) async fn open_ports(
     inquiry: &Inquiry,
-    pod: &Value,
+    pod: &Item,
 ) -> Option<BTreeSet<u16>> {
     // The host's other sockets are not the caller's business.
-    if pod["spec"]["hostNetwork"] == true {
+    if pod.spec.host_network || pod.spec.node_name.is_empty() {
         return None;
     }
 
-    let node = pod["spec"]["nodeName"].as_str()?.to_owned();
-    let uid = meta::uid(pod).to_owned();
+    let node = pod.spec.node_name.clone();
+    let uid = pod.metadata.uid.clone();
     let fan_out = inquiry.context.fan_out.clone();
     let (_, json) = ask_for_sockets(fan_out, node, [uid.clone()].into()).await.responses.pop()?;
 

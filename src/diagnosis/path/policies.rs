@@ -1,7 +1,7 @@
 //! Finds the NetworkPolicies that certainly block the ingress, all clients, or DNS.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -11,7 +11,7 @@ use super::sockets::{ports_to_check, target_number};
 use super::trace::{Trace, list};
 use crate::diagnosis::inventory::views::network::ServicePort;
 use crate::diagnosis::inventory::{Item, Kind};
-use crate::diagnosis::workloads;
+use crate::diagnosis::{pods, workloads};
 use crate::model::finding::{Finding, Subject};
 use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Port, Protocol, ROUTES_COMPONENT, Rule,
@@ -23,6 +23,7 @@ use crate::stdx::net::ip::IpCidr;
 
 const STEP: &str = "Network policy";
 const DNS_STEP: &str = "DNS";
+const AFFECTED_MAX: usize = 50;
 
 impl Components for Facts {
     fn dns_address(&self) -> IpAddr {
@@ -205,30 +206,46 @@ pub(super) fn follow(facts: &Facts, policy: &Item, trace: &mut Trace) {
 }
 
 /// Adds one finding for each policy that keeps some of the pods from the cluster's DNS.
+///
+/// The finding names a workload that fails, if there is one, because the others may need no DNS.
 pub(super) fn check_dns(facts: &Facts, pods: &[&Item], trace: &mut Trace) {
+    if !facts.network.has_dns {
+        return;
+    }
+
+    let mut pods = pods.to_vec();
+    pods.retain(|pod| {
+        pod.status.phase != "Succeeded" && !facts.policies(&pod.metadata.namespace).is_empty()
+    });
+    pods.sort_by_cached_key(|pod| !pods::is_suspect(&facts.inventory, pod));
+
     let mut seen = BTreeSet::new();
-    let mut blamed = BTreeSet::new();
-
-    for pod in pods.iter().filter(|pod| facts.network.has_dns && pod.status.phase != "Succeeded") {
-        let namespace = &pod.metadata.namespace;
-        if facts.policies(namespace).is_empty() || !seen.insert((namespace, &pod.metadata.labels)) {
-            continue;
-        }
-
+    let mut findings: BTreeMap<Subject, Finding> = BTreeMap::new();
+    for pod in
+        pods.into_iter().filter(|pod| seen.insert((&pod.metadata.namespace, &pod.metadata.labels)))
+    {
         let Some(isolation) = Isolation::of(facts, pod, Direction::Egress) else { continue };
         if ["None", "Default"].contains(&pod.spec.dns_policy.as_str())
-            || isolation.rules.iter().any(|it| facts.dns_protocols(it).contains(&Protocol::Udp))
-            || !blamed.insert(isolation.policies[0].clone())
+            || isolation.rules.iter().any(|rule| facts.dns_protocols(rule).contains(&Protocol::Udp))
         {
             continue;
         }
 
-        let blocked = format!("DNS for the {}", workloads::owner_of(&facts.inventory, pod));
-        let finding = isolation
-            .finding("PolicyBlocksDns", &blocked, pod)
-            .evidence("A pod that is meant to have no DNS can say so with dnsPolicy: Default.")
-            .advice("Allow egress to k8s-app=kube-dns in kube-system on port 53, UDP and TCP.")
-            .about(isolation.policies[0].clone());
-        trace.fail(DNS_STEP, Finding { pods: vec![pod.metadata.name.clone()], ..finding });
+        let owner = workloads::owner_of(&facts.inventory, pod);
+        let finding = findings.entry(isolation.policies[0].clone()).or_insert_with(|| {
+            let finding = isolation
+                .finding("PolicyBlocksDns", &format!("DNS for the {owner}"), pod)
+                .evidence("A pod that is meant to have no DNS can say so with dnsPolicy: Default.")
+                .advice("Allow egress to k8s-app=kube-dns in kube-system on port 53, UDP and TCP.")
+                .about(isolation.policies[0].clone());
+            Finding { pods: vec![pod.metadata.name.clone()], ..finding }
+        });
+        if finding.affects.len() < AFFECTED_MAX && !finding.affects.contains(&owner) {
+            finding.affects.push(owner);
+        }
+    }
+
+    for finding in findings.into_values() {
+        trace.fail(DNS_STEP, finding);
     }
 }

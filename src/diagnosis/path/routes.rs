@@ -2,17 +2,16 @@
 
 use super::facts::{Facts, GATEWAY, Purpose};
 use super::trace::{Trace, list};
-use super::{admission, certificates, remarks, services, wording};
-use crate::diagnosis::inventory::{Item, Kind};
-use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE};
-use crate::model::request_path::{FailingRule, Served};
+use super::{admission, certificates, remarks, responses, services, wording};
+use crate::diagnosis::inventory::Item;
+use crate::model::finding::{Finding, Severity};
+use crate::model::request_path::Served;
 
 pub(super) const STEP: &str = "Route";
-const RESPONSES_STEP: &str = "Responses";
+/// The reason of a route whose backend has a finding of its own.
+pub(in crate::diagnosis) const BACKEND_UNAVAILABLE: &str = "BackendUnavailable";
 pub(super) const NO_TABLE: &str =
     "No node has listed routes that it serves. Nodes of release 0.2.0 cannot.";
-/// From this share of 5xx responses, a route is broken and not only degraded.
-const BROKEN_PERCENT: u64 = 50;
 /// Each finding about a missing port reads all ports of its Service, so a route gets only so many.
 const BACKEND_FINDINGS_MAX: usize = 20;
 
@@ -27,7 +26,16 @@ pub(super) fn follow(facts: &Facts, route: &Item, trace: &mut Trace) {
         }
     }
 
-    let served = facts.served(route);
+    follow_served(facts, route, facts.served(route), trace);
+}
+
+/// Follows the backends of `served`, which may be only a part of the route's.
+pub(super) fn follow_served(
+    facts: &Facts,
+    route: &Item,
+    served: Option<&Served>,
+    trace: &mut Trace,
+) {
     check(facts, route, served, trace);
     if let Some(served) = served {
         certificates::check(facts, route, &served.certificates, trace);
@@ -59,15 +67,16 @@ pub(super) fn check(facts: &Facts, route: &Item, served: Option<&Served>, trace:
 }
 
 pub(super) fn ingress_hosts(facts: &Facts) -> String {
-    let rules = facts.routes().flat_map(|it| it.items("/spec/rules"));
-    format!("The hosts of Ingresses: {}.", list(rules.filter_map(|it| it["host"].as_str())))
+    let rules = facts.routes().flat_map(|it| &it.route().spec.rules);
+    let hosts = rules.map(|rule| &rule.host).filter(|host| !host.is_empty());
+    format!("The hosts of Ingresses: {}.", list(hosts))
 }
 
 /// Quotes an event that may be outdated, and so is no finding by itself.
 pub(super) fn last_warning(facts: &Facts, route: &Item) -> String {
     let reasons = ["InvalidConfiguration", "InvalidAuthSecret", "LimitExceeded", "PortConflict"];
     let event = facts.warning(route, &reasons);
-    event.map(|it| format!("Its last warning: {}", it.text("/message"))).unwrap_or_default()
+    event.map(|it| format!("Its last warning: {}", it.event().message)).unwrap_or_default()
 }
 
 fn check_served(facts: &Facts, route: &Item, served: &Served) -> Option<Finding> {
@@ -130,92 +139,12 @@ pub(super) fn follow_backends(
         }
         services::follow_backend(facts, route, backend, trace);
     }
-    if trace.findings[earlier..].iter().any(|it| it.severity == Severity::Broken) {
-        return;
-    }
 
-    let worst = facts
-        .traffic
-        .iter()
-        .flat_map(|(node, traffic)| traffic.failing.iter().map(move |it| (node, it)))
-        .filter(|(_, it)| it.route == served.id && rule.is_none_or(|rule| *rule == it.rule))
-        .max_by_key(|(_, it)| it.percent);
-    let Some((node, failing)) = worst else {
-        if let Some(finding) = only_not_found(facts, served, rule) {
-            return trace.fail(RESPONSES_STEP, finding.about(route.subject()));
-        }
-        return trace.pass(RESPONSES_STEP, route, "No node sees lasting 5xx responses.");
-    };
-
-    // A fault on the way is the better explanation, so it stays first.
-    let is_broken = failing.percent >= BROKEN_PERCENT && trace.findings.len() == earlier;
-    let severity = if is_broken { Severity::Broken } else { Severity::Degraded };
-    let FailingRule { percent, rule, .. } = failing;
-    let finding = explain_responses(facts, served, failing)
-        .evidence(format!("{percent}% of the recent requests for {rule} on node {node} got 5xx."))
-        .evidence(last_warning(facts, route))
-        .about(route.subject());
-    trace.fail(RESPONSES_STEP, Finding { severity, ..finding });
-}
-
-/// Scanners alone can cause this on an idle site, so `status` leaves it out.
-fn only_not_found(facts: &Facts, served: &Served, rule: Option<&String>) -> Option<Finding> {
-    if facts.purpose == Purpose::Status {
-        return None;
-    }
-
-    facts.traffic.iter().find_map(|(node, traffic)| {
-        let mut own = traffic.not_found.iter().filter(|it| it.route == served.id);
-        let name = &own.find(|it| rule.is_none_or(|rule| *rule == it.rule))?.rule;
-
-        let summary =
-            format!("Requests for {name} get 404, and none has succeeded on node {node}.");
-        let finding = Finding::degraded("OnlyNotFound", summary)
-            .evidence(format!("The route leads to {}.", wording::backends(served)))
-            .evidence("Unless the route rewrites it, the backend gets the path with its prefix.")
-            .advice("Send the path to a Service that serves it, or rewrite it in the route.");
-        Some(finding)
-    })
-}
-
-fn explain_responses(facts: &Facts, served: &Served, failing: &FailingRule) -> Finding {
-    let status = failing.status;
-    let finding = match (&failing.failure, failing.endpoint) {
-        // Nodes send a failure only as text.
-        (Some(failure), _) if failure.contains("namespace is confined") => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
-                .advice(
-                    "An administrator can allow that with `clusterd ctl access confine --allow`.",
-                )
-        }
-        (Some(failure), _) => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
-                .advice("Read the backend's log, and check that it speaks the route's protocol.")
-        }
-        (None, Some(_)) => {
-            Finding::broken("ServerErrors", format!("The application itself answers {status}."))
-                .advice("Read its log.")
-        }
-        (None, None) => {
-            let summary = format!("A rule or filter of the route answers {status} itself.");
-            Finding::broken(UNKNOWN_CAUSE, summary)
-                .advice("Check its authentication, rate limits and middlewares.")
-        }
-    };
-
-    let Some(endpoint) = failing.endpoint else { return finding };
-    let finding = finding.evidence(format!("The last failed request went to {endpoint}."));
-    let address = endpoint.ip().to_string();
-
-    let pod = served
-        .backends
-        .iter()
-        .filter_map(|it| facts.inventory.get(Kind::SERVICE, &it.namespace, &it.service).found())
-        .flat_map(|service| services::selected_pods(facts, service))
-        .find(|pod| pod.text("/status/podIP") == address);
-    match pod {
-        Some(pod) => finding.command(pod.subject().command("logs")),
-        None => finding,
+    let on_the_way = &trace.findings[earlier..];
+    if !on_the_way.iter().any(|finding| finding.severity == Severity::Broken) {
+        // A fault on the way is the better explanation, so it stays first.
+        let worst = if on_the_way.is_empty() { Severity::Broken } else { Severity::Degraded };
+        responses::check(facts, route, served, rule, worst, trace);
     }
 }
 
@@ -227,9 +156,9 @@ pub(super) fn add_consequence(route: &Item, trace: &mut Trace) {
     let Some(backend) = cause.subject.as_ref().filter(|it| **it != subject) else { return };
 
     let finding =
-        Finding::broken("BackendUnavailable", format!("Its requests fail at the {backend}."))
+        Finding::broken(BACKEND_UNAVAILABLE, format!("Its requests fail at the {backend}."))
             .evidence(&cause.summary)
-            .advice(&cause.advice)
+            .advice("Repair its backend. The next command says how.")
             .command(subject.command("why"));
-    trace.findings.push(finding.about(subject));
+    trace.findings.push(Finding { affects: vec![backend.clone()], ..finding }.about(subject));
 }

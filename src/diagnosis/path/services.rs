@@ -10,7 +10,7 @@ use super::{policies, remarks, sockets, wording};
 use crate::diagnosis::inventory::views::common::{NumberOrName, Strings};
 use crate::diagnosis::inventory::views::network::{ServicePort, ServiceView};
 use crate::diagnosis::inventory::{Item, Kind, Lookup};
-use crate::diagnosis::workloads;
+use crate::diagnosis::{hints, workloads};
 use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::fitness::Check;
 use crate::model::request_path::Backend;
@@ -58,8 +58,15 @@ pub(super) fn not_found(facts: &Facts, namespace: &str, name: &str) -> Finding {
         .advice("Correct the name or the namespace. An Ingress must be in that of its Service.")
         .command(ctl_command("get services", namespace));
 
-    match facts.inventory.all(Kind::SERVICE).iter().find(|it| it.metadata.name == name) {
-        Some(it) => finding.evidence(format!("There is one in {}.", it.metadata.namespace)),
+    match hints::meant_elsewhere(
+        &facts.inventory,
+        &facts.inventory,
+        &Kind::POD.subject(namespace, ""),
+        name,
+    ) {
+        Some(service) => {
+            finding.evidence(format!("There is one in {}.", service.metadata.namespace))
+        }
         None => finding,
     }
 }
@@ -256,7 +263,7 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
 
     let mut candidates = WORKLOADS.iter().filter_map(|it| inventory.list(*it, namespace)).flatten();
     if !selector.is_empty()
-        && let Some(workload) = candidates.find(|candidate| makes_pods_with(candidate, selector))
+        && let Some(workload) = candidates.find(|it| makes_pods_with(it, selector))
     {
         return explain_idle(facts, workload, trace);
     }
@@ -301,7 +308,7 @@ fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     let finding = if let Some(failure) = workload.condition_with("ReplicaFailure", "True") {
         Finding::broken("NoEndpoints", format!("The {subject} cannot create its pods."))
             .evidence(&failure.message)
-    } else if facts.purpose == Purpose::Status {
+    } else if facts.purpose != Purpose::Why {
         return;
     } else if let Some(detail) = workloads::stopped_by_autoscaler(&facts.inventory, workload) {
         return trace.pass(PODS_STEP, workload, detail);

@@ -97,8 +97,19 @@ pub(super) fn check_pod(facts: &Facts, pod: &Item, port: u16, roles: &[String], 
 
 /// Returns the oldest running pod of each of the first few owners, and the newest of all.
 fn sample<'a>(facts: &Facts, pods: &[&'a Item]) -> Vec<&'a Item> {
-    let mut running =
-        pods.iter().copied().filter(|it| it.status.phase == "Running" && !it.is_deleting());
+    // Between two attempts of a crash loop, a pod has no process whose sockets its node could list.
+    let has_process = |pod: &&Item| {
+        pod.is_ready()
+            || pod
+                .pod()
+                .status
+                .container_statuses
+                .iter()
+                .any(|container| container.state.running.is_some())
+    };
+    let running =
+        pods.iter().copied().filter(|pod| pod.status.phase == "Running" && !pod.is_deleting());
+    let mut running = running.filter(has_process);
     let newest = running.next_back();
 
     let mut owners = BTreeSet::new();

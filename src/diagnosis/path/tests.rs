@@ -39,7 +39,7 @@ impl Site {
         let service = json!({"selector": {"app": "web"},
             "ports": [{"port": 80, "targetPort": 8080, "protocol": "TCP"}]});
         let pod = json!({"nodeName": "a", "containers": [{"name": "web"}]});
-        let running = json!({"phase": "Running",
+        let running = json!({"phase": "Running", "podIPs": [{"ip": "10.42.0.2"}],
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": LONG_AGO}]});
         let class = json!({"controller": CONTROLLER_NAME});
         let backend = json!({"namespace": "shop", "service": "web", "port": "80",
@@ -197,6 +197,42 @@ fn dns_needs_a_rule_for_udp() {
     spec["egress"][0]["ports"][0]["protocol"] = json!("UDP");
     site.add(POLICY, spec);
     assert_eq!(site.status(), NONE);
+}
+
+#[test]
+fn failed_requests_count_while_their_process_is_behind_the_route() {
+    let failing = |endpoint: &str, started: &str| {
+        let mut site = Site::new();
+        site.pod["status"]["containerStatuses"] =
+            json!([{"state": {"running": {"startedAt": started}}}]);
+        site.traffic = json!({"failing": [{"route": site.served["id"], "rule": "shop.test/",
+            "percent": 100, "status": 502, "endpoint": endpoint, "last_error_age": 30}]});
+        site.status()
+    };
+
+    assert_eq!(failing("10.42.0.2:8080", LONG_AGO), ["ServerErrors"]);
+    assert_eq!(failing("10.42.0.9:8080", LONG_AGO), NONE, "the pod was replaced");
+    assert_eq!(failing("10.42.0.2:80", LONG_AGO), NONE, "the targetPort was corrected");
+    assert_eq!(failing("10.42.0.2:8080", NOW), NONE, "the container has started again");
+}
+
+#[test]
+fn a_workload_its_service_and_its_route_lead_to_the_redirect_loop() {
+    let mut site = Site::new();
+    site.traffic = json!({"looping": [{"route": site.served["id"], "rule": "shop.test/",
+        "percent": 100, "status": 301, "endpoint": "10.42.0.2:8080"}]});
+    site.assert_cause("RedirectLoop");
+
+    for kind in [Kind::POD, Kind::SERVICE, INGRESS] {
+        let objects = vec![kind.subject("shop", "web")];
+        let question =
+            Question::Application(Selection::Around { namespace: "shop".to_owned(), objects });
+
+        let findings = site.ask(Purpose::Application, &question).findings;
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(finding.reason, "RedirectLoop");
+        assert_eq!(finding.affects, [Kind::POD.subject("shop", "web")]);
+    }
 }
 
 #[test]

@@ -7,7 +7,8 @@ use http::Uri;
 use super::facts::{Facts, GATEWAY, route_id};
 use super::trace::{Trace, list};
 use super::{admission, certificates, hosts, routes, services};
-use crate::diagnosis::inventory::{Item, Kind, Lookup, items, text};
+use crate::diagnosis::inventory::views::network::{BalancerAddress, ServiceView};
+use crate::diagnosis::inventory::{Item, Kind, Lookup};
 use crate::model::finding::{Finding, ctl_command};
 use crate::model::request_path::{Backend, Matched, Url};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
@@ -114,13 +115,13 @@ fn named_service(facts: &Facts, url: &Url) -> Option<Backend> {
     let short_name = host.split_once('.').filter(|_| !facts.routes().any(|it| names_host(it, url)));
     let address = host.trim_matches(['[', ']']);
     let service = facts.inventory.all(Kind::SERVICE).iter().find(|service| {
-        let has_port = service.items("/spec/ports").iter().any(|port| port["port"] == url.port);
-        let mut external = service.items("/status/loadBalancer/ingress").iter();
+        let ServiceView { spec, status } = service.service();
+        let has_port = spec.ports.iter().any(|port| port.port == url.port);
 
         short_name == Some((service.metadata.name.as_str(), service.metadata.namespace.as_str()))
-            || service.items("/spec/clusterIPs").iter().any(|it| it == address)
-            || (has_port && external.any(|it| it["ip"] == address))
-            || (has_port && service.items("/spec/externalIPs").iter().any(|it| it == address))
+            || spec.cluster_ips.iter().any(|own| own == address)
+            || (has_port && status.load_balancer.ingress.iter().any(|own| own.ip == address))
+            || (has_port && spec.external_ips.iter().any(|own| own == address))
     })?;
 
     let metadata = &service.metadata;
@@ -144,15 +145,15 @@ fn follow_service(facts: &Facts, wanted: &Backend, trace: &mut Trace) {
 
 /// Whether a route's own text has the host. This only selects the objects that are worth a look.
 fn names_host(route: &Item, url: &Url) -> bool {
-    let of_rules = route.items("/spec/rules").iter().map(|rule| text(rule, "/host"));
-    let of_tls = route.items("/spec/tls").iter().flat_map(|it| items(it, "/hosts"));
-    let listed = route.items("/spec/hostnames").iter().chain(of_tls);
-    let mut hosts = of_rules.chain(listed.map(|it| text(it, "")));
+    let spec = &route.route().spec;
+    let of_rules = spec.rules.iter().map(|rule| &rule.host);
+    let of_tls = spec.tls.iter().flat_map(|tls| &tls.hosts);
+    let mut hosts = of_rules.chain(&spec.hostnames).chain(of_tls);
     let parent = url.host.split_once('.').map_or("", |(_, parent)| parent);
     let quoted = format!("`{}`", url.host);
 
-    hosts.any(|host| host == url.host || host.strip_prefix("*.") == Some(parent))
-        || route.items("/spec/routes").iter().any(|it| text(it, "/match").contains(&quoted))
+    hosts.any(|host| *host == url.host || host.strip_prefix("*.") == Some(parent))
+        || spec.routes.iter().any(|rule| rule.expression.contains(&quoted))
 }
 
 fn follow_match(facts: &Facts, url: &Url, route: &Item, matched: &Matched, trace: &mut Trace) {
@@ -172,13 +173,12 @@ fn follow_match(facts: &Facts, url: &Url, route: &Item, matched: &Matched, trace
 
 /// Says where the URL's name must lead, which only the client can check.
 fn state_addresses(facts: &Facts, url: &Url, route: &Item, trace: &mut Trace) {
-    let balanced = route.items("/status/loadBalancer/ingress").iter();
-    let mut addresses: Vec<&str> =
-        balanced.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())).collect();
+    let balanced = route.route().status.load_balancer.ingress.iter();
+    let mut addresses: Vec<&str> = balanced.filter_map(BalancerAddress::ip_or_hostname).collect();
     for parent in admission::gateways(route) {
         let gateway = facts.inventory.get(GATEWAY, &parent.namespace, &parent.name).found();
-        let entries = gateway.into_iter().flat_map(|it| it.items("/status/addresses"));
-        addresses.extend(entries.map(|it| text(it, "/value")));
+        let entries = gateway.into_iter().flat_map(|gateway| &gateway.route().status.addresses);
+        addresses.extend(entries.map(|address| address.value.as_str()));
     }
     if addresses.is_empty() || hosts::address(url).is_some() {
         return;

@@ -92,8 +92,10 @@ pub(super) fn port_role(service: &Item, number: u16) -> Option<String> {
         };
 
         Some(format!(
-            "{number} is a {field} of the {}. Its own address takes {port}, its pods {target_port}, \
-             and nodes {}.", service.subject(),
+            "{number} is a {field} of the {}. Its own address takes {}, its pods {}, and nodes {}.",
+            service.subject(),
+            port,
+            target_port,
             list(node_port),
         ))
     })

@@ -112,6 +112,7 @@ fn merge(wording: &Wording, observations: &[&Observation]) -> Finding {
     let mut finding = Finding::risk(&wording.risk.to_string(), summary)
         .advice(wording.advice)
         .command(specific.unwrap_or(wording.command));
+    finding.is_minor = wording::MINOR.contains(&wording.risk);
 
     let details = BTreeSet::from_iter(observations.iter().map(|it| it.detail.as_str()));
     for detail in details.iter().take(DETAILS_MAX) {

@@ -30,8 +30,6 @@ pub(super) const MIDDLEWARE: Kind =
     Kind::namespaced("traefik.io/v1alpha1", "Middleware", "middlewares");
 pub(super) const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
 pub(super) const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
-pub(super) const REVISION: Kind =
-    Kind::namespaced("apps/v1", "ControllerRevision", "controllerrevisions");
 const CLUSTER_BINDING: Kind = Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
 
 pub(in crate::diagnosis) const KINDS: &[Kind] = &[
@@ -48,7 +46,7 @@ pub(in crate::diagnosis) const KINDS: &[Kind] = &[
     Kind::REPLICA_SET,
     Kind::DAEMON_SET,
     Kind::JOB,
-    REVISION,
+    Kind::REVISION,
     QUOTA,
     LIMIT_RANGE,
     INGRESS,
@@ -243,8 +241,7 @@ fn site_services(inventory: &Inventory) -> BTreeSet<String> {
 
         let paths = spec.rules.iter().flat_map(|rule| &rule.http.paths);
         let backends = spec.default_backend.iter().chain(paths.map(|path| &path.backend));
-        let names = backends.map(|backend| &backend.service.name).filter(|name| !name.is_empty());
-        services.extend(names.map(|name| format!("{own}/{name}")));
+        services.extend(backends.map(|backend| format!("{own}/{}", backend.service.name)));
 
         for backend in spec.rules.iter().flat_map(|rule| &rule.backend_refs) {
             let namespace = backend.namespace.as_ref().unwrap_or(own);

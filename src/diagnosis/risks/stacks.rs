@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::objects::{REVISION, at};
+use super::objects::at;
 use crate::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::diagnosis::path::facts::INGRESS;
 use crate::diagnosis::path::list;
@@ -16,7 +16,7 @@ use crate::object::annotations::{HTTP_UNTIL_CERTIFICATE, SERVICE_LABEL, STACK_LA
 
 /// The kinds that hold a pod template. Each pod has the template of one of these objects.
 const TEMPLATE_KINDS: [Kind; 5] =
-    [Kind::DEPLOYMENT, Kind::DAEMON_SET, Kind::JOB, Kind::REPLICA_SET, REVISION];
+    [Kind::DEPLOYMENT, Kind::DAEMON_SET, Kind::JOB, Kind::REPLICA_SET, Kind::REVISION];
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ServiceId<'a> {
@@ -67,7 +67,7 @@ fn readable_variables(id: &ServiceId, objects: &[&Item]) -> Option<Observation> 
 /// Returns the names of the private variables whose values an object holds.
 fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
     let workload =
-        if object.kind == REVISION { &object.revision().data } else { object.workload() };
+        if object.kind == Kind::REVISION { &object.revision().data } else { object.workload() };
     let containers = &workload.spec.template.spec.containers;
 
     let mut names = Vec::from_iter(listed(object, EXPOSED_VARIABLES));

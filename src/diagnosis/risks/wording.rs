@@ -4,7 +4,27 @@ use crate::model::finding::ENABLE_CERTIFICATES;
 use crate::model::risk::Risk;
 
 const EDIT_CONFIG: &str = "sudoedit /etc/clusterd/config.yaml";
-const ENABLE_BACKUPS: &str = "sudo clusterd backup enable --help";
+const ENABLE_BACKUPS: &str =
+    "sudo clusterd backup enable 's3://BUCKET?endpoint=URL&credentials=FILE'";
+
+/// The risks that `ctl status` shows only with `--all`. None of them loses data that has a backup, hides an
+/// outage or gives anyone access, and most clusters have several of them on their first day.
+pub(super) const MINOR: &[Risk] = &[
+    Risk::NoLiveRestore,
+    Risk::HostCheckWarns,
+    Risk::VolumesCanFillDisk,
+    Risk::OneMaster,
+    Risk::SiteOnOneNode,
+    Risk::NoFloatingAddress,
+    Risk::SlowFailover,
+    Risk::NoStandbyCopy,
+    Risk::NoUpgradeKey,
+    Risk::NoReservedResources,
+    Risk::OnlyAdministrator,
+    Risk::NoAuditLog,
+    Risk::NoExport,
+    Risk::CronJobsInUtc,
+];
 
 pub(super) struct Wording {
     pub risk: Risk,
@@ -137,14 +157,15 @@ pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::NoVolumeBackups,
         summary: "No backup goes to a volume-backup-repository",
-        advice: "Turn backups on with the address of a bucket. If volume-backup-schedule is off, \
-                 remove that setting.",
+        advice: "Turn backups on with the address of a bucket and a file with its key. \
+                 If volume-backup-schedule is off, remove that setting.",
         command: ENABLE_BACKUPS,
     },
     Wording {
         risk: Risk::LocalSnapshots,
         summary: "snapshot-dir would be lost with its master",
-        advice: "Turn backups on with the address of a bucket or a network mount.",
+        advice: "Turn backups on with a network mount, or with the address of a bucket and a file \
+                 with its key.",
         command: ENABLE_BACKUPS,
     },
     Wording {
@@ -185,8 +206,9 @@ pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::NoAlertReceiver,
         summary: "Alerts reach nobody",
-        advice: "Add a chat or a mailbox, and try it with `clusterd ctl alerts test`.",
-        command: "clusterd ctl alerts receiver set --help",
+        advice: "Give the next command the URL of a Slack webhook. It also takes discord, telegram, \
+                 ntfy and email. Then try it with `clusterd ctl alerts test`.",
+        command: "clusterd ctl alerts receiver set slack --url-file -",
     },
     Wording {
         risk: Risk::SiteWithoutHttps,

@@ -9,6 +9,7 @@
 mod alerts;
 mod answer;
 mod definition;
+mod deleted;
 mod delivery;
 mod error;
 mod group;

@@ -48,6 +48,10 @@ pub(crate) struct RuleOptions {
     #[arg(long, value_name = "URL", value_parser = parse_url)]
     pub alert_external_url: Option<Url>,
 
+    /// Add the line of a container's log that shows the cause to chat messages and mails
+    #[arg(long)]
+    pub alert_log_lines: bool,
+
     /// Time between evaluations of a rule group that sets no interval
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_interval)]
     pub rule_evaluation_interval: Duration,
@@ -72,6 +76,7 @@ impl Default for RuleOptions {
             alert_ca_file: None,
             alert_external_labels: Vec::new(),
             alert_external_url: None,
+            alert_log_lines: false,
             rule_evaluation_interval: DEFAULT_INTERVAL,
             disable_default_alerts: Vec::new(),
             is_rehearsal: false,

@@ -11,7 +11,7 @@ use super::definition::{CompiledRule, GroupDefinition, Origin, Rule};
 use super::error::RuleError;
 use super::isolation::{self, Exclusion, Isolated};
 use super::template::{Expander, Template};
-use super::{InstantResult, Querier, Shared};
+use super::{InstantResult, Querier, Shared, deleted};
 use crate::monitoring::promql::Value;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, WriterFilter};
@@ -34,6 +34,8 @@ const RULE_ABOUT_TARGETS: &str = "TargetDown";
 /// That rule reads this many look-alike series of a namespace.
 const BUILT_IN_SERIES_PER_WRITER_MAX: usize = 1000;
 const NAMESPACES_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Without a quorum, objects cannot be looked up, and the other alerts must not wait for that.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Samples = Vec<(Labels, f64)>;
 
@@ -103,13 +105,26 @@ impl RuleStep {
             return self.run_isolating(querier, scope, exclusion).await;
         }
         if self.rule.name != RULE_ABOUT_TARGETS {
-            return self.attempt(querier, scope).await;
+            let results = self.attempt(querier, scope).await?;
+            return Ok(self.without_deleted(results).await);
         }
 
         // The prefetched samples have none of a namespace.
         let mut scope = scope.clone();
         scope.writers.admitted = None;
         self.run_isolating(&*self.shared.context.querier, &scope, exclusion).await
+    }
+
+    async fn without_deleted(&self, results: Results) -> Results {
+        let remaining = deleted::remaining(&results.alerts, &*self.shared.context.diagnose);
+        match tokio::time::timeout(LOOKUP_TIMEOUT, remaining).await {
+            Ok(alerts) if alerts.len() < results.alerts.len() => Results {
+                samples: Ok(alerts.iter().flat_map(Alert::samples).collect()),
+                alerts: alerts.into(),
+                ..results
+            },
+            _ => results,
+        }
     }
 
     async fn run_isolating(

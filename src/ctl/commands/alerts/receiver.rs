@@ -1,6 +1,7 @@
 //! `ctl alerts receiver` and `ctl alerts test`. No credential is taken from an argument, or printed.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -174,6 +175,9 @@ impl Set {
 fn read_file(flag: &str, path: Option<PathBuf>) -> anyhow::Result<Option<String>> {
     let Some(path) = path else { return Ok(None) };
     let content = if path == Path::new("-") {
+        if std::io::stdin().is_terminal() {
+            notice!("Paste the content of {flag}, and then press Enter and Ctrl-D.");
+        }
         text::read_utf8_or_utf16(std::io::stdin())
     } else {
         text::read(path)

@@ -11,6 +11,7 @@ pub(crate) mod access;
 pub(crate) mod common;
 pub(crate) mod configuration;
 pub(crate) mod events;
+pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod nodes;
 pub(crate) mod pods;

@@ -142,6 +142,7 @@ pub(crate) struct VolumeMount {
     pub name: String,
     pub mount_path: String,
     pub sub_path: String,
+    pub read_only: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -163,7 +163,7 @@ fn each_field_of_a_view_exists_in_the_schema_of_its_kind() {
     check::<workloads::WorkloadView>(&kinds);
 
     assert!(built_in("apps.v1.ControllerRevision").get("data").is_some());
-    let revisions = kinds.iter().map(|kind| json!({"data": built_in(kind)}));
+    let revisions = kinds.iter().map(|kind| json!({"revision": 1, "data": built_in(kind)}));
     check_against::<workloads::RevisionView>(&Vec::from_iter(revisions));
 
     let mut routes = vec![built_in("networking.v1.Ingress")];

@@ -50,6 +50,7 @@ pub(crate) struct PodTemplate {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct TemplateMetadata {
     pub labels: Strings,
+    pub annotations: Strings,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -107,6 +108,7 @@ pub(crate) struct WorkloadStatus {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RevisionView {
+    pub revision: i64,
     pub data: WorkloadView,
 }
 

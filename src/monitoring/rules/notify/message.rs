@@ -25,6 +25,8 @@ const TITLE_BYTES_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 64;
 const DESCRIPTION_BYTES_MAX: usize = 300;
 const CAUSE_BYTES_MAX: usize = 240;
+/// Only the first example has a line of its log, so that one topic still fits.
+const LOG_BYTES_MAX: usize = 120;
 const COMMAND_BYTES_MAX: usize = 200;
 const EXAMPLES_MAX: usize = 2;
 /// The time for all diagnoses of one message.
@@ -145,6 +147,11 @@ pub(super) fn subject_of(labels: &Labels) -> Option<Subject> {
     })
 }
 
+/// Returns the route that an alert is about, if it is about one.
+pub(in crate::monitoring::rules) fn route_of(labels: &Labels) -> Option<Subject> {
+    subject_of(labels).filter(|subject| ROUTE_KINDS.contains(&subject.kind.as_str()))
+}
+
 /// Writes a message about `news`, which must not be empty, and removes what is left for the next one.
 pub(super) async fn compose(
     news: &mut Vec<News>,
@@ -155,7 +162,7 @@ pub(super) async fn compose(
     let mut body = String::new();
     let mut shown = 0;
     for one in news.iter() {
-        let paragraph = describe(one, diagnose, deadline).await + "\n\n";
+        let paragraph = describe(one, options, diagnose, deadline).await + "\n\n";
         if shown > 0 && body.len() + paragraph.len() > TOPICS_BYTES_MAX {
             break;
         }
@@ -189,7 +196,12 @@ fn title(news: &[News]) -> String {
     }
 }
 
-async fn describe(news: &News, diagnose: &dyn Diagnose, deadline: Instant) -> String {
+async fn describe(
+    news: &News,
+    options: &RuleOptions,
+    diagnose: &dyn Diagnose,
+    deadline: Instant,
+) -> String {
     let name = &news.topic.name;
     let Some(firing) = &news.firing else {
         let description = news.told.as_ref().map_or("", |told| &told.description);
@@ -204,10 +216,18 @@ async fn describe(news: &News, diagnose: &dyn Diagnose, deadline: Instant) -> St
         None => format!("FIRING {name}"),
     }];
 
-    for example in &firing.examples {
+    for (position, example) in firing.examples.iter().enumerate() {
         lines.push(format!("- {}", example.description));
         let Some(finding) = find_cause(example, diagnose, deadline).await else { continue };
         lines.push(format!("  Cause: {}", one_line(&finding.summary, CAUSE_BYTES_MAX)));
+
+        // A chat has more readers than a log, which may hold passwords and personal data.
+        if options.alert_log_lines
+            && let Some(error) = finding.log.as_ref().and_then(|log| log.error.as_ref())
+            && position == 0
+        {
+            lines.push(format!("  Log: {}", one_line(error, LOG_BYTES_MAX)));
+        }
 
         // A command that has been cut may do something else.
         let is_whole = one_line(&finding.command, COMMAND_BYTES_MAX) == finding.command;

@@ -20,6 +20,7 @@ use serde_json::json;
 
 use self::ledger::Ledger;
 use self::message::Message;
+pub(super) use self::message::route_of;
 use super::answer::Answer;
 use super::group::RESTORE_INTERVALS;
 use super::status::GroupReport;

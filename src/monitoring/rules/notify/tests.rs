@@ -23,8 +23,13 @@ impl Diagnose for Echo {
             std::future::pending::<()>().await;
         }
         let finding = json!({"severity": "broken", "reason": "", "summary": subject.name.repeat(2),
-            "evidence": [], "advice": "", "command": subject.name});
+            "evidence": [], "advice": "", "command": subject.name,
+            "log": {"pod": "", "container": "", "previous": false, "error": "PRIVATE ".repeat(50)}});
         serde_json::from_value(finding).ok()
+    }
+
+    async fn is_deleted(&self, _subject: &Subject) -> bool {
+        false
     }
 }
 
@@ -114,6 +119,22 @@ async fn a_message_has_the_cause_if_it_comes_in_time_and_no_altered_command() {
         let topics = [(topic, Firing { examples, ..firing(9) })].into();
         let sent = drain(&mut Ledger::default(), &topics, 0).await.concat();
         assert!(sent.contains(expected), "{sent}");
+    }
+}
+
+#[tokio::test]
+async fn a_line_of_a_log_is_sent_only_on_request() {
+    for alert_log_lines in [false, true] {
+        let subject = Some(Subject { name: "a".repeat(200), ..Subject::default() });
+        let examples = vec![Example { fired_at: 0, description: "d".repeat(300), subject }; 2];
+        let topic = topic(Rank::AboutTenant, "a", &"A".repeat(64));
+        let topics = [(topic, Firing { examples, ..firing(9) })].into();
+
+        let mut news = Ledger::default().due(&topics, 0).unwrap();
+        let options = RuleOptions { alert_log_lines, ..RuleOptions::default() };
+        let body = message::compose(&mut news, &options, &Echo).await.body;
+        assert_eq!(body.contains("  Log: PRIVATE"), alert_log_lines);
+        assert!(body.len() <= 1790);
     }
 }
 

@@ -34,6 +34,28 @@ async fn a_site_with_few_requests_fires_but_a_burst_of_errors_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_alert_names_its_site_and_ends_with_its_route_or_namespace() {
+    let failing = |name: &str| {
+        let labels = format!(r#"namespace="n", kind="Ingress", name="{name}", host="shop.test""#);
+        format!(r#"clusterd_ingress_requests_total{{{labels}, code="5xx"}} 0+9x20"#)
+    };
+    let order = r#"clusterd_background_job_failing{namespace="deleted", name="acme"} 1x20"#;
+
+    let rules = Fixture::with_options(
+        &[&failing("web"), &failing("deleted"), order],
+        RuleOptions::default(),
+    );
+    rules.at(10 * 60).await;
+    assert_eq!(rules.states(), ["SiteFailing:firing"]);
+
+    let description = rules.alerts()[0]["annotations"]["description"].to_string();
+    assert!(
+        description.contains("Requests to shop.test through Ingress n/web fail."),
+        "{description}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarts_raise_no_alert_and_mute_none() {
     let planned = [
         r#"etcd_server_leader_changes_seen_total{node="a"} 0+1x20"#,

@@ -10,6 +10,10 @@ impl Diagnose for NoCauses {
     async fn cause(&self, _subject: &Subject) -> Option<Finding> {
         None
     }
+
+    async fn is_deleted(&self, subject: &Subject) -> bool {
+        subject.name == "deleted"
+    }
 }
 
 fn put_receiver(rules: &Fixture, name: &str, data: Json) {

@@ -1,0 +1,167 @@
+//! How objects are grouped into applications, and which next step an application's failure gets.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::inventory::{Inventory, Kind};
+use super::{application, next_step, path, workloads};
+use crate::model::finding::{Application, Finding};
+
+const NOW: i64 = 1_800_000_000;
+
+fn ago(seconds: i64) -> Timestamp {
+    Timestamp::from_second(NOW - seconds).unwrap()
+}
+
+fn object(kind: &str, name: &str, labels: Value, spec: Value) -> Value {
+    json!({"kind": kind, "spec": spec,
+        "metadata": {"name": name, "namespace": "shop", "uid": name, "labels": labels}})
+}
+
+fn deployment(name: &str, labels: Value) -> Value {
+    object("Deployment", name, labels, json!({"template": {"metadata": {"labels": {"run": name}}}}))
+}
+
+fn inventory(objects: &[Value]) -> Inventory {
+    Inventory::of(ago(0), &[workloads::KINDS, path::KINDS].concat(), objects)
+}
+
+fn describe(application: &Application) -> String {
+    let objects = application.objects.iter().map(ToString::to_string);
+    let parts: Vec<String> =
+        objects.chain(application.sites.iter().map(|site| site.url.clone())).collect();
+    format!("{:?} {}: {}", application.kind, application.name, parts.join(", "))
+}
+
+#[test]
+fn stacks_releases_and_labels_make_applications_that_can_share_a_route() {
+    let stack = json!({"stack.clusterd.io/name": "shop"});
+    let mut release = deployment("wiki", json!({}));
+    release["metadata"]["annotations"] = json!({"meta.helm.sh/release-name": "docs"});
+
+    let rule = |host: &str, path: &str, service: &str| json!({"host": host, "http": {"paths": [{"path": path, "backend": {"service": {"name": service}}}]}});
+    let rules = [
+        rule("shop.test", "/", "front"),
+        rule("docs.test", "/wiki(/|$)", "wiki"),
+        rule("*.test", "/", "wiki"),
+    ];
+
+    let objects = [
+        deployment("web", stack.clone()),
+        deployment("db", stack),
+        release,
+        deployment("a", json!({"app.kubernetes.io/part-of": "tools", "app": "a"})),
+        deployment("b", json!({"app.kubernetes.io/part-of": "tools"})),
+        deployment("alone", json!({})),
+        object("Service", "front", json!({}), json!({"selector": {"run": "web"}})),
+        object("Service", "wiki", json!({}), json!({"selector": {"run": "wiki"}})),
+        object("Service", "alone", json!({}), json!({"selector": {"run": "typo"}})),
+        object(
+            "Ingress",
+            "all",
+            json!({}),
+            json!({"rules": rules, "tls": [{"hosts": ["shop.test"]}]}),
+        ),
+    ];
+
+    let listing = application::list(&inventory(&objects), None, &[]);
+    assert_eq!(
+        listing.applications.iter().map(describe).collect::<Vec<_>>(),
+        [
+            "Labels alone: Deployment alone, Service alone",
+            "Helm docs: Deployment wiki, Service wiki, Ingress all, http://docs.test/wiki",
+            "Stack shop: Deployment db, Deployment web, Service front, Ingress all, https://shop.test/",
+            "Labels tools: Deployment a, Deployment b",
+        ]
+    );
+}
+
+/// A Deployment whose second version was deployed ten minutes ago.
+struct Rollout {
+    deployment: Value,
+    previous: Value,
+    current: Value,
+}
+
+impl Rollout {
+    fn new(labels: Value) -> Self {
+        let revision = |number: &str, age: i64| {
+            let mut set = object("ReplicaSet", number, json!({}), json!({}));
+            set["metadata"]["creationTimestamp"] = json!(ago(age));
+            set["metadata"]["annotations"] = json!({"deployment.kubernetes.io/revision": number});
+            set["metadata"]["ownerReferences"] =
+                json!([{"kind": "Deployment", "name": "web", "uid": "web", "controller": true}]);
+            set
+        };
+        Self {
+            deployment: deployment("web", labels),
+            previous: revision("9", 9000),
+            current: revision("10", 600),
+        }
+    }
+
+    fn advise(&self, reason: &str, failing_for: i64) -> Finding {
+        let finding =
+            Finding::broken(reason, "It fails.").advice("Repair it.").since(Some(ago(failing_for)));
+        let mut finding = finding.about(Kind::DEPLOYMENT.subject("shop", "web"));
+
+        let objects = [self.deployment.clone(), self.previous.clone(), self.current.clone()];
+        next_step::fit(&inventory(&objects), &mut finding);
+        finding
+    }
+}
+
+#[test]
+fn a_failure_that_began_with_a_deployment_gets_the_rollback() {
+    let command = |rollout: &Rollout| rollout.advise("ContainerExits", 590).command;
+    let unchanged = "clusterd ctl describe deployment/web -n shop";
+
+    let mut rollout = Rollout::new(json!({}));
+    assert_eq!(command(&rollout), "clusterd ctl rollout undo deployment/web -n shop");
+    assert_eq!(rollout.advise("ContainerExits", 700).command, unchanged, "it failed before");
+    assert_eq!(rollout.advise("NodeSilent", 590).command, unchanged);
+
+    rollout.deployment["metadata"]["annotations"] = json!({"meta.helm.sh/release-name": "a b"});
+    assert_eq!(command(&rollout), "helm rollback -n shop -- 'a b'");
+    assert_eq!(
+        command(&Rollout::new(json!({"stack.clusterd.io/name": "shop"}))),
+        "clusterd ctl stack rollback shop"
+    );
+
+    let mut restarted = Rollout::new(json!({}));
+    restarted.current["spec"]["template"] =
+        json!({"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": "now"}}});
+    assert_eq!(command(&restarted), unchanged);
+
+    let mut rolled_back = Rollout::new(json!({}));
+    rolled_back.previous["metadata"]["creationTimestamp"] = json!(ago(595));
+    assert_eq!(command(&rolled_back), unchanged);
+}
+
+#[test]
+fn a_rollback_warns_about_a_volume_that_the_new_version_writes_to() {
+    for read_only in [false, true] {
+        let mut rollout = Rollout::new(json!({}));
+        rollout.current["spec"]["template"] = json!({"spec": {
+            "containers": [{"volumeMounts": [{"name": "v", "readOnly": read_only}]}],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
+
+        let advice = rollout.advise("ContainerExits", 590).advice;
+        assert_eq!(advice.contains("changed the data in its volume data"), !read_only, "{advice}");
+        assert!(advice.ends_with("Repair it."));
+    }
+}
+
+#[test]
+fn advice_for_a_stack_speaks_of_its_compose_file() {
+    let rollout = Rollout::new(
+        json!({"stack.clusterd.io/name": "my_shop", "stack.clusterd.io/service": "my_web"}),
+    );
+    let finding = rollout.advise("WrongTargetPort", 8000);
+
+    assert!(
+        finding.advice.starts_with("In the Compose file, give the service my_web the port"),
+        "{finding:?}"
+    );
+    assert_eq!(finding.command, "clusterd ctl stack deploy my_shop -n shop");
+}

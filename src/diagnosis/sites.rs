@@ -1,0 +1,123 @@
+//! The Services behind a route, and the URLs at which an application is published.
+//!
+//! A URL has the scheme with which the ingress serves it now. A rule for a wildcard or for all hosts has no URL.
+
+use std::collections::BTreeSet;
+
+use super::application::Members;
+use super::inventory::Item;
+use super::path::facts::{INGRESS, served_in};
+use crate::model::finding::Site;
+use crate::model::request_path::{CertificateFault, Served, Table, rule_name};
+use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
+use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
+
+const SITES_MAX: usize = 10;
+
+/// Returns the names of the Services of its own namespace to which a route leads.
+///
+/// The table knows every kind of route. The object also counts, for a route that is not being served.
+pub(super) fn backends<'a>(route: &'a Item, table: Option<&'a Table>) -> BTreeSet<&'a str> {
+    let namespace = &route.metadata.namespace;
+    let served = served_in(table, route).into_iter().flat_map(|served| &served.backends);
+    let served =
+        served.filter(|backend| backend.namespace == *namespace).map(|backend| &backend.service);
+
+    let spec = &route.route().spec;
+    let of_paths = spec.rules.iter().flat_map(|rule| &rule.http.paths).map(|path| &path.backend);
+    let of_ingress = of_paths.chain(&spec.default_backend).map(|backend| &backend.service.name);
+    let references = spec.rules.iter().flat_map(|rule| &rule.backend_refs);
+    let local = references
+        .filter(|reference| reference.namespace.as_ref().is_none_or(|other| other == namespace));
+
+    served
+        .chain(of_ingress)
+        .chain(local.map(|reference| &reference.name))
+        .map(String::as_str)
+        .collect()
+}
+
+/// Returns the first few sites of an application. Of the paths of one host, only the shortest is listed.
+pub(super) fn of(members: &Members<'_>, table: Option<&Table>) -> Vec<Site> {
+    let mut hosts = BTreeSet::new();
+    let mut sites = Vec::new();
+
+    for route in members.routes.iter().take(SITES_MAX) {
+        let served = served_in(table, route);
+        let mut rules = rules_of(route, served, members);
+        rules.sort_by_key(String::len);
+
+        for rule in &rules {
+            let (host, path) = rule.split_at(rule.find('/').unwrap_or(rule.len()));
+            if sites.len() < SITES_MAX && is_plain(host) && hosts.insert(host.to_owned()) {
+                // What follows the plain start of a path is a pattern.
+                let is_literal = |letter: char| letter == '/' || is_plain_letter(letter);
+                let path = path.split(|letter| !is_literal(letter)).next().unwrap_or("/");
+                let url = origin(route, served, host) + path.trim_end_matches('.');
+                sites.push(Site { url, route: route.subject() });
+            }
+        }
+    }
+    sites
+}
+
+/// Returns the hosts and paths that lead to the application. Only an Ingress tells them apart by backend.
+fn rules_of(route: &Item, served: Option<&Served>, members: &Members<'_>) -> Vec<String> {
+    if route.kind != INGRESS {
+        return served.map(|served| served.rules.iter().cloned().collect()).unwrap_or_default();
+    }
+
+    let is_own = |name: &str| members.has_service(&route.metadata.namespace, name);
+    let has_own_backend = backends(route, None).into_iter().any(is_own);
+
+    let mut rules = Vec::new();
+    for rule in &route.route().spec.rules {
+        let own = rule
+            .http
+            .paths
+            .iter()
+            .filter(|path| !has_own_backend || is_own(&path.backend.service.name));
+        rules.extend(own.map(|path| rule_name(&rule.host, &path.path)));
+    }
+    rules
+}
+
+fn is_plain(host: &str) -> bool {
+    !host.is_empty() && host.chars().all(is_plain_letter)
+}
+
+fn is_plain_letter(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || "-._".contains(letter)
+}
+
+/// Returns the scheme, the host and, unless it is the usual one, the port.
+fn origin(route: &Item, served: Option<&Served>, host: &str) -> String {
+    let offers = served.into_iter().flat_map(|served| &served.certificates);
+    let is_missing = offers
+        .filter(|offer| offer.host == host)
+        .any(|offer| offer.fault == Some(CertificateFault::Missing));
+    if is_missing && route.annotation(HTTP_UNTIL_CERTIFICATE) == Some("true") {
+        return format!("http://{host}");
+    }
+
+    // An Ingress is on port 443 for all its hosts if it has a certificate for one.
+    if route.kind == INGRESS {
+        let parent = host.split_once('.').map(|(_, parent)| parent);
+        let covers =
+            |name: &String| name == host || (parent.is_some() && name.strip_prefix("*.") == parent);
+        let has_tls = route
+            .route()
+            .spec
+            .tls
+            .iter()
+            .any(|tls| tls.hosts.is_empty() || tls.hosts.iter().any(covers));
+        return format!("{}://{host}", if has_tls { "https" } else { "http" });
+    }
+
+    let ports = served.map(|served| served.ports.clone()).unwrap_or_default();
+    match ports.first() {
+        _ if ports.contains(&HTTPS_PORT) => format!("https://{host}"),
+        None | Some(&HTTP_PORT) => format!("http://{host}"),
+        Some(port) => format!("http://{host}:{port}"),
+    }
+}
