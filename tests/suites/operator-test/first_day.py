@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import Any
 
 from harness.checks import eventually, require, run_main, step, wait_until
 from harness.cluster import EXECUTABLE, Cluster
@@ -68,8 +69,8 @@ def start_chat() -> None:
     ctl("alerts receiver set slack --url-file -", f"http://127.0.0.1:{server.server_port}/hook")
 
 
-def visit() -> int:
-    return Server(CLUSTER.hosts[1].address, 80, timeout=10).send("GET", "/", headers={"Host": "site.example"}).status
+def visit(host: str = "site.example") -> int:
+    return Server(CLUSTER.hosts[1].address, 80, timeout=10).send("GET", "/", headers={"Host": host}).status
 
 
 @contextmanager
@@ -226,10 +227,66 @@ def mistakes() -> None:
     CLUSTER.do("exec", 2, "nft", "delete table inet provider")
 
 
+def why(question: str) -> list[Any]:
+    """The failures that `ctl why` reports. Its exit code is not 0 if there are any."""
+    line = f'"$0" ctl -n causes why {question} -o json || true'
+    findings = json.loads(CLUSTER.do("exec", 1, "sh", "-c", line, EXECUTABLE))["findings"]
+    return [finding for finding in findings if finding["severity"] != "risk"]
+
+
+def require_cause(name: str, cause: str) -> None:
+    """Visits the site, and checks that `status` has the cause, or else the reason, for one object."""
+    visit("till.example")
+    found = [one.get("cause", one["reason"]) for one in problems(CLUSTER) if one.get("subject", {}).get("name") == name]
+    require(found == [cause], f"expected {cause} for {name}, not {found}")
+
+
+def deploy_page(script: str) -> None:
+    CLUSTER.do("exec", 1, EXECUTABLE, "ctl", "-n", "causes", "set", "env", "deployment/till", f"PAGE={script}")
+    ctl("-n causes rollout status deployment/till --timeout 2m")
+
+
+def causes() -> None:
+    step("A message of the node and a log confirm suspicions")
+    ctl("-n causes apply -f -", (HERE / "causes.yaml").read_text())
+    eventually(lambda: require_cause("hidden-command", "MountHidesDirectory"), seconds=120)
+    eventually(lambda: require_cause("no-dns", "PolicyBlocksDns"), seconds=120)
+    ctl("-n causes delete pod hidden-command no-dns")
+    ctl("-n causes delete networkpolicy no-egress")
+
+    step("A new version redirects in a loop, and is rolled back as advised")
+    deploy_page(r'printf "Status: 301 Moved\r\nLocation: http://till.example/\r\n\r\n"')
+    eventually(lambda: require_cause("till", "RedirectLoop"), seconds=60)
+    ctl(why("till.example")[0]["command"].removeprefix("clusterd ctl "))
+    wait_until("the finding ends without a request", lambda: not problems(CLUSTER), 60)
+
+    step("A new version cannot log in to its database")
+    deploy_page(r'echo "FATAL: password authentication failed" >&2; printf "Status: 500 Error\r\n\r\n"')
+    eventually(lambda: require_cause("till", "LoginRefused"), seconds=90)
+    for question in ["http://till.example/", "till.example", "deployment/till", "service/till", "ingress/till"]:
+        visit("till.example")
+        [finding] = why(question)
+        require(finding["reason"] == "ServerErrors" and finding["cause"] == "LoginRefused", f"{question}: {finding}")
+        require("FATAL: password authentication failed" in finding["log"]["lines"], f"{question}: {finding}")
+
+    [finding] = why("deployment/till --as robin")
+    require("cause" not in finding and "password" not in str(finding), f"a user without logs got {finding}")
+
+    step("The chat gets the cause without the log, and the alert ends with its namespace")
+    wait_until(
+        "the chat has the cause",
+        lambda: visit("till.example") == 500 and chat_has("till.example", "refused login", "rollout undo"),
+        MESSAGE_SECONDS,
+    )
+    require(not chat_has("password"), f"the chat got a line of the log: {MESSAGES}")
+    ctl("delete namespace causes")
+    wait_until("the chat has the end", lambda: chat_has("resolved sitefailing", "till.example"), 90)
+
+
 def main() -> None:
     start_chat()
     chosen = sys.argv[2:]
-    for part in [healthy, outage, images, stack, mistakes]:
+    for part in [healthy, outage, images, stack, causes, mistakes]:
         if part.__name__ in chosen or not chosen:
             part()
     step("Passed")
