@@ -14,7 +14,7 @@ import { CreatePage } from "@/objects/editor/CreatePage";
 import { KindsPage } from "@/objects/KindsPage";
 import { ListPage } from "@/objects/ListPage";
 import { ObjectPage } from "@/objects/ObjectPage";
-import { useMemberFailure } from "@/pages";
+import { ApplicationPage, useMemberFailure } from "@/pages";
 import { Link, clusterHref, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
 import { theme } from "@/theme";
@@ -182,6 +182,9 @@ function Route({ path }: { path: string }) {
   if (path === "/deploy") return <DeployPage />;
   if (path === "/resources") return <KindsPage />;
   const [root, id = "", ...rest] = path.slice(1).split("/").map(decodeURIComponent);
+  if (root === "applications" && rest.length === 2) {
+    return <ApplicationPage namespace={id} kind={rest[0] ?? ""} name={rest[1] ?? ""} />;
+  }
   const resource = root === "resources" ? findResource(id) : undefined;
   if (resource && rest.length === 0) return <ListPage resource={resource} />;
   if (resource && rest.length === (resource.namespaced ? 2 : 1)) {

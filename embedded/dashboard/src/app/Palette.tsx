@@ -1,6 +1,6 @@
-// The command palette: finds pages, kinds and common objects by name.
+// The command palette: finds pages, applications, host names, kinds and common objects.
 import { type KeyboardEvent, useState } from "react";
-import { useTable } from "@/api/hooks";
+import { useList, useTable } from "@/api/hooks";
 import {
   DEPLOYMENTS,
   INGRESSES,
@@ -10,8 +10,12 @@ import {
   STATEFUL_SETS,
   servedResources,
 } from "@/api/resources";
+import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { kindTitle } from "@/objects/names";
+import { useApplications } from "@/pages";
+import { applicationPath, hostOf } from "@/pages/applications/model";
+import { routingOf } from "@/pages/shared/routes";
 import { listPath, navigate, objectPath, useNamespace } from "@/router";
 import { Dialog, Empty } from "@/ui";
 import { names, usePages } from "./navigation";
@@ -19,7 +23,8 @@ import { names, usePages } from "./navigation";
 const RESULTS_MAX = 12;
 const m = defineMessages({
   title: ["Go to", "跳转到"],
-  hint: ["Page, kind or object name", "页面、类型或对象名称"],
+  hint: ["Application, host name, page, kind or object", "应用、主机名、页面、类型或对象"],
+  application: ["Application", "应用"],
   page: ["Page", "页面"],
   create: ["Create", "创建"],
   none: ["No matches", "没有匹配项"],
@@ -32,16 +37,25 @@ interface Entry {
   path: () => string;
 }
 
+function objectEntry({ apiVersion, kind, metadata: { namespace, name } }: KubeObject): Entry {
+  return {
+    title: name,
+    detail: namespace ? `${kind} · ${namespace}` : kind,
+    path: () => objectPath({ apiVersion, kind, namespace, name }),
+  };
+}
+
 function useEntries(withObjects: boolean): Entry[] {
   const selection = { namespace: useNamespace() };
   const objects = [
     useTable(withObjects ? DEPLOYMENTS : undefined, selection),
     useTable(withObjects ? STATEFUL_SETS : undefined, selection),
     useTable(withObjects ? SERVICES : undefined, selection),
-    useTable(withObjects ? INGRESSES : undefined, selection),
     useTable(withObjects ? NODES : undefined),
     useTable(withObjects ? PODS : undefined, selection),
   ].flatMap(({ data }) => data ?? []);
+  const ingresses = useList(withObjects ? INGRESSES : undefined, selection).data ?? [];
+  const report = useApplications(withObjects ? selection.namespace : undefined).data;
   const pages = usePages();
   const listable = servedResources.get().filter(({ verbs }) => verbs.includes("list"));
   return [
@@ -52,17 +66,22 @@ function useEntries(withObjects: boolean): Entry[] {
       path: () => path,
     })),
     { title: m.create, detail: m.page, path: () => "/create" },
+    ...(report?.applications ?? []).flatMap((application) => {
+      const { namespace, name, sites } = application;
+      return [...new Set([name, ...sites.map(hostOf)])].map((title) => ({
+        title,
+        detail: `${m.application} · ${title === name ? namespace : `${namespace}/${name}`}`,
+        path: () => applicationPath(application),
+      }));
+    }),
     ...listable.map((resource) => ({
       title: kindTitle(resource),
       detail: resource.group || "core",
       aliases: [resource.plural, resource.kind.toLowerCase(), ...resource.shortNames],
       path: () => listPath(resource),
     })),
-    ...objects.map(({ apiVersion, kind, metadata: { namespace, name } }) => ({
-      title: name,
-      detail: namespace ? `${kind} · ${namespace}` : kind,
-      path: () => objectPath({ apiVersion, kind, namespace, name }),
-    })),
+    ...ingresses.map((ingress) => ({ ...objectEntry(ingress), aliases: routingOf(ingress).hosts })),
+    ...objects.map(objectEntry),
   ];
 }
 
@@ -80,9 +99,17 @@ function search(entries: Entry[], query: string): Entry[] {
   return ranked.slice(0, RESULTS_MAX).map(({ entry }) => entry);
 }
 
+/** A pasted URL stands for its host name. */
+function searchText(query: string): string {
+  return query
+    .trim()
+    .toLowerCase()
+    .replace(/^https?:\/\/([^/:?#]*).*/, "$1");
+}
+
 export function Palette({ onClose }: { onClose: () => void }) {
   const [{ query, position }, setState] = useState({ query: "", position: 0 });
-  const results = search(useEntries(query !== ""), query.trim().toLowerCase());
+  const results = search(useEntries(query !== ""), searchText(query));
   const selected = Math.min(position, results.length - 1);
   const open = (entry: Entry | undefined) => {
     if (!entry) return;

@@ -28,7 +28,8 @@ function Sidebar({ onNavigate }: { onNavigate: () => void }) {
   const path = usePath();
   const pages = usePages();
   useStore(servedResources);
-  const isBelow = (to: string) => path === to || path.startsWith(`${to}/`);
+  const isBelow = (to: string) =>
+    path === to || path.startsWith(to === "/" ? "/applications/" : `${to}/`);
   const entry = (to: string, content: ReactNode, isCurrent = isBelow(to)) => (
     <Link key={to} to={to} aria-current={isCurrent ? "page" : undefined} onClick={onNavigate}>
       {content}

@@ -5,8 +5,10 @@ import {
   ChartLine,
   Crosshair,
   Database,
+  KeyRound,
   Layers,
   LayoutDashboard,
+  LayoutGrid,
   ListOrdered,
   type LucideIcon,
   Network,
@@ -19,6 +21,7 @@ import { defineMessages } from "@/i18n";
 import * as pages from "@/pages";
 
 export const names = defineMessages({
+  applications: ["Applications", "应用"],
   overview: ["Overview", "概览"],
   map: ["Map", "拓扑图"],
   why: ["Check a URL", "检查 URL"],
@@ -28,6 +31,7 @@ export const names = defineMessages({
   metrics: ["Metrics", "指标"],
   alerts: ["Alerts", "告警"],
   targets: ["Targets", "采集目标"],
+  access: ["Access", "访问授权"],
   masters: ["Masters", "主节点"],
   clusters: ["Clusters", "集群"],
   queues: ["Queues", "队列"],
@@ -41,7 +45,8 @@ export const names = defineMessages({
 type Name = keyof typeof names;
 
 export const PAGES: { path: string; name: Name; icon: LucideIcon; component: ComponentType }[] = [
-  { path: "/", name: "overview", icon: LayoutDashboard, component: pages.OverviewPage },
+  { path: "/", name: "applications", icon: LayoutGrid, component: pages.ApplicationsPage },
+  { path: "/overview", name: "overview", icon: LayoutDashboard, component: pages.OverviewPage },
   { path: "/map", name: "map", icon: Network, component: pages.MapPage },
   { path: "/why", name: "why", icon: Stethoscope, component: pages.WhyPage },
   { path: "/stacks", name: "stacks", icon: Layers, component: pages.StacksPage },
@@ -50,6 +55,7 @@ export const PAGES: { path: string; name: Name; icon: LucideIcon; component: Com
   { path: "/metrics", name: "metrics", icon: ChartLine, component: pages.MetricsPage },
   { path: "/alerts", name: "alerts", icon: Bell, component: pages.AlertsPage },
   { path: "/targets", name: "targets", icon: Crosshair, component: pages.TargetsPage },
+  { path: "/access", name: "access", icon: KeyRound, component: pages.AccessPage },
   { path: "/masters", name: "masters", icon: Database, component: pages.MastersPage },
   { path: "/clusters", name: "clusters", icon: Boxes, component: pages.ClustersPage },
   { path: "/queues", name: "queues", icon: ListOrdered, component: pages.QueuesPage },

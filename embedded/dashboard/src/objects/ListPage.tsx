@@ -7,6 +7,7 @@ import {
   DEPLOYMENTS,
   EVENTS,
   INGRESSES,
+  SERVICES,
   type ServedResource,
   apiVersionOf,
   isOneOf,
@@ -58,18 +59,21 @@ export function ListPage({ resource }: { resource: ServedResource }) {
   return isOneOf(resource, EVENTS) ? <EventsPage /> : <ObjectList resource={resource} />;
 }
 
-/** Adds the problems of Ingresses to their rows. */
+/** Adds its problem to each row whose own columns show none. */
 function useJudgedRows(
   resource: ServedResource,
   namespace: string,
   rows: TableRow[] | undefined,
 ): JudgedRow[] {
-  const verdicts = useVerdicts(isOneOf(resource, INGRESSES) ? { namespace } : undefined);
+  const canFail = isOneOf(resource, INGRESSES, SERVICES) || rows?.some((row) => rowStatus(row));
+  const verdicts = useVerdicts(canFail ? { namespace } : undefined);
 
   return useMemo(
     () =>
       (rows ?? []).map((row) =>
-        verdicts.size > 0 ? { ...row, verdict: verdicts.get(refKey(refOf(row))) } : row,
+        verdicts.size > 0 && !isUnhealthy(row)
+          ? { ...row, verdict: verdicts.get(refKey(refOf(row))) }
+          : row,
       ),
     [rows, verdicts],
   );

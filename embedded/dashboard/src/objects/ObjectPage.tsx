@@ -24,6 +24,8 @@ import {
   pathVerdict,
   useExplanation,
 } from "@/pages";
+import { verdictsOf } from "@/pages/diagnosis/model";
+import { refKey } from "@/pages/shared/pods";
 import { Link, listPath, navigate, objectPath, useParam } from "@/router";
 import { Async, Badge, Empty, Page, Tabs } from "@/ui";
 import { Actions } from "./actions/Actions";
@@ -63,15 +65,17 @@ export function ObjectPage({ resource, namespace, name }: Props) {
   const row = useTable(resource, { namespace, name }).data?.[0];
   const object = state.data;
   const subject = { apiVersion: apiVersionOf(resource), kind: resource.kind, namespace, name };
-  const diagnosis = useExplanation(
-    object && !tab ? { ...subject, resource: resource.plural } : undefined,
-  );
+  const diagnosis = useExplanation(object ? { ...subject, resource: resource.plural } : undefined);
 
   const verdict = diagnosis.data && !diagnosis.error ? pathVerdict(diagnosis.data) : undefined;
+  const problem = verdictsOf(diagnosis.data).get(refKey(subject));
+  const own = row && rowStatus(row);
   const isDeleting = object?.metadata.deletionTimestamp;
   const status = isDeleting
     ? ({ text: m.terminating, tone: "warn" } as const)
-    : ((row && rowStatus(row)) ?? verdict);
+    : own?.tone === "ok"
+      ? (problem ?? own)
+      : (own ?? verdict);
   const logQuery = new URLSearchParams({ namespace: namespace ?? "", q: `pod:${name}` });
   return (
     <Page
@@ -110,7 +114,7 @@ export function ObjectPage({ resource, namespace, name }: Props) {
           )
         }
       </Async>
-      {object === null && tab === "changes" && <ObjectChanges object={subject} />}
+      {object === null && tab === "changes" && <ObjectChanges objects={[subject]} />}
     </Page>
   );
 }
@@ -147,7 +151,7 @@ function Details({
       <RevisionsTab resource={resource} object={object} />
     ),
     events: <ObjectEvents object={object} pods={pods} />,
-    changes: <ObjectChanges object={refTo(object)} />,
+    changes: <ObjectChanges objects={[refTo(object)]} />,
     yaml: <YamlTab resource={resource} object={object} />,
   };
   const tabs = (Object.keys(contents) as (keyof typeof contents)[]).filter(

@@ -10,11 +10,11 @@ import { type Verdict, statusTone } from "@/status";
 import { Age, type Column, ObjectLink, Status } from "@/ui";
 import { columnTitle, common } from "./names";
 
-const m = defineMessages({ suspended: ["Suspended", "已挂起"] });
+const m = defineMessages({ suspended: ["Suspended", "已挂起"], problem: ["Problem", "问题"] });
 
 const WIDTH_MAX = 48;
 
-/** A row of a kind whose health does not show in the server's columns. */
+/** A row whose problem does not show in the server's columns. */
 export interface JudgedRow extends TableRow {
   verdict?: Verdict;
 }
@@ -129,8 +129,8 @@ export function tableColumns(
     wide || !priority || (isOneOf(resource, PODS) && ["IP", "Node"].includes(name));
   const created = (row: TableRow) => row.metadata.creationTimestamp ?? "";
   const verdictColumn = {
-    ...textColumn(common.status, (row) => rowStatus(row)?.text ?? ""),
-    cell: (row: TableRow) => <RowStatus row={row} />,
+    ...textColumn(m.problem, (row: JudgedRow) => row.verdict?.text ?? ""),
+    cell: (row: JudgedRow) => row.verdict && <RowStatus row={row} />,
     className: "not-on-phone",
   };
   return [

@@ -39,6 +39,21 @@ export function podSpecOf(resource: Resource, object: KubeObject): PodSpec | und
   return isOneOf(resource, ...WORKLOADS) ? at("spec", "template") : undefined;
 }
 
+/** Returns the PVCs, or a StatefulSet's templates for them, that a container mounts for writing. */
+export function writtenClaims(resource: Resource, object: KubeObject): string[] {
+  const { containers = [], initContainers = [], volumes = [] } = podSpecOf(resource, object) ?? {};
+  const templates = (fieldAt(object, "spec", "volumeClaimTemplates") ?? []) as KubeObject[];
+  const mounts = [...containers, ...initContainers].flatMap((one) => one.volumeMounts ?? []);
+  const isWritten = (volume: string) => mounts.some((one) => one.name === volume && !one.readOnly);
+
+  return [
+    ...volumes.flatMap(({ name, persistentVolumeClaim: claim }) =>
+      claim && !claim.readOnly && isWritten(name) ? claim.claimName : [],
+    ),
+    ...templates.map(({ metadata }) => metadata.name).filter(isWritten),
+  ];
+}
+
 export function isOwnedBy({ metadata }: KubeObject, owner: KubeObject): boolean {
   return metadata.ownerReferences?.some(({ uid }) => uid === owner.metadata.uid) ?? false;
 }

@@ -1,6 +1,10 @@
 // The pages and panels that show more than one object: health, usage, logs and monitoring.
+export { AccessPage } from "./access/AccessPage";
 export { AlertsPage } from "./alerts/AlertsPage";
 export { TargetsPage } from "./alerts/TargetsPage";
+export { ApplicationPage } from "./applications/ApplicationPage";
+export { ApplicationsPage } from "./applications/ApplicationsPage";
+export { useApplications } from "./applications/hooks";
 export { ObjectChanges } from "./changes/ChangeList";
 export { ClustersPage } from "./clusters/ClustersPage";
 export { useClusters, useMemberFailure } from "./clusters/useClusters";

@@ -26,7 +26,7 @@ export function Button({ variant, icon, busy, className = "", children, ...rest 
   );
 }
 
-interface ChoiceProps<T extends string> {
+export interface ChoiceProps<T extends string> {
   label: string;
   value: T;
   onChange: (value: T) => void;

@@ -1,5 +1,6 @@
 // The labelled fields of a form.
 import type { ComponentProps, ReactNode } from "react";
+import { type ChoiceProps, Select } from "./controls";
 
 interface FieldProps {
   label: string;
@@ -34,6 +35,14 @@ export function TextField({ label, hint, onChange, ...input }: TextFieldProps) {
         {...input}
         onChange={(event) => onChange(event.target.value)}
       />
+    </Field>
+  );
+}
+
+export function SelectField<T extends string>({ hint, ...select }: FieldProps & ChoiceProps<T>) {
+  return (
+    <Field label={select.label} hint={hint}>
+      <Select {...select} />
     </Field>
   );
 }

@@ -11,9 +11,10 @@ import {
   Trash2,
   Undo2,
 } from "lucide-react";
-import { type ComponentType, useState } from "react";
+import { type ComponentType, type ReactNode, useState } from "react";
 import { request, requestJson } from "@/api/client";
 import { useAsync, useCan, useList } from "@/api/hooks";
+import { patchObject } from "@/api/objects";
 import {
   CRON_JOBS,
   HPAS,
@@ -32,10 +33,11 @@ import { listPath, navigate, setUnsavedChanges } from "@/router";
 import { Async, Button, Checkbox, Notice } from "@/ui";
 import { DeletionWarning, useClaimsAtRisk } from "../claims/DeletionWarning";
 import { ROLLING } from "../workloads";
-import { type ActionProps, Confirm, patchObject } from "./Confirm";
+import { type ActionProps, Confirm } from "./Confirm";
 import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
 import { DrainDialog } from "./Drain";
 import { PausedNotice, RollBackDialog, isPaused } from "./revisions";
+import { RESTARTED_AT } from "./stackRollback";
 
 const m = defineMessages({
   scale: ["Scale", "扩缩容"],
@@ -120,9 +122,9 @@ function ScaleDialog(props: ActionProps) {
   );
 }
 
-function RestartDialog(props: ActionProps) {
+export function RestartDialog({ children, ...props }: ActionProps & { children?: ReactNode }) {
   const run = () => {
-    const annotations = { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() };
+    const annotations = { [RESTARTED_AT]: new Date().toISOString() };
     return patchObject(props, { spec: { template: { metadata: { annotations } } } });
   };
   return (
@@ -133,6 +135,7 @@ function RestartDialog(props: ActionProps) {
       disabled={isPaused(props.object)}
       run={run}
     >
+      {children}
       <p>{m.restartHint}</p>
       <PausedNotice object={props.object} />
     </Confirm>

@@ -2,13 +2,14 @@
 import { useEffect, useRef, useState } from "react";
 import { requestJson, sleep, toApiError } from "@/api/client";
 import { useList, useOperation } from "@/api/hooks";
+import { patchObject } from "@/api/objects";
 import { PODS, resourceUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { Async, Button, Checkbox, Dialog, ErrorNotice, Notice, Table } from "@/ui";
 import { common } from "../names";
 import { evictPod } from "../pods/removal";
-import { type ActionProps, actionTitle, patchObject } from "./Confirm";
+import { type ActionProps, actionTitle } from "./Confirm";
 
 const RETRY_MS = 5000;
 const m = defineMessages({

@@ -1,12 +1,13 @@
 // Runs, suspends and resumes a CronJob.
 import { requestJson } from "@/api/client";
+import { FIELD_MANAGER, patchObject } from "@/api/objects";
 import { JOBS, apiVersionOf, resourceUrl } from "@/api/resources";
 import type { CronJob, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { navigate, objectPath } from "@/router";
 import { Notice } from "@/ui";
 import { refTo } from "../cells";
-import { type ActionProps, Confirm, FIELD_MANAGER, patchObject } from "./Confirm";
+import { type ActionProps, Confirm } from "./Confirm";
 
 export const cronJobText = defineMessages({
   run: ["Run now", "立即运行"],

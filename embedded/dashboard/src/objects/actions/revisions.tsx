@@ -1,6 +1,7 @@
 // The rollout history of a Deployment, StatefulSet or DaemonSet, and rolling back as kubectl does.
-import { useState } from "react";
+import { type ReactNode, useState } from "react";
 import { type Loaded, useCan, useList } from "@/api/hooks";
+import { patchObject } from "@/api/objects";
 import {
   CONTROLLER_REVISIONS,
   DEPLOYMENTS,
@@ -16,13 +17,28 @@ import {
   fieldAt,
 } from "@/api/types";
 import { defineMessages } from "@/i18n";
-import { Age, Async, Badge, Button, Card, Empty, Notice, ObjectLink, Select, Table } from "@/ui";
+import { commandLine } from "@/pages/shared/shell";
+import {
+  Age,
+  Async,
+  Badge,
+  Button,
+  Card,
+  Command,
+  Empty,
+  Notice,
+  ObjectLink,
+  Select,
+  Table,
+} from "@/ui";
 import { refTo } from "../cells";
 import { Diff } from "../editor/Diff";
 import { toYaml } from "../editor/yaml";
 import { common } from "../names";
-import { isOwnedBy, podSelection } from "../workloads";
-import { type ActionProps, Confirm, patchObject } from "./Confirm";
+import { withMaskedVariables } from "../variables";
+import { isOwnedBy, podSelection, writtenClaims } from "../workloads";
+import { type ActionProps, Confirm } from "./Confirm";
+import { recordInStack, stackOf } from "./stackRollback";
 
 const REVISION = "deployment.kubernetes.io/revision";
 /** The annotations that a rollback keeps from the Deployment. The others come from the ReplicaSet. */
@@ -38,6 +54,20 @@ const m = defineMessages({
   restore: ["Restore…", "恢复…"],
   done: [(n: number) => `rolled back to revision ${n}`, (n: number) => `已回滚到修订版本 ${n}`],
   none: ["There is no earlier revision", "没有更早的修订版本"],
+  writes: [
+    (claims: string) =>
+      `This workload writes to ${claims}. The rollback does not restore that data, so make sure that the earlier version can read what the current one has written.`,
+    (claims: string) =>
+      `此工作负载会写入 ${claims}。回滚不会恢复这些数据，请确认较早的版本能够读取当前版本写入的内容。`,
+  ],
+  inStack: [
+    "This restores the image, variables and configs of this one service. The other services, ports and routes stay as they are, and so does your Compose file. To undo the stack's whole deployment instead, run:",
+    "此操作仅恢复这一个服务的镜像、变量和配置。其他服务、端口、路由以及你的 Compose 文件保持不变。如需撤销应用栈的整次部署，请改为运行：",
+  ],
+  hiddenChange: [
+    "The revisions differ only in values that are hidden here.",
+    "这两个修订版本仅在此处隐藏的值上有差异。",
+  ],
   paused: [
     "The rollout is paused. Remove spec.paused first.",
     "发布已暂停，请先移除 spec.paused。",
@@ -80,7 +110,7 @@ function useRevisions({ resource, object }: Workload): Loaded<Revision[]> {
   return { ...state, data: owned?.map(toRevision).sort((a, b) => b.number - a.number) };
 }
 
-function rollBack(workload: Workload, { source, template }: Revision): Promise<void> {
+function restoreTemplate(workload: Workload, { source, template }: Revision): Promise<void> {
   if ("revision" in source) return patchObject(workload, source.data, "strategic-merge");
   const annotations = ({ metadata }: KubeObject, isKept: boolean) =>
     Object.entries(metadata.annotations ?? {}).filter(
@@ -97,10 +127,47 @@ function rollBack(workload: Workload, { source, template }: Revision): Promise<v
   return patchObject(workload, operations, "json");
 }
 
+async function rollBack(workload: Workload, revision: Revision): Promise<void> {
+  await restoreTemplate(workload, revision);
+  if (stackOf(workload.object)) await recordInStack(workload, revision.template);
+}
+
+/** Says what a rollback does not restore. */
+function Limits({ resource, object }: Workload) {
+  const claims = writtenClaims(resource, object);
+  const stack = stackOf(object);
+  const namespace = object.metadata.namespace ?? "";
+
+  return (
+    <>
+      {claims.length > 0 && <Notice tone="warn">{m.writes(claims.join(", "))}</Notice>}
+      {stack && (
+        <>
+          <p className="muted">{m.inStack}</p>
+          <Command
+            text={commandLine("clusterd", "ctl", "stack", "rollback", stack, "-n", namespace)}
+          />
+        </>
+      )}
+    </>
+  );
+}
+
+function TemplateDiff({ object, target }: { object: KubeObject; target: Revision }) {
+  const templates = [fieldAt(object, "spec", "template"), target.template];
+  const [before = "", after = ""] = templates.map((one) => toYaml(withMaskedVariables(one)));
+  const isHidden = before === after && toYaml(templates[0]) !== toYaml(templates[1]);
+  return isHidden ? <p>{m.hiddenChange}</p> : <Diff before={before} after={after} />;
+}
+
 const images = ({ template }: Revision) =>
   template.spec?.containers.map(({ image }) => image).join(", ");
 
-export function RollBackDialog({ initial, ...props }: ActionProps & { initial?: number }) {
+export function RollBackDialog({
+  initial,
+  children,
+  ...props
+}: ActionProps & { initial?: number; children?: ReactNode }) {
   const state = useRevisions(props);
   const [chosen, setChosen] = useState(initial);
   const earlier = state.data?.slice(1) ?? [];
@@ -118,6 +185,7 @@ export function RollBackDialog({ initial, ...props }: ActionProps & { initial?: 
       disabled={!target || isPaused(props.object)}
       run={async () => target && rollBack(props, target)}
     >
+      {children}
       <PausedNotice object={props.object} />
       <Async state={state}>
         {() =>
@@ -132,10 +200,8 @@ export function RollBackDialog({ initial, ...props }: ActionProps & { initial?: 
                   options={options}
                 />
               </label>
-              <Diff
-                before={toYaml(fieldAt(props.object, "spec", "template"))}
-                after={toYaml(target.template)}
-              />
+              <TemplateDiff object={props.object} target={target} />
+              <Limits {...props} />
             </>
           ) : (
             <Empty title={m.none} />

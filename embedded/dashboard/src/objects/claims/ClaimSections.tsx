@@ -1,4 +1,5 @@
 // The sections of a claim's Summary tab: its usage and protection, operations, pods and backups.
+import type { ReactNode } from "react";
 import { useList, useNow, useObject } from "@/api/hooks";
 import { PODS, PVS, VOLUME_BACKUPS, useIsServed } from "@/api/resources";
 import type { PersistentVolumeClaim } from "@/api/types";
@@ -17,7 +18,7 @@ const m = defineMessages({
   data: ["Data", "数据"],
   used: ["Used", "已用"],
   backup: ["Backup", "备份"],
-  restored: ["Last restored", "上次恢复"],
+  restored: ["Last restore or test", "上次恢复或测试"],
   took: [(seconds: number) => `took ${seconds} s`, (seconds: number) => `耗时 ${seconds} 秒`],
   standby: ["Standby copy", "备用副本"],
   ago: [(age: string) => `${age} ago`, (age: string) => `${age}前`],
@@ -27,7 +28,14 @@ const m = defineMessages({
   noPods: ["No pod uses this claim", "没有 Pod 使用此存储声明"],
 });
 
-export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
+/** With a `title`, the sections are part of another page, which has the pods already. */
+export function ClaimSections({
+  claim,
+  title,
+}: {
+  claim: PersistentVolumeClaim;
+  title?: ReactNode;
+}) {
   const volumeName = claim.spec?.volumeName ?? "";
   const volume = useObject(volumeName ? PVS : undefined, undefined, volumeName).data;
   const isServed = useIsServed(VOLUME_BACKUPS);
@@ -36,8 +44,8 @@ export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
 
   return (
     <>
-      {volumeName && (
-        <Card title={m.data}>
+      {(volumeName || title) && (
+        <Card title={title ?? m.data}>
           <Facts
             items={[
               [m.used, <ClaimUsage claim={claim} />],
@@ -53,14 +61,14 @@ export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
         </Card>
       )}
       {isServed && <Operations claim={claim} />}
-      <Pods claim={claim} />
+      {!title && <Pods claim={claim} />}
       {hasBackups && <Backups claim={claim} />}
     </>
   );
 }
 
 /** Shows a condition whose `lastProbeTime` is the time of the newest copy. */
-function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }) {
+export function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }) {
   const now = useNow();
   const condition = claim.status?.conditions?.find((one) => one.type === type);
   if (!condition) return <span className="muted">{m.notScheduled}</span>;
@@ -79,7 +87,7 @@ function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }
 }
 
 /** Shows when a backup was last restored, and the result of the last restore test. */
-function LastRestore({ claim }: { claim: PersistentVolumeClaim }) {
+export function LastRestore({ claim }: { claim: PersistentVolumeClaim }) {
   const now = useNow();
   const last = lastRestore(claim);
   const test = claim.status?.conditions?.find(({ type }) => type === "RestoreTested");

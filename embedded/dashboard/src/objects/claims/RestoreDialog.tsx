@@ -1,12 +1,14 @@
 // The dialog that restores a backup into a new claim, or in place.
 import { useState } from "react";
-import { useTable } from "@/api/hooks";
-import { PVCS } from "@/api/resources";
+import { useList, useNow, useTable } from "@/api/hooks";
+import { PODS, PVCS } from "@/api/resources";
 import type { PersistentVolumeClaim, VolumeBackup } from "@/api/types";
-import { formatTime } from "@/format";
+import { formatAge, formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
-import { Checkbox, Notice, Segmented } from "@/ui";
+import { ClaimUsage } from "@/pages";
+import { Facts, Notice, Segmented, TextField } from "@/ui";
 import { Confirm } from "../actions/Confirm";
+import { usesClaim } from "./claims";
 import { startOperation } from "./startOperation";
 
 const m = defineMessages({
@@ -26,9 +28,14 @@ const m = defineMessages({
     "使用此存储声明的 Pod 将重启，且不再能看到此后写入的数据。节点会将被替换的数据保留一段时间。",
   ],
   confirm: [
-    (name: string) => `Replace the data of ${name}`,
-    (name: string) => `替换 ${name} 的数据`,
+    (name: string) => `Type ${name} to replace its data`,
+    (name: string) => `输入 ${name} 以替换其数据`,
   ],
+  replaced: ["Replaces the data of", "将替换其数据"],
+  used: ["Used now", "当前用量"],
+  lost: ["Undoes the writes of", "将撤销的写入"],
+  period: [(age: string) => `the last ${age}`, (age: string) => `最近 ${age}`],
+  restarted: ["Restarts", "将重启"],
 });
 
 interface Props {
@@ -37,11 +44,30 @@ interface Props {
   onClose: () => void;
 }
 
+/** Shows what a restore in place replaces. */
+function Replaced({ claim, backup }: Omit<Props, "onClose">) {
+  const { namespace, name } = claim.metadata;
+  const names = [name, ...(backup.spec.companions ?? [])];
+  const pods = useList(PODS, { namespace }).data ?? [];
+  const users = pods.filter((pod) => names.some((one) => usesClaim(pod, one)));
+
+  return (
+    <Facts
+      items={[
+        [m.replaced, names.join(", ")],
+        [m.used, <ClaimUsage claim={claim} />],
+        [m.lost, m.period(formatAge(backup.spec.time, useNow()))],
+        [m.restarted, users.map(({ metadata }) => metadata.name).join(", ")],
+      ]}
+    />
+  );
+}
+
 export function RestoreDialog({ claim, backup, onClose }: Props) {
   const { namespace, name } = claim.metadata;
   const [destination, setDestination] = useState<"new" | "inPlace">("new");
   const [newName, setNewName] = useState(`${name}-restored`);
-  const [isConfirmed, setConfirmed] = useState(false);
+  const [typed, setTyped] = useState("");
   const claims = useTable(PVCS, { namespace }).data;
 
   const isInPlace = destination === "inPlace";
@@ -59,7 +85,7 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       label={m.restore}
       done={m.requested}
       danger={isInPlace}
-      disabled={isInPlace ? !isConfirmed : !newName || isTaken}
+      disabled={isInPlace ? typed !== name : !newName || isTaken}
       run={() => startOperation(claim, { type: "Restore", backup: backup.spec.id, to, allClaims })}
     >
       <p>{m.source(backup.spec.id, formatTime(backup.spec.time))}</p>
@@ -76,12 +102,9 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       </div>
       {isInPlace ? (
         <>
+          <Replaced claim={claim} backup={backup} />
           <Notice tone="warn">{m.inPlaceHint}</Notice>
-          <Checkbox
-            label={m.confirm([name, ...companions].join(", "))}
-            checked={isConfirmed}
-            onChange={setConfirmed}
-          />
+          <TextField label={m.confirm(name)} autoComplete="off" value={typed} onChange={setTyped} />
         </>
       ) : (
         <>

@@ -1,8 +1,8 @@
 // Asks the cluster to do something with a claim's data.
 import { request } from "@/api/client";
+import { FIELD_MANAGER } from "@/api/objects";
 import { VOLUME_OPERATIONS, apiVersionOf, resourceUrl } from "@/api/resources";
 import type { PersistentVolumeClaim, VolumeOperation } from "@/api/types";
-import { FIELD_MANAGER } from "../actions/Confirm";
 
 export async function startOperation(
   { metadata }: PersistentVolumeClaim,

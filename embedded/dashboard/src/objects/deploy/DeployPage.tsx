@@ -4,6 +4,7 @@ import { useCan, useList } from "@/api/hooks";
 import { DEPLOYMENTS, INGRESSES, INGRESS_CLASSES, SERVICES, resourceUrl } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
+import { useApplications } from "@/pages";
 import { navigate, objectPath, setUnsavedChanges, useNamespace } from "@/router";
 import { Button, Card, Field, LinesField, Notice, Page, Select, TextField, toast } from "@/ui";
 import { refTo } from "../cells";
@@ -61,7 +62,10 @@ const m = defineMessages({
   certificate: ["Certificate", "证书"],
   none: ["None: HTTP only", "无：仅 HTTP"],
   automatic: ["Automatic (ACME)", "自动签发（ACME）"],
-  automaticHint: ["The masters need the setting acme-server.", "主节点需要设置 acme-server。"],
+  automaticHint: [
+    "Automatic certificates are off. Turn them on with: clusterd acme enable",
+    "自动证书未启用。请使用 clusterd acme enable 启用。",
+  ],
   secret: ["From a Secret", "来自 Secret"],
   secretHint: ["The name of a TLS Secret in this namespace.", "此命名空间中 TLS Secret 的名称。"],
   deployed: [(name: string) => `${name}: deployed`, (name: string) => `${name}：已部署`],
@@ -118,10 +122,19 @@ function RunFields({ application, change }: SectionProps) {
   );
 }
 
-function CertificateFields({ application: { certificate, secret }, change }: SectionProps) {
+type PublishProps = SectionProps & { classes: string[]; hasAcme: boolean | undefined };
+
+function CertificateFields({
+  application: { certificate, secret },
+  change,
+  hasAcme,
+}: PublishProps) {
   return (
     <>
-      <Field label={m.certificate} hint={certificate === "automatic" ? m.automaticHint : undefined}>
+      <Field
+        label={m.certificate}
+        hint={certificate === "automatic" && hasAcme === false ? m.automaticHint : undefined}
+      >
         <Select
           label={m.certificate}
           value={certificate}
@@ -143,7 +156,8 @@ function CertificateFields({ application: { certificate, secret }, change }: Sec
   );
 }
 
-function PublishFields({ application, change, classes }: SectionProps & { classes: string[] }) {
+function PublishFields(props: PublishProps) {
+  const { application, change, classes } = props;
   const { namespace, port, host, ingressClass } = application;
   const mayExpose = useCan("create", SERVICES, { namespace }) !== false;
   const mayPublish = useCan("create", INGRESSES, { namespace }) !== false;
@@ -180,7 +194,7 @@ function PublishFields({ application, change, classes }: SectionProps & { classe
           />
         </Field>
       )}
-      {host && <CertificateFields application={application} change={change} />}
+      {host && <CertificateFields {...props} />}
     </div>
   );
 }
@@ -198,6 +212,8 @@ export function DeployPage() {
   const mayDeploy = useCan("create", DEPLOYMENTS, { namespace }) !== false;
   const classes = useIngressClasses();
   const [draft, setDraft] = useState(BLANK);
+  const [chosen, setChosen] = useState<Application["certificate"]>();
+  const hasAcme = useApplications(namespace).data?.hasAutomaticCertificates;
   const [isReviewing, setReviewing] = useState(false);
 
   const isDirty = draft !== BLANK;
@@ -207,8 +223,13 @@ export function DeployPage() {
   }, [isDirty]);
 
   const ingressClass = draft.ingressClass || (classes[0] ?? "");
-  const application = { ...draft, namespace, ingressClass };
-  const change = (fields: Partial<Application>) => setDraft({ ...draft, ...fields });
+  // A wildcard certificate needs further settings, so it is not the default.
+  const certificate = chosen ?? (hasAcme && !draft.host.startsWith("*") ? "automatic" : "none");
+  const application = { ...draft, namespace, ingressClass, certificate };
+  const change = (fields: Partial<Application>) => {
+    setDraft({ ...draft, ...fields });
+    if (fields.certificate) setChosen(fields.certificate);
+  };
   const onApplied = (objects: KubeObject[]) => {
     const deployment = objects.find(({ kind }) => kind === DEPLOYMENTS.kind);
     setUnsavedChanges(false);
@@ -231,7 +252,12 @@ export function DeployPage() {
             <RunFields application={application} change={change} />
           </Card>
           <Card title={m.publish}>
-            <PublishFields application={application} change={change} classes={classes} />
+            <PublishFields
+              application={application}
+              change={change}
+              classes={classes}
+              hasAcme={hasAcme}
+            />
           </Card>
           <Card title={m.secrets}>
             <SecretFields application={application} change={change} />

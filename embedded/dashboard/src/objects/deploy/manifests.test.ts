@@ -51,6 +51,14 @@ void test("variables reach the container as they were typed", () => {
   assert.throws(() => parseEnvironment("A=1\nB"), /Line 2/);
 });
 
+void test("a pasted variable loses the quotes around its value, and no others", () => {
+  const values = parseEnvironment(`export A="x y"\nB='{"a": 1}' \nC=say "hi"\nD="\nE=""`);
+  assert.deepEqual(
+    values.map(({ name, value }) => `${name}:${value}`),
+    ["A:x y", 'B:{"a": 1}', 'C:say "hi"', 'D:"', "E:"],
+  );
+});
+
 void test("secret variables are only in the Secret, as they were typed", () => {
   const [secret, deployment] = planApplication({ ...SITE, secretVariables: "KEY=pa$$word" });
 

@@ -80,14 +80,14 @@ interface Variable {
   value: string;
 }
 
-/** Reads lines of `NAME=value`, as `docker run --env-file` does. */
+/** Reads lines of `NAME=value`. As in a `.env` file, `export` and quotes around a value are dropped. */
 function parseVariables(text: string, complaint: (line: number) => string): Variable[] {
   return text.split(/\r?\n/).flatMap((line, index) => {
     if (/^\s*(#|$)/.test(line)) return [];
 
-    const [, name, value = ""] = /^\s*([^\s=]+)=(.*)$/.exec(line) ?? [];
+    const [, name, value = ""] = /^\s*(?:export\s+)?([^\s=]+)=(.*)$/.exec(line) ?? [];
     if (!name) throw new Error(complaint(index + 1));
-    return [{ name, value }];
+    return [{ name, value: value.replace(/^(["'])(.*)\1\s*$/, "$2") }];
   });
 }
 

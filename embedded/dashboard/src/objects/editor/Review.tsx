@@ -2,10 +2,10 @@
 import { useState } from "react";
 import { ApiError, type RequestOptions, request, toApiError } from "@/api/client";
 import { useAsync, useOperation } from "@/api/hooks";
+import { FIELD_MANAGER } from "@/api/objects";
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { Async, Badge, Button, Dialog, ErrorNotice, Notice } from "@/ui";
-import { FIELD_MANAGER } from "../actions/Confirm";
 import { Diff } from "./Diff";
 import { withTextValues } from "./secrets";
 import { comparableYaml } from "./yaml";

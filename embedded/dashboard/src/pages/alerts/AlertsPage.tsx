@@ -14,6 +14,7 @@ import {
   Labels,
   ObjectLink,
   Page,
+  Prose,
   SearchInput,
   Segmented,
   Status,
@@ -28,6 +29,8 @@ import {
   getPrometheus,
   seriesName,
 } from "../shared/prometheus";
+import { Receivers } from "./Receivers";
+import { SilenceButton, Silences } from "./Silences";
 import "./alerts.css";
 
 const m = defineMessages({
@@ -35,6 +38,7 @@ const m = defineMessages({
   view: ["View", "视图"],
   active: ["Active", "当前告警"],
   rules: ["Rules", "规则"],
+  receivers: ["Receivers", "接收器"],
   filter: ["Filter by name or label", "按名称或标签筛选"],
   state: ["State", "状态"],
   alert: ["Alert", "告警"],
@@ -144,7 +148,9 @@ function AlertText({ alert: { labels, annotations } }: { alert: Alert }) {
       <Link to={`/alerts?view=rules&q=${encodeURIComponent(labels.alertname ?? "")}`}>
         <strong>{labels.alertname}</strong>
       </Link>
-      <p>{annotations?.description ?? annotations?.summary ?? annotations?.message}</p>
+      <p>
+        <Prose text={annotations?.description ?? annotations?.summary ?? annotations?.message} />
+      </p>
       <Labels labels={Object.fromEntries(others)} />
     </div>
   );
@@ -191,6 +197,12 @@ function ActiveAlerts({ namespace, filter }: { namespace: string; filter: string
       sort: ({ activeAt = "" }) => -Date.parse(activeAt),
       align: "right",
     },
+    {
+      title: "",
+      align: "right",
+      cell: (alert) =>
+        !alert.silencedUntil && <SilenceButton alert={alert} onAdded={state.reload} />,
+    },
   ];
   const empty = (
     <Empty title={filter ? m.noMatch : m.none} icon={BellOff}>
@@ -207,7 +219,7 @@ function ActiveAlerts({ namespace, filter }: { namespace: string; filter: string
         return (
           <>
             <Warnings warnings={warnings} />
-            <Card flush>
+            <Card flush className="alerts">
               <Table
                 label={m.title}
                 rows={rows}
@@ -216,6 +228,7 @@ function ActiveAlerts({ namespace, filter }: { namespace: string; filter: string
                 empty={empty}
               />
             </Card>
+            <Silences namespace={namespace} />
           </>
         );
       }}
@@ -297,7 +310,7 @@ function Rules({ namespace, filter }: { namespace: string; filter: string }) {
         return (
           <>
             <Warnings warnings={warnings} />
-            <Card flush>
+            <Card flush className="alerts">
               <Table
                 label={m.rules}
                 rows={rows}
@@ -321,14 +334,17 @@ export function AlertsPage() {
   const views = [
     { value: "active", label: m.active },
     { value: "rules", label: m.rules },
+    { value: "receivers", label: m.receivers },
   ];
   return (
     <Page title={m.title}>
       <Toolbar>
         <Segmented label={m.view} value={view} onChange={setView} options={views} />
-        <SearchInput label={m.filter} value={filter} onChange={setFilter} />
+        {view !== "receivers" && (
+          <SearchInput label={m.filter} value={filter} onChange={setFilter} />
+        )}
       </Toolbar>
-      <View namespace={namespace} filter={filter} />
+      {view === "receivers" ? <Receivers /> : <View namespace={namespace} filter={filter} />}
     </Page>
   );
 }

@@ -52,7 +52,7 @@ const m = defineMessages({
 
 const ACTION_TONES = { create: "ok", update: "info", delete: "error" } as const;
 
-function authorOf({ user, impersonator }: Change): string {
+export function authorOf({ user, impersonator }: Change): string {
   return impersonator ? m.actingAs(impersonator, user) : user;
 }
 
@@ -120,11 +120,12 @@ export function ChangeList({ items, truncated, warnings }: History) {
   );
 }
 
-export function ObjectChanges({ object }: { object: ObjectRef }) {
-  const query = { namespace: object.namespace, object: objectFilter(object) };
+/** The objects are of one namespace. */
+export function ObjectChanges({ objects }: { objects: ObjectRef[] }) {
+  const query = { namespace: objects[0]?.namespace, object: objects.map(objectFilter) };
   const state = useAsync(
     (signal) => getChanges(query, signal),
-    [query.namespace, query.object],
+    [query.namespace, query.object.join()],
     REFRESH_MS,
   );
 

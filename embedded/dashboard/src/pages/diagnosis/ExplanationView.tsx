@@ -2,7 +2,7 @@
 import { CircleCheck, CircleDashed, CircleX } from "lucide-react";
 import { defineMessages } from "@/i18n";
 import type { Verdict } from "@/status";
-import { Badge, Card, ObjectLink } from "@/ui";
+import { Badge, Card, ObjectLink, Prose } from "@/ui";
 import { ChangesBefore } from "../changes/ChangeList";
 import { FindingList } from "./FindingList";
 import { type Explanation, type Step, isProblem, verdictOf } from "./model";
@@ -49,7 +49,7 @@ function StepItem({ name, outcome, subject, detail }: Step) {
       <div>
         <strong>{stepTitle(name)}</strong> {subject && <ObjectLink to={subject} />}
         <p className="muted" lang="en">
-          {detail}
+          <Prose text={detail} />
         </p>
       </div>
     </li>

@@ -5,7 +5,7 @@ import { useAsync } from "@/api/hooks";
 import { PODS, resourceUrl } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 import { Link, objectPath } from "@/router";
-import { Age, Badge, Button, Command, ObjectLink } from "@/ui";
+import { Age, Badge, Button, Command, ObjectLink, Prose } from "@/ui";
 import { stripEscapes } from "../logs/LogText";
 import { type ContainerLog, type Finding, verdictOf } from "./model";
 import "./diagnosis.css";
@@ -14,6 +14,7 @@ const m = defineMessages({
   cluster: ["Cluster", "集群"],
   logs: ["Logs", "日志"],
   lastLines: ["The container's last log lines", "容器最后的日志"],
+  errorLines: ["The log lines from the time of the errors", "出错时的日志"],
   more: [(n: number) => `Show more (${n} hidden)`, (n: number) => `显示更多（还有 ${n} 项）`],
 });
 
@@ -27,6 +28,15 @@ function podRef(namespace: string | undefined, name: string) {
   return { apiVersion: "v1", kind: "Pod", namespace, name };
 }
 
+function LogLines({ text, title }: { text: string; title: string }) {
+  if (!text.trim()) return null;
+  return (
+    <pre className="code-block finding-log" title={title}>
+      {stripEscapes(text).trimEnd()}
+    </pre>
+  );
+}
+
 function LastLines({ namespace, pod, container, previous }: ContainerLog & { namespace?: string }) {
   const path = resourceUrl(PODS, namespace, pod, "log");
   const query = { container, previous, ...LAST_LINES };
@@ -36,12 +46,7 @@ function LastLines({ namespace, pod, container, previous }: ContainerLog & { nam
     LOG_REFRESH_MS,
   );
 
-  if (!data?.trim()) return null;
-  return (
-    <pre className="code-block finding-log" title={m.lastLines}>
-      {stripEscapes(data).trimEnd()}
-    </pre>
-  );
+  return <LogLines text={data ?? ""} title={m.lastLines} />;
 }
 
 function PodLinks({ subject, pods = [], log }: Finding) {
@@ -76,24 +81,42 @@ function FindingItem({ finding, showLog }: { finding: Finding; showLog: boolean 
         <span className="muted">{place}</span>
         {since && <Age time={since} />}
       </header>
-      <strong lang="en">{summary}</strong>
+      <strong lang="en">
+        <Prose text={summary} />
+      </strong>
       {evidence.length > 0 && (
         <ul className="muted" lang="en">
           {evidence.map((line, index) => (
-            <li key={index}>{line}</li>
+            <li key={index}>
+              <Prose text={line} />
+            </li>
           ))}
         </ul>
       )}
-      {log && showLog && <LastLines namespace={subject?.namespace} {...log} />}
+      {log?.lines?.length ? (
+        <LogLines text={log.lines.join("\n")} title={m.errorLines} />
+      ) : (
+        log && showLog && <LastLines namespace={subject?.namespace} {...log} />
+      )}
       <PodLinks {...finding} />
-      {advice && <p lang="en">{advice}</p>}
+      {advice && (
+        <p lang="en">
+          <Prose text={advice} />
+        </p>
+      )}
       {command && <Command text={command} />}
     </article>
   );
 }
 
-export function FindingList({ findings }: { findings: Finding[] }) {
-  const [limit, setLimit] = useState(FINDINGS_SHOWN);
+export function FindingList({
+  findings,
+  initial = FINDINGS_SHOWN,
+}: {
+  findings: Finding[];
+  initial?: number;
+}) {
+  const [limit, setLimit] = useState(initial);
 
   return (
     <>

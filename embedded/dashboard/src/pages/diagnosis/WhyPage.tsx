@@ -32,7 +32,8 @@ function UrlForm({ url, onRepeat }: { url: string; onRepeat: () => void }) {
     >
       <input
         className="input mono grow"
-        type="url"
+        inputMode="url"
+        autoCapitalize="none"
         aria-label="URL"
         placeholder="https://www.example.com/"
         required

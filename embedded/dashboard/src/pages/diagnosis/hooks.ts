@@ -9,11 +9,11 @@ const API = "/clusterd/v1/diagnosis";
 const REFRESH_MS = 10_000;
 
 /** Loads nothing without a query. */
-function useDiagnosis<T>(route: string, query: Query | undefined) {
+export function useDiagnosis<T>(route: string, query: Query | undefined, refreshMs = REFRESH_MS) {
   const state = useAsync(
     async (signal) => query && requestJson<T>(`${API}/${route}`, { query, signal }),
     [route, JSON.stringify(query)],
-    query && REFRESH_MS,
+    query && refreshMs,
   );
   return state as Loaded<T> & Pick<typeof state, "reload">;
 }
@@ -23,7 +23,7 @@ export function useReport(scope: { namespace: string } | undefined) {
 }
 
 export function useExplanation(
-  target: (ObjectRef & { resource: string }) | { url: string } | undefined,
+  target: (ObjectRef & { resource?: string }) | { url: string } | undefined,
 ) {
   return useDiagnosis<Explanation>("why", target && { ...target });
 }

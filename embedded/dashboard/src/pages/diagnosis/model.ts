@@ -9,13 +9,20 @@ export interface ContainerLog {
   pod: string;
   container: string;
   previous: boolean;
+  /** The lines from the time of the errors. */
+  lines?: string[];
 }
 
 export interface Finding {
   severity: "broken" | "degraded" | "risk";
+  /** The symptom. */
   reason: string;
+  /** The reason behind the symptom, if a log or a measurement has confirmed one. */
+  cause?: string;
   /** Missing for the whole cluster. */
   subject?: ObjectRef;
+  /** The other objects that fail because of it. */
+  affects?: ObjectRef[];
   summary: string;
   evidence: string[];
   advice: string;
@@ -23,6 +30,8 @@ export interface Finding {
   since?: string;
   pods?: string[];
   log?: ContainerLog;
+  /** A risk that is shown only on request. */
+  isMinor?: boolean;
 }
 
 export interface Report {
@@ -54,16 +63,25 @@ export function isProblem({ severity }: Finding): boolean {
   return severity !== "risk";
 }
 
-export function verdictOf({ reason, severity }: Finding): Verdict {
-  return { text: reasonTitle(reason), tone: SEVERITY_TONES[severity] };
+export function verdictOf({ reason, cause, severity }: Finding): Verdict {
+  return { text: reasonTitle(reason, cause), tone: SEVERITY_TONES[severity] };
+}
+
+/** Returns the `refKey` of each object that a finding is about. */
+export function keysOf({ subject, affects = [], pods = [] }: Finding): string[] {
+  const podRefs = pods.map((name) => ({ kind: "Pod", namespace: subject?.namespace, name }));
+  return [subject ?? [], affects, podRefs].flat().map(refKey);
 }
 
 /** Returns the most urgent problem of each object, by its `refKey`. */
-export function verdictsOf(report: Report | undefined): ReadonlyMap<string, Verdict> {
+export function verdictsOf<T extends Pick<Report, "findings">>(
+  report: T | undefined,
+): ReadonlyMap<string, Verdict> {
   const verdicts = new Map<string, Verdict>();
   for (const finding of report?.findings.filter(isProblem) ?? []) {
-    const key = finding.subject && refKey(finding.subject);
-    if (key && !verdicts.has(key)) verdicts.set(key, verdictOf(finding));
+    for (const key of keysOf(finding)) {
+      if (!verdicts.has(key)) verdicts.set(key, verdictOf(finding));
+    }
   }
   return verdicts;
 }

@@ -175,6 +175,7 @@ const REASONS: Titles = {
   LocalhostForService: "localhost 使用了 Service 的端口",
   LocalhostRefused: "连接 localhost 被拒绝",
   LoginRefused: "登录被拒绝",
+  RedirectLoop: "重定向循环",
   MountFileMode: "挂载文件的权限不符",
   MountHidesDirectory: "挂载遮盖了目录",
   MountIsDirectory: "挂载的是目录而非文件",
@@ -296,8 +297,11 @@ function translate(titles: Titles, name: string): string {
   return titles[name] ?? name;
 }
 
-export function reasonTitle(reason: string): string {
-  return translate(REASONS, reason);
+/** Names the cause if there is one, unless only the symptom has a translation. */
+export function reasonTitle(reason: string, cause = reason): string {
+  const lacksTitle =
+    locale() !== "en" && !Object.hasOwn(REASONS, cause) && Object.hasOwn(REASONS, reason);
+  return translate(REASONS, lacksTitle ? reason : cause);
 }
 
 export function stepTitle(name: string): string {

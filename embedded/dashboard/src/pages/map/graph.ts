@@ -80,12 +80,13 @@ function serviceState(service: Service, pods: Pod[]): [Tone, string] {
 export function buildGraph(objects: Objects): Vertex[] {
   const vertices = new Map<string, Vertex>();
   const add = (object: ObjectRef, column: Column, tone: Tone, note: string, pods?: Pod[]) => {
+    const verdict = objects.verdicts?.get(refKey(object));
     const vertex: Vertex = {
       key: refKey(object),
       object,
       column,
-      tone,
-      note,
+      tone: verdict?.tone ?? tone,
+      note: verdict ? `${verdict.text} · ${note}` : note,
       pods,
       sources: new Set(),
       targets: new Set(),
@@ -131,11 +132,8 @@ export function buildGraph(objects: Objects): Vertex[] {
         : (["muted", m.elsewhere] as const);
       return vertices.get(refKey(service)) ?? add(service, Column.Services, tone, note);
     });
-    const verdict = objects.verdicts?.get(refKey(refOf(route)));
-    const tone = verdict?.tone ?? worstTone(targets.map((target) => target.tone));
-    const failure = tone === "error" || tone === "warn" ? verdict?.text : undefined;
-    const note = [failure, hosts.join(", ") || m.anyHost].filter(Boolean).join(" · ");
-    const vertex = add(refOf(route), Column.Routes, tone, note);
+    const tone = worstTone(targets.map((target) => target.tone));
+    const vertex = add(refOf(route), Column.Routes, tone, hosts.join(", ") || m.anyHost);
     for (const target of targets) connect(vertex, target);
   }
   return [...vertices.values()];

@@ -17,6 +17,8 @@ import {
   seriesName,
 } from "../shared/prometheus";
 import { TimeRangePicker, isLive, useTimeRange } from "../shared/timeRange";
+import { ChartGrid } from "../usage/UsageCharts";
+import { startCharts } from "../usage/charts";
 import { ExpressionInput } from "./ExpressionInput";
 import { SaveChart } from "./SaveChart";
 import { SavedChartList } from "./SavedChartList";
@@ -206,7 +208,7 @@ export function MetricsPage() {
   const actions = (
     <>
       {query && <SaveChart query={query} namespace={scope.namespace} />}
-      <Segmented label={m.view} value={view} onChange={setView} options={views} />
+      {query && <Segmented label={m.view} value={view} onChange={setView} options={views} />}
       <TimeRangePicker />
     </>
   );
@@ -223,6 +225,11 @@ export function MetricsPage() {
       ) : (
         <>
           <SavedChartList />
+          <ChartGrid
+            namespace={scope.namespace}
+            charts={startCharts(scope.namespace)}
+            height={150}
+          />
           <Examples />
         </>
       )}

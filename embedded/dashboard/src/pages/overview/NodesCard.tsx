@@ -6,8 +6,9 @@ import type { Node } from "@/api/types";
 import { parseQuantity } from "@/format";
 import { defineMessages } from "@/i18n";
 import { Link, listPath } from "@/router";
+import type { Verdict } from "@/status";
 import { Card, type Column, Meter, ObjectLink, Status, Table } from "@/ui";
-import { type ResourceName, isNodeReady, refOf } from "../shared/pods";
+import { type ResourceName, isNodeReady, refKey, refOf } from "../shared/pods";
 import { allocatable } from "../usage/charts";
 
 const m = defineMessages({
@@ -38,8 +39,9 @@ async function loadUsage(signal: AbortSignal) {
   return new Map(items.map(({ metadata, usage }) => [metadata.name, usage]));
 }
 
-function NodeStatus({ node }: { node: Node }) {
+function NodeStatus({ node, problem }: { node: Node; problem: Verdict | undefined }) {
   if (!isNodeReady(node)) return <Status tone="error">{m.notReady}</Status>;
+  if (problem) return <Status tone={problem.tone}>{problem.text}</Status>;
   return node.spec?.unschedulable ? (
     <Status tone="warn">{m.cordoned}</Status>
   ) : (
@@ -47,7 +49,13 @@ function NodeStatus({ node }: { node: Node }) {
   );
 }
 
-export function NodesCard({ nodes }: { nodes: Node[] }) {
+export function NodesCard({
+  nodes,
+  verdicts,
+}: {
+  nodes: Node[];
+  verdicts: ReadonlyMap<string, Verdict>;
+}) {
   const usage = useAsync(loadUsage, [], REFRESH_MS).data;
   const usageColumn = (name: ResourceName): Column<Node> => ({
     title: m[name],
@@ -64,7 +72,10 @@ export function NodesCard({ nodes }: { nodes: Node[] }) {
   });
   const columns: Column<Node>[] = [
     { title: m.name, cell: (node) => <ObjectLink to={refOf(node)} /> },
-    { title: m.status, cell: (node) => <NodeStatus node={node} /> },
+    {
+      title: m.status,
+      cell: (node) => <NodeStatus node={node} problem={verdicts.get(refKey(refOf(node)))} />,
+    },
     usageColumn("cpu"),
     usageColumn("memory"),
   ];

@@ -1,5 +1,6 @@
-// The start page: what is wrong and why, and how busy the cluster is.
+// The overview: what is wrong and why, and how busy the cluster is.
 import { CircleCheck, Rocket } from "lucide-react";
+import { useState } from "react";
 import { useAsync } from "@/api/hooks";
 import { DEPLOYMENTS, EVENTS, NODES, PODS } from "@/api/resources";
 import type { Event } from "@/api/types";
@@ -7,7 +8,7 @@ import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
 import { DeployLink } from "@/objects/deploy/DeployLink";
 import { Link, listPath, useNamespace } from "@/router";
-import { Age, Async, Badge, Card, Empty, ObjectLink, Page } from "@/ui";
+import { Age, Async, Badge, Button, Card, Empty, ObjectLink, Page } from "@/ui";
 import { ChangeMarks } from "../changes/marks";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { FindingList } from "../diagnosis/FindingList";
@@ -48,6 +49,10 @@ const m = defineMessages({
   nothing: ["Nothing is running yet", "还没有运行任何应用"],
   create: ["Create a workload", "创建工作负载"],
   risks: ["Risks", "风险"],
+  minor: [
+    (n: number) => `Show all (${n} minor)`,
+    (n: number) => `显示全部（还有 ${n} 项次要风险）`,
+  ],
   accepted: [(n: number) => `Accepted: ${n}`, (n: number) => `已接受：${n} 项`],
   unchecked: [(n: number) => `Not checked: ${n}`, (n: number) => `未检查：${n} 项`],
   omitted: [
@@ -127,18 +132,18 @@ function Tiles({ overview, namespace }: { overview: Overview; namespace: string 
     const { ready, desired } = replicaCounts(workload);
     return ready >= desired && !failing.has(refKey(refOf(workload)));
   });
-  const readiness = (
-    all: typeof workloads,
-    isReady = (one: (typeof all)[number]) => hasCondition(one, "Ready"),
-  ) => ({
-    good: all.filter(isReady).length,
-    total: all.length,
-    notes: [m.allReady, m.notReady] satisfies CountProps["notes"],
-  });
   return (
     <div className="tiles">
       {nodes && (
-        <CountTile label={m.nodes} to={listPath(NODES)} {...readiness(nodes, isNodeReady)} />
+        <CountTile
+          label={m.nodes}
+          to={listPath(NODES)}
+          good={
+            nodes.filter((node) => isNodeReady(node) && !failing.has(refKey(refOf(node)))).length
+          }
+          total={nodes.length}
+          notes={[m.allHealthy, m.unhealthy]}
+        />
       )}
       <CountTile
         label={m.workloads}
@@ -147,13 +152,19 @@ function Tiles({ overview, namespace }: { overview: Overview; namespace: string 
         total={workloads.length}
         notes={[m.allHealthy, m.unhealthy]}
       />
-      <CountTile label={m.pods} to={listPath(PODS)} {...readiness(pods)} />
+      <CountTile
+        label={m.pods}
+        to={listPath(PODS)}
+        good={pods.filter((pod) => hasCondition(pod, "Ready")).length}
+        total={pods.length}
+        notes={[m.allReady, m.notReady]}
+      />
       <AlertsTile namespace={namespace} />
     </div>
   );
 }
 
-function Gaps({ omitted, notChecked }: Report) {
+export function Gaps({ omitted, notChecked }: Report) {
   return (
     <>
       {omitted > 0 && <p className="muted card-note">{m.omitted(omitted)}</p>}
@@ -202,13 +213,24 @@ function ProblemsCard({ report, pods, workloads }: Overview) {
 }
 
 function RisksCard({ findings, accepted = [] }: Report) {
-  const risks = findings.filter((finding) => !isProblem(finding));
-  if (risks.length + accepted.length === 0) return null;
+  const [showsAll, setShowsAll] = useState(false);
+  const all = findings.filter((finding) => !isProblem(finding));
+  const risks = all.filter(({ isMinor }) => showsAll || !isMinor);
+  if (all.length + accepted.length === 0) return null;
 
   return (
     <section aria-label={m.risks}>
       <Card title={m.risks} actions={<Badge tone="info">{risks.length}</Badge>} flush>
-        <FindingList findings={risks} />
+        <FindingList
+          key={String(showsAll)}
+          findings={risks}
+          initial={showsAll ? all.length : undefined}
+        />
+        {risks.length < all.length && (
+          <Button variant="ghost" className="table-more" onClick={() => setShowsAll(true)}>
+            {m.minor(all.length - risks.length)}
+          </Button>
+        )}
         {accepted.length > 0 && (
           <details className="card-note">
             <summary>{m.accepted(accepted.length)}</summary>
@@ -286,7 +308,7 @@ function Content({ overview, namespace }: { overview: Overview; namespace: strin
               <UsageCard key={spec.title} spec={spec} height={CHART_HEIGHT} />
             ))}
           </ChangeMarks>
-          {nodes && <NodesCard nodes={nodes} />}
+          {nodes && <NodesCard nodes={nodes} verdicts={verdictsOf(overview.report.data)} />}
         </div>
       </div>
     </>

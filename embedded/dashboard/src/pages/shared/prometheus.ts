@@ -2,7 +2,7 @@
 import { type Query, requestJson, withQuery } from "@/api/client";
 import type { Interval } from "./timeRange";
 
-const API = "/clusterd/v1/prometheus/api/v1";
+export const API = "/clusterd/v1/prometheus/api/v1";
 const POINTS_PER_CHART = 240;
 const STEP_MIN_SECONDS = 5;
 /** A rate needs several samples, and the default scrape interval is 30 s. */

@@ -4,24 +4,27 @@ import { useList } from "@/api/hooks";
 import { DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, PVCS, SERVICES } from "@/api/resources";
 import type { DaemonSet, Deployment, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
+import { SERVICE_LABEL, STACK_LABEL } from "@/objects/actions/stackRollback";
 import { common, kindTitle } from "@/objects/names";
 import { Link, listPath, useNamespace } from "@/router";
 import type { Verdict } from "@/status";
 import {
   Age,
   Async,
+  Badge,
   Card,
   type Column,
   Command,
   Empty,
   ObjectLink,
   Page,
-  Status,
   Table,
 } from "@/ui";
-import { useVerdicts } from "../diagnosis/hooks";
-import { groupBy, refKey, refOf } from "../shared/pods";
-import { replicaCounts } from "../shared/replicas";
+import { useApplications } from "../applications/hooks";
+import { type ApplicationReport, applicationPath, healthOf } from "../applications/model";
+import { verdictsOf } from "../diagnosis/model";
+import { groupBy, refOf } from "../shared/pods";
+import { WorkloadStatus } from "../shared/WorkloadStatus";
 
 const m = defineMessages({
   title: ["Stacks", "应用栈"],
@@ -31,24 +34,8 @@ const m = defineMessages({
   none: ["No stacks", "没有应用栈"],
 });
 
-const STACK_LABEL = "stack.clusterd.io/name";
-const SERVICE_LABEL = "stack.clusterd.io/service";
-
 type Workload = Deployment | DaemonSet | Job;
 type Verdicts = ReadonlyMap<string, Verdict>;
-
-function ServiceStatus({ workload, verdicts }: { workload: Workload; verdicts: Verdicts }) {
-  const { ready, desired } = replicaCounts(workload);
-  const problem = verdicts.get(refKey(refOf(workload)));
-  // Without a finding, a missing pod is still starting or has done its work.
-  const tone = problem?.tone ?? (ready > 0 && ready >= desired ? "ok" : "muted");
-
-  return (
-    <Status tone={tone}>
-      {ready}/{desired} {problem?.text}
-    </Status>
-  );
-}
 
 function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
   return [
@@ -60,7 +47,7 @@ function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
     },
     {
       title: common.status,
-      cell: (workload) => <ServiceStatus workload={workload} verdicts={verdicts} />,
+      cell: (workload) => <WorkloadStatus workload={workload} verdicts={verdicts} />,
     },
     { title: common.type, cell: ({ kind }) => kind, className: "not-on-phone" },
     {
@@ -85,15 +72,28 @@ function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
   ];
 }
 
-function StackCard({ services, verdicts }: { services: Workload[]; verdicts: Verdicts }) {
+function StackCard({ services, report }: { services: Workload[]; report?: ApplicationReport }) {
   const { namespace = "", labels } = services[0]?.metadata ?? {};
   const name = labels?.[STACK_LABEL] ?? "";
   const filter = `${STACK_LABEL}=${name}`;
+  const application = report?.applications?.find(
+    (one) => one.kind === "stack" && one.namespace === namespace && one.name === name,
+  );
+  const health = report && application && healthOf(application, report, services);
 
   return (
     <Card
       flush
-      title={name}
+      title={
+        application ? (
+          <>
+            <Link to={applicationPath(application)}>{name}</Link>{" "}
+            {health && <Badge tone={health.tone}>{health.text}</Badge>}
+          </>
+        ) : (
+          name
+        )
+      }
       actions={
         <span className="muted">
           {common.namespace} {namespace}
@@ -104,7 +104,7 @@ function StackCard({ services, verdicts }: { services: Workload[]; verdicts: Ver
         label={name}
         rows={services}
         rowKey={({ metadata }) => metadata.uid}
-        columns={serviceColumns(verdicts)}
+        columns={serviceColumns(verdictsOf(report))}
       />
       <div className="toolbar card-note">
         {[PODS, SERVICES, PVCS].map((resource) => (
@@ -131,7 +131,7 @@ export function StacksPage() {
     workloads,
     ({ metadata }) => `${metadata.namespace}/${metadata.labels?.[STACK_LABEL]}`,
   );
-  const verdicts = useVerdicts(stacks.size > 0 ? { namespace } : undefined);
+  const report = useApplications(stacks.size > 0 ? namespace : undefined).data;
 
   const loading = lists.some((list) => list.loading);
   const error = lists.find((list) => list.error)?.error;
@@ -142,7 +142,7 @@ export function StacksPage() {
       <Async state={{ data, error, loading }}>
         {(found) =>
           found.map(([key, services]) => (
-            <StackCard key={key} services={services} verdicts={verdicts} />
+            <StackCard key={key} services={services} report={report} />
           ))
         }
       </Async>

@@ -114,6 +114,26 @@ export function UsageCard({ spec, height = 190 }: { spec: ChartSpec; height?: nu
   );
 }
 
+export function ChartGrid({
+  namespace,
+  charts,
+  height,
+}: {
+  namespace: string;
+  charts: ChartSpec[];
+  height?: number;
+}) {
+  return (
+    <div className="usage-grid">
+      <ChangeMarks namespace={namespace}>
+        {charts.map((spec) => (
+          <UsageCard key={spec.title} spec={spec} height={height} />
+        ))}
+      </ChangeMarks>
+    </div>
+  );
+}
+
 export function UsageCharts({ object }: { object: KubeObject }) {
   const { name } = object.metadata;
   const selection = {
@@ -130,13 +150,10 @@ export function UsageCharts({ object }: { object: KubeObject }) {
           {m.zoom} {charts.some(({ thresholds }) => thresholds) && m.dashed}
         </span>
       </Toolbar>
-      <div className="usage-grid">
-        <ChangeMarks namespace={object.metadata.namespace ?? selection?.namespace ?? ""}>
-          {charts.map((spec) => (
-            <UsageCard key={spec.title} spec={spec} />
-          ))}
-        </ChangeMarks>
-      </div>
+      <ChartGrid
+        namespace={object.metadata.namespace ?? selection?.namespace ?? ""}
+        charts={charts}
+      />
     </div>
   );
 }

@@ -2,6 +2,7 @@
 import { type KubeObject, type Node, type Pod, type PodSpec, fieldAt } from "@/api/types";
 import { parseQuantity } from "@/format";
 import { defineMessages } from "@/i18n";
+import type { ObjectRef } from "@/router";
 import type { Unit } from "../shared/Chart";
 import {
   type Allocation,
@@ -9,6 +10,7 @@ import {
   longRunningContainers,
   ownAllocation,
   podAllocation,
+  refOf,
   totalAllocation,
 } from "../shared/pods";
 
@@ -42,8 +44,17 @@ const m = defineMessages({
   percentile95: ["95th percentile", "第 95 百分位"],
   responses: ["Response bodies", "响应正文流量"],
   noTraffic: [
-    "They appear a minute after the first request, if clusterd serves this Ingress.",
-    "如果此 Ingress 由 clusterd 提供服务，数据会在首个请求约一分钟后出现。",
+    "They appear a minute after the first request, if clusterd serves the route.",
+    "如果此路由由 clusterd 提供服务，数据会在首个请求约一分钟后出现。",
+  ],
+  requestsBySite: ["Requests by site", "各站点的请求速率"],
+  errorsBySite: ["Share of server errors by site", "各站点的服务器错误比例"],
+  latencyBySite: ["Response time by site, 95th percentile", "各站点的响应时间（第 95 百分位）"],
+  volumes: ["Volumes, share used", "存储卷的使用比例"],
+  noVolumes: ["A volume is measured while a pod mounts it.", "仅在有 Pod 挂载存储卷时测量用量。"],
+  perNamespace: [
+    (title: string) => `${title} per namespace`,
+    (title: string) => `每个命名空间的${title.replace(/^\w/, " $&")}`,
   ],
   allocatable: ["Allocatable", "可分配"],
 });
@@ -82,7 +93,9 @@ export interface ChartSpec {
 
 const equal = (label: string, value = "") => `${label}=${JSON.stringify(value)}`;
 const matching = (label: string, pattern: string) => `${label}=~${JSON.stringify(pattern)}`;
-const escapeName = (name: string) => name.replaceAll(".", "\\.");
+const escapeName = (name: string) => name.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&");
+const oneOf = (label: string, values: string[]) =>
+  matching(label, [...new Set(values)].map(escapeName).join("|"));
 
 function containerUsage(name: ResourceName, ...matchers: string[]): string {
   const selector = `{${[...matchers, 'container!=""'].join(", ")}}`;
@@ -238,12 +251,14 @@ function claimCharts(claim: KubeObject): ChartSpec[] {
   ];
 }
 
-function ingressCharts({ metadata }: KubeObject): ChartSpec[] {
-  const ingress = [
-    'kind="Ingress"',
-    equal("namespace", metadata.namespace),
-    equal("name", metadata.name),
-  ];
+/** Returns the traffic of some routes together: requests, response times, paths and bytes. */
+export function routeCharts(routes: ObjectRef[]): ChartSpec[] {
+  const ingress = (["kind", "namespace", "name"] as const).map((label) =>
+    oneOf(
+      label,
+      routes.map((route) => route[label] ?? ""),
+    ),
+  );
   const rate = (metric: string, ...matchers: string[]) =>
     `rate(clusterd_ingress_${metric}{${[...ingress, ...matchers].join(", ")}}[${WINDOW}])`;
   const quantile = (share: number) =>
@@ -270,12 +285,52 @@ function ingressCharts({ metadata }: KubeObject): ChartSpec[] {
   return charts.map((chart) => ({ ...chart, emptyHint: m.noTraffic }));
 }
 
+function usageBy(label: string, title: (name: string) => string, matchers: string[]): ChartSpec[] {
+  return RESOURCES.map((name) => {
+    const containers = `max by (namespace, pod, container) (${containerUsage(name, ...matchers)})`;
+    const expression = `topk(${LINES_MAX}, sum by (${label}) (${containers}))`;
+    return { title: title(m[name]), unit: UNITS[name], queries: [{ expression }] };
+  });
+}
+
+/** Returns the CPU and memory charts of some pods of one namespace. */
+export function podGroupCharts(namespace: string, pods: Pod[]): ChartSpec[] {
+  const names = pods.map(({ metadata }) => metadata.name);
+  return usageBy("pod", m.perPod, [equal("namespace", namespace), oneOf("pod", names)]);
+}
+
+/** Returns the charts with which the Metrics page opens. "" selects all visible namespaces. */
+export function startCharts(namespace: string): ChartSpec[] {
+  const scope = namespace ? [equal("namespace", namespace)] : [];
+  const rate = (metric: string, ...matchers: string[]) =>
+    `rate(clusterd_ingress_${metric}{${[...scope, 'host!=""', ...matchers].join(", ")}}[${WINDOW}])`;
+  const top = (title: string, unit: Unit, expression: string, emptyHint = m.noTraffic) => ({
+    title,
+    unit,
+    queries: [{ expression: `topk(${LINES_MAX}, ${expression})` }],
+    emptyHint,
+  });
+
+  const requests = `sum by (host) (${rate("requests_total")})`;
+  const errors = `sum by (host) (${rate("requests_total", 'code="5xx"')})`;
+  const buckets = `sum by (host, le) (${rate("request_duration_seconds_bucket")})`;
+  const volume = (name: string) =>
+    `max by (namespace, persistentvolumeclaim) (kubelet_volume_stats_${name}_bytes{${scope.join()}})`;
+  return [
+    ...(namespace ? usageBy("pod", m.perPod, scope) : usageBy("namespace", m.perNamespace, scope)),
+    top(m.requestsBySite, "perSecond", requests),
+    top(m.errorsBySite, "ratio", `(${errors} or 0 * ${requests}) / (${requests} > 0)`),
+    top(m.latencyBySite, "seconds", `histogram_quantile(0.95, ${buckets})`),
+    top(m.volumes, "ratio", `${volume("used")} / ${volume("capacity")}`, m.noVolumes),
+  ];
+}
+
 /** `pods` are those of a node or a namespace. */
 export function chartsOf(object: KubeObject, pods: Pod[]): ChartSpec[] {
   if (object.kind === "Pod") return podCharts(object);
   if (object.kind === "Node") return nodeCharts(object, pods);
   if (object.kind === "PersistentVolumeClaim") return claimCharts(object);
-  if (object.kind === "Ingress") return ingressCharts(object);
+  if (object.kind === "Ingress") return routeCharts([refOf(object)]);
   if (object.kind !== "Namespace") return workloadCharts(object);
   const matcher = equal("namespace", object.metadata.name);
   return [

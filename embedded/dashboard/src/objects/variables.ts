@@ -1,0 +1,28 @@
+// Hides the values of variables that look like credentials. The rules for names are those of
+// src/model/stack_variables.rs.
+export const HIDDEN = "••••••••";
+
+const CREDENTIAL_PART = /PASSWORD|PASSWD|PASSPHRASE|SECRET|TOKEN|CREDENTIAL|APIKEY|PASS$/i;
+const CREDENTIAL_WORD = /(^|[^a-z0-9])(PASS|PW|PWD|KEYS?|SALT|DSN|WEBHOOK)($|[^a-z0-9])/i;
+/** Such a name stands for a credential's place or setting, as POSTGRES_PASSWORD_FILE does. */
+const REFERENCE = /(^|[^a-z0-9])(FILE|PATH|DIR|ENABLED|TTL|EXPIRY|LIFETIME|LENGTH|METHOD)$/i;
+const SWITCH = /^(|true|false|yes|no)$/i;
+
+/** Returns the value as it may be shown on a shared screen. */
+export function maskedValue(name: string, value: string): string {
+  const isCredential = CREDENTIAL_PART.test(name) || CREDENTIAL_WORD.test(name);
+  if (isCredential && !REFERENCE.test(name) && !SWITCH.test(value)) return HIDDEN;
+
+  return value
+    .replace(/(:\/\/[^:/@\s]*:)\S*@/g, `$1${HIDDEN}@`)
+    .replace(/((?:password|passwd|pwd|secret|token|key)=)[^\s&;]+/gi, `$1${HIDDEN}`);
+}
+
+/** Returns a copy of an object in which each `{name, value}` is masked. */
+export function withMaskedVariables<T>(object: T): T {
+  return JSON.parse(JSON.stringify(object ?? null), function (this: unknown, key, value: unknown) {
+    const { name } = this as { name?: unknown };
+    const isVariable = key === "value" && typeof name === "string" && typeof value === "string";
+    return isVariable ? maskedValue(name, value) : value;
+  }) as T;
+}

@@ -1,0 +1,182 @@
+// The form that grants access to a namespace, and the dialog that hands out the kubeconfig.
+import { Download } from "lucide-react";
+import { useState } from "react";
+import { download } from "@/api/client";
+import { useAsync, useList } from "@/api/hooks";
+import { NAMESPACES } from "@/api/resources";
+import type { Namespace } from "@/api/types";
+import { formatAge, formatTime } from "@/format";
+import { defineMessages } from "@/i18n";
+import { common } from "@/objects/names";
+import { useNamespace } from "@/router";
+import { Button, Command, Dialog, FormDialog, Notice, SelectField, TextField } from "@/ui";
+import { commandLine } from "../shared/shell";
+import { type Grantee, ROLE_NAMES, accountName, grant } from "./grants";
+import { clusterEntry, defaultServer, kubeconfigOf } from "./kubeconfig";
+
+export const grantText = defineMessages({
+  title: ["Grant access", "授予访问权限"],
+  grant: ["Grant", "授权"],
+  nameHint: [
+    "A person or a CI job, such as robin.lee. Use lowercase letters.",
+    "人员或 CI 任务的名称，例如 robin.lee。请使用小写字母。",
+  ],
+  role: ["Role", "角色"],
+  view: ["view: read everything except Secrets", "view：读取除 Secret 外的所有内容"],
+  edit: ["edit: deploy, read Secrets and push images", "edit：部署、读取 Secret 和推送镜像"],
+  admin: ["admin: also manage the namespace's roles", "admin：还可以管理命名空间的角色"],
+  duration: ["Valid for", "有效期"],
+  server: ["Address of the API", "API 地址"],
+  serverHint: [
+    "The grantee must be able to reach this address and port. Granting opens no firewall.",
+    "被授权者必须能够访问此地址和端口。授权不会开放任何防火墙。",
+  ],
+  replaces: [
+    (name: string) => `The earlier kubeconfig of ${name} will stop working.`,
+    (name: string) => `${name} 先前的 kubeconfig 将失效。`,
+  ],
+  canHarm: [
+    (name: string) =>
+      `The namespace ${name} is not confined, so its users can harm other namespaces. To prevent that, run:`,
+    (name: string) => `命名空间 ${name} 未被隔离，其用户可能损害其他命名空间。如需防止，请运行：`,
+  ],
+  canBeRoot: [
+    (name: string) =>
+      `The namespace ${name} is not confined, so whoever may create pods in it can become root on a node. To prevent that, run:`,
+    (name: string) =>
+      `命名空间 ${name} 未被隔离，能在其中创建 Pod 的人可以获得节点的 root 权限。如需防止，请运行：`,
+  ],
+  issued: [
+    (name: string) => `The kubeconfig of ${name}`,
+    (name: string) => `${name} 的 kubeconfig`,
+  ],
+  issuedHint: [
+    (time: string) =>
+      `It works until ${time}. Download it now, because it is not stored anywhere. Its token also signs in to this dashboard.`,
+    (time: string) =>
+      `有效期至 ${time}。它不会被保存，请立即下载。其中的令牌也可用于登录此控制台。`,
+  ],
+  download: ["Download", "下载"],
+});
+const m = grantText;
+
+const HOURS = [8, 7 * 24, 30 * 24, 90 * 24, 365 * 24];
+
+export interface Handout {
+  grantee: Grantee;
+  kubeconfig: string;
+  expires: string;
+}
+
+function ConfinementWarning({ namespace: { metadata } }: { namespace: Namespace }) {
+  const { name, labels = {} } = metadata;
+  if (labels["clusterd.io/confined"] === "true") return null;
+
+  const level = labels["pod-security.kubernetes.io/enforce"] ?? "";
+  return (
+    <>
+      <Notice tone="warn">
+        {["baseline", "restricted"].includes(level) ? m.canHarm(name) : m.canBeRoot(name)}
+      </Notice>
+      <Command text={commandLine("clusterd", "ctl", "access", "confine", name)} />
+    </>
+  );
+}
+
+interface Props {
+  existing: Grantee[];
+  onIssued: (handout: Handout) => void;
+  onClose: () => void;
+}
+
+export function GrantDialog({ existing, onIssued, onClose }: Props) {
+  const [grantee, setGrantee] = useState({ namespace: useNamespace() || "default", name: "" });
+  const [role, setRole] = useState<(typeof ROLE_NAMES)[number]>("view");
+  const [hours, setHours] = useState(String(30 * 24));
+  const [typedServer, setServer] = useState<string>();
+  const suggested = useAsync(defaultServer, []).data;
+  const namespaces = useList(NAMESPACES).data ?? [];
+
+  const server = typedServer ?? suggested ?? "";
+  const granted = namespaces.find(({ metadata }) => metadata.name === grantee.namespace);
+  const names = new Set([...namespaces.map(({ metadata }) => metadata.name), grantee.namespace]);
+  const run = async () => {
+    const cluster = await clusterEntry(new URL(server).origin, grantee.namespace);
+    const { token, expirationTimestamp } = await grant(grantee, role, Number(hours) * 3600);
+    onIssued({
+      grantee,
+      kubeconfig: kubeconfigOf(cluster, grantee, token),
+      expires: expirationTimestamp,
+    });
+  };
+
+  return (
+    <FormDialog title={m.title} label={m.grant} run={run} onClose={onClose}>
+      <TextField
+        label={common.name}
+        hint={m.nameHint}
+        required
+        maxLength={180}
+        pattern="[a-z0-9]+((\.|-+)[a-z0-9]+)*"
+        value={grantee.name}
+        onChange={(name) => setGrantee({ ...grantee, name })}
+      />
+      <SelectField
+        label={common.namespace}
+        value={grantee.namespace}
+        options={[...names].map((value) => ({ value, label: value }))}
+        onChange={(namespace) => setGrantee({ ...grantee, namespace })}
+      />
+      <SelectField
+        label={m.role}
+        value={role}
+        options={ROLE_NAMES.map((value) => ({ value, label: m[value] }))}
+        onChange={setRole}
+      />
+      {role !== "view" && granted && <ConfinementWarning namespace={granted} />}
+      <SelectField
+        label={m.duration}
+        value={hours}
+        options={HOURS.map((n) => ({ value: String(n), label: formatAge(0, n * 3600_000) }))}
+        onChange={setHours}
+      />
+      <TextField
+        label={m.server}
+        hint={m.serverHint}
+        required
+        type="url"
+        pattern="https://.+"
+        value={server}
+        onChange={setServer}
+      />
+      {existing.map(accountName).includes(accountName(grantee)) && (
+        <Notice tone="warn">{m.replaces(grantee.name)}</Notice>
+      )}
+    </FormDialog>
+  );
+}
+
+export function HandoutDialog({
+  grantee,
+  kubeconfig,
+  expires,
+  onClose,
+}: Handout & { onClose: () => void }) {
+  const file = `${accountName(grantee)}.yaml`;
+  const save = () => download(file, new Blob([kubeconfig], { type: "application/yaml" }));
+
+  return (
+    <Dialog
+      title={m.issued(grantee.name)}
+      onClose={onClose}
+      footer={
+        <Button variant="primary" icon={Download} onClick={save}>
+          {m.download}
+        </Button>
+      }
+    >
+      <p>{m.issuedHint(formatTime(expires))}</p>
+      <Command text={commandLine("kubectl", "--kubeconfig", file, "get", "pods")} />
+    </Dialog>
+  );
+}

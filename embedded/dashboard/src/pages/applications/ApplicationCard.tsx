@@ -1,0 +1,80 @@
+// One application on the first page.
+import { PVCS } from "@/api/resources";
+import { defineMessages } from "@/i18n";
+import { Link } from "@/router";
+import { Badge, Facts, Prose } from "@/ui";
+import type { Report } from "../diagnosis/model";
+import { useMembers, useWorkloads } from "./hooks";
+import { type Application, applicationPath, healthOf, kindNames, problemsOf } from "./model";
+import { Protection } from "./Protection";
+import { SiteSummary, type Traffic } from "./Sites";
+import { DeployedBy, Version, useLastDeployment } from "./Version";
+import "./applications.css";
+
+export const factNames = defineMessages({
+  version: ["Version", "版本"],
+  deployed: ["Deployed", "部署"],
+  volumes: ["Volumes", "存储卷"],
+  noSite: ["No public address", "没有公开地址"],
+  moreSites: [(n: number) => `and ${n} more`, (n: number) => `另有 ${n} 个地址`],
+});
+
+const SITES_SHOWN = 2;
+
+interface Props {
+  application: Application;
+  report: Report;
+  isStale: boolean;
+  traffic: Traffic;
+  /** The selected namespace. */
+  scope: string;
+}
+
+export function ApplicationCard({ application, report, isStale, traffic, scope }: Props) {
+  const { name, namespace, kind, sites } = application;
+  const workloads = useWorkloads(application, scope);
+  const claims = useMembers(application, PVCS, scope);
+  const change = useLastDeployment(application, workloads);
+  const health = healthOf(
+    application,
+    report,
+    workloads.map(({ object }) => object),
+    isStale,
+  );
+  const [problem] = problemsOf(application, report);
+
+  return (
+    <article className={`card application tone-${health.tone}`} aria-label={name}>
+      <header>
+        <div>
+          <h2>
+            <Link to={applicationPath(application)}>{name}</Link>
+          </h2>
+          <p className="muted">
+            {kindNames[kind]} · {namespace}
+          </p>
+        </div>
+        <Badge tone={health.tone}>{health.text}</Badge>
+      </header>
+      {problem && (
+        <p className="application-problem" lang="en">
+          <Prose text={problem.summary} />
+        </p>
+      )}
+      {sites.slice(0, SITES_SHOWN).map((site, index) => (
+        <SiteSummary key={index} site={site} traffic={traffic} health={health.text} />
+      ))}
+      {sites.length === 0 && <p className="muted">{factNames.noSite}</p>}
+      {sites.length > SITES_SHOWN && (
+        <p className="muted">{factNames.moreSites(sites.length - SITES_SHOWN)}</p>
+      )}
+      <Facts
+        items={[
+          [factNames.version, <Version workloads={workloads} change={change} />],
+          [factNames.deployed, <DeployedBy change={change} />],
+          [factNames.volumes, claims.length > 0 && <Protection claims={claims} scope={scope} />],
+        ]}
+      />
+    </article>
+  );
+}

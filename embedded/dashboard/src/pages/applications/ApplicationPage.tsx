@@ -1,0 +1,135 @@
+// The page of one application.
+import { SearchX } from "lucide-react";
+import { PVCS } from "@/api/resources";
+import { defineMessages } from "@/i18n";
+import { ClaimSections } from "@/objects/claims/ClaimSections";
+import { Link, navigate, useParam } from "@/router";
+import { Badge, Empty, ObjectLink, Page, Tabs } from "@/ui";
+import { ObjectChanges } from "../changes/ChangeList";
+import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
+import { PodLogs } from "../logs/PodLogs";
+import { refOf } from "../shared/pods";
+import { ApplicationActions } from "./ApplicationActions";
+import { ApplicationSummary } from "./ApplicationSummary";
+import { useApplications, useMembers, usePods, useWorkloads } from "./hooks";
+import { type Application, applicationPath, healthOf, kindNames, problemsOf } from "./model";
+import { Variables } from "./Variables";
+import { byRecency, useLastDeployment } from "./Version";
+
+const m = defineMessages({
+  all: ["Applications", "应用"],
+  summary: ["Summary", "摘要"],
+  logs: ["Logs", "日志"],
+  variables: ["Variables", "变量"],
+  volumes: ["Volumes", "存储卷"],
+  changes: ["Changes", "变更"],
+  missing: ["This application does not exist", "此应用不存在"],
+});
+
+const CHANGED_OBJECTS_MAX = 40;
+
+type State = ReturnType<typeof useApplications>;
+
+function Found({
+  application,
+  state,
+  report,
+}: {
+  application: Application;
+  state: State;
+  report: NonNullable<State["data"]>;
+}) {
+  const { name, namespace, kind, objects } = application;
+  const [requested] = useParam("tab");
+  const workloads = useWorkloads(application, namespace);
+  const claims = useMembers(application, PVCS, namespace);
+  const pods = usePods(application);
+  const change = useLastDeployment(application, workloads);
+  const problems = problemsOf(application, report);
+  const health = healthOf(
+    application,
+    report,
+    workloads.map(({ object }) => object),
+    Boolean(state.error),
+  );
+
+  const contents = {
+    summary: (
+      <ApplicationSummary
+        {...{ application, report, health, problems, workloads, claims, pods, change }}
+      />
+    ),
+    logs: <PodLogs pods={pods} />,
+    variables: <Variables namespace={namespace} workloads={workloads} />,
+    volumes:
+      claims.length > 0 &&
+      claims.map((claim) => (
+        <ClaimSections
+          key={claim.metadata.uid}
+          claim={claim}
+          title={<ObjectLink to={refOf(claim)} />}
+        />
+      )),
+    changes: (
+      <ObjectChanges
+        objects={objects.filter((one) => one.namespace === namespace).slice(0, CHANGED_OBJECTS_MAX)}
+      />
+    ),
+  };
+  const tabs = (Object.keys(contents) as (keyof typeof contents)[]).filter((one) => contents[one]);
+  const tab = tabs.find((one) => one === requested) ?? "summary";
+
+  return (
+    <Page
+      title={name}
+      fill={tab === "logs"}
+      status={<Badge tone={health.tone}>{health.text}</Badge>}
+      subtitle={
+        <>
+          <Link to="/">{m.all}</Link> / {namespace} · {kindNames[kind]}
+        </>
+      }
+      actions={
+        <ApplicationActions
+          application={application}
+          workloads={byRecency(workloads, change)}
+          problems={problems}
+        />
+      }
+    >
+      <Tabs
+        value={tab}
+        onChange={(one) =>
+          navigate(applicationPath(application) + (one === "summary" ? "" : `?tab=${one}`))
+        }
+        tabs={tabs.map((value) => ({ value, label: m[value] }))}
+      />
+      <DiagnosisAsync state={state}>{() => contents[tab]}</DiagnosisAsync>
+    </Page>
+  );
+}
+
+export function ApplicationPage({
+  namespace,
+  kind,
+  name,
+}: Record<"namespace" | "kind" | "name", string>) {
+  const state = useApplications(namespace);
+  const application = state.data?.applications?.find(
+    (one) => one.namespace === namespace && one.kind === kind && one.name === name,
+  );
+  if (state.data && application)
+    return <Found application={application} state={state} report={state.data} />;
+
+  return (
+    <Page title={name}>
+      <DiagnosisAsync state={state}>
+        {() => (
+          <Empty title={m.missing} icon={SearchX}>
+            <Link to="/">{m.all}</Link>
+          </Empty>
+        )}
+      </DiagnosisAsync>
+    </Page>
+  );
+}

@@ -1,0 +1,149 @@
+// The first tab of an application: what is wrong, its sites, its version and its workloads.
+import { withQuery } from "@/api/client";
+import type { PersistentVolumeClaim, Pod } from "@/api/types";
+import { defineMessages } from "@/i18n";
+import { common } from "@/objects/names";
+import { Link } from "@/router";
+import type { Verdict } from "@/status";
+import { Card, Facts, ObjectLink, Table } from "@/ui";
+import { FindingList } from "../diagnosis/FindingList";
+import { useExplanation } from "../diagnosis/hooks";
+import { type Finding, type Report, isProblem, verdictsOf } from "../diagnosis/model";
+import { refOf } from "../shared/pods";
+import { WorkloadStatus } from "../shared/WorkloadStatus";
+import { ChartGrid } from "../usage/UsageCharts";
+import { podGroupCharts, routeCharts } from "../usage/charts";
+import { factNames } from "./ApplicationCard";
+import { type Workload, imagesOf } from "./hooks";
+import type { Application } from "./model";
+import { Protection } from "./Protection";
+import { SiteSummary, useTraffic } from "./Sites";
+import { type Deployed, DeployedBy, Version } from "./Version";
+
+const m = defineMessages({
+  problems: ["Problems", "问题"],
+  hints: [(n: number) => `Worth checking: ${n}`, (n: number) => `值得检查：${n} 项`],
+  sites: ["Addresses", "地址"],
+  check: ["Check the path", "检查路径"],
+  deployment: ["Deployment", "部署"],
+  workloads: ["Workloads", "工作负载"],
+  image: ["Image", "镜像"],
+});
+
+/** Each address asks for its certificate. */
+const SITES_SHOWN = 12;
+const CHART_HEIGHT = 140;
+
+interface Props {
+  application: Application;
+  report: Report;
+  health: Verdict;
+  problems: Finding[];
+  workloads: Workload[];
+  claims: PersistentVolumeClaim[];
+  pods: Pod[];
+  change: Deployed;
+}
+
+/** `why` adds log lines and hints to the problems of the report. */
+function Problems({ application: { kind, namespace, name }, problems, workloads }: Props) {
+  const first = workloads[0] && refOf(workloads[0].object);
+  const target = kind === "stack" ? { kind: "Stack", namespace, name } : first;
+  const findings = useExplanation(target).data?.findings ?? [];
+  const explained = findings.filter(isProblem);
+  const hints = findings.filter((one) => !isProblem(one) && !one.isMinor);
+
+  return (
+    <section aria-label={m.problems}>
+      <Card flush title={m.problems}>
+        <FindingList findings={explained.length > 0 ? explained : problems} initial={2} />
+        {hints.length > 0 && (
+          <details className="card-note">
+            <summary>{m.hints(hints.length)}</summary>
+            <FindingList findings={hints} />
+          </details>
+        )}
+      </Card>
+    </section>
+  );
+}
+
+function SitesCard({ application: { namespace, sites }, health }: Props) {
+  const traffic = useTraffic(namespace);
+
+  return (
+    <Card title={m.sites}>
+      <div className="stack">
+        {sites.slice(0, SITES_SHOWN).map((site, index) => (
+          <div key={index} className="toolbar site-row">
+            <SiteSummary site={site} traffic={traffic} health={health.text} />
+            <Link to={withQuery("/why", { url: site.url })}>{m.check}</Link>
+          </div>
+        ))}
+        {sites.length === 0 && <p className="muted">{factNames.noSite}</p>}
+        {sites.length > SITES_SHOWN && (
+          <p className="muted">{factNames.moreSites(sites.length - SITES_SHOWN)}</p>
+        )}
+      </div>
+    </Card>
+  );
+}
+
+function WorkloadsCard({ workloads, report }: Props) {
+  const verdicts = verdictsOf(report);
+
+  return (
+    <Card flush title={m.workloads}>
+      <Table
+        label={m.workloads}
+        rows={workloads}
+        rowKey={({ object }) => object.metadata.uid}
+        columns={[
+          { title: common.name, cell: ({ object }) => <ObjectLink to={refOf(object)} /> },
+          {
+            title: common.status,
+            cell: ({ object }) => <WorkloadStatus workload={object} verdicts={verdicts} />,
+          },
+          { title: common.type, cell: ({ object }) => object.kind, className: "not-on-phone" },
+          {
+            title: m.image,
+            cell: (one) => <code>{imagesOf(one).join(", ")}</code>,
+            className: "not-on-phone",
+          },
+        ]}
+      />
+    </Card>
+  );
+}
+
+export function ApplicationSummary(props: Props) {
+  const { application, problems, workloads, claims, pods, change } = props;
+  const { namespace, sites } = application;
+  const charts = [
+    ...(sites.length > 0 ? routeCharts(sites.map(({ route }) => route)).slice(0, 2) : []),
+    ...(pods.length > 0 ? podGroupCharts(namespace, pods) : []),
+  ];
+
+  return (
+    <>
+      {problems.length > 0 && <Problems {...props} />}
+      <div className="grid application-facts">
+        <SitesCard {...props} />
+        <Card title={m.deployment}>
+          <Facts
+            items={[
+              [factNames.version, <Version workloads={workloads} change={change} />],
+              [factNames.deployed, <DeployedBy change={change} />],
+              [
+                factNames.volumes,
+                claims.length > 0 && <Protection claims={claims} scope={namespace} />,
+              ],
+            ]}
+          />
+        </Card>
+      </div>
+      <WorkloadsCard {...props} />
+      <ChartGrid namespace={namespace} charts={charts} height={CHART_HEIGHT} />
+    </>
+  );
+}

@@ -1,0 +1,119 @@
+// The first page: a card for each application, and the problems that belong to none of them.
+import { useState } from "react";
+import { defineMessages } from "@/i18n";
+import { DeployLink } from "@/objects/deploy/DeployLink";
+import { common } from "@/objects/names";
+import { Link, useNamespace, useParam } from "@/router";
+import { Button, Card, Empty, Notice, Page, SearchInput } from "@/ui";
+import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
+import { FindingList } from "../diagnosis/FindingList";
+import { type Finding, isProblem } from "../diagnosis/model";
+import { ApplicationCard } from "./ApplicationCard";
+import { FirstDay } from "./FirstDay";
+import { useApplications } from "./hooks";
+import { type ApplicationReport, applicationPath, problemsOf } from "./model";
+import { useTraffic } from "./Sites";
+
+const m = defineMessages({
+  title: ["Applications", "应用"],
+  filter: ["Filter by name or host name", "按名称或主机名筛选"],
+  others: ["Problems outside the applications", "应用之外的问题"],
+  risks: [
+    (n: number) => (n === 1 ? "One risk needs your attention." : `${n} risks need your attention.`),
+    (n: number) => `有 ${n} 项风险需要关注。`,
+  ],
+  seeRisks: ["See the overview", "查看概览"],
+  oldMaster: [
+    "The master that answered runs an older release, which does not list applications.",
+    "响应请求的主节点版本较旧，无法列出应用。",
+  ],
+  omitted: [
+    "Some applications or findings are left out. Select a namespace to see its own.",
+    "部分应用或问题未列出。请选择命名空间以查看其中的内容。",
+  ],
+  more: [(n: number) => `Show more (${n} hidden)`, (n: number) => `显示更多（还有 ${n} 项）`],
+});
+
+/** Each card asks for its changes and its certificate. */
+const CARDS_SHOWN = 24;
+const OTHER_PROBLEMS_SHOWN = 2;
+
+function urgency([worst]: Finding[]): number {
+  return !worst ? 0 : worst.severity === "broken" ? 2 : 1;
+}
+
+function Content({ report, isStale }: { report: ApplicationReport; isStale: boolean }) {
+  const scope = useNamespace();
+  const [filter] = useParam("q");
+  const [limit, setLimit] = useState(CARDS_SHOWN);
+  const traffic = useTraffic(scope);
+
+  const all = (report.applications ?? [])
+    .map((application) => ({ application, problems: problemsOf(application, report) }))
+    .sort((a, b) => urgency(b.problems) - urgency(a.problems));
+  const shown = all.filter(({ application: { name, namespace, sites } }) =>
+    [name, namespace, ...sites.map(({ url }) => url)].some((text) =>
+      text.toLowerCase().includes(filter.trim().toLowerCase()),
+    ),
+  );
+  const explained = new Set(all.flatMap(({ problems }) => problems));
+  const others = report.findings.filter((one) => isProblem(one) && !explained.has(one));
+  const risks = report.findings.filter((one) => !isProblem(one) && !one.isMinor).length;
+
+  return (
+    <>
+      {others.length > 0 && (
+        <section aria-label={m.others}>
+          <Card flush title={m.others}>
+            <FindingList findings={others} initial={OTHER_PROBLEMS_SHOWN} />
+          </Card>
+        </section>
+      )}
+      {!report.applications && <Notice tone="muted">{m.oldMaster}</Notice>}
+      {Boolean(report.omitted || report.applicationsOmitted) && (
+        <Notice tone="warn">{m.omitted}</Notice>
+      )}
+      {report.applications?.length === 0 && <FirstDay namespace={scope} />}
+      {all.length > 0 && shown.length === 0 && <Empty title={common.noMatches} />}
+      {shown.length > 0 && (
+        <div className="applications">
+          {shown.slice(0, limit).map(({ application }) => (
+            <ApplicationCard
+              key={applicationPath(application)}
+              {...{ application, report, isStale, traffic, scope }}
+            />
+          ))}
+        </div>
+      )}
+      {shown.length > limit && (
+        <Button onClick={() => setLimit(limit + CARDS_SHOWN)}>
+          {m.more(shown.length - limit)}
+        </Button>
+      )}
+      {risks > 0 && (
+        <Notice tone="info">
+          {m.risks(risks)} <Link to="/overview">{m.seeRisks}</Link>
+        </Notice>
+      )}
+    </>
+  );
+}
+
+export function ApplicationsPage() {
+  const state = useApplications(useNamespace());
+  const [filter, setFilter] = useParam("q");
+  const actions = Boolean(state.data?.applications?.length) && (
+    <>
+      <SearchInput label={m.filter} value={filter} onChange={setFilter} />
+      <DeployLink />
+    </>
+  );
+
+  return (
+    <Page title={m.title} actions={actions}>
+      <DiagnosisAsync state={state}>
+        {(report) => <Content report={report} isStale={Boolean(state.error)} />}
+      </DiagnosisAsync>
+    </Page>
+  );
+}

@@ -1,0 +1,74 @@
+// Loads the applications, and the objects of one. With the same `scope`, they share their watches.
+import { useList } from "@/api/hooks";
+import {
+  CRON_JOBS,
+  DAEMON_SETS,
+  DEPLOYMENTS,
+  JOBS,
+  PODS,
+  REPLICA_SETS,
+  type Resource,
+  STATEFUL_SETS,
+} from "@/api/resources";
+import type { KubeObject, Pod } from "@/api/types";
+import { podSpecOf } from "@/objects/workloads";
+import { useDiagnosis } from "../diagnosis/hooks";
+import { refKey, refOf, workloadOf } from "../shared/pods";
+import type { Application, ApplicationReport } from "./model";
+
+export interface Workload {
+  resource: Resource;
+  object: KubeObject;
+}
+
+/** Loads nothing without a namespace. "" selects all. */
+export function useApplications(namespace: string | undefined) {
+  const query = namespace === undefined ? undefined : { namespace, applications: true };
+  return useDiagnosis<ApplicationReport>("status", query);
+}
+
+/** Returns the application's objects of one kind. */
+export function useMembers<T extends KubeObject>(
+  { objects }: Application,
+  resource: Resource<T>,
+  scope: string,
+): T[] {
+  const keys = new Set(objects.filter(({ kind }) => kind === resource.kind).map(refKey));
+  const all = useList(keys.size > 0 ? resource : undefined, { namespace: scope }).data ?? [];
+  return all.filter((object) => keys.has(refKey(refOf(object))));
+}
+
+function useKind(application: Application, resource: Resource, scope: string): Workload[] {
+  return useMembers(application, resource, scope).map((object) => ({ resource, object }));
+}
+
+export function useWorkloads(application: Application, scope: string): Workload[] {
+  return [
+    ...useKind(application, DEPLOYMENTS, scope),
+    ...useKind(application, STATEFUL_SETS, scope),
+    ...useKind(application, DAEMON_SETS, scope),
+    ...useKind(application, REPLICA_SETS, scope),
+    ...useKind(application, CRON_JOBS, scope),
+    ...useKind(application, JOBS, scope),
+    ...useKind(application, PODS, scope),
+  ];
+}
+
+export function usePods({ namespace, objects }: Application): Pod[] {
+  const keys = new Set(objects.map(refKey));
+  const isOwn = (pod: Pod) => {
+    const owner = workloadOf(pod);
+    // A CronJob names its Jobs after itself and the time.
+    const cronJob = {
+      ...owner,
+      kind: "CronJob",
+      name: owner.name.replace(/-(manual-\w+|\d+)$/, ""),
+    };
+    return keys.has(refKey(owner)) || (owner.kind === "Job" && keys.has(refKey(cronJob)));
+  };
+  return useList(PODS, { namespace }).data?.filter(isOwn) ?? [];
+}
+
+export function imagesOf({ resource, object }: Workload): string[] {
+  return podSpecOf(resource, object)?.containers.flatMap(({ image }) => image ?? []) ?? [];
+}
