@@ -1,8 +1,9 @@
 // Starts Chromium, and runs `clusterd ctl` against the cluster under test.
 import { execFileSync, spawnSync } from "node:child_process";
-import { mkdirSync } from "node:fs";
-import { join } from "node:path";
-import { type Browser, type Page, chromium } from "playwright-core";
+import { mkdirSync, readFileSync } from "node:fs";
+import { basename, join } from "node:path";
+import { gunzipSync } from "node:zlib";
+import { type Browser, type Page, type Route, chromium } from "playwright-core";
 
 /** Generous, for a loaded machine. */
 const TIMEOUT_MS = 120_000;
@@ -38,19 +39,29 @@ export function launch(): Promise<Browser> {
   });
 }
 
+/** Answers from dist/, so that a change can be tested without building the executable again. */
+function serveLocalBundle(route: Route): Promise<void> {
+  const name = basename(new URL(route.request().url()).pathname);
+  const contentType = name.endsWith(".js") ? "text/javascript" : "text/css";
+  return route.fulfill({ contentType, body: gunzipSync(readFileSync(`dist/${name}.gz`)) });
+}
+
 /**
  * Opens a page with its own storage. Script errors, violations of the content security policy and
  * requests to other origins are added to `faults`.
  */
 export async function newPage(browser: Browser, origin: string, faults: string[]): Promise<Page> {
   const viewport = { width: 1440, height: 900 };
-  const page = await browser.newPage({
+  const context = await browser.newContext({
     baseURL: origin,
     ignoreHTTPSErrors: true,
     locale: "en-US",
     viewport,
   });
-  page.setDefaultTimeout(TIMEOUT_MS);
+  context.setDefaultTimeout(TIMEOUT_MS);
+  if (process.env.LOCAL_DIST) await context.route(/\/ui\/app\.(js|css)(\?|$)/, serveLocalBundle);
+
+  const page = await context.newPage();
   page.on("pageerror", (error) => faults.push(`${page.url()}: ${error.stack ?? error.message}`));
   page.on("console", (message) => {
     // The browser logs every failed request, also those that a page expects.

@@ -102,7 +102,8 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await dialogButton(page, "In place").click();
     assert.ok(await dialogButton(page, "Restore").isDisabled());
 
-    await page.getByLabel("Replace the data of data").check();
+    await page.getByRole("dialog").getByText("db-0").waitFor();
+    await page.getByLabel('Type the name "data"').fill("data");
     await screenshot(page, "confirm a restore");
     await dialogButton(page, "Restore").click();
 
@@ -150,7 +151,7 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
   "a claim without its standby copy is reported": async (page) => {
     ctl("apply -f -", UNPROTECTED);
-    await page.goto("/ui/");
+    await page.goto("/ui/overview");
     await page.getByText("A standby copy fails or is outdated").first().waitFor();
   },
 

@@ -123,6 +123,7 @@ async function openAndAwaitRights(page: Page, url: string, ...resources: string[
 
 async function browseAsReader(page: Page): Promise<void> {
   await page.goto(ctl("dashboard --as reader -n daily"));
+  await openPage(page, "Overview");
   await page.getByRole("article", { name: "Ingress site" }).waitFor();
 
   await openAndAwaitRights(page, PODS, "pods");
@@ -150,7 +151,7 @@ export const DAILY_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await visit(page, "/ui/?namespace=daily");
     await fillDeployForm(page);
     await field(page, "Replicas").fill("2");
-    await field(page, "Environment variables").fill("GREETING=a=b");
+    await field(page, "Environment variables").fill('GREETING="a=b"');
     await field(page, "Host").fill(HOST);
     await page.getByRole("combobox", { name: "Certificate" }).selectOption("secret");
     await field(page, "Secret").fill("site-tls");
@@ -158,7 +159,7 @@ export const DAILY_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     await button(page, "Review changes").click();
     await dialogButton(page, "Apply").click();
-    await seeStatus(page, "Ready 2/2");
+    await row(page, /^site 2\/2/).waitFor();
     assert.equal(read("deployment site", ".spec.template.spec.containers[0].env[0].value"), "a=b");
     await eventually(page, "the site", () => requestSite() === "200");
   },
@@ -304,7 +305,7 @@ export const DAILY_STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 
   "daily: status is visible on a phone": async (page) => {
-    await seeOnPhone(page, "/ui/?namespace=daily", "SelectorMatchesNothing");
+    await seeOnPhone(page, "/ui/overview?namespace=daily", "SelectorMatchesNothing");
     await seeOnPhone(page, `${INGRESSES}?namespace=daily`, "BackendUnavailable");
     await seeOnPhone(page, `${PODS}&q=${LONG_NAME}`, "Pending");
     await seeOnPhone(page, `/ui/resources/pods/daily/${LONG_NAME}`, "Pending");

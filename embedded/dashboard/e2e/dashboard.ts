@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
+import { APPLICATION_STEPS } from "./applications";
 import { ctl, launch, newPage, screenshot } from "./browser";
 import { CLAIM_STEPS } from "./claims";
 import { CLUSTER_STEPS } from "./clusters";
@@ -99,7 +100,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
     await apply(page, application(`echo '${CAUSE}'; exit 3`), "exit 3");
     await openPage(page, "Overview");
     const problem = page.getByRole("article", { name: "Deployment web" });
-    for (const text of ["Container web exits with code 3", CAUSE, "clusterd ctl logs"]) {
+    for (const text of ["Container web exits with code 3", CAUSE, "clusterd ctl rollout undo"]) {
       await problem.getByText(text).first().waitFor();
     }
     assert.equal(await problems(page).getByRole("article").count(), 1);
@@ -153,6 +154,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
 
   "query a metric by its suggested name": async (page) => {
     await openPage(page, "Metrics");
+    await page.getByRole("img", { name: "Memory per namespace" }).waitFor();
     await page
       .getByRole("combobox", { name: "PromQL expression" })
       .pressSequentially("kube_deployment_spec_rep");
@@ -178,6 +180,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 
   ...OBJECT_STEPS,
+  ...APPLICATION_STEPS,
   ...OPERATOR_STEPS,
   ...DAILY_STEPS,
   ...CLUSTER_STEPS,
@@ -188,7 +191,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
       localStorage.setItem("clusterd.language", "zh-CN");
       localStorage.setItem("clusterd.theme", "dark");
     });
-    await page.goto("/ui/");
+    await page.goto("/ui/overview");
     await seeText(page, "未发现问题");
   },
 };
@@ -214,6 +217,8 @@ async function browseAsViewer(page: Page, usedLink: string, token: string): Prom
   await page.getByLabel("Token", { exact: true }).fill(token);
   await button(page, "Sign in").click();
   await page.waitForURL(/namespace=shop/);
+  await page.getByRole("article", { name: "web", exact: true }).getByText("Healthy").waitFor();
+  await openPage(page, "Overview");
   await seeText(page, "No problems found");
   await openPage(page, "Masters");
   await seeText(page, "You do not have access");

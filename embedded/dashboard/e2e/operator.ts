@@ -12,7 +12,6 @@ import {
   problems,
   row,
   seeOnPhone,
-  seeStatus,
   visit,
 } from "./page";
 
@@ -62,7 +61,8 @@ export const OPERATOR_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     await button(page, "Review changes").click();
     await dialogButton(page, "Apply").click();
-    await seeStatus(page, "Ready 1/1");
+    await page.getByRole("link", { name: "http://wiki.example" }).waitFor();
+    await row(page, /^wiki 1\/1/).waitFor();
 
     assert.equal(
       ctl("exec -i deployment/wiki -n office -- sh", "cd /data && echo $PASSWORD"),
@@ -117,7 +117,7 @@ export const OPERATOR_STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 
   "operator: the overview has problems, risks and marked charts": async (page) => {
-    await visit(page, "/ui/?range=5m");
+    await visit(page, "/ui/overview?range=5m");
     await problems(page).getByText("8081").first().waitFor();
     await page
       .getByRole("region", { name: "Risks" })
@@ -172,6 +172,8 @@ export const OPERATOR_STEPS: Record<string, (page: Page) => Promise<void>> = {
       route.fulfill({ status: 404, json }),
     );
     await visit(page, "/ui/");
+    await page.getByText("No diagnosis is available").waitFor();
+    await openPage(page, "Overview");
     await problems(page).getByText("runs an older release").waitFor();
     assert.equal(await page.getByText("No problems found").count(), 0);
     await page.unrouteAll();

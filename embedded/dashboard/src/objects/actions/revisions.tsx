@@ -1,5 +1,6 @@
 // The rollout history of a Deployment, StatefulSet or DaemonSet, and rolling back as kubectl does.
 import { type ReactNode, useState } from "react";
+import { toApiError } from "@/api/client";
 import { type Loaded, useCan, useList } from "@/api/hooks";
 import { patchObject } from "@/api/objects";
 import {
@@ -30,6 +31,7 @@ import {
   ObjectLink,
   Select,
   Table,
+  toast,
 } from "@/ui";
 import { refTo } from "../cells";
 import { Diff } from "../editor/Diff";
@@ -56,13 +58,18 @@ const m = defineMessages({
   none: ["There is no earlier revision", "没有更早的修订版本"],
   writes: [
     (claims: string) =>
-      `This workload writes to ${claims}. The rollback does not restore that data, so make sure that the earlier version can read what the current one has written.`,
+      `This workload writes to the PVC ${claims}. The rollback does not restore that data, so make sure that the earlier version can read what the current one has written.`,
     (claims: string) =>
       `此工作负载会写入 ${claims}。回滚不会恢复这些数据，请确认较早的版本能够读取当前版本写入的内容。`,
   ],
   inStack: [
     "This restores the image, variables and configs of this one service. The other services, ports and routes stay as they are, and so does your Compose file. To undo the stack's whole deployment instead, run:",
     "此操作仅恢复这一个服务的镜像、变量和配置。其他服务、端口、路由以及你的 Compose 文件保持不变。如需撤销应用栈的整次部署，请改为运行：",
+  ],
+  unrecorded: [
+    (error: string) =>
+      `The service is rolled back, but the stack's record was not updated: ${error}`,
+    (error: string) => `服务已回滚，但应用栈的记录未能更新：${error}`,
   ],
   hiddenChange: [
     "The revisions differ only in values that are hidden here.",
@@ -129,7 +136,12 @@ function restoreTemplate(workload: Workload, { source, template }: Revision): Pr
 
 async function rollBack(workload: Workload, revision: Revision): Promise<void> {
   await restoreTemplate(workload, revision);
-  if (stackOf(workload.object)) await recordInStack(workload, revision.template);
+  if (!stackOf(workload.object)) return;
+
+  // The dialog must close, because a second attempt would return to the version that was undone.
+  await recordInStack(workload, revision.template).catch((error: unknown) =>
+    toast(m.unrecorded(toApiError(error).message), "warn"),
+  );
 }
 
 /** Says what a rollback does not restore. */
@@ -200,8 +212,8 @@ export function RollBackDialog({
                   options={options}
                 />
               </label>
-              <TemplateDiff object={props.object} target={target} />
               <Limits {...props} />
+              <TemplateDiff object={props.object} target={target} />
             </>
           ) : (
             <Empty title={m.none} />

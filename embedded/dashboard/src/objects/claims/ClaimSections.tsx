@@ -1,5 +1,4 @@
 // The sections of a claim's Summary tab: its usage and protection, operations, pods and backups.
-import type { ReactNode } from "react";
 import { useList, useNow, useObject } from "@/api/hooks";
 import { PODS, PVS, VOLUME_BACKUPS, useIsServed } from "@/api/resources";
 import type { PersistentVolumeClaim } from "@/api/types";
@@ -14,7 +13,7 @@ import { Backups } from "./Backups";
 import { isLocalPath, lastRestore, usesClaim } from "./claims";
 import { Operations } from "./Operations";
 
-const m = defineMessages({
+export const claimText = defineMessages({
   data: ["Data", "数据"],
   used: ["Used", "已用"],
   backup: ["Backup", "备份"],
@@ -28,14 +27,7 @@ const m = defineMessages({
   noPods: ["No pod uses this claim", "没有 Pod 使用此存储声明"],
 });
 
-/** With a `title`, the sections are part of another page, which has the pods already. */
-export function ClaimSections({
-  claim,
-  title,
-}: {
-  claim: PersistentVolumeClaim;
-  title?: ReactNode;
-}) {
+export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
   const volumeName = claim.spec?.volumeName ?? "";
   const volume = useObject(volumeName ? PVS : undefined, undefined, volumeName).data;
   const isServed = useIsServed(VOLUME_BACKUPS);
@@ -44,24 +36,24 @@ export function ClaimSections({
 
   return (
     <>
-      {(volumeName || title) && (
-        <Card title={title ?? m.data}>
+      {volumeName && (
+        <Card title={claimText.data}>
           <Facts
             items={[
-              [m.used, <ClaimUsage claim={claim} />],
+              [claimText.used, <ClaimUsage claim={claim} />],
               [
                 columnTitle("Node"),
                 node && <ObjectLink to={{ apiVersion: "v1", kind: "Node", name: node }} />,
               ],
-              [m.backup, hasBackups && <CopyAge claim={claim} type="BackedUp" />],
-              [m.restored, hasBackups && <LastRestore claim={claim} />],
-              [m.standby, hasBackups && <CopyAge claim={claim} type="StandbyReady" />],
+              [claimText.backup, hasBackups && <CopyAge claim={claim} type="BackedUp" />],
+              [claimText.restored, hasBackups && <LastRestore claim={claim} />],
+              [claimText.standby, hasBackups && <CopyAge claim={claim} type="StandbyReady" />],
             ]}
           />
         </Card>
       )}
       {isServed && <Operations claim={claim} />}
-      {!title && <Pods claim={claim} />}
+      <Pods claim={claim} />
       {hasBackups && <Backups claim={claim} />}
     </>
   );
@@ -71,15 +63,15 @@ export function ClaimSections({
 export function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }) {
   const now = useNow();
   const condition = claim.status?.conditions?.find((one) => one.type === type);
-  if (!condition) return <span className="muted">{m.notScheduled}</span>;
+  if (!condition) return <span className="muted">{claimText.notScheduled}</span>;
 
   const { status, lastProbeTime, message } = condition;
-  if (status === "Unknown") return <Status tone="muted">{m.firstToCome}</Status>;
+  if (status === "Unknown") return <Status tone="muted">{claimText.firstToCome}</Status>;
 
   return (
     <div className="row" title={lastProbeTime && formatTime(lastProbeTime)}>
       <Status tone={status === "True" ? "ok" : "warn"}>
-        {lastProbeTime ? m.ago(formatAge(lastProbeTime, now)) : m.never}
+        {lastProbeTime ? claimText.ago(formatAge(lastProbeTime, now)) : claimText.never}
       </Status>
       <span className="muted">{message}</span>
     </div>
@@ -97,7 +89,9 @@ export function LastRestore({ claim }: { claim: PersistentVolumeClaim }) {
   return (
     <div className="row" title={last && formatTime(last.time)}>
       <Status tone={hasProblem ? "warn" : usualTone}>
-        {last ? `${m.ago(formatAge(last.time, now))}, ${m.took(last.seconds)}` : m.never}
+        {last
+          ? `${claimText.ago(formatAge(last.time, now))}, ${claimText.took(last.seconds)}`
+          : claimText.never}
       </Status>
       <span className="muted">{test?.message}</span>
     </div>
@@ -116,7 +110,7 @@ function Pods({ claim }: { claim: PersistentVolumeClaim }) {
             label={kindTitle(PODS)}
             rows={pods.filter((pod) => usesClaim(pod, name))}
             rowKey={({ metadata }) => metadata.uid}
-            empty={m.noPods}
+            empty={claimText.noPods}
             columns={[
               { title: common.name, cell: (pod) => <ObjectLink to={refTo(pod)} /> },
               {

@@ -4,7 +4,7 @@ import { VOLUME_OPERATIONS } from "@/api/resources";
 import type { PersistentVolumeClaim, VolumeOperation } from "@/api/types";
 import { formatBytes } from "@/format";
 import { defineMessages } from "@/i18n";
-import { Age, Card, Meter, ObjectLink, Status, Table } from "@/ui";
+import { Age, Card, Meter, ObjectLink, Prose, Status, Table } from "@/ui";
 import { refTo } from "../cells";
 import { common } from "../names";
 import { isFinished, operationsOf } from "./claims";
@@ -51,7 +51,11 @@ export function Operations({ claim }: { claim: PersistentVolumeClaim }) {
           { title: common.name, cell: (operation) => <ObjectLink to={refTo(operation)} /> },
           { title: common.type, cell: ({ spec }) => spec.type },
           { title: common.status, cell: phaseCell },
-          { title: common.message, cell: ({ status }) => status?.message, wrap: true },
+          {
+            title: common.message,
+            cell: ({ status }) => <Prose text={status?.message} />,
+            wrap: true,
+          },
           { title: m.progress, cell: progressCell },
           {
             title: common.age,

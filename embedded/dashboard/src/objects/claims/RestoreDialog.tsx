@@ -28,8 +28,8 @@ const m = defineMessages({
     "使用此存储声明的 Pod 将重启，且不再能看到此后写入的数据。节点会将被替换的数据保留一段时间。",
   ],
   confirm: [
-    (name: string) => `Type ${name} to replace its data`,
-    (name: string) => `输入 ${name} 以替换其数据`,
+    (name: string) => `Type the name "${name}" to replace its data`,
+    (name: string) => `输入名称“${name}”以替换其数据`,
   ],
   replaced: ["Replaces the data of", "将替换其数据"],
   used: ["Used now", "当前用量"],

@@ -5,9 +5,9 @@ import { DEPLOYMENTS, INGRESSES, INGRESS_CLASSES, SERVICES, resourceUrl } from "
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { useApplications } from "@/pages";
-import { navigate, objectPath, setUnsavedChanges, useNamespace } from "@/router";
+import { applicationPath } from "@/pages/applications/model";
+import { navigate, setUnsavedChanges, useNamespace } from "@/router";
 import { Button, Card, Field, LinesField, Notice, Page, Select, TextField, toast } from "@/ui";
-import { refTo } from "../cells";
 import { type Change, Review, reviewText } from "../editor/Review";
 import { common } from "../names";
 import { deployText } from "./DeployLink";
@@ -230,11 +230,10 @@ export function DeployPage() {
     setDraft({ ...draft, ...fields });
     if (fields.certificate) setChosen(fields.certificate);
   };
-  const onApplied = (objects: KubeObject[]) => {
-    const deployment = objects.find(({ kind }) => kind === DEPLOYMENTS.kind);
+  const onApplied = () => {
     setUnsavedChanges(false);
     toast(m.deployed(application.name));
-    if (deployment) navigate(objectPath(refTo(deployment)));
+    navigate(applicationPath({ kind: "labels", namespace, name: application.name }));
   };
 
   return (

@@ -6,6 +6,7 @@ import { formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
 import { statusTone, stopReason } from "@/status";
 import { Badge, Card, Facts, ObjectLink } from "@/ui";
+import { maskedValue } from "../variables";
 
 const m = defineMessages({
   container: ["Container", "容器"],
@@ -53,10 +54,11 @@ function describeQuantities(quantities: Record<string, string> = {}): string {
 
 type LinkTo = (kind: string, name: string | undefined) => ReactNode;
 
-function variableValue({ value, valueFrom = {} }: EnvVar, link: LinkTo): ReactNode {
+function variableValue({ name, value, valueFrom = {} }: EnvVar, link: LinkTo): ReactNode {
   const { secretKeyRef, configMapKeyRef, fieldRef, resourceFieldRef } = valueFrom;
   const reference = secretKeyRef ?? configMapKeyRef;
-  if (!reference) return value ?? fieldRef?.fieldPath ?? resourceFieldRef?.resource;
+  if (value) return maskedValue(name, value);
+  if (!reference) return fieldRef?.fieldPath ?? resourceFieldRef?.resource;
   return (
     <>
       {link(secretKeyRef ? "Secret" : "ConfigMap", reference.name)} ({reference.key})

@@ -58,7 +58,6 @@ export const grantText = defineMessages({
   ],
   download: ["Download", "下载"],
 });
-const m = grantText;
 
 const HOURS = [8, 7 * 24, 30 * 24, 90 * 24, 365 * 24];
 
@@ -76,7 +75,9 @@ function ConfinementWarning({ namespace: { metadata } }: { namespace: Namespace 
   return (
     <>
       <Notice tone="warn">
-        {["baseline", "restricted"].includes(level) ? m.canHarm(name) : m.canBeRoot(name)}
+        {["baseline", "restricted"].includes(level)
+          ? grantText.canHarm(name)
+          : grantText.canBeRoot(name)}
       </Notice>
       <Command text={commandLine("clusterd", "ctl", "access", "confine", name)} />
     </>
@@ -111,10 +112,10 @@ export function GrantDialog({ existing, onIssued, onClose }: Props) {
   };
 
   return (
-    <FormDialog title={m.title} label={m.grant} run={run} onClose={onClose}>
+    <FormDialog title={grantText.title} label={grantText.grant} run={run} onClose={onClose}>
       <TextField
         label={common.name}
-        hint={m.nameHint}
+        hint={grantText.nameHint}
         required
         maxLength={180}
         pattern="[a-z0-9]+((\.|-+)[a-z0-9]+)*"
@@ -128,21 +129,21 @@ export function GrantDialog({ existing, onIssued, onClose }: Props) {
         onChange={(namespace) => setGrantee({ ...grantee, namespace })}
       />
       <SelectField
-        label={m.role}
+        label={grantText.role}
         value={role}
-        options={ROLE_NAMES.map((value) => ({ value, label: m[value] }))}
+        options={ROLE_NAMES.map((value) => ({ value, label: grantText[value] }))}
         onChange={setRole}
       />
       {role !== "view" && granted && <ConfinementWarning namespace={granted} />}
       <SelectField
-        label={m.duration}
+        label={grantText.duration}
         value={hours}
         options={HOURS.map((n) => ({ value: String(n), label: formatAge(0, n * 3600_000) }))}
         onChange={setHours}
       />
       <TextField
-        label={m.server}
-        hint={m.serverHint}
+        label={grantText.server}
+        hint={grantText.serverHint}
         required
         type="url"
         pattern="https://.+"
@@ -150,7 +151,7 @@ export function GrantDialog({ existing, onIssued, onClose }: Props) {
         onChange={setServer}
       />
       {existing.map(accountName).includes(accountName(grantee)) && (
-        <Notice tone="warn">{m.replaces(grantee.name)}</Notice>
+        <Notice tone="warn">{grantText.replaces(grantee.name)}</Notice>
       )}
     </FormDialog>
   );
@@ -167,15 +168,15 @@ export function HandoutDialog({
 
   return (
     <Dialog
-      title={m.issued(grantee.name)}
+      title={grantText.issued(grantee.name)}
       onClose={onClose}
       footer={
         <Button variant="primary" icon={Download} onClick={save}>
-          {m.download}
+          {grantText.download}
         </Button>
       }
     >
-      <p>{m.issuedHint(formatTime(expires))}</p>
+      <p>{grantText.issuedHint(formatTime(expires))}</p>
       <Command text={commandLine("kubectl", "--kubeconfig", file, "get", "pods")} />
     </Dialog>
   );

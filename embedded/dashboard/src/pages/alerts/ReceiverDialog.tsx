@@ -30,14 +30,13 @@ export const receiverText = defineMessages({
     "密码只能通过 TLS 发送，请使用 smtp:// 或 smtps://。",
   ],
 });
-const m = receiverText;
 
 export const RECEIVER_LABEL = "clusterd.io/alert-receiver";
 export const RECEIVER_PREFIX = "alert-receiver-";
 
 interface Setting {
   key: string;
-  label: keyof typeof m;
+  label: keyof typeof receiverText;
   placeholder?: string;
   pattern?: string;
   type?: string;
@@ -77,13 +76,14 @@ const SETTINGS = {
 type Kind = keyof typeof SETTINGS;
 
 async function addReceiver(kind: Kind, name: string, values: Record<string, string>) {
-  if (values.password && values.url?.startsWith("smtp+insecure")) throw new Error(m.needsTls);
+  if (values.password && values.url?.startsWith("smtp+insecure"))
+    throw new Error(receiverText.needsTls);
 
   await createObject(SECRETS, SYSTEM_NAMESPACE, {
     metadata: { name: RECEIVER_PREFIX + name, labels: { [RECEIVER_LABEL]: kind } },
     stringData: kind === "telegram" ? { url: "https://api.telegram.org", ...values } : values,
   });
-  toast(m.added);
+  toast(receiverText.added);
 }
 
 export function ReceiverDialog({ onClose }: { onClose: () => void }) {
@@ -102,8 +102,8 @@ export function ReceiverDialog({ onClose }: { onClose: () => void }) {
 
   return (
     <FormDialog
-      title={m.title}
-      label={m.add}
+      title={receiverText.title}
+      label={receiverText.add}
       onClose={onClose}
       run={() => addReceiver(kind, name || kind, Object.fromEntries(given))}
     >
@@ -111,7 +111,7 @@ export function ReceiverDialog({ onClose }: { onClose: () => void }) {
       {settings.map(({ key, label, ...input }) => (
         <TextField
           key={key}
-          label={m[label]}
+          label={receiverText[label]}
           required
           autoComplete={input.type === "password" ? "new-password" : "off"}
           {...input}
@@ -121,7 +121,7 @@ export function ReceiverDialog({ onClose }: { onClose: () => void }) {
       ))}
       <TextField
         label={common.name}
-        hint={m.nameHint}
+        hint={receiverText.nameHint}
         placeholder={kind}
         pattern="[a-z0-9]([a-z0-9\-]{0,61}[a-z0-9])?"
         value={name}

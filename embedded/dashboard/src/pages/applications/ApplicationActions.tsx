@@ -74,6 +74,7 @@ export function ApplicationActions(props: Props) {
   if (!likely || !mayPatch) return null;
 
   const chosen = rolling.find((one) => keyOf(one) === open?.key);
+  const isAdvised = /\b(rollback|rollout undo)\b/.test(problems[0]?.command ?? "");
   const onClose = () => setOpen(undefined);
   const ActionDialog = open?.action === "restart" ? RestartDialog : RollBackDialog;
   const options = rolling.map((one) => ({ value: keyOf(one), label: one.object.metadata.name }));
@@ -82,7 +83,11 @@ export function ApplicationActions(props: Props) {
       <Button icon={RotateCw} onClick={() => setOpen({ action: "restart", key: keyOf(likely) })}>
         {m.restart}
       </Button>
-      <Button icon={Undo2} onClick={() => setOpen({ action: "rollBack", key: keyOf(likely) })}>
+      <Button
+        icon={Undo2}
+        variant={isAdvised ? "primary" : undefined}
+        onClick={() => setOpen({ action: "rollBack", key: keyOf(likely) })}
+      >
         {m.rollBack}
       </Button>
       {open?.action === "rollBack" && application.kind === "helm" ? (

@@ -4,11 +4,12 @@ import { defineMessages } from "@/i18n";
 import { Link } from "@/router";
 import { Badge, Facts, Prose } from "@/ui";
 import type { Report } from "../diagnosis/model";
+import { ApplicationActions } from "./ApplicationActions";
 import { useMembers, useWorkloads } from "./hooks";
 import { type Application, applicationPath, healthOf, kindNames, problemsOf } from "./model";
 import { Protection } from "./Protection";
 import { SiteSummary, type Traffic } from "./Sites";
-import { DeployedBy, Version, useLastDeployment } from "./Version";
+import { DeployedBy, Version, byRecency, useLastDeployment } from "./Version";
 import "./applications.css";
 
 export const factNames = defineMessages({
@@ -26,7 +27,7 @@ interface Props {
   report: Report;
   isStale: boolean;
   traffic: Traffic;
-  /** The selected namespace. */
+  /** The namespace whose objects are watched, or "" for all. */
   scope: string;
 }
 
@@ -41,7 +42,8 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
     workloads.map(({ object }) => object),
     isStale,
   );
-  const [problem] = problemsOf(application, report);
+  const problems = problemsOf(application, report);
+  const [problem] = problems;
 
   return (
     <article className={`card application tone-${health.tone}`} aria-label={name}>
@@ -51,7 +53,7 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
             <Link to={applicationPath(application)}>{name}</Link>
           </h2>
           <p className="muted">
-            {kindNames[kind]} · {namespace}
+            {kindNames[kind]} {namespace !== name && `· ${namespace}`}
           </p>
         </div>
         <Badge tone={health.tone}>{health.text}</Badge>
@@ -75,6 +77,13 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
           [factNames.volumes, claims.length > 0 && <Protection claims={claims} scope={scope} />],
         ]}
       />
+      <footer className="toolbar">
+        <ApplicationActions
+          application={application}
+          workloads={byRecency(workloads, change)}
+          problems={problems}
+        />
+      </footer>
     </article>
   );
 }

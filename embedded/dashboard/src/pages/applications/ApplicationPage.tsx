@@ -1,23 +1,30 @@
 // The page of one application.
-import { SearchX } from "lucide-react";
+import { ExternalLink, SearchX } from "lucide-react";
 import { PVCS } from "@/api/resources";
 import { defineMessages } from "@/i18n";
-import { ClaimSections } from "@/objects/claims/ClaimSections";
 import { Link, navigate, useParam } from "@/router";
-import { Badge, Empty, ObjectLink, Page, Tabs } from "@/ui";
+import { Badge, Empty, Page, Tabs } from "@/ui";
 import { ObjectChanges } from "../changes/ChangeList";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { PodLogs } from "../logs/PodLogs";
-import { refOf } from "../shared/pods";
 import { ApplicationActions } from "./ApplicationActions";
 import { ApplicationSummary } from "./ApplicationSummary";
-import { useApplications, useMembers, usePods, useWorkloads } from "./hooks";
-import { type Application, applicationPath, healthOf, kindNames, problemsOf } from "./model";
+import { useApplications, useMembers, usePods, useReloadOnChange, useWorkloads } from "./hooks";
+import {
+  type Application,
+  applicationPath,
+  healthOf,
+  kindNames,
+  problemsOf,
+  webUrl,
+} from "./model";
 import { Variables } from "./Variables";
 import { byRecency, useLastDeployment } from "./Version";
+import { Volumes } from "./Volumes";
 
 const m = defineMessages({
   all: ["Applications", "应用"],
+  open: ["Open the site", "打开站点"],
   summary: ["Summary", "摘要"],
   logs: ["Logs", "日志"],
   variables: ["Variables", "变量"],
@@ -53,6 +60,9 @@ function Found({
     Boolean(state.error),
   );
 
+  const site = application.sites.map(webUrl).find(Boolean);
+  useReloadOnChange(workloads, state.reload);
+
   const contents = {
     summary: (
       <ApplicationSummary
@@ -61,15 +71,7 @@ function Found({
     ),
     logs: <PodLogs pods={pods} />,
     variables: <Variables namespace={namespace} workloads={workloads} />,
-    volumes:
-      claims.length > 0 &&
-      claims.map((claim) => (
-        <ClaimSections
-          key={claim.metadata.uid}
-          claim={claim}
-          title={<ObjectLink to={refOf(claim)} />}
-        />
-      )),
+    volumes: claims.length > 0 && <Volumes claims={claims} />,
     changes: (
       <ObjectChanges
         objects={objects.filter((one) => one.namespace === namespace).slice(0, CHANGED_OBJECTS_MAX)}
@@ -90,11 +92,19 @@ function Found({
         </>
       }
       actions={
-        <ApplicationActions
-          application={application}
-          workloads={byRecency(workloads, change)}
-          problems={problems}
-        />
+        <>
+          {site && (
+            <a className="button" href={site.href} target="_blank" rel="noopener noreferrer">
+              <ExternalLink size={15} />
+              {m.open}
+            </a>
+          )}
+          <ApplicationActions
+            application={application}
+            workloads={byRecency(workloads, change)}
+            problems={problems}
+          />
+        </>
       }
     >
       <Tabs

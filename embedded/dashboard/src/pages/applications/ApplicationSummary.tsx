@@ -5,11 +5,18 @@ import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
 import { Link } from "@/router";
 import type { Verdict } from "@/status";
-import { Card, Facts, ObjectLink, Table } from "@/ui";
+import { Card, Facts, ObjectLink, Table, Toolbar } from "@/ui";
 import { FindingList } from "../diagnosis/FindingList";
 import { useExplanation } from "../diagnosis/hooks";
-import { type Finding, type Report, isProblem, verdictsOf } from "../diagnosis/model";
+import {
+  type Finding,
+  type Report,
+  isProblem,
+  isRepeatedHint,
+  verdictsOf,
+} from "../diagnosis/model";
 import { refOf } from "../shared/pods";
+import { TimeRangePicker } from "../shared/timeRange";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
 import { ChartGrid } from "../usage/UsageCharts";
 import { podGroupCharts, routeCharts } from "../usage/charts";
@@ -27,6 +34,8 @@ const m = defineMessages({
   check: ["Check the path", "检查路径"],
   deployment: ["Deployment", "部署"],
   workloads: ["Workloads", "工作负载"],
+  logs: ["Logs", "日志"],
+  terminal: ["Terminal", "终端"],
   image: ["Image", "镜像"],
 });
 
@@ -51,12 +60,12 @@ function Problems({ application: { kind, namespace, name }, problems, workloads 
   const target = kind === "stack" ? { kind: "Stack", namespace, name } : first;
   const findings = useExplanation(target).data?.findings ?? [];
   const explained = findings.filter(isProblem);
-  const hints = findings.filter((one) => !isProblem(one) && !one.isMinor);
+  const hints = findings.filter((one) => !isProblem(one) && !one.isMinor && !isRepeatedHint(one));
 
   return (
     <section aria-label={m.problems}>
       <Card flush title={m.problems}>
-        <FindingList findings={explained.length > 0 ? explained : problems} initial={2} />
+        <FindingList findings={explained.length > 0 ? explained : problems} initial={1} />
         {hints.length > 0 && (
           <details className="card-note">
             <summary>{m.hints(hints.length)}</summary>
@@ -110,6 +119,23 @@ function WorkloadsCard({ workloads, report }: Props) {
             cell: (one) => <code>{imagesOf(one).join(", ")}</code>,
             className: "not-on-phone",
           },
+          {
+            title: "",
+            align: "right",
+            className: "not-on-phone",
+            cell: ({ object }) =>
+              object.kind !== "CronJob" && (
+                <>
+                  <ObjectLink to={refOf(object)} tab="logs">
+                    {m.logs}
+                  </ObjectLink>{" "}
+                  ·{" "}
+                  <ObjectLink to={refOf(object)} tab="terminal">
+                    {m.terminal}
+                  </ObjectLink>
+                </>
+              ),
+          },
         ]}
       />
     </Card>
@@ -143,6 +169,11 @@ export function ApplicationSummary(props: Props) {
         </Card>
       </div>
       <WorkloadsCard {...props} />
+      {charts.length > 0 && (
+        <Toolbar>
+          <TimeRangePicker />
+        </Toolbar>
+      )}
       <ChartGrid namespace={namespace} charts={charts} height={CHART_HEIGHT} />
     </>
   );

@@ -1,5 +1,7 @@
 // The first page: a card for each application, and the problems that belong to none of them.
 import { useState } from "react";
+import { useCan } from "@/api/hooks";
+import { DEPLOYMENTS } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 import { DeployLink } from "@/objects/deploy/DeployLink";
 import { common } from "@/objects/names";
@@ -11,12 +13,12 @@ import { type Finding, isProblem } from "../diagnosis/model";
 import { ApplicationCard } from "./ApplicationCard";
 import { FirstDay } from "./FirstDay";
 import { useApplications } from "./hooks";
-import { type ApplicationReport, applicationPath, problemsOf } from "./model";
+import { type Application, type ApplicationReport, applicationPath, problemsOf } from "./model";
 import { useTraffic } from "./Sites";
 
 const m = defineMessages({
   title: ["Applications", "应用"],
-  filter: ["Filter by name or host name", "按名称或主机名筛选"],
+  filter: ["Name or host name", "名称或主机名"],
   others: ["Problems outside the applications", "应用之外的问题"],
   risks: [
     (n: number) => (n === 1 ? "One risk needs your attention." : `${n} risks need your attention.`),
@@ -38,8 +40,16 @@ const m = defineMessages({
 const CARDS_SHOWN = 24;
 const OTHER_PROBLEMS_SHOWN = 2;
 
-function urgency([worst]: Finding[]): number {
-  return !worst ? 0 : worst.severity === "broken" ? 2 : 1;
+/** Failing applications come first, and then those with a site. */
+function rank({
+  application,
+  problems: [worst],
+}: {
+  application: Application;
+  problems: Finding[];
+}): number {
+  if (worst) return worst.severity === "broken" ? 0 : 1;
+  return application.sites.length > 0 ? 2 : 3;
 }
 
 function Content({ report, isStale }: { report: ApplicationReport; isStale: boolean }) {
@@ -47,10 +57,12 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
   const [filter] = useParam("q");
   const [limit, setLimit] = useState(CARDS_SHOWN);
   const traffic = useTraffic(scope);
+  // The report also covers a user who may list objects only namespace by namespace.
+  const mayListAll = useCan("list", DEPLOYMENTS, { namespace: scope }) !== false;
 
   const all = (report.applications ?? [])
     .map((application) => ({ application, problems: problemsOf(application, report) }))
-    .sort((a, b) => urgency(b.problems) - urgency(a.problems));
+    .sort((a, b) => rank(a) - rank(b));
   const shown = all.filter(({ application: { name, namespace, sites } }) =>
     [name, namespace, ...sites.map(({ url }) => url)].some((text) =>
       text.toLowerCase().includes(filter.trim().toLowerCase()),
@@ -80,7 +92,8 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
           {shown.slice(0, limit).map(({ application }) => (
             <ApplicationCard
               key={applicationPath(application)}
-              {...{ application, report, isStale, traffic, scope }}
+              {...{ application, report, isStale, traffic }}
+              scope={mayListAll ? scope : application.namespace}
             />
           ))}
         </div>
@@ -103,10 +116,10 @@ export function ApplicationsPage() {
   const state = useApplications(useNamespace());
   const [filter, setFilter] = useParam("q");
   const actions = Boolean(state.data?.applications?.length) && (
-    <>
+    <div className="row applications-actions">
       <SearchInput label={m.filter} value={filter} onChange={setFilter} />
       <DeployLink />
-    </>
+    </div>
   );
 
   return (

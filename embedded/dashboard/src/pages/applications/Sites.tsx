@@ -14,7 +14,7 @@ const m = defineMessages({
   passed: ["Valid certificate", "证书有效"],
   failed: ["Certificate problem", "证书有问题"],
   notChecked: ["Certificate not confirmed", "证书尚未确认"],
-  rate: [(n: string) => `${n} requests/min`, (n: string) => `每分钟 ${n} 个请求`],
+  rate: [(n: string) => `${n} req/min`, (n: string) => `每分钟 ${n} 个请求`],
   errors: [(n: string) => `${n}% errors`, (n: string) => `错误率 ${n}%`],
   quiet: ["No recent requests", "最近没有请求"],
   period: [

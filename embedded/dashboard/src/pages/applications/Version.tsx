@@ -1,8 +1,8 @@
 // An application's version, and who deployed it according to the change history.
 import { useAsync, useNow } from "@/api/hooks";
-import { formatAge, formatTime } from "@/format";
+import { formatAge } from "@/format";
 import { defineMessages } from "@/i18n";
-import { authorOf } from "../changes/ChangeList";
+import { describeChange } from "../changes/ChangeList";
 import { type Change, getChanges, objectFilter } from "../changes/history";
 import { refOf } from "../shared/pods";
 import { type Workload, imagesOf } from "./hooks";
@@ -72,6 +72,6 @@ export function DeployedBy({ change }: { change: Deployed }) {
   if (!change) return <span className="muted">{change === null ? m.unrecorded : "–"}</span>;
 
   // The account of a grant is named after its namespace and its holder.
-  const author = authorOf(change).replace(/system:serviceaccount:clusterd-access:[^.]+\./, "");
-  return <span title={formatTime(change.time)}>{m.by(formatAge(change.time, now), author)}</span>;
+  const user = change.user.replace(/^system:serviceaccount:clusterd-access:[^.]+\./, "");
+  return <span title={describeChange(change)}>{m.by(formatAge(change.time, now), user)}</span>;
 }

@@ -1,4 +1,5 @@
 // Loads the applications, and the objects of one. With the same `scope`, they share their watches.
+import { useEffect } from "react";
 import { useList } from "@/api/hooks";
 import {
   CRON_JOBS,
@@ -14,7 +15,10 @@ import type { KubeObject, Pod } from "@/api/types";
 import { podSpecOf } from "@/objects/workloads";
 import { useDiagnosis } from "../diagnosis/hooks";
 import { refKey, refOf, workloadOf } from "../shared/pods";
+import { replicaCounts } from "../shared/replicas";
 import type { Application, ApplicationReport } from "./model";
+
+const SETTLE_MS = 1500;
 
 export interface Workload {
   resource: Resource;
@@ -52,6 +56,17 @@ export function useWorkloads(application: Application, scope: string): Workload[
     ...useKind(application, JOBS, scope),
     ...useKind(application, PODS, scope),
   ];
+}
+
+/** Calls `reload` soon after a rollout has made a step, so that its result shows before the next poll. */
+export function useReloadOnChange(workloads: Workload[], reload: () => void): void {
+  const progress = workloads
+    .map(({ object }) => [object.metadata.generation, replicaCounts(object).ready])
+    .join();
+  useEffect(() => {
+    const timer = setTimeout(reload, SETTLE_MS);
+    return () => clearTimeout(timer);
+  }, [progress, reload]);
 }
 
 export function usePods({ namespace, objects }: Application): Pod[] {

@@ -52,7 +52,7 @@ const m = defineMessages({
 
 const ACTION_TONES = { create: "ok", update: "info", delete: "error" } as const;
 
-export function authorOf({ user, impersonator }: Change): string {
+function authorOf({ user, impersonator }: Change): string {
   return impersonator ? m.actingAs(impersonator, user) : user;
 }
 

@@ -1,5 +1,6 @@
 // A client of the change history. It lists only the objects that the user may get.
 import { type Query, requestJson } from "@/api/client";
+import { maskedValue } from "@/objects/variables";
 import type { ObjectRef } from "@/router";
 import { groupBy } from "../shared/pods";
 
@@ -80,7 +81,10 @@ export async function getChangesBefore(
 /** Returns lines that start with "-" or "+". A Secret's difference has none. */
 export function differenceLines(difference: Difference): string[] {
   const lines = [...(difference.lines ?? [])];
-  if (typeof difference.old === "string") lines.push(`-${difference.old}`);
-  if (typeof difference.new === "string") lines.push(`+${difference.new}`);
+  const variable = /\.env\[([^\]]+)\](\.value)?$/.exec(difference.path)?.[1];
+  const shown = (value: string) => (variable ? maskedValue(variable, value) : value);
+
+  if (typeof difference.old === "string") lines.push(`-${shown(difference.old)}`);
+  if (typeof difference.new === "string") lines.push(`+${shown(difference.new)}`);
   return lines;
 }

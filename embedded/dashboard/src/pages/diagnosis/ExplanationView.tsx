@@ -5,7 +5,7 @@ import type { Verdict } from "@/status";
 import { Badge, Card, ObjectLink, Prose } from "@/ui";
 import { ChangesBefore } from "../changes/ChangeList";
 import { FindingList } from "./FindingList";
-import { type Explanation, type Step, isProblem, verdictOf } from "./model";
+import { type Explanation, type Step, isProblem, isRepeatedHint, verdictOf } from "./model";
 import { stepTitle } from "./reasons";
 
 const m = defineMessages({
@@ -57,7 +57,8 @@ function StepItem({ name, outcome, subject, detail }: Step) {
 }
 
 export function ExplanationView({ explanation }: { explanation: Explanation }) {
-  const { steps, findings, related } = explanation;
+  const { steps, related } = explanation;
+  const findings = explanation.findings.filter((finding) => !isRepeatedHint(finding));
   const cause = findings.find(isProblem);
   const verdict = pathVerdict(explanation);
   const title = cause ? m.problems : m.risks;

@@ -63,6 +63,11 @@ export function isProblem({ severity }: Finding): boolean {
   return severity !== "risk";
 }
 
+/** Whether a hint says no more than the problem whose cause it has become. */
+export function isRepeatedHint(finding: Finding): boolean {
+  return !isProblem(finding) && finding.cause !== undefined;
+}
+
 export function verdictOf({ reason, cause, severity }: Finding): Verdict {
   return { text: reasonTitle(reason, cause), tone: SEVERITY_TONES[severity] };
 }

@@ -134,11 +134,12 @@ function usePodLog(sources: LogSource[], previous: boolean, selection: string) {
 }
 
 function historyPath(pods: Pod[]): string {
-  const [first] = pods;
-  const pod = first && (pods.length === 1 ? first.metadata.name : `${workloadOf(first).name}-*`);
+  const names = pods.map((pod) =>
+    pods.length === 1 ? pod.metadata.name : `${workloadOf(pod).name}-*`,
+  );
   return withQuery("/logs", {
-    namespace: first?.metadata.namespace,
-    q: pod && `pod:${pod}`,
+    namespace: pods[0]?.metadata.namespace,
+    q: [...new Set(names)].map((name) => `pod:${name}`).join(" OR "),
     range: "24h",
   });
 }
