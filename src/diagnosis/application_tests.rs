@@ -23,7 +23,7 @@ fn deployment(name: &str, labels: Value) -> Value {
 }
 
 fn inventory(objects: &[Value]) -> Inventory {
-    Inventory::of(ago(0), &[workloads::KINDS, path::KINDS].concat(), objects)
+    Inventory::of(ago(0), &[workloads::KINDS, path::KINDS, &[Kind::REVISION]].concat(), objects)
 }
 
 fn describe(application: &Application) -> String {
@@ -164,4 +164,30 @@ fn advice_for_a_stack_speaks_of_its_compose_file() {
         "{finding:?}"
     );
     assert_eq!(finding.command, "clusterd ctl stack deploy my_shop -n shop");
+}
+
+#[test]
+fn the_rollback_of_a_stateful_set_names_the_pod_to_delete() {
+    let owned = |kind: &str, name: &str, age: i64| {
+        let mut child = object(kind, name, json!({}), json!({}));
+        child["metadata"]["creationTimestamp"] = json!(ago(age));
+        child["metadata"]["ownerReferences"] =
+            json!([{"kind": "StatefulSet", "name": "db", "uid": "db", "controller": true}]);
+        child["revision"] = json!(10_000 - age);
+        child
+    };
+    let objects = [
+        object("StatefulSet", "db", json!({}), json!({})),
+        owned("ControllerRevision", "db-a", 9000),
+        owned("ControllerRevision", "db-b", 600),
+        owned("Pod", "db-0", 600),
+    ];
+
+    let finding = Finding::broken("ContainerExits", "It fails.").since(Some(ago(590)));
+    let mut finding = finding.about(Kind::STATEFUL_SET.subject("shop", "db"));
+    finding.pods.push("db-0".to_owned());
+    next_step::fit(&inventory(&objects), &mut finding);
+
+    assert_eq!(finding.command, "clusterd ctl rollout undo statefulset/db -n shop");
+    assert!(finding.advice.contains("Then delete the pod db-0"), "{}", finding.advice);
 }

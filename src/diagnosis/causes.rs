@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use futures::future::join_all;
+
 use super::hints::{self, Examination, Request};
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Kind};
@@ -81,7 +83,17 @@ pub(super) async fn examine(
         }
         requests.values_mut().for_each(|request| request.is_thorough = true);
     }
-    hints::examine(inquiry, inventory, requests).await
+    let mut examinations = hints::examine(inquiry, inventory, requests).await?;
+
+    let probes: Vec<&Finding> =
+        findings.iter().filter(|finding| finding.reason.ends_with("ProbeFails")).collect();
+    let slow = examinations.iter_mut().filter(|examination| {
+        examination.has_cpu_limit
+            && examination.cause.is_none()
+            && probes.iter().any(|probe| is_about(probe, examination))
+    });
+    join_all(slow.map(|examination| hints::throttling::confirm(inquiry, examination))).await;
+    Ok(examinations)
 }
 
 /// Returns the Services to which the examined containers cannot connect.

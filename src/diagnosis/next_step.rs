@@ -17,6 +17,8 @@ use crate::object::well_known::annotation::{RESTART_TIME, REVISION};
 const ONSET_SECONDS: i64 = 60 * 60;
 /// After this time, the application's data has probably outgrown the earlier version.
 const RECENT_SECONDS: i64 = 24 * 60 * 60;
+/// One deployment of a stack or release updates its workloads within this time.
+const ONE_DEPLOYMENT_SECONDS: i64 = 2 * 60;
 /// Times are stored in whole seconds, and come from different hosts.
 const SKEW_SECONDS: i64 = 5;
 /// The failures that the earlier version would have too.
@@ -28,6 +30,7 @@ const UNRELATED_REASONS: &[&str] = &[
     "WebhookUnavailable",
     "PolicyBlocksDns",
     "NoSpace",
+    workloads::OUTDATED_POD,
     "RolloutPaused",
     "RolledBack",
     "ScaledToZero",
@@ -107,6 +110,10 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
         return;
     }
 
+    if has_later_deployment(inventory, workload, deployment_age) {
+        return;
+    }
+
     let warning = match written_volume(template_of(deployed), workload) {
         Some(volume) => format!(
             " The new version may have changed the data in its volume {volume}. A rollback does not undo \
@@ -114,9 +121,19 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
         ),
         None => String::new(),
     };
+    // A pod that only answers requests with errors is ready, and so is replaced.
+    let is_pod_ready = finding.log.as_ref().is_some_and(|log| log.error_age.is_some());
+    let afterwards = match finding.pods.first() {
+        Some(pod) if workload.kind == Kind::STATEFUL_SET && !is_pod_ready => {
+            format!(
+                " Then delete the pod {pod}, because a StatefulSet does not replace a failing pod."
+            )
+        }
+        _ => String::new(),
+    };
     finding.advice = format!(
-        "The failure began after the deployment {} ago, which the next command rolls back.{warning} To \
-         repair the new version: {}",
+        "The failure began after the deployment {} ago, which the next command rolls back.{afterwards}{warning} \
+         To repair the new version: {}",
         time::human_duration(deployment_age),
         finding.advice
     );
@@ -141,6 +158,19 @@ fn last_deployment<'a>(inventory: &'a Inventory, workload: &Item) -> Option<&'a 
     let was_down =
         workloads::Replicas::of(previous).is_some_and(|pods| pods.desired > 0 && pods.ready == 0);
     (!is_restart && !is_rollback && !was_down).then_some(current)
+}
+
+/// Whether the workload's stack or release has been deployed again since. Its rollback would undo only that.
+fn has_later_deployment(inventory: &Inventory, workload: &Item, deployment_age: i64) -> bool {
+    let application = Identity::of(workload);
+    let sets = inventory.list(Kind::REPLICA_SET, &workload.metadata.namespace).unwrap_or_default();
+    let later = sets.iter().filter(|set| {
+        inventory.age(set.metadata.creation_timestamp) < deployment_age - ONE_DEPLOYMENT_SECONDS
+    });
+
+    let mut owners = later.filter_map(|set| workloads::parent(inventory, set));
+    application.kind != ApplicationKind::Labels
+        && owners.any(|owner| Identity::of(owner) == application)
 }
 
 fn number_of(revision: &Item) -> i64 {

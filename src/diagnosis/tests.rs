@@ -168,6 +168,24 @@ fn each_release_of_docker_has_its_own_words_for_a_failed_pull_or_start() {
 }
 
 #[test]
+fn a_failing_pod_with_an_older_template_must_be_deleted() {
+    for (revision, expected) in [("old", Some("OutdatedPod")), ("new", None)] {
+        let set = object(
+            "StatefulSet",
+            "db",
+            json!({"spec": {"replicas": 1}, "status": {"updateRevision": "new"}}),
+        );
+        let mut pod = owned_by(&set, crashed(1, 1));
+        pod["metadata"]["labels"] = json!({"controller-revision-hash": revision});
+
+        let finding = findings(&[set, pod]).remove(0);
+        assert_eq!(finding.reason, "ContainerExits");
+        assert_eq!(finding.cause.as_deref(), expected);
+        assert_eq!(finding.command == "clusterd ctl delete pod/pod -n shop", expected.is_some());
+    }
+}
+
+#[test]
 fn a_crash_loop_keeps_the_time_at_which_it_began() {
     let since = |restarts: i64, others: &[Value]| {
         let mut pod = crashed(1, 3);

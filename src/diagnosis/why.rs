@@ -71,6 +71,17 @@ async fn analyze(inquiry: &Inquiry, start: Start) -> Explanation {
 fn finish(inquiry: &Inquiry, explanation: Explanation) -> Explanation {
     let mut explanation = if_sound(inquiry, explanation);
 
+    // A failure off the path that was asked about must not leave every step passing.
+    if let Some(cause) = explanation.findings.first().filter(|finding| finding.is_failure())
+        && let Some(subject) = &cause.subject
+        && explanation.steps.iter().all(|step| step.outcome != Outcome::Failed)
+    {
+        let detail = format!("{}: {}", subject.name, cause.summary);
+        explanation
+            .steps
+            .push(Step::new(&subject.kind, Outcome::Failed, detail).about(subject.clone()));
+    }
+
     explanation.steps.extend(forbidden_steps(inquiry, &explanation.related));
     for gap in inquiry.allowance.not_checked() {
         let detail = format!("Not checked: {gap}.");

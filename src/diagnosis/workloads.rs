@@ -30,6 +30,8 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::EVENT,
 ];
 
+/// The cause of a failure that the workload's current template may have repaired.
+pub(super) const OUTDATED_POD: &str = "OutdatedPod";
 /// Replicas fail alike, so only this many of a workload are decoded.
 const EXAMINED_PODS_MAX: usize = 20;
 const NAMED_PODS_MAX: usize = 5;
@@ -104,7 +106,8 @@ fn current_jobs<'a>(inventory: &'a Inventory, cron_job: &Item) -> Vec<&'a Item> 
 /// Returns why `pods` are not ready, as a finding about their workload.
 pub(super) fn cause_of_pods(inventory: &Inventory, pods: &[&Item]) -> Option<Finding> {
     let pods = suspects(inventory, pods);
-    pods.iter().find_map(|pod| Some(pods::examine(inventory, pod)?.about(owner_of(inventory, pod))))
+    pods.iter()
+        .find_map(|pod| Some(replica_failure(inventory, pod)?.about(owner_of(inventory, pod))))
 }
 
 /// Whether a pod belongs to an earlier revision of its Deployment.
@@ -162,26 +165,45 @@ fn merge(findings: Vec<Finding>) -> Vec<Finding> {
 
 fn pod_failures(inventory: &Inventory, workload: &Item) -> Vec<Finding> {
     let suspects = suspects(inventory, &pods_of(inventory, workload));
-    let findings = suspects.into_iter().filter_map(|pod| {
-        let finding = pods::examine(inventory, pod)?;
-        if is_superseded(inventory, pod) {
-            let summary = format!("In an earlier revision: {}", finding.summary);
-            return Some(Finding { summary, ..finding });
-        }
+    suspects.into_iter().filter_map(|pod| replica_failure(inventory, pod)).collect()
+}
 
-        // A StatefulSet does not replace an unready pod, even after its template is repaired.
-        let revision = pod.metadata.labels.get("controller-revision-hash");
-        let is_outdated = workload.kind == Kind::STATEFUL_SET
-            && revision
-                .is_some_and(|revision| *revision != workload.workload().status.update_revision);
-        if is_outdated {
-            return Some(
-                finding.evidence("The pod has an older template. Delete it to update it."),
-            );
-        }
-        Some(finding)
-    });
-    findings.collect()
+/// Returns why a pod fails, and says so if its workload has moved on to another template.
+fn replica_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
+    let finding = pods::examine(inventory, pod)?;
+    if is_superseded(inventory, pod) {
+        let summary = format!("In an earlier revision: {}", finding.summary);
+        return Some(Finding { summary, ..finding });
+    }
+    if !is_outdated(inventory, pod) || pods::stage(inventory, pod) == Some(pods::Stage::Node) {
+        return Some(finding);
+    }
+
+    let name = &pod.metadata.name;
+    let summary =
+        format!("Pod {name} fails with an older template, and is not replaced while it fails.");
+    let symptom = finding.summary.clone();
+    let finding = Finding { summary, cause: Some(OUTDATED_POD.to_owned()), ..finding }
+        .evidence(symptom)
+        .advice("Delete the pod to give it the current template. Its PVCs stay.")
+        .command(pod.subject().command("delete"));
+    Some(finding)
+}
+
+/// A StatefulSet does not replace an unready pod, even after its template is repaired.
+fn is_outdated(inventory: &Inventory, pod: &Item) -> bool {
+    let Some(set) = parent(inventory, pod).filter(|set| set.kind == Kind::STATEFUL_SET) else {
+        return false;
+    };
+    let WorkloadView { spec, status } = set.workload();
+    let partition =
+        spec.update_strategy.rolling_update.as_ref().and_then(|update| update.partition);
+
+    // Below a partition, a deleted pod comes back with the older template.
+    let revision = pod.metadata.labels.get("controller-revision-hash");
+    partition.unwrap_or(0) == 0
+        && !status.update_revision.is_empty()
+        && revision.is_some_and(|revision| *revision != status.update_revision)
 }
 
 /// The pod counts of a Deployment, ReplicaSet, StatefulSet or DaemonSet.

@@ -122,7 +122,9 @@ async fn print(session: &Session, explanation: &Explanation, proxy: &str) -> any
 
     let (risks, failures): (Vec<&Finding>, Vec<&Finding>) =
         explanation.findings.iter().partition(|it| it.severity == Severity::Risk);
-    let hints: String = risks.into_iter().map(text::in_full).collect();
+    // A hint that has become a cause is shown as that.
+    let unconfirmed = risks.into_iter().filter(|hint| hint.cause.is_none());
+    let hints: String = unconfirmed.map(text::in_full).collect();
     let hints = section("Worth checking", &(hints + proxy));
 
     let Some((&cause, others)) = failures.split_first() else {

@@ -33,6 +33,7 @@ const PREDICTIONS: &[Prediction] = &[
         hints: &["NoFsGroup", "HostPathOwner", "MountFileMode"],
         errors: &["AccessDenied"],
     },
+    Prediction { hints: &["MountLacksIndex"], errors: &["NoIndexFile"] },
     Prediction { hints: &["MountIsReadOnly"], errors: &["ReadOnlyPath"] },
 ];
 /// The hints about the addresses in a container's settings, for an error that names no address itself.
@@ -67,7 +68,7 @@ pub(in crate::diagnosis) struct Cause {
     /// The Service to which the container cannot connect, followed by the workload behind that.
     pub server: Vec<Subject>,
     /// The reasons of the hints that say no more than this cause.
-    pub replaces: [String; 2],
+    pub replaces: Vec<String>,
 }
 
 pub(super) fn cause(
@@ -81,7 +82,7 @@ pub(super) fn cause(
         hints.iter().find(|hint| reasons.contains(&hint.reason.as_str())).cloned()
     };
     let confirmed = |finding: Finding, is_predicted: bool| Cause {
-        replaces: [finding.reason.clone(), symptom.reason.to_owned()],
+        replaces: vec![finding.reason.clone(), symptom.reason.to_owned()],
         finding,
         error: symptom.original(evidence.original),
         is_predicted,
@@ -176,7 +177,7 @@ fn quoted_setting(
             is_predicted: true,
             is_failed_lookup: false,
             server: Vec::new(),
-            replaces: [hint.reason.clone(), evidence.symptom.reason.to_owned()],
+            replaces: vec![hint.reason.clone(), evidence.symptom.reason.to_owned()],
         })
     })
 }

@@ -20,7 +20,10 @@ use crate::interfaces::service::Permission;
 const LOGS_MAX: usize = 8;
 /// So many logs of each pod are read if only causes are wanted.
 const LOGS_PER_FAILURE: usize = 2;
-const BYTES_MAX: usize = 32 * 1024;
+/// A node cuts off the end of a longer answer, and the end matters most.
+const BYTES_MAX: usize = 128 * 1024;
+/// The rules see no more lines of a log.
+const LINES_MAX: usize = 300;
 /// A program logs an error shortly before it answers the request.
 const LEAD_SECONDS: u64 = 3;
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -99,5 +102,18 @@ async fn read_one(inquiry: &Inquiry, wanted: &Wanted) -> Option<String> {
     }
 
     let body = Limited::new(response.into_body(), BYTES_MAX).collect().await.ok()?;
-    Some(String::from_utf8_lossy(&body.to_bytes()).into_owned())
+    let log = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+    Some(log.split_inclusive('\n').take(LINES_MAX).map(without_colours).collect())
+}
+
+/// Removes the escape sequences that colour a line, which would split its words.
+pub(super) fn without_colours(line: &str) -> String {
+    let mut parts = line.split("\x1b[");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+
+    for part in parts {
+        let rest = part.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == ';');
+        plain += rest.strip_prefix('m').unwrap_or(part);
+    }
+    plain
 }

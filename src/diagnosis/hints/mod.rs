@@ -16,6 +16,7 @@ mod subjects;
 mod symptom;
 #[cfg(test)]
 mod tests;
+pub(super) mod throttling;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -91,6 +92,7 @@ pub(super) struct Examination {
     pub owner: Subject,
     pub container: String,
     pub is_ready: bool,
+    pub has_cpu_limit: bool,
     /// The last container of a pod also has the hints about the pod itself.
     pub hints: Vec<Finding>,
     pub cause: Option<Cause>,
@@ -219,6 +221,8 @@ impl Scene {
             false => Symptom::current(container, &log),
         };
         let logged = logged.unwrap_or_default();
+        // A healthy server logs some errors for the mistakes of its clients.
+        let is_routine = logged.is_routine() && !container.is_failing() && !fails_requests;
 
         // A container that could not start has no log, but the node's message names the path.
         let message = container
@@ -229,7 +233,7 @@ impl Scene {
 
         let mut hints = self.setting_hints(container, sources, &log);
         let of_error = mounts::hint(container, sources, at_start.as_ref().unwrap_or(&logged))
-            .or_else(|| self.log_hint(container, &logged, fails_requests));
+            .or_else(|| if is_routine { None } else { self.log_hint(container, &logged) });
         hints.extend(of_error.map(|hint| {
             hint.evidence(logged.original(original).as_deref().map(quote).unwrap_or_default())
         }));
@@ -237,7 +241,8 @@ impl Scene {
             hints.extend(pod::egress(&self.local, container.pod));
         }
 
-        let is_decisive = at_start.is_some() || logged.is_decisive(&log, fails_requests);
+        let is_decisive =
+            at_start.is_some() || (!is_routine && logged.is_decisive(&log, fails_requests));
         let evidence = confirmation::Evidence {
             symptom: at_start.as_ref().unwrap_or(&logged),
             is_decisive,
@@ -252,6 +257,7 @@ impl Scene {
             pod: container.pod.subject(),
             container: container.name.to_owned(),
             is_ready: !container.is_failing(),
+            has_cpu_limit: !container.spec.resources.limits.cpu.is_empty(),
             hints: hints.into_iter().map(|hint| hint.about(owner.clone())).collect(),
             cause,
             lines: if has_lines { logged.surroundings(original) } else { Vec::new() },
@@ -279,17 +285,7 @@ impl Scene {
         hints.into_iter().flatten().collect()
     }
 
-    fn log_hint(
-        &self,
-        container: &Container<'_>,
-        logged: &Symptom<'_>,
-        fails_requests: bool,
-    ) -> Option<Finding> {
-        // A healthy server logs some errors for the mistakes of its clients.
-        if logged.is_routine() && !container.is_failing() && !fails_requests {
-            return None;
-        }
-
+    fn log_hint(&self, container: &Container<'_>, logged: &Symptom<'_>) -> Option<Finding> {
         let hint = logged.hint(container)?;
         match logged.reason {
             "ApiForbidden" => {

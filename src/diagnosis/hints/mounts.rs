@@ -105,6 +105,12 @@ impl Mount<'_> {
             "FileNotFound" | "ModuleNotFound" if is_missing && self.container.is_failing() => self
                 .risk("MountHidesDirectory", "is a mount, and a file in it is reported missing")
                 .advice("A mount hides the image's files. Check the name, or use subPath."),
+            "NoIndexFile" => self
+                .risk(
+                    "MountLacksIndex",
+                    "is a mount without an index file, so the site answers 403",
+                )
+                .advice("Put the site's files into the volume. A mount hides those of the image."),
             _ => return None,
         };
         Some(finding)

@@ -40,6 +40,8 @@ const WARNING_SIGNS: &[&str] = &[
     "using default",
     "falling back",
 ];
+/// The signs of a line about telemetry, whose failure does not fail a request.
+const BACKGROUND_SIGNS: &[&str] = &["telemetry", "otlp", "statsd", "sentry", ":4317", ":4318"];
 /// The errors that a healthy server logs for the mistakes of its clients.
 const ROUTINE: &[&str] = &[
     "FileNotFound",
@@ -83,13 +85,31 @@ impl<'a> Symptom<'a> {
         known.or_else(|| Self::unrecognized(log.trim_end().lines().next_back()?))
     }
 
-    /// Returns the error in a log from the time of a failed request. Missing files are what visitors ask for.
+    /// Returns the error in a log from the time of a failed request.
+    ///
+    /// A server also logs the errors of its background work. So a known error is preferred to an unknown one only
+    /// if it is a part of a stack trace, or if the log has no other error.
     pub(super) fn of_requests(log: &'a str) -> Option<Self> {
-        let known = log.lines().rev().filter_map(Self::in_line);
-        let mut own = known.filter(|symptom| {
-            !symptom.line.contains("open() \"") || symptom.reason != "FileNotFound"
-        });
-        own.next().or_else(|| log.lines().rev().find_map(Self::unrecognized))
+        let lines: Vec<&str> = log.lines().collect();
+        let mut known = Vec::new();
+        let mut unknown = None;
+
+        for (position, line) in lines.iter().enumerate() {
+            match Self::in_line(line) {
+                _ if has_any(line, BACKGROUND_SIGNS) => {}
+                // A missing file of a web server is one that a visitor has asked for.
+                Some(symptom) if symptom.reason == "FileNotFound" && line.contains("open() \"") => {
+                }
+                Some(symptom) => known.push((position, symptom)),
+                None if is_other_error(line) => unknown = Self::unrecognized(line),
+                None => {}
+            }
+        }
+
+        let own = known
+            .into_iter()
+            .rfind(|(position, _)| unknown.is_none() || is_in_stack_trace(&lines, *position));
+        own.map(|(_, symptom)| symptom).or(unknown)
     }
 
     fn unrecognized(line: &'a str) -> Option<Self> {
@@ -125,11 +145,9 @@ impl<'a> Symptom<'a> {
             return false;
         }
 
-        let is_other_error = |line: &&str| {
-            is_own_line(line) && has_any(line, ERROR_SIGNS) && !has_any(line, FAREWELL_SIGNS)
-        };
         let progress = later.iter().filter(|line| is_progress(line)).count();
-        !later.iter().any(is_other_error) && (fails_requests || progress <= LATER_LINES_MAX)
+        let has_later_error = later.iter().any(|line| is_other_error(line));
+        !has_later_error && (fails_requests || progress <= LATER_LINES_MAX)
     }
 
     /// Whether more has been logged since the error than between its last two occurrences.
@@ -243,6 +261,20 @@ fn has_phrase(line: &str, phrase: &str) -> bool {
 /// Whether a line stands for itself, unlike those of a stack trace.
 fn is_own_line(line: &str) -> bool {
     line.starts_with(|letter: char| !letter.is_whitespace() && letter != '}' && letter != '#')
+}
+
+/// Whether a line reports an error of its own, and not only the end of the program or the request.
+fn is_other_error(line: &str) -> bool {
+    is_own_line(line)
+        && has_any(line, ERROR_SIGNS)
+        && !has_any(line, FAREWELL_SIGNS)
+        && !has_any(line, BACKGROUND_SIGNS)
+}
+
+/// Whether the line at `position` is indented, or stands next to an indented line, as an exception does.
+fn is_in_stack_trace(lines: &[&str], position: usize) -> bool {
+    let mut around = lines.iter().take(position + 2).skip(position.saturating_sub(1));
+    around.any(|line| line.starts_with(char::is_whitespace))
 }
 
 /// Whether a line shows other work, unlike a stack trace or the notice of a retry.

@@ -412,3 +412,39 @@ fn a_summary_has_no_text_of_the_log() {
         cause(json!({}), Value::Null, "could not translate host name \"s3cret\" to address");
     assert!(cause.starts_with("NameNotResolved") && !cause.contains("s3cret"), "{cause}");
 }
+
+#[test]
+fn colours_are_removed_from_a_log() {
+    assert_eq!(logs::without_colours("\x1b[1;35mError\x1b[m: 5m\x1b[2J"), "Error: 5m2J");
+}
+
+#[test]
+fn a_mount_without_an_index_explains_a_403_for_the_first_page_only() {
+    let container = json!({"volumeMounts": [{"name": "v", "mountPath": "/www"}]});
+    let volumes = [json!({"name": "v", "hostPath": {}})];
+
+    for (path, expected) in [("/", Some("MountLacksIndex")), ("/images/", None)] {
+        let log = format!(
+            r#"directory index of "/www{path}" is forbidden, request: "GET {path} HTTP/1.1""#
+        );
+        let cause = examine(container.clone(), Value::Null, &volumes, &log).cause;
+        assert_eq!(cause.as_ref().map(|cause| cause.finding.reason.as_str()), expected);
+    }
+}
+
+#[test]
+fn an_error_of_background_work_does_not_explain_a_failed_request() {
+    let noise = "sync with 127.0.0.1:9000: connection refused";
+    let trace = "[error] handling /\ntraceback (most recent call last):\n  file a.py";
+
+    for (log, expected) in [
+        (format!("{trace}\nzerodivisionerror: by zero\n{noise}"), "ErrorLogged"),
+        (format!("{trace}\noperationalerror: no such table: a\n{noise}"), "TableNotFound"),
+        (format!("error: the cart is empty\n{noise}"), "ErrorLogged"),
+        (noise.to_owned(), "ConnectionFails"),
+        ("telemetry export failed: 127.0.0.1:4317: connection refused".to_owned(), ""),
+    ] {
+        let symptom = symptom::Symptom::of_requests(&log).unwrap_or_default();
+        assert_eq!(symptom.reason, expected, "{log}");
+    }
+}

@@ -5,7 +5,7 @@
 
 use jiff::SignedDuration;
 
-use super::facts::{Facts, Purpose};
+use super::facts::{Facts, INGRESS, Purpose};
 use super::trace::Trace;
 use super::{routes, services, sockets, wording};
 use crate::diagnosis::inventory::{Item, Kind};
@@ -16,6 +16,7 @@ use crate::model::request_path::{FailingRule, Served, Traffic};
 pub(super) const STEP: &str = "Responses";
 /// From this share of failed requests, a route is broken and not only degraded.
 const BROKEN_PERCENT: u64 = 50;
+const TLS_PORTS: [u16; 3] = [443, 8443, 9443];
 /// A container's start is stored in whole seconds, by the clock of its node.
 const SKEW_SECONDS: i64 = 2;
 
@@ -65,14 +66,12 @@ pub(super) fn check(
     let finding = if let Some(streak) =
         worst_streak(facts, served, rule, |traffic| &traffic.failing)
     {
-        let finding = server_errors(&streak);
+        let finding = server_errors(route, &streak);
         failed(streak, finding, "got 5xx")
     } else if let Some(streak) = worst_streak(facts, served, rule, |traffic| &traffic.looping) {
-        Finding {
-            log: None,
-            ..failed(streak, redirect_loop(route), "were redirected to the same URL")
-        }
-    } else if let Some(finding) = only_not_found(facts, served, rule) {
+        let finding = redirect_loop(route, &streak.failing.rule);
+        Finding { log: None, ..failed(streak, finding, "were redirected to the same URL") }
+    } else if let Some(finding) = only_not_found(facts, route, served, rule) {
         finding
     } else {
         return trace.pass(STEP, route, "No node sees lasting 5xx responses or a redirect loop.");
@@ -186,35 +185,61 @@ fn with_pod(facts: &Facts, route: &Item, streak: &Streak<'_>, mut finding: Findi
     finding
 }
 
-fn server_errors(streak: &Streak<'_>) -> Finding {
-    let status = streak.failing.status;
+fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
+    let FailingRule { status, rule, .. } = streak.failing;
 
     match (&streak.failing.failure, streak.failing.endpoint) {
         // Nodes send a failure only as text.
         (Some(failure), _) if failure.contains("namespace is confined") => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
+            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}."))
                 .advice(
                     "An administrator can allow that with `clusterd ctl access confine --allow`.",
                 )
         }
+        (Some(failure), Some(endpoint)) if seems_to_expect_tls(route, streak, failure, endpoint.port()) => {
+            let summary = format!("The ingress sends plain HTTP to port {}, where the backend expects HTTPS.", endpoint.port());
+            let finding = Finding::broken("BackendFailing", summary)
+                .evidence(format!("The ingress answers {status} for {rule}: {failure}."))
+                .advice(
+                    "Give the Ingress the annotation nginx.ingress.kubernetes.io/backend-protocol: HTTPS, or \
+                     send the requests to the backend's HTTP port.",
+                );
+            Finding { cause: Some("BackendNeedsTls".to_owned()), ..finding }
+        }
+        (Some(failure), _) if failure.contains("did not respond in time") => {
+            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}.")).advice(
+                "Read the backend's log. If its requests are meant to take that long, raise the annotation \
+                 nginx.ingress.kubernetes.io/proxy-read-timeout, which is 60 seconds by default.",
+            )
+        }
         (Some(failure), _) => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status}: {failure}."))
+            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}."))
                 .advice("Read the backend's log, and check that it speaks the route's protocol.")
         }
         (None, Some(_)) => {
-            Finding::broken("ServerErrors", format!("The application itself answers {status}."))
-                .advice("Read its log.")
+            let summary = format!("The application itself answers {status} for {rule}.");
+            Finding::broken("ServerErrors", summary).advice("Read its log.")
         }
         (None, None) => {
-            let summary = format!("A rule or filter of the route answers {status} itself.");
+            let summary = format!("A rule or filter of the route answers {status} for {rule} itself.");
             Finding::broken(UNKNOWN_CAUSE, summary)
                 .advice("Check its authentication, rate limits and middlewares.")
         }
     }
 }
 
-fn redirect_loop(route: &Item) -> Finding {
-    Finding::broken("RedirectLoop", "The application redirects requests to the URL that was requested, in a loop.")
+/// Whether a port that is usual for HTTPS drops all plain requests of an Ingress that names no protocol.
+fn seems_to_expect_tls(route: &Item, streak: &Streak<'_>, failure: &str, port: u16) -> bool {
+    let is_dropped =
+        failure.contains("closed the connection") || failure.contains("response is invalid");
+    let names_protocol = route.kind != INGRESS || route.mentions("/backend-protocol");
+    is_dropped && streak.failing.percent == 100 && TLS_PORTS.contains(&port) && !names_protocol
+}
+
+fn redirect_loop(route: &Item, rule: &str) -> Finding {
+    let summary =
+        format!("The application redirects requests for {rule} to the same URL, in a loop.");
+    Finding::broken("RedirectLoop", summary)
         .evidence("Usually it insists on HTTPS, and sees only the plain HTTP connection from the ingress.")
         .advice(
             "Make the application trust the header X-Forwarded-Proto, or turn off its own redirect to HTTPS. \
@@ -224,8 +249,15 @@ fn redirect_loop(route: &Item) -> Finding {
 }
 
 /// Scanners alone can cause this on an idle site, so `status` leaves it out.
-fn only_not_found(facts: &Facts, served: &Served, rule: Option<&String>) -> Option<Finding> {
-    if facts.purpose == Purpose::Status {
+fn only_not_found(
+    facts: &Facts,
+    route: &Item,
+    served: &Served,
+    rule: Option<&String>,
+) -> Option<Finding> {
+    // Nodes do not say which backend has answered, so on a shared route it may be another application's.
+    let is_shared = facts.served(route).is_some_and(|whole| whole.backends != served.backends);
+    if facts.purpose == Purpose::Status || (rule.is_none() && is_shared) {
         return None;
     }
 

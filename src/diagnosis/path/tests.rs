@@ -217,6 +217,21 @@ fn failed_requests_count_while_their_process_is_behind_the_route() {
 }
 
 #[test]
+fn dropped_requests_confirm_only_a_port_that_is_usual_for_https() {
+    for (port, expected) in [(8443, Some("BackendNeedsTls")), (8080, None)] {
+        let mut site = Site::new();
+        site.socket = None;
+        site.service["spec"]["ports"][0]["targetPort"] = json!(port);
+        site.traffic = json!({"failing": [{"route": site.served["id"], "rule": "shop.test/", "percent": 100,
+            "status": 502, "endpoint": format!("10.42.0.2:{port}"), "failure": "the backend closed the connection"}]});
+
+        let finding = site.ask(Purpose::Status, &Question::Status).findings.remove(0);
+        assert_eq!(finding.reason, "BackendFailing");
+        assert_eq!(finding.cause.as_deref(), expected);
+    }
+}
+
+#[test]
 fn a_workload_its_service_and_its_route_lead_to_the_redirect_loop() {
     let mut site = Site::new();
     site.traffic = json!({"looping": [{"route": site.served["id"], "rule": "shop.test/",
