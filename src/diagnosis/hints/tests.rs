@@ -42,6 +42,7 @@ fn examine(mut container: Value, other: Value, volumes: &[Value], log: &str) -> 
     let objects = [
         object("Pod", "shop", "pod", json!({"spec": spec, "status": status})),
         object("Service", "data", "db", service),
+        object("Namespace", "", "data", json!({})),
         object("Node", "", "b", json!({})),
         slice,
         other,
@@ -248,7 +249,7 @@ fn a_ready_container_can_get_over_an_error() {
         ("econnrefused\neconnrefused\nconnected", ""),
         ("econnrefused\nsleeping\neconnrefused\nsleeping", "ConnectionFails"),
         ("econnrefused\n  at main.js\n\nretrying", "ConnectionFails"),
-        ("error: no such table", "ErrorLogged"),
+        ("error: something new", "ErrorLogged"),
     ] {
         let symptom = Symptom::current(&containers[0], log).unwrap_or_default();
         assert_eq!(symptom.reason, expected, "{log}");
@@ -434,7 +435,7 @@ fn a_mount_without_an_index_explains_a_403_for_the_first_page_only() {
 
 #[test]
 fn an_error_of_background_work_does_not_explain_a_failed_request() {
-    let noise = "sync with 127.0.0.1:9000: connection refused";
+    let noise = "sync with search:9000: connection refused";
     let trace = "[error] handling /\ntraceback (most recent call last):\n  file a.py";
 
     for (log, expected) in [

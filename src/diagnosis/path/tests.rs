@@ -236,6 +236,8 @@ fn a_workload_its_service_and_its_route_lead_to_the_redirect_loop() {
     let mut site = Site::new();
     site.traffic = json!({"looping": [{"route": site.served["id"], "rule": "shop.test/",
         "percent": 100, "status": 301, "endpoint": "10.42.0.2:8080"}]});
+    let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    site.others.push(object(Kind::NODE, "a", json!({}), status));
     site.assert_cause("RedirectLoop");
 
     for kind in [Kind::POD, Kind::SERVICE, INGRESS] {

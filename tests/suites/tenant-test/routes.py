@@ -143,7 +143,7 @@ DOCUMENTS: dict[str, Route] = {
 }
 
 DIAGNOSES: dict[str, Route] = {
-    f"{DIAGNOSIS}/status": padded(f"{DIAGNOSIS}/status"),
+    f"{DIAGNOSIS}/status": padded(f"{DIAGNOSIS}/status", applications="true"),
     f"{DIAGNOSIS}/why": padded(f"{DIAGNOSIS}/why", url="http://none.test/"),
     f"{DIAGNOSIS}/ports": padded(f"{DIAGNOSIS}/ports", refusals=(400,)),
 }
