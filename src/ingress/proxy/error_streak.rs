@@ -13,6 +13,8 @@ const ERRORS_MIN: u64 = 4;
 const PERCENT_MIN: u64 = 5;
 /// A streak ends after this time without an error.
 const QUIET_PERIOD: Duration = Duration::from_secs(90);
+/// If every request has failed and no other has come since, the streak lasts as long as the alert `SiteFailing`.
+const UNVISITED_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// A route seems to have recovered once so many errors that its rate predicts have not occurred.
 const SPARED_FOR_RECOVERY: u64 = 5;
 /// Ending a streak takes more, or chance would keep ending that of a busy route.
@@ -48,7 +50,9 @@ impl ErrorStreak {
 
     /// Adds an error, and returns whether an event about it is due.
     pub(super) fn add(&mut self, error: ServerError) -> bool {
-        if !self.continues(error.at, error.ordinal, SPARED_FOR_END) {
+        if self.was_repaired_before(&error)
+            || !self.continues(error.at, error.ordinal, SPARED_FOR_END)
+        {
             *self = Self { last_event: self.last_event, ..Self::new(error) };
             return false;
         }
@@ -91,9 +95,23 @@ impl ErrorStreak {
         is_failing.then_some(percent)
     }
 
+    /// Whether the route was down, and has answered a request since. The next error is then a new failure.
+    fn was_repaired_before(&self, error: &ServerError) -> bool {
+        let was_unreachable = self.last.failure.is_some() && error.failure.is_none();
+        let is_outage = self.errors >= ERRORS_MIN
+            || self.last.failure == Some(Failure::NoEndpoint)
+            || was_unreachable;
+        is_outage && self.errors == self.requests && error.ordinal > self.last.ordinal + 1
+    }
+
     fn continues(&self, now: Instant, request_count: u64, spared_max: u64) -> bool {
-        let spared = request_count.saturating_sub(self.last.ordinal) * self.errors / self.requests;
-        spared < spared_max && now.duration_since(self.last.at) < QUIET_PERIOD
+        let later_requests = request_count.saturating_sub(self.last.ordinal);
+        let spared = later_requests * self.errors / self.requests;
+
+        // When an error is added, the count includes that request.
+        let has_only_failed = self.errors == self.requests && later_requests <= 1;
+        let period = if has_only_failed { UNVISITED_PERIOD } else { QUIET_PERIOD };
+        spared < spared_max && now.duration_since(self.last.at) < period
     }
 }
 
@@ -123,7 +141,19 @@ mod tests {
         let now = streak.last.at;
         assert_eq!(streak.failing_percent(now, 400), Some(100));
         assert_eq!(streak.failing_percent(now, 401), None);
-        assert_eq!(streak.failing_percent(now + QUIET_PERIOD, 400), None);
+        assert_eq!(streak.failing_percent(now + QUIET_PERIOD, 400), Some(100));
+        assert_eq!(streak.failing_percent(now + UNVISITED_PERIOD, 400), None);
+    }
+
+    #[test]
+    fn a_failure_after_a_repair_has_its_own_start() {
+        let start = Instant::now();
+        let mut streak = ErrorStreak::new(refused(start, 0));
+        for second in [1, 2, 3, 10] {
+            streak.add(refused(start, second));
+        }
+
+        assert_eq!(streak.began, refused(start, 10).at);
     }
 
     #[test]

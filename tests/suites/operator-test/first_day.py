@@ -268,6 +268,7 @@ def causes() -> None:
         [finding] = why(question)
         require(finding["reason"] == "ServerErrors" and finding["cause"] == "LoginRefused", f"{question}: {finding}")
         require("FATAL: password authentication failed" in finding["log"]["lines"], f"{question}: {finding}")
+        require("rollout undo" in finding["command"], f"{question}: {finding}")
 
     [finding] = why("deployment/till --as robin")
     require("cause" not in finding and "password" not in str(finding), f"a user without logs got {finding}")
