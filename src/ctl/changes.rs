@@ -4,6 +4,7 @@ use jiff::Timestamp;
 
 use super::session::Session;
 use crate::client::http::with_query;
+use crate::model::stack_variables::is_credential;
 use crate::object::changes::{Action, Change, ChangeList, Difference, DifferenceType, PATH};
 use crate::object::status::Status;
 use crate::object::time;
@@ -50,7 +51,8 @@ pub(super) async fn recent(
     until: Option<Timestamp>,
 ) -> String {
     let filter = Filter { namespace, objects, since: Some(since), until, limit: RECENT_CHANGES };
-    let list = fetch(session, &filter).await.unwrap_or_default();
+    let mut list = fetch(session, &filter).await.unwrap_or_default();
+    list.items.iter_mut().flat_map(|change| &mut change.differences).for_each(hide_credential);
 
     let mut text = String::new();
     for change in list.items.iter().rev() {
@@ -64,6 +66,19 @@ pub(super) async fn recent(
 
     text.extend(list.warnings.iter().map(|warning| format!("  ({warning})\n")));
     text
+}
+
+/// Removes the values of a variable that looks like a credential. People paste the output of `why` into chats.
+fn hide_credential(difference: &mut Difference) {
+    let Some((_, variable)) = difference.path.split_once(".env[") else { return };
+    let name = variable.split(']').next().unwrap_or(variable);
+
+    let mut values = difference.old.iter().chain(&difference.new).chain(&difference.lines);
+    if values.any(|value| is_credential(name, value)) {
+        difference.old = None;
+        difference.new = None;
+        difference.lines.clear();
+    }
 }
 
 pub(super) fn author(change: &Change) -> String {
@@ -113,4 +128,24 @@ fn summary(difference: &Difference) -> String {
 /// Quotes a value whose ends could not be seen.
 fn visible(value: &str) -> String {
     if value.is_empty() || value.trim() != value { format!("{value:?}") } else { value.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn why_shows_that_a_password_has_changed_but_not_its_values() {
+        for (variable, expected) in [("SMTP_PASSWORD", "changed"), ("THEME", "light -> dark")] {
+            let mut difference = Difference {
+                path: format!("spec.template.spec.containers[web].env[{variable}].value"),
+                r#type: DifferenceType::Changed,
+                old: Some("light".to_owned()),
+                new: Some("dark".to_owned()),
+                lines: Vec::new(),
+            };
+            hide_credential(&mut difference);
+            assert_eq!(summary(&difference), expected);
+        }
+    }
 }

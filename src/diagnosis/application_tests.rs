@@ -81,6 +81,8 @@ struct Rollout {
     deployment: Value,
     previous: Value,
     current: Value,
+    /// The ReplicaSets of later restarts.
+    restarts: Vec<Value>,
 }
 
 impl Rollout {
@@ -97,6 +99,7 @@ impl Rollout {
             deployment: deployment("web", labels),
             previous: revision("9", 9000),
             current: revision("10", 600),
+            restarts: Vec::new(),
         }
     }
 
@@ -105,7 +108,9 @@ impl Rollout {
             Finding::broken(reason, "It fails.").advice("Repair it.").since(Some(ago(failing_for)));
         let mut finding = finding.about(Kind::DEPLOYMENT.subject("shop", "web"));
 
-        let objects = [self.deployment.clone(), self.previous.clone(), self.current.clone()];
+        let mut objects =
+            vec![self.deployment.clone(), self.previous.clone(), self.current.clone()];
+        objects.extend(self.restarts.clone());
         next_step::fit(&inventory(&objects), &mut finding);
         finding
     }
@@ -132,6 +137,15 @@ fn a_failure_that_began_with_a_deployment_gets_the_rollback() {
     restarted.current["spec"]["template"] =
         json!({"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": "now"}}});
     assert_eq!(command(&restarted), unchanged);
+
+    let mut restart = restarted.current;
+    restart["metadata"]["name"] = json!("11");
+    restart["metadata"]["annotations"] = json!({"deployment.kubernetes.io/revision": "11"});
+    let restarted_later = Rollout { restarts: vec![restart], ..Rollout::new(json!({})) };
+    assert_eq!(
+        command(&restarted_later),
+        "clusterd ctl rollout undo --to-revision 9 deployment/web -n shop"
+    );
 
     let mut rolled_back = Rollout::new(json!({}));
     rolled_back.previous["metadata"]["creationTimestamp"] = json!(ago(595));

@@ -15,6 +15,7 @@ use super::inventory::{Inventory, Kind};
 use super::{next_step, path, workloads};
 use crate::model::finding::{ContainerLog, Finding, Severity, Subject};
 use crate::object::status::Result;
+use crate::object::time;
 
 /// `status` examines so many failing pods, and at most [`hints::PODS_MAX`] of one namespace.
 const STATUS_PODS_MAX: usize = 8;
@@ -73,6 +74,9 @@ pub(super) async fn examine(
         let Some(pod) = suspect(finding) else { continue };
         let request = requests.entry(pod.namespace.clone()).or_default();
         request.logs.extend(finding.log.clone());
+        if let Some(began) = finding.since.as_deref().and_then(time::parse) {
+            request.onsets.insert(pod.name.clone(), began);
+        }
         request.related.push(pod);
     }
 
@@ -240,7 +244,13 @@ fn quote(finding: &mut Finding, examination: &Examination, error: &str) {
 
 /// Makes `cause` the headline of a finding. The symptom becomes a part of the evidence.
 fn adopt(finding: &mut Finding, cause: &Finding) {
-    let symptom = std::mem::replace(&mut finding.summary, cause.summary.clone());
+    let mut symptom = std::mem::replace(&mut finding.summary, cause.summary.clone());
+
+    // A route can serve several hosts, and only the symptom says which of them fails.
+    if finding.log.as_ref().is_some_and(|log| log.error_age.is_some()) {
+        finding.summary = format!("{} {}", cause.summary, std::mem::take(&mut symptom));
+    }
+
     let of_symptom = std::mem::take(&mut finding.evidence);
     let evidence = cause.evidence.iter().cloned().chain([symptom]).chain(of_symptom);
     *finding = evidence.fold(finding.clone(), Finding::evidence);

@@ -102,7 +102,8 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
     {
         return;
     }
-    let Some(deployed) = last_deployment(inventory, workload) else { return };
+    let Some(deployment) = last_deployment(inventory, workload) else { return };
+    let deployed = deployment.revision;
 
     let deployment_age = inventory.age(deployed.metadata.creation_timestamp);
     let onset = deployment_age - inventory.age(finding.since.as_deref().and_then(time::parse));
@@ -137,27 +138,46 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
         time::human_duration(deployment_age),
         finding.advice
     );
-    finding.command = rollback_command(workload);
+    finding.command = rollback_command(workload, &deployment);
 }
 
-/// Returns the ReplicaSet or ControllerRevision of a workload's current version, if that has replaced another.
+/// The change of a workload to its current version.
+struct Deployment<'a> {
+    /// The first ReplicaSet or ControllerRevision of that version, and the one that it has replaced.
+    revision: &'a Item,
+    previous: &'a Item,
+    /// Whether restarts have added revisions since.
+    is_restarted: bool,
+}
+
+/// Returns the deployment of a workload's current version, if that has replaced another.
 ///
 /// A restart is no new version. Nor is a rollback, which would lead back to the failure before it.
-fn last_deployment<'a>(inventory: &'a Inventory, workload: &Item) -> Option<&'a Item> {
+fn last_deployment<'a>(inventory: &'a Inventory, workload: &Item) -> Option<Deployment<'a>> {
     let mut history = match workload.kind {
         Kind::DEPLOYMENT => inventory.children(Kind::REPLICA_SET, workload),
         Kind::STATEFUL_SET | Kind::DAEMON_SET => inventory.children(Kind::REVISION, workload),
         _ => return None,
     };
     history.sort_by_cached_key(|revision| number_of(revision));
-    let [.., previous, current] = history[..] else { return None };
 
     let restart_of = |revision| template_of(revision).metadata.annotations.get(RESTART_TIME);
-    let is_restart = restart_of(current).is_some() && restart_of(current) != restart_of(previous);
-    let is_rollback = current.metadata.creation_timestamp < previous.metadata.creation_timestamp;
-    let was_down =
-        workloads::Replicas::of(previous).is_some_and(|pods| pods.desired > 0 && pods.ready == 0);
-    (!is_restart && !is_rollback && !was_down).then_some(current)
+    let mut is_restarted = false;
+
+    while let [.., previous, revision] = history[..] {
+        if revision.metadata.creation_timestamp < previous.metadata.creation_timestamp {
+            return None;
+        }
+        if restart_of(revision).is_none() || restart_of(revision) == restart_of(previous) {
+            let pods = workloads::Replicas::of(previous);
+            let was_down = pods.is_some_and(|pods| pods.desired > 0 && pods.ready == 0);
+            return (!was_down).then_some(Deployment { revision, previous, is_restarted });
+        }
+
+        is_restarted = true;
+        history.pop();
+    }
+    None
 }
 
 /// Whether the workload's stack or release has been deployed again since. Its rollback would undo only that.
@@ -170,7 +190,9 @@ fn has_later_deployment(inventory: &Inventory, workload: &Item, deployment_age: 
 
     let mut owners = later.filter_map(|set| workloads::parent(inventory, set));
     application.kind != ApplicationKind::Labels
-        && owners.any(|owner| Identity::of(owner) == application)
+        && owners.any(|owner| {
+            owner.subject() != workload.subject() && Identity::of(owner) == application
+        })
 }
 
 fn number_of(revision: &Item) -> i64 {
@@ -203,7 +225,7 @@ fn written_volume<'a>(template: &'a PodTemplate, workload: &Item) -> Option<&'a 
     })
 }
 
-fn rollback_command(workload: &Item) -> String {
+fn rollback_command(workload: &Item, deployment: &Deployment<'_>) -> String {
     let Identity { kind, name } = Identity::of(workload);
     let namespace = &workload.metadata.namespace;
 
@@ -211,6 +233,10 @@ fn rollback_command(workload: &Item) -> String {
         ApplicationKind::Stack => stack::command("rollback", &name, namespace),
         ApplicationKind::Helm => {
             format!("helm rollback -n {} -- {}", shell_word(namespace), shell_word(&name))
+        }
+        ApplicationKind::Labels if deployment.is_restarted => {
+            let number = number_of(deployment.previous);
+            workload.subject().command(&format!("rollout undo --to-revision {number}"))
         }
         ApplicationKind::Labels => workload.subject().command("rollout undo"),
     }

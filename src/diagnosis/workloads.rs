@@ -140,6 +140,9 @@ pub(super) fn suspects<'a>(inventory: &Inventory, pods: &[&'a Item]) -> Vec<&'a 
 pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
     let findings = match item.kind {
         _ if item.is_deleting() => Vec::new(),
+        Kind::POD if is_outdated(inventory, item) => {
+            Vec::from_iter(replica_failure(inventory, item))
+        }
         Kind::POD => Vec::from_iter(pods::examine(inventory, item)),
         Kind::JOB => job_failures(inventory, item),
         Kind::CRON_JOB => cron_job_failures(inventory, item),

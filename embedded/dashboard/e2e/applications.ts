@@ -113,6 +113,8 @@ export const APPLICATION_STEPS: Record<string, (page: Page) => Promise<void>> = 
     inPod(SITE_FILES);
     ctl("apply -f -", RULE);
     deploy(`echo '${CAUSE}'; exit 3`, { THEME: "dark" }, " --detach");
+    // Many users try a restart first, which must not hide the version that worked.
+    ctl("rollout restart deployment/web -n journal");
     await relayToSite(page);
 
     let clicks = 0;

@@ -12,9 +12,10 @@ use tokio::time::timeout;
 
 use super::container::Container;
 use crate::diagnosis::inquiry::Inquiry;
-use crate::diagnosis::inventory::Item;
+use crate::diagnosis::inventory::{Inventory, Item};
 use crate::interfaces::node::full_body;
 use crate::interfaces::service::Permission;
+use crate::object::time;
 
 /// So many logs of one namespace are read for hints.
 const LOGS_MAX: usize = 8;
@@ -26,6 +27,8 @@ const BYTES_MAX: usize = 128 * 1024;
 const LINES_MAX: usize = 300;
 /// A program logs an error shortly before it answers the request.
 const LEAD_SECONDS: u64 = 3;
+/// An error that a server kept logging in this time before its requests began to fail is not their cause.
+const BEFORE_FAILURE_SECONDS: i64 = 30;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Logs by [`key`].
@@ -33,6 +36,9 @@ pub(super) type Logs = BTreeMap<String, String>;
 
 pub(super) struct Wanted {
     node: String,
+    /// The container, as [`key`] names it.
+    container: String,
+    /// The log's name in [`Logs`].
     key: String,
     query: String,
 }
@@ -42,8 +48,35 @@ pub(super) fn key(container: &Container<'_>) -> String {
     format!("{}/{}/{}", pod.namespace, pod.name, container.name)
 }
 
+fn key_before_failure(container: &Container<'_>) -> String {
+    format!("{} before", key(container))
+}
+
+/// Returns what a container has logged shortly before its requests began to fail, in lower case.
+pub(super) fn before_failure(
+    logs: &Logs,
+    container: &Container<'_>,
+    request: &super::Request,
+) -> String {
+    let Some(log) = logs.get(&key_before_failure(container)) else { return String::new() };
+    let Some(onset) = request.onsets.get(&container.pod.metadata.name) else {
+        return String::new();
+    };
+    let end = onset.as_second().saturating_sub_unsigned(LEAD_SECONDS);
+
+    let earlier = log.split_inclusive('\n').filter_map(|line| {
+        let (timestamp, text) = line.split_once(' ')?;
+        (time::parse(timestamp)?.as_second() < end).then_some(text)
+    });
+    earlier.collect::<String>().to_ascii_lowercase()
+}
+
 /// Chooses the logs to read. In each pod, those of the failing and the unready containers come first.
-pub(super) fn wanted(pods: &[&Item], request: &super::Request) -> Vec<Wanted> {
+pub(super) fn wanted(
+    inventory: &Inventory,
+    pods: &[&Item],
+    request: &super::Request,
+) -> Vec<Wanted> {
     let per_pod = if request.is_thorough { LOGS_MAX } else { LOGS_PER_FAILURE };
 
     let wanted = pods.iter().flat_map(|pod| {
@@ -53,11 +86,26 @@ pub(super) fn wanted(pods: &[&Item], request: &super::Request) -> Vec<Wanted> {
             (container.blames_previous_run.is_none(), container.is_ready())
         });
 
-        let wanted = containers.iter().filter_map(|container| {
-            let query = query(container, error_age)?;
-            Some(Wanted { node: pod.spec.node_name.clone(), key: key(container), query })
+        let log = |container: &Container<'_>, name: String, query: String| Wanted {
+            node: pod.spec.node_name.clone(),
+            container: key(container),
+            key: name,
+            query,
+        };
+        let current = containers.iter().filter_map(|container| {
+            Some(log(container, key(container), query(container, error_age)?))
         });
-        wanted.take(per_pod).collect::<Vec<_>>()
+        let mut wanted: Vec<Wanted> = current.take(per_pod).collect();
+
+        if error_age.is_some()
+            && let Some(onset) = request.onsets.get(&pod.metadata.name)
+            && let Some(container) = containers.first()
+        {
+            let seconds = inventory.age(Some(*onset)).max(0) + BEFORE_FAILURE_SECONDS;
+            let query = format!("sinceSeconds={seconds}&timestamps=true");
+            wanted.push(log(container, key_before_failure(container), query));
+        }
+        wanted
     });
     wanted.take(LOGS_MAX).collect()
 }
@@ -92,8 +140,8 @@ pub(super) async fn read(inquiry: &Inquiry, namespace: &str, wanted: Vec<Wanted>
 }
 
 async fn read_one(inquiry: &Inquiry, wanted: &Wanted) -> Option<String> {
-    let Wanted { node, key, query } = wanted;
-    let path = format!("/containerLogs/{key}?{query}&limitBytes={BYTES_MAX}");
+    let Wanted { node, container, query, .. } = wanted;
+    let path = format!("/containerLogs/{container}?{query}&limitBytes={BYTES_MAX}");
     let request = Request::get(path).body(full_body("")).ok()?;
 
     let response = inquiry.context.fan_out.call_one(node, request).await.ok()?;

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use jiff::Timestamp;
 
 pub(super) use self::confirmation::Cause;
 use self::container::Container;
@@ -61,6 +62,8 @@ pub(super) struct Request {
     pub related: Vec<Subject>,
     /// The logs that the failures of those pods name.
     pub logs: Vec<ContainerLog>,
+    /// When the failure of each of those pods began, by the pod's name.
+    pub onsets: BTreeMap<String, Timestamp>,
     /// Whether to return the hints and the lines around a site's error, and not only the causes.
     pub is_thorough: bool,
 }
@@ -129,7 +132,8 @@ async fn examine_namespace(
     let sources = sources::read(inquiry, &namespace, wanted).await;
 
     let shared = scene.clone();
-    let wanted = compute(move || logs::wanted(&shared.pods(), &shared.request)).await?;
+    let wanted =
+        compute(move || logs::wanted(&shared.local, &shared.pods(), &shared.request)).await?;
     let logs = logs::read(inquiry, &namespace, wanted).await;
 
     // A rule that has seen an object as empty may conclude anything.
@@ -223,6 +227,7 @@ impl Scene {
         let logged = logged.unwrap_or_default();
         // A healthy server logs some errors for the mistakes of its clients.
         let is_routine = logged.is_routine() && !container.is_failing() && !fails_requests;
+        let is_background = logged.recurs_in(&logs::before_failure(logs, container, &self.request));
 
         // A container that could not start has no log, but the node's message names the path.
         let message = container
@@ -241,8 +246,8 @@ impl Scene {
             hints.extend(pod::egress(&self.local, container.pod));
         }
 
-        let is_decisive =
-            at_start.is_some() || (!is_routine && logged.is_decisive(&log, fails_requests));
+        let is_decisive = at_start.is_some()
+            || (!is_routine && !is_background && logged.is_decisive(&log, fails_requests));
         let evidence = confirmation::Evidence {
             symptom: at_start.as_ref().unwrap_or(&logged),
             is_decisive,

@@ -159,7 +159,10 @@ pub(super) fn hint(container: &Container<'_>, sources: &Sources) -> Option<Findi
         if let Some(key) = key {
             let summary = format!("Key {key} of the {subject}, used in env, ends in a newline.");
             let finding = Finding::risk("SecretEndsInNewline", summary);
-            return Some(finding.advice("echo adds one. Encode the value with printf %s."));
+            let advice = "Store the value without the newline, and restart the pods. `echo` adds one, so \
+                          encode the value with `printf %s VALUE | base64`.";
+            let secret = id.kind.subject(&container.pod.metadata.namespace, &id.name);
+            return Some(finding.advice(advice).command(secret.command("edit")));
         }
 
         let summary = format!("The {subject} was written after container {name} started.");

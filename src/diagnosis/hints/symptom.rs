@@ -125,6 +125,12 @@ impl<'a> Symptom<'a> {
         ROUTINE.contains(&self.reason)
     }
 
+    /// Whether another log has this kind of error more than once.
+    pub(super) fn recurs_in(&self, log: &str) -> bool {
+        let errors = log.lines().filter_map(Symptom::in_line);
+        errors.filter(|other| other.reason == self.reason).count() > 1
+    }
+
     /// Whether this error is the last thing that has gone wrong, and so explains a failure.
     ///
     /// A server goes on after a failed request, so for a site only a later error of another kind speaks against it.

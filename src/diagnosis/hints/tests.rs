@@ -449,3 +449,22 @@ fn an_error_of_background_work_does_not_explain_a_failed_request() {
         assert_eq!(symptom.reason, expected, "{log}");
     }
 }
+
+#[test]
+fn an_error_that_recurred_before_the_requests_failed_is_not_their_cause() {
+    let json = json!({"metadata": {"name": "web", "namespace": "shop"},
+        "spec": {"containers": [{"name": "app"}]}});
+    let pod = Item::new(Kind::POD, json.to_string().into());
+    let containers = Container::all(&pod);
+
+    let error = "lookup mailhog: no such host";
+    let log = [10, 20, 30].map(|second| format!("2026-01-01T00:00:{second}.5Z {error}\n")).concat();
+    let logs = [("shop/web/app before".to_owned(), log)].into();
+
+    for (onset, expected) in [("2026-01-01T00:00:25Z", true), ("2026-01-01T00:00:11Z", false)] {
+        let onsets = [("web".to_owned(), onset.parse().unwrap())].into();
+        let request = Request { onsets, ..Request::default() };
+        let earlier = logs::before_failure(&logs, &containers[0], &request);
+        assert_eq!(Symptom::find(error).unwrap().recurs_in(&earlier), expected, "{onset}");
+    }
+}

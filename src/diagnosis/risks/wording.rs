@@ -172,7 +172,7 @@ pub(super) const ALL: &[Wording] = &[
         risk: Risk::LocalVolumeBackups,
         summary: "volume-backup-repository is a local disk",
         advice: "Give the backups a bucket or a network mount, with --relocate.",
-        command: ENABLE_BACKUPS,
+        command: "sudo clusterd backup enable --relocate 's3://BUCKET?endpoint=URL&credentials=FILE'",
     },
     Wording {
         risk: Risk::NoVerifiedKit,

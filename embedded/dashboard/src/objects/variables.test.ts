@@ -14,6 +14,8 @@ void test("a credential is hidden by its name, or within a URL", () => {
   ]) {
     assert.doesNotMatch(maskedValue("URL", value), /walnut/);
   }
+  const args = withMaskedVariables(["--password", "walnut", "--requirepass=walnut", "--port", "1"]);
+  assert.deepEqual(args, ["--password", HIDDEN, `--requirepass=${HIDDEN}`, "--port", "1"]);
   assert.deepEqual(withMaskedVariables({ env: [{ name: "TOKEN", value: "walnut" }] }), {
     env: [{ name: "TOKEN", value: HIDDEN }],
   });

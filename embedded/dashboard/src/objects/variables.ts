@@ -15,14 +15,19 @@ export function maskedValue(name: string, value: string): string {
 
   return value
     .replace(/(:\/\/[^:/@\s]*:)\S*@/g, `$1${HIDDEN}@`)
-    .replace(/((?:password|passwd|pwd|secret|token|key)=)[^\s&;]+/gi, `$1${HIDDEN}`);
+    .replace(/((?:password|passwd|pass|pwd|secret|token|key)=)[^\s&;]+/gi, `$1${HIDDEN}`);
 }
 
-/** Returns a copy of an object in which each `{name, value}` is masked. */
+/** Returns a copy of an object in which each `{name, value}` and each argument is masked. */
 export function withMaskedVariables<T>(object: T): T {
   return JSON.parse(JSON.stringify(object ?? null), function (this: unknown, key, value: unknown) {
     const { name } = this as { name?: unknown };
-    const isVariable = key === "value" && typeof name === "string" && typeof value === "string";
-    return isVariable ? maskedValue(name, value) : value;
+    if (typeof value !== "string") return value;
+    if (key === "value" && typeof name === "string") return maskedValue(name, value);
+
+    // The value of an argument such as --password is the next item.
+    const before: unknown = Array.isArray(this) ? this[Number(key) - 1] : undefined;
+    const flag = typeof before === "string" && /^--[\w-]+$/.test(before) ? before : "";
+    return maskedValue(flag, value);
   }) as T;
 }

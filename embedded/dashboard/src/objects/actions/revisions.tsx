@@ -40,7 +40,8 @@ import { common } from "../names";
 import { withMaskedVariables } from "../variables";
 import { isOwnedBy, podSelection, writtenClaims } from "../workloads";
 import { type ActionProps, Confirm } from "./Confirm";
-import { recordInStack, stackOf } from "./stackRollback";
+import { RESTARTED_AT, recordInStack, stackOf } from "./stackRollback";
+import { deleteStuckPods } from "./stuckPods";
 
 const REVISION = "deployment.kubernetes.io/revision";
 /** The annotations that a rollback keeps from the Deployment. The others come from the ReplicaSet. */
@@ -70,6 +71,14 @@ const m = defineMessages({
     (error: string) =>
       `The service is rolled back, but the stack's record was not updated: ${error}`,
     (error: string) => `服务已回滚，但应用栈的记录未能更新：${error}`,
+  ],
+  deletesPods: [
+    "A StatefulSet does not replace a pod that is not ready, so the rollback deletes such pods. Their PVCs stay.",
+    "StatefulSet 不会替换未就绪的 Pod，因此回滚会删除这些 Pod。它们的 PVC 会保留。",
+  ],
+  undeleted: [
+    (error: string) => `The template is rolled back, but a failing pod was not deleted: ${error}`,
+    (error: string) => `模板已回滚，但未能删除故障 Pod：${error}`,
   ],
   hiddenChange: [
     "The revisions differ only in values that are hidden here.",
@@ -136,6 +145,11 @@ function restoreTemplate(workload: Workload, { source, template }: Revision): Pr
 
 async function rollBack(workload: Workload, revision: Revision): Promise<void> {
   await restoreTemplate(workload, revision);
+  if (workload.object.kind === "StatefulSet") {
+    await deleteStuckPods(workload.resource, workload.object).catch((error: unknown) =>
+      toast(m.undeleted(toApiError(error).message), "warn"),
+    );
+  }
   if (!stackOf(workload.object)) return;
 
   // The dialog must close, because a second attempt would return to the version that was undone.
@@ -153,6 +167,7 @@ function Limits({ resource, object }: Workload) {
   return (
     <>
       {claims.length > 0 && <Notice tone="warn">{m.writes(claims.join(", "))}</Notice>}
+      {object.kind === "StatefulSet" && <p className="muted">{m.deletesPods}</p>}
       {stack && (
         <>
           <p className="muted">{m.inStack}</p>
@@ -175,15 +190,28 @@ function TemplateDiff({ object, target }: { object: KubeObject; target: Revision
 const images = ({ template }: Revision) =>
   template.spec?.containers.map(({ image }) => image).join(", ");
 
-export function RollBackDialog({
-  initial,
-  children,
-  ...props
-}: ActionProps & { initial?: number; children?: ReactNode }) {
+/** Returns the newest of the earlier revisions that was replaced by more than a restart. */
+function beforeDeployment(revisions: Revision[]): Revision | undefined {
+  const restartOf = (one?: Revision) => one?.template.metadata?.annotations?.[RESTARTED_AT];
+  return revisions.slice(1).find((one, index) => {
+    const next = restartOf(revisions[index]);
+    return next === undefined || next === restartOf(one);
+  });
+}
+
+interface RollBackProps extends ActionProps {
+  initial?: number;
+  /** Whether to start with the version before the last deployment, however often it was restarted. */
+  skipsRestarts?: boolean;
+  children?: ReactNode;
+}
+
+export function RollBackDialog({ initial, skipsRestarts, children, ...props }: RollBackProps) {
   const state = useRevisions(props);
   const [chosen, setChosen] = useState(initial);
   const earlier = state.data?.slice(1) ?? [];
-  const target = earlier.find(({ number }) => number === chosen) ?? earlier[0];
+  const suggested = skipsRestarts ? beforeDeployment(state.data ?? []) : undefined;
+  const target = earlier.find(({ number }) => number === chosen) ?? suggested ?? earlier[0];
   const options = earlier.map((one) => ({
     value: String(one.number),
     label: `${one.number} · ${images(one)}`,

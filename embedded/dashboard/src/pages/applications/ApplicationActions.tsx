@@ -76,8 +76,16 @@ export function ApplicationActions(props: Props) {
   const chosen = rolling.find((one) => keyOf(one) === open?.key);
   const isAdvised = /\b(rollback|rollout undo)\b/.test(problems[0]?.command ?? "");
   const onClose = () => setOpen(undefined);
-  const ActionDialog = open?.action === "restart" ? RestartDialog : RollBackDialog;
   const options = rolling.map((one) => ({ value: keyOf(one), label: one.object.metadata.name }));
+  const choice = open && rolling.length > 1 && (
+    <SelectField
+      label={m.workload}
+      value={open.key}
+      options={options}
+      onChange={(key) => setOpen({ ...open, key })}
+    />
+  );
+
   return (
     <>
       <Button icon={RotateCw} onClick={() => setOpen({ action: "restart", key: keyOf(likely) })}>
@@ -90,22 +98,23 @@ export function ApplicationActions(props: Props) {
       >
         {m.rollBack}
       </Button>
-      {open?.action === "rollBack" && application.kind === "helm" ? (
+      {open?.action === "restart" && chosen && (
+        <RestartDialog key={open.key} {...chosen} onClose={onClose}>
+          {choice}
+        </RestartDialog>
+      )}
+      {open?.action === "rollBack" && application.kind === "helm" && (
         <HelmDialog {...props} onClose={onClose} />
-      ) : (
-        open &&
-        chosen && (
-          <ActionDialog key={open.key} {...chosen} onClose={onClose}>
-            {rolling.length > 1 && (
-              <SelectField
-                label={m.workload}
-                value={open.key}
-                options={options}
-                onChange={(key) => setOpen({ ...open, key })}
-              />
-            )}
-          </ActionDialog>
-        )
+      )}
+      {open?.action === "rollBack" && application.kind !== "helm" && chosen && (
+        <RollBackDialog
+          key={open.key}
+          {...chosen}
+          skipsRestarts={problems.length > 0}
+          onClose={onClose}
+        >
+          {choice}
+        </RollBackDialog>
       )}
     </>
   );

@@ -168,7 +168,7 @@ export function ApplicationSummary(props: Props) {
           />
         </Card>
       </div>
-      <WorkloadsCard {...props} />
+      {workloads.length > 0 && <WorkloadsCard {...props} />}
       {charts.length > 0 && (
         <Toolbar>
           <TimeRangePicker />

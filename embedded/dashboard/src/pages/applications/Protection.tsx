@@ -12,7 +12,10 @@ const m = defineMessages({
   backup: [(age: string) => `Backed up ${age} ago`, (age: string) => `${age}前已备份`],
   untested: ["restore not tested", "恢复未经测试"],
   testFails: ["the restore test fails", "恢复测试失败"],
-  tested: [(age: string) => `restore tested ${age} ago`, (age: string) => `${age}前已测试恢复`],
+  tested: [
+    (age: string) => `restored or tested ${age} ago`,
+    (age: string) => `${age}前已恢复或测试`,
+  ],
 });
 
 /** Returns the earliest time, unless one is missing. */

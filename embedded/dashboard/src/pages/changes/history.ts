@@ -82,7 +82,7 @@ export async function getChangesBefore(
 export function differenceLines(difference: Difference): string[] {
   const lines = [...(difference.lines ?? [])];
   const variable = /\.env\[([^\]]+)\](\.value)?$/.exec(difference.path)?.[1];
-  const shown = (value: string) => (variable ? maskedValue(variable, value) : value);
+  const shown = (value: string) => maskedValue(variable ?? "", value);
 
   if (typeof difference.old === "string") lines.push(`-${shown(difference.old)}`);
   if (typeof difference.new === "string") lines.push(`+${shown(difference.new)}`);
