@@ -37,12 +37,12 @@
 //! | | [`diagnosis`] | the findings of `ctl status` and `ctl why` |
 //! | | [`dashboard`] | the web dashboard: embedded files and sessions |
 //! | | [`federation`] | member clusters, propagation of objects, aggregated status |
-//! | | [`membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
+//! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
 //! | | [`snapshots`] | cluster snapshots: format, storage, schedule, restore |
 //! | | [`ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
 //! | operations | [`volume_copies`] | volumes' backups, standby copies, restores, moves and failovers |
-//! | | [`upgrades`] | installing a release host by host, and rolling it back |
-//! | | [`ca_rotation`] | replacing the CAs of a running cluster |
+//! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
+//! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
 //! | | [`ownership`] | recording which namespace has a host name, port or address |
 //! | program | [`config`] | flags, environment and `config.yaml` |
 //! | | [`cluster_settings`] | the settings that all hosts share, such as IP families |
@@ -64,7 +64,7 @@
 //! | Ordering a site's certificate | [`ingress::acme`] |
 //! | A volume and its copies | [`volume_copies`] |
 //! | Restoring a cluster | [`snapshots::restore`] |
-//! | Replacing a process, a release or the CAs | [`reload`], [`upgrades`], [`ca_rotation`] |
+//! | Replacing a process, a release or the CAs | [`reload`], [`cluster::upgrades`], [`cluster::ca_rotation`] |
 //!
 //! # Where to add things
 //!
@@ -86,7 +86,6 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "the overviews are for contributors")]
 
 pub mod api;
-mod ca_rotation;
 mod certificates;
 pub mod client;
 mod cluster_settings;
@@ -103,7 +102,6 @@ mod host_risks;
 mod ingress;
 mod interfaces;
 mod logging;
-mod membership;
 mod model;
 mod monitoring;
 pub mod net;
@@ -119,6 +117,6 @@ pub mod scheduler;
 mod snapshots;
 pub mod stdx;
 pub mod store;
-mod upgrades;
 mod volume_copies;
 mod volume_worker;
+mod cluster;

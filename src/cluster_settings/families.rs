@@ -11,7 +11,7 @@ use crate::certificates;
 use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::cluster_settings::{self, ClusterSettings};
 use crate::config::{Error, ServerOptions};
-use crate::membership::member_state::MemberState;
+use crate::cluster::membership::member_state::MemberState;
 use crate::net;
 use crate::stdx::net::ip::{DualStack, HasFamily};
 use crate::store::Store;

@@ -21,7 +21,7 @@ use crate::certificates::keys::with_algorithm_label;
 use crate::certificates::{read_secret, rotation};
 use crate::client::kubeconfig::{self, Access};
 use crate::config::{self, LocalPaths};
-use crate::membership::agent;
+use crate::cluster::membership::agent;
 use crate::object::{Value, time};
 use crate::stdx::encoding::{format, text};
 use crate::stdx::os::files;

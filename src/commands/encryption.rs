@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::output::Output;
 use crate::ctl::GlobalFlags;
-use crate::membership::encryption::{MasterEncryptionStatus, PATH};
+use crate::cluster::membership::encryption::{MasterEncryptionStatus, PATH};
 use crate::object::Value;
 
 /// The arguments of `clusterd encryption`.

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 
-use crate::membership::agent;
+use crate::cluster::membership::agent;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {

@@ -13,8 +13,8 @@ use serde_json::json;
 use super::output::Output;
 use crate::api::masters::files::{self, STORE};
 use crate::ctl::GlobalFlags;
-use crate::membership::endpoints::members::MEMBERS;
-use crate::membership::endpoints::version;
+use crate::cluster::membership::endpoints::members::MEMBERS;
+use crate::cluster::membership::endpoints::version;
 use crate::object::{Value, meta};
 use crate::{config, store};
 

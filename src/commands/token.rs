@@ -15,8 +15,8 @@ use crate::certificates::ca_hash::ca_cert_hash;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::ctl::GlobalFlags;
-use crate::membership::endpoints::join;
-use crate::membership::token::{
+use crate::cluster::membership::endpoints::join;
+use crate::cluster::membership::token::{
     JoinToken, NAMESPACE, SECRET_TYPE, cluster, field, secrets, token_secret_target,
 };
 use crate::object::{Value, meta, time};

@@ -14,7 +14,7 @@ use super::host::running_role;
 use super::host_options::{HostOptions, UninstallOptions};
 use super::install;
 use super::inventory::{HostInventory, entries_except, node_dir, preserved_dirs};
-use crate::membership::agent;
+use crate::cluster::membership::agent;
 use crate::process::exit_code::EXIT_FAILURE;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;

@@ -13,7 +13,7 @@ use super::{DATA_DIR, Error, KUBELET_PORT, LogFormat, ProxyMode, checks, node_na
 use crate::api::admission::is_forbidden_label;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
-use crate::membership::node_name;
+use crate::cluster::membership::node_name;
 use crate::monitoring::options::MonitoringOptions;
 use crate::net::options::NetworkOptions;
 use crate::object::selector::{is_label_value, is_qualified_name};
@@ -82,7 +82,7 @@ pub(crate) struct AgentOptions {
     #[command(flatten)]
     pub logging: LoggingOptions,
     #[command(flatten)]
-    pub upgrade: crate::upgrades::release::UpgradeOptions,
+    pub upgrade: crate::cluster::upgrades::release::UpgradeOptions,
 }
 
 impl AgentOptions {

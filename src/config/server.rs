@@ -25,8 +25,8 @@ use crate::controllers::ControllerOptions;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
-use crate::membership::hosts::options::FailoverOptions;
-use crate::membership::node_name;
+use crate::cluster::membership::hosts::options::FailoverOptions;
+use crate::cluster::membership::node_name;
 use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::object::node_ports::PortRange;
@@ -191,7 +191,7 @@ pub(crate) struct ServerOptions {
     #[command(flatten)]
     pub acme: AcmeOptions,
     #[command(flatten)]
-    pub upgrade: crate::upgrades::release::UpgradeOptions,
+    pub upgrade: crate::cluster::upgrades::release::UpgradeOptions,
 }
 
 impl ServerOptions {

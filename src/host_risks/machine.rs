@@ -11,7 +11,7 @@ use crate::certificates::expiry::{Condition, ExpiryCheck};
 use crate::commands::check::running;
 use crate::commands::configuration::RoleOptions;
 use crate::config::ServerOptions;
-use crate::membership::agent;
+use crate::cluster::membership::agent;
 use crate::model::risk::{Observation, Risk};
 use crate::object::time;
 use crate::runtime::volumes::{STORAGE, pool};

@@ -12,7 +12,7 @@ use super::channel::{Channel, Message};
 use super::control;
 use crate::commands::host;
 use crate::config::LocalPaths;
-use crate::membership::self_reload::PID_FILE;
+use crate::cluster::membership::self_reload::PID_FILE;
 use crate::process::exit_code::EXIT_FAILURE;
 use crate::stdx::tasks::retry::Retry;
 

@@ -11,7 +11,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::UnixListener;
 
 use super::channel::{Channel, Message};
-use crate::membership::self_reload::PID_FILE;
+use crate::cluster::membership::self_reload::PID_FILE;
 use crate::stdx::net::sockets;
 use crate::stdx::tasks::retry::Retry;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::ca_rotation::agent::AgentFollower;
-use crate::ca_rotation::pods::LocalPods;
+use crate::cluster::ca_rotation::agent::AgentFollower;
+use crate::cluster::ca_rotation::pods::LocalPods;
 use crate::client::SharedClient;
 use crate::client::http::Http;
-use crate::membership::agent::identity::Identity;
+use crate::cluster::membership::agent::identity::Identity;
 use crate::model::pod_credentials::CredentialFile;
 use crate::reconcile::Informers;
 use crate::runtime::volumes::credentials::credential_files;

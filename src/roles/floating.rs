@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::api::server::Api;
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
-use crate::membership::store_fitness::{Health, OtherMasters, StoreFitness};
+use crate::cluster::membership::store_fitness::{Health, OtherMasters, StoreFitness};
 use crate::model::fitness::HostFitness;
 use crate::model::floating::Purpose;
 use crate::net::Network;

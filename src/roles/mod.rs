@@ -145,7 +145,7 @@ fn run_subcommand(arguments: Vec<OsString>) -> i32 {
 
 /// Returns whether only an agent has used the data directory.
 fn is_agent_directory(data_dir: &Path) -> bool {
-    data_dir.join(crate::membership::agent::DIRECTORY).exists()
+    data_dir.join(crate::cluster::membership::agent::DIRECTORY).exists()
         && !data_dir.join(crate::api::masters::files::CLUSTER).exists()
 }
 

@@ -15,7 +15,7 @@ use crate::api::state::API_SERVER_JOB;
 use crate::client::request_metrics;
 use crate::ingress::proxy::Proxy;
 use crate::interfaces::node::{SharedNodeStreams, full_body};
-use crate::membership::alarms::AlarmMetrics;
+use crate::cluster::membership::alarms::AlarmMetrics;
 use crate::monitoring::scrape::{Exposition, LocalTarget};
 use crate::monitoring::storage::Labels;
 use crate::reconcile::queue_metrics;

@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use crate::interfaces::fan_out::NodeServices;
 use crate::reload::started_executable;
 use crate::stdx::tasks::Tasks;
-use crate::upgrades::executable::{Executable, Trial};
-use crate::upgrades::host::{HostConfig, HostService};
-use crate::upgrades::protocol::NODE_SERVICE;
-use crate::upgrades::release::UpgradeOptions;
+use crate::cluster::upgrades::executable::{Executable, Trial};
+use crate::cluster::upgrades::host::{HostConfig, HostService};
+use crate::cluster::upgrades::protocol::NODE_SERVICE;
+use crate::cluster::upgrades::release::UpgradeOptions;
 
 /// The file that a reload starts. After a failed reload, the kernel no longer knows it as this process's.
 static EXECUTABLE: OnceLock<Executable> = OnceLock::new();

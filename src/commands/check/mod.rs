@@ -22,7 +22,7 @@ use super::inventory::HostInventory;
 use crate::cluster_settings::ClusterSettings;
 use crate::commands::configuration::RoleOptions;
 use crate::config::last_address::LastAddress;
-use crate::membership::agent;
+use crate::cluster::membership::agent;
 use crate::net::options::PodNetworkBackend;
 use crate::net::{self, firewall};
 use crate::process::exit_code::EXIT_FAILURE;

@@ -8,12 +8,12 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 
 use super::unit::{self, Installation};
-use crate::membership::token::JoinToken;
+use crate::cluster::membership::token::JoinToken;
 use crate::stdx::encoding::text;
 use crate::stdx::os::files;
 use crate::stdx::os::files::RUNNING_EXECUTABLE;
-use crate::upgrades::executable::Executable;
-use crate::upgrades::host::PACKAGED_EXECUTABLE;
+use crate::cluster::upgrades::executable::Executable;
+use crate::cluster::upgrades::host::PACKAGED_EXECUTABLE;
 
 /// The first line of the text files that `install` creates. `uninstall` keeps files without it.
 pub(super) const HEADER: &str = "# Created by `clusterd install`; `clusterd uninstall` removes it.";

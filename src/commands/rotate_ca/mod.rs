@@ -17,7 +17,7 @@ use http_body_util::Full;
 
 use self::report::Progress;
 use super::output::Output;
-use crate::ca_rotation::endpoint::{AFFECTED, Order, Overview, PATH, check_start};
+use crate::cluster::ca_rotation::endpoint::{AFFECTED, Order, Overview, PATH, check_start};
 use crate::client::http::Http;
 use crate::client::kubeconfig;
 use crate::process::exit_code::EXIT_FAILURE;

@@ -1,6 +1,6 @@
 //! `clusterd upgrade`: gives a release to the masters, starts the upgrade, and follows it.
 //!
-//! The leader does the work (see [`crate::upgrades`]), so the command may be interrupted.
+//! The leader does the work (see [`crate::cluster::upgrades`]), so the command may be interrupted.
 
 mod client;
 mod source;
@@ -15,11 +15,11 @@ use self::source::Source;
 use super::output::Output;
 use crate::ctl::GlobalFlags;
 use crate::stdx::encoding::duration;
-use crate::upgrades::endpoint::{AcceptedLosses, Checked, Command};
-use crate::upgrades::installer::Installer;
-use crate::upgrades::protocol::Description;
-use crate::upgrades::release::{Trust, parse_key};
-use crate::upgrades::state::{Phase, Policy, Upgrade};
+use crate::cluster::upgrades::endpoint::{AcceptedLosses, Checked, Command};
+use crate::cluster::upgrades::installer::Installer;
+use crate::cluster::upgrades::protocol::Description;
+use crate::cluster::upgrades::release::{Trust, parse_key};
+use crate::cluster::upgrades::state::{Phase, Policy, Upgrade};
 
 /// The arguments of `clusterd upgrade`.
 #[derive(Args, Debug)]

@@ -10,7 +10,7 @@ use url::Url;
 
 use crate::stdx::net::connector;
 use crate::stdx::net::tls::TrustedCertificates;
-use crate::upgrades::release::{
+use crate::cluster::upgrades::release::{
     ARCHIVE_BYTES_MAX, Architecture, Archive, CHECKSUMS_FILE, Checksum, Release, SIGNATURE_FILE,
     TEXT_BYTES_MAX, Trust,
 };

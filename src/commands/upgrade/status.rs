@@ -11,7 +11,7 @@ use super::client::UpgradeClient;
 use crate::commands::output::Output;
 use crate::object::Value;
 use crate::stdx::sort::StableSort;
-use crate::upgrades::state::{Direction, Host, Phase, Step, Upgrade};
+use crate::cluster::upgrades::state::{Direction, Host, Phase, Step, Upgrade};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

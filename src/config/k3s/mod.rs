@@ -12,7 +12,7 @@ use super::file::Entry;
 use super::flags::{self, Flags, parse_boolean};
 use super::interfaces;
 use super::merge::{Merged, Origin, RoleFlags, VERBOSITY};
-use crate::membership::token::JoinToken;
+use crate::cluster::membership::token::JoinToken;
 use crate::stdx::encoding::text::closest_name;
 use crate::stdx::os::files::memory_file;
 

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::api::authn::x509::Certificates;
 use crate::certificates;
-use crate::membership::agent::serving_certificate::{Owner, ServingCertificate};
+use crate::cluster::membership::agent::serving_certificate::{Owner, ServingCertificate};
 use crate::runtime::server::listener::Listener;
 use crate::stdx::net::sockets::{self, Purpose};
 use crate::stdx::tasks::backoff::Backoff;

@@ -1,7 +1,7 @@
 //! `clusterd agent`: a node that connects to remote masters.
 //!
 //! The node itself is the same as on a server. An agent adds a client certificate, an HTTPS client that
-//! fails over between masters, and a tunnel to each master (see [`crate::membership`]).
+//! fails over between masters, and a tunnel to each master (see [`crate::cluster::membership`]).
 
 mod kubelet_port;
 mod telemetry;
@@ -25,13 +25,13 @@ use crate::config::rehearsal;
 use crate::config::{AgentOptions, address};
 use crate::interfaces::node::SharedNodeStreams;
 use crate::logging::NodeLogs;
-use crate::membership::agent::identity::{Files, Identity};
-use crate::membership::agent::masters::MasterList;
-use crate::membership::agent::serving_certificate::Owner;
-use crate::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
-use crate::membership::clones::{Claimant, Subject};
-use crate::membership::tunnel::node::Credentials;
-use crate::membership::{clocks, discovery, tunnel};
+use crate::cluster::membership::agent::identity::{Files, Identity};
+use crate::cluster::membership::agent::masters::MasterList;
+use crate::cluster::membership::agent::serving_certificate::Owner;
+use crate::cluster::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
+use crate::cluster::membership::clones::{Claimant, Subject};
+use crate::cluster::membership::tunnel::node::Credentials;
+use crate::cluster::membership::{clocks, discovery, tunnel};
 use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::{Informers, Recorder, job_events};

@@ -28,11 +28,11 @@ use crate::controllers::{
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
-use crate::membership::discovery::MasterUrls;
-use crate::membership::store_fitness::endpoints::serving_masters;
-use crate::membership::tunnel::directory::ClusterDirectory;
-use crate::membership::tunnel::registry::NodeRegistry;
-use crate::membership::{alarms, clocks, control_plane_label, hosts, token, tunnel};
+use crate::cluster::membership::discovery::MasterUrls;
+use crate::cluster::membership::store_fitness::endpoints::serving_masters;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
+use crate::cluster::membership::tunnel::registry::NodeRegistry;
+use crate::cluster::membership::{alarms, clocks, control_plane_label, hosts, token, tunnel};
 use crate::model::cluster_identity::Addresses;
 use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
@@ -44,7 +44,7 @@ use crate::stdx::net::ip::IpCidr;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::background_job::Registry;
 use crate::store::Store;
-use crate::upgrades;
+use crate::cluster::upgrades;
 use crate::volume_copies;
 use crate::{federation, runtime, scheduler, snapshots};
 

@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use crate::api::authn::x509::Certificates;
 use crate::certificates;
 use crate::config::ServerOptions;
-use crate::membership::{peers, tunnel};
+use crate::cluster::membership::{peers, tunnel};
 use crate::runtime;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::{DualStack, Family};
@@ -23,7 +23,7 @@ const API_PROTOCOLS: &[&[u8]] = &[
     tunnel::SESSIONS_ALPN,
     tunnel::ALPN,
     tunnel::claims::ALPN,
-    crate::membership::agent::late_renewal::ALPN,
+    crate::cluster::membership::agent::late_renewal::ALPN,
     peers::ALPN,
 ];
 

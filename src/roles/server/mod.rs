@@ -38,16 +38,16 @@ use crate::cluster_settings::{self, families};
 use crate::config::address::Choice;
 use crate::config::{self, ServerOptions};
 use crate::controllers::token_secrets::SignToken;
-use crate::membership::expired_certificate::RenewalAcceptor;
-use crate::membership::member_state::MemberState;
-use crate::membership::peers::Peers;
-use crate::membership::store_fitness::{Monitor, OtherMasters, StoreFitness};
-use crate::membership::tunnel::claims::ClaimAcceptor;
-use crate::membership::tunnel::directory::ClusterDirectory;
-use crate::membership::tunnel::master::TunnelAcceptor;
-use crate::membership::tunnel::node::Credentials;
-use crate::membership::tunnel::registry::NodeRegistry;
-use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
+use crate::cluster::membership::expired_certificate::RenewalAcceptor;
+use crate::cluster::membership::member_state::MemberState;
+use crate::cluster::membership::peers::Peers;
+use crate::cluster::membership::store_fitness::{Monitor, OtherMasters, StoreFitness};
+use crate::cluster::membership::tunnel::claims::ClaimAcceptor;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
+use crate::cluster::membership::tunnel::master::TunnelAcceptor;
+use crate::cluster::membership::tunnel::node::Credentials;
+use crate::cluster::membership::tunnel::registry::NodeRegistry;
+use crate::cluster::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::object::Status;
 use crate::process::log_output::print_line;
 use crate::reconcile::{Informer, Informers, Recorder};
@@ -380,7 +380,7 @@ fn start_store_check(master: &Master, informers: &Informers, tasks: &Tasks) {
         others,
     };
     monitor.start(tasks);
-    crate::membership::learners::start(store.clone(), tasks);
+    crate::cluster::membership::learners::start(store.clone(), tasks);
 }
 
 /// Until a restored cluster has taken over, the API's floating address may lead to its original.

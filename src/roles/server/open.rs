@@ -14,20 +14,20 @@ use crate::cluster_settings::families;
 use crate::cluster_settings::{self, ClusterSettings};
 use crate::config::rehearsal;
 use crate::config::{ServerOptions, address, ranges};
-use crate::membership::addresses::AddressBook;
-use crate::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
-use crate::membership::member_state::{self, MemberState};
-use crate::membership::peers::{LocalMember, Peers};
-use crate::membership::store_fitness::StoreFitness;
-use crate::membership::tunnel::registry::NodeRegistry;
+use crate::cluster::membership::addresses::AddressBook;
+use crate::cluster::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
+use crate::cluster::membership::member_state::{self, MemberState};
+use crate::cluster::membership::peers::{LocalMember, Peers};
+use crate::cluster::membership::store_fitness::StoreFitness;
+use crate::cluster::membership::tunnel::registry::NodeRegistry;
 use crate::snapshots;
 use crate::snapshots::upgrade::{self, UpgradeSnapshots};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::net::ip::{DualStack, Family};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
-use crate::upgrades::endpoint::UpgradeEndpoint;
-use crate::upgrades::remote::Hosts;
+use crate::cluster::upgrades::endpoint::UpgradeEndpoint;
+use crate::cluster::upgrades::remote::Hosts;
 
 /// Opens the data directory, after joining a cluster if `--join` is set.
 pub(super) async fn open_data_dir(
@@ -245,7 +245,7 @@ fn open_pki(
 mod tests {
     use super::*;
     use crate::certificates::tests::temporary_pki;
-    use crate::membership::join::JoinResponse;
+    use crate::cluster::membership::join::JoinResponse;
 
     #[tokio::test]
     async fn losing_the_store_during_a_join_requires_a_new_token() {

@@ -25,8 +25,8 @@ use crate::interfaces::service::{
 };
 use crate::interfaces::session::Sessions;
 use crate::logging::{self, NodeLogs};
-use crate::membership::tunnel;
-use crate::membership::tunnel::directory::ClusterDirectory;
+use crate::cluster::membership::tunnel;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::monitoring::api::{ClusterQuerier, PrometheusApi};
 use crate::monitoring::{self, Monitoring};
 use crate::object::status::{Result, Status};
