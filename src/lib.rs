@@ -38,9 +38,9 @@
 //! | | [`dashboard`] | the web dashboard: embedded files and sessions |
 //! | | [`federation`] | member clusters, propagation of objects, aggregated status |
 //! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
-//! | | [`snapshots`] | cluster snapshots: format, storage, schedule, restore |
+//! | | [`recovery::snapshots`] | cluster snapshots: format, storage, schedule, restore |
 //! | | [`ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
-//! | operations | [`volume_copies`] | volumes' backups, standby copies, restores, moves and failovers |
+//! | operations | [`recovery::volumes`] | volumes' backups, standby copies, restores, moves and failovers |
 //! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
 //! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
 //! | | [`ownership`] | recording which namespace has a host name, port or address |
@@ -62,8 +62,8 @@
 //! | A pod's life on its node | [`runtime::worker`] |
 //! | The election of a floating address's owner | [`net::floating`] |
 //! | Ordering a site's certificate | [`ingress::acme`] |
-//! | A volume and its copies | [`volume_copies`] |
-//! | Restoring a cluster | [`snapshots::restore`] |
+//! | A volume and its copies | [`recovery::volumes`] |
+//! | Restoring a cluster | [`recovery::snapshots::restore`] |
 //! | Replacing a process, a release or the CAs | [`reload`], [`cluster::upgrades`], [`cluster::ca_rotation`] |
 //!
 //! # Where to add things
@@ -114,9 +114,8 @@ mod reload;
 pub mod roles;
 pub mod runtime;
 pub mod scheduler;
-mod snapshots;
 pub mod stdx;
 pub mod store;
-mod volume_copies;
 mod volume_worker;
 mod cluster;
+mod recovery;

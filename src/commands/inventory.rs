@@ -17,7 +17,8 @@ use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
 use crate::runtime::volumes::pool::FORMER_STORAGE;
 use crate::volume_worker::restic::CACHE_DIRECTORY;
-use crate::{net, snapshots};
+use crate::recovery::snapshots;
+use crate::net;
 
 /// What clusterd has created on this host, one line per item.
 #[derive(Default)]

@@ -12,13 +12,13 @@ use crate::cluster_settings::backups::kit::Kit;
 use crate::cluster_settings::backups::settings::FlagValues;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::runtime::images::shared;
-use crate::snapshots::namespace;
-use crate::snapshots::storage::{Name, OpenedSnapshot, Storage};
+use crate::recovery::snapshots::namespace;
+use crate::recovery::snapshots::storage::{Name, OpenedSnapshot, Storage};
 use crate::stdx::encoding::text;
 use crate::stdx::os::files::{self, memory_file};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::View;
-use crate::volume_copies::list_backups;
+use crate::recovery::volumes::list_backups;
 
 /// In the place of a file, this means standard input or output.
 pub(super) const STANDARD_STREAM: &str = "-";

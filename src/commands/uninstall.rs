@@ -27,7 +27,8 @@ use crate::runtime::volumes::STORAGE;
 use crate::runtime::volumes::copies::store::COPIES;
 use crate::runtime::volumes::pool::{self, FORMER_STORAGE};
 use crate::volume_worker::restic::CACHE_DIRECTORY;
-use crate::{net, snapshots};
+use crate::recovery::snapshots;
+use crate::net;
 
 /// Runs `clusterd uninstall` and returns the exit code.
 pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {

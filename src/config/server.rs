@@ -32,8 +32,8 @@ use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::object::node_ports::PortRange;
 use crate::runtime::options::KubeletOptions;
 use crate::scheduler::options::SchedulerOptions;
-use crate::snapshots::format::read_passphrase_file;
-use crate::snapshots::storage::Storage;
+use crate::recovery::snapshots::format::read_passphrase_file;
+use crate::recovery::snapshots::storage::Storage;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.

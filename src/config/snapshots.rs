@@ -9,9 +9,9 @@ use anyhow::Context as _;
 
 use super::{Error, ServerOptions};
 use crate::object::schedule::{Schedule, interval_as_cron, means_off};
-use crate::snapshots::format::read_passphrase_file;
-use crate::snapshots::storage::Storage;
-use crate::snapshots::{self, ScheduleConfig, passphrase};
+use crate::recovery::snapshots::format::read_passphrase_file;
+use crate::recovery::snapshots::storage::Storage;
+use crate::recovery::snapshots::{self, ScheduleConfig, passphrase};
 
 const DEFAULT_SCHEDULE: &str = "12h";
 const DEFAULT_MAX_BYTES: u64 = 1 << 30;

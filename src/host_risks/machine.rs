@@ -15,7 +15,7 @@ use crate::cluster::membership::agent;
 use crate::model::risk::{Observation, Risk};
 use crate::object::time;
 use crate::runtime::volumes::{STORAGE, pool};
-use crate::snapshots;
+use crate::recovery::snapshots;
 
 /// Three times the default eviction threshold.
 const DISK_FREE_PERCENT_MIN: u128 = 15;

@@ -14,7 +14,7 @@ use crate::model::fitness::HostFitness;
 use crate::model::floating::Purpose;
 use crate::net::Network;
 use crate::net::floating::{self, Candidate, Fitness, FitnessCheck, Hook};
-use crate::snapshots::identity;
+use crate::recovery::snapshots::identity;
 use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::Store;

@@ -23,12 +23,12 @@ use crate::cluster_settings::sharing::records::{self, Shared};
 use crate::config::ServerOptions;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
-use crate::snapshots::storage::{Name, Storage};
+use crate::recovery::snapshots::storage::{Name, Storage};
 use crate::stdx::crypto::aead;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::Store;
-use crate::volume_copies::try_repository;
+use crate::recovery::volumes::try_repository;
 
 pub(crate) const PATH: &str = "/clusterd/v1/backup";
 

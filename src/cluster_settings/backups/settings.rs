@@ -10,9 +10,9 @@ use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
 use crate::config::volume_backups::read_access;
-use crate::snapshots::s3::{Bucket, with_parameter};
-use crate::snapshots::storage::Storage;
-use crate::volume_copies::RepositoryAccess;
+use crate::recovery::snapshots::s3::{Bucket, with_parameter};
+use crate::recovery::snapshots::storage::Storage;
+use crate::recovery::volumes::RepositoryAccess;
 
 /// Stores a secret under a name, and returns the path from which it can be read.
 pub(crate) type SaveFile<'a> = &'a dyn Fn(&str, &[u8]) -> io::Result<String>;

@@ -15,9 +15,9 @@ use crate::commands::output::Output;
 use crate::commands::{host, recovery_kit};
 use crate::config::{LocalPaths, default_config_file, snapshot_passphrase_path};
 use crate::object::Value;
-use crate::snapshots::format::{Reader, read_passphrase_file};
-use crate::snapshots::restore;
-use crate::snapshots::storage::{Name, OpenedSnapshot, Storage};
+use crate::recovery::snapshots::format::{Reader, read_passphrase_file};
+use crate::recovery::snapshots::restore;
+use crate::recovery::snapshots::storage::{Name, OpenedSnapshot, Storage};
 use crate::stdx::progress;
 use crate::stdx::tasks::blocking::spawn_blocking;
 

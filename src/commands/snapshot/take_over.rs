@@ -14,7 +14,7 @@ use crate::ctl::volumes::objects;
 use crate::model::volume_copies::{origin_of, recorded_lineage};
 use crate::model::volume_operations::{BackupKind, BackupSpec, Ownership, VolumeBackup};
 use crate::object::{Value, time};
-use crate::snapshots;
+use crate::recovery::snapshots;
 use crate::volume_worker::lineage::Lineage;
 
 pub(super) async fn run(global: &GlobalFlags, force: bool, output: Output) -> anyhow::Result<()> {

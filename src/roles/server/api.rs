@@ -27,7 +27,7 @@ use crate::model::confinement_rules;
 use crate::networking_warnings::NetworkingWarnings;
 use crate::object::Gvk;
 use crate::ownership::{Confinement, Ownership};
-use crate::snapshots;
+use crate::recovery::snapshots;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 use crate::cluster::upgrades;

@@ -38,15 +38,16 @@ use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::node;
 use crate::roles::traffic::{Traffic, TrafficOptions};
-use crate::snapshots::identity::{self, Lookout};
+use crate::recovery::snapshots::identity::{self, Lookout};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::background_job::Registry;
 use crate::store::Store;
 use crate::cluster::upgrades;
-use crate::volume_copies;
-use crate::{federation, runtime, scheduler, snapshots};
+use crate::recovery::volumes;
+use crate::recovery::snapshots;
+use crate::{federation, runtime, scheduler};
 
 pub const ROLE_AGGREGATOR: &str =
     "system:serviceaccount:kube-system:clusterrole-aggregation-controller";

@@ -60,7 +60,8 @@ use crate::stdx::net::handover::HANDOVER;
 use crate::stdx::net::sockets;
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Room, Store};
-use crate::{runtime, snapshots};
+use crate::recovery::snapshots;
+use crate::runtime;
 
 /// How long in a reload running API requests keep the store open.
 const RUNNING_REQUESTS_WAIT: Duration = Duration::from_secs(2);

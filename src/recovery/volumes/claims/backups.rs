@@ -1,0 +1,181 @@
+//! Decides when a claim is backed up, and whether its backups are in order.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::plan::{Health, Plan, remove_condition, set_condition};
+use crate::model::storage::is_ephemeral;
+use crate::model::volume_copies::origin_of;
+use crate::model::volume_operations::{
+    BACKED_UP, BACKUP_SCHEDULE, Ownership, claim_condition, is_held,
+};
+use crate::reconcile::{Change, Object, ObjectKey};
+use crate::recovery::volumes::error::Error;
+use crate::recovery::volumes::lanes::{Lane, LaneJob};
+use crate::recovery::volumes::planner::copy::DataCopy;
+use crate::recovery::volumes::repository::{backed_up_with, has_lost_newest};
+use crate::recovery::volumes::settings::{BackupSchedule, time_between};
+use crate::recovery::volumes::state::State;
+use crate::recovery::volumes::volume::is_opted_out;
+
+/// A claim's own schedule cannot start backups more often.
+const OWN_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// Backups are stale when one has been due for a whole period, within these bounds.
+const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
+const DELAY_MAX: Duration = Duration::from_secs(6 * 3600);
+
+pub(super) fn plan(plan: &mut Plan) {
+    let claim = &plan.volume.claim;
+    let own = claim.annotation(BACKUP_SCHEDULE).map(str::parse::<BackupSchedule>);
+    let is_off = plan.volume.is_opted_out() || plan.planner.identity.is_rehearsal;
+    if is_off || (own.is_none() && is_ephemeral(claim)) {
+        plan.remove_condition(BACKED_UP);
+        return;
+    }
+
+    let Some(settings) = &plan.state.backups else {
+        if own.is_some() {
+            report_unusable_repository(plan, &Error::NoRepository);
+        } else if plan.remove_condition(BACKED_UP) {
+            plan.warn("BackupsStopped", &Error::NoRepository.to_string());
+        }
+        return;
+    };
+    match plan.state.catalog.check_listed() {
+        Ok(()) => {}
+        Err(Error::CatalogIncomplete) => return,
+        Err(error) => return report_unusable_repository(plan, &error),
+    }
+
+    let problem = match own {
+        None => None,
+        Some(Ok(own)) if own.period(plan.now) >= Some(OWN_INTERVAL_MIN) => {
+            return follow(plan, &own, None);
+        }
+        Some(Ok(_)) => Some("the shortest interval is 1m".to_owned()),
+        Some(Err(error)) => Some(error.to_string()),
+    };
+
+    // A mistake in the annotation must not leave the claim without backups.
+    let problem = problem.map(|problem| Health::Bad {
+        reason: "InvalidBackupSchedule",
+        message: format!("{BACKUP_SCHEDULE}: {problem}; the cluster's schedule applies"),
+    });
+    follow(plan, &settings.schedule, problem);
+}
+
+/// Tells a claim of another kind of volume that it does not get the backups that it asks for.
+pub(super) fn plan_unsupported(state: &State, key: &ObjectKey) -> Vec<Change> {
+    let Some(claim) = state.caches.claims.get_by_key(key) else { return Vec::new() };
+    if state.caches.bound_volume(&claim).is_none_or(|volume| origin_of(&volume).is_some()) {
+        return Vec::new();
+    }
+    if claim.annotation(BACKUP_SCHEDULE).is_none() || is_opted_out(&claim) {
+        return Vec::from_iter(remove_condition(&claim, BACKED_UP));
+    }
+
+    let message = format!(
+        "only local-path volumes are backed up: put the data in such a claim with `clusterd ctl volume \
+         import`, or back it up in another way and remove {BACKUP_SCHEDULE}"
+    );
+    let health = Health::Bad { reason: "BackupUnsupported", message };
+    set_condition(&claim, BACKED_UP, &health, None, state.clock.now())
+}
+
+/// Another cluster's backup is none of this volume, unless it is from before the two parted.
+fn is_own_backup(plan: &Plan, copy: &DataCopy) -> bool {
+    let is_own = match plan.planner.ownership(copy) {
+        Ownership::Own => true,
+        Ownership::Inherited => time_between(copy.time, plan.now) > plan.state.started.elapsed(),
+        Ownership::Foreign => false,
+    };
+
+    is_own
+        && copy.is_backup()
+        && !copy.is_damaged()
+        && copy.origin.handle == plan.volume.origin.handle
+}
+
+fn report_unusable_repository(plan: &mut Plan, error: &Error) {
+    let old = claim_condition(&plan.volume.claim, BACKED_UP);
+    let newest = old.and_then(|old| old.last_probe_time.as_ref()).map(|time| time.0);
+
+    let health = Health::Bad { reason: "BackupFailed", message: error.to_string() };
+    plan.set_condition(BACKED_UP, &health, newest);
+}
+
+fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
+    let volume = plan.volume;
+    let history = plan.state.lanes.history(&volume.claim.key(), Lane::Backup);
+
+    // A backup has its node's time. With this leader's own record, a wrong clock there changes no schedule.
+    let started = history.succeeded_at.filter(|started| *started <= plan.now);
+    let backups = plan.planner.copies.iter().filter(|copy| is_own_backup(plan, copy));
+    let newest =
+        backups.map(|backup| backup.time).filter(|time| *time <= plan.now).max().max(started);
+
+    let created = volume.object.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let last = newest.or(created.filter(|created| *created <= plan.now)).unwrap_or_default();
+    let due = schedule.next(last).filter(|_| volume.has_held_data());
+
+    let may_start = !is_held(&volume.object) && !volume.is_unverified();
+    let loss = loss(plan);
+    if due.is_some_and(|due| loss.is_some() || plan.has_passed(Duration::ZERO, due)) && may_start {
+        plan.jobs.push(LaneJob { lane: Lane::Backup, claims: backed_up_with(plan.unit, volume) });
+    }
+
+    let error = history.error.or(plan.unit.check_size().err().map(|error| error.to_string()));
+    let failure = error.map(|message| Health::Bad { reason: "BackupFailed", message });
+    let by_age = due.map(|due| health_by_age(plan, schedule, due, newest.is_some()));
+    match failure.or(loss).or(problem).or(by_age) {
+        Some(health) => plan.set_condition(BACKED_UP, &health, newest),
+        None => _ = plan.remove_condition(BACKED_UP),
+    }
+}
+
+/// Returns why the newest backup does not count, whatever its age. The next one is then due at once.
+fn loss(plan: &Plan) -> Option<Health> {
+    let volume = plan.volume;
+    if volume.has_held_data() && plan.state.damage.doubt_about(&volume.origin).is_some() {
+        let message =
+            "the repository is damaged, and no backup of this PVC has been read back since";
+        return Some(Health::Bad { reason: "RepositoryDamaged", message: message.to_owned() });
+    }
+
+    has_lost_newest(plan.state, &volume.origin).then(|| Health::Bad {
+        reason: "BackupsMissing",
+        message: "the repository has lost the newest backup of this PVC".to_owned(),
+    })
+}
+
+fn health_by_age(
+    plan: &mut Plan,
+    schedule: &BackupSchedule,
+    mut due: Timestamp,
+    has_backup: bool,
+) -> Health {
+    // The first backup of an old claim is not late just because backups have only now been turned on.
+    let old = claim_condition(&plan.volume.claim, BACKED_UP);
+    if !has_backup && old.is_none_or(|old| old.status == "Unknown") {
+        let since = old.and_then(|old| old.last_transition_time.as_ref());
+        due = due.max(since.map_or(plan.now, |since| since.0));
+    }
+
+    let delay = schedule.period(due).unwrap_or(DELAY_MAX).clamp(DELAY_MIN, DELAY_MAX);
+
+    // The last leader may have found the volume unchanged since its newest backup.
+    let is_new_leader = plan.state.started.elapsed() < DELAY_MIN;
+    let was_good = old.is_some_and(|old| old.status == "True");
+    if is_new_leader && was_good {
+        plan.requeue_within(DELAY_MIN);
+    } else if plan.has_passed(delay, due) {
+        let message = "a backup is overdue: it is still running, or waits for others".to_owned();
+        return Health::Bad { reason: "BackupStale", message };
+    }
+
+    match has_backup {
+        true => Health::Good("backups are on schedule".to_owned()),
+        false => Health::Waiting("the first backup is still to come"),
+    }
+}

@@ -1,0 +1,244 @@
+//! Switches a pod's volumes to copies of their data, on the same node or on another.
+//!
+//! 1. [`Switch::stop_pods`] holds the volumes, so that no pod mounts them, and stops the pods that have.
+//! 2. [`Switch::promote`] puts the copies in place. The node remembers the token, so it can be repeated.
+//! 3. [`Switch::commit`] names the new node and ends the hold.
+//! 4. [`Switch::begin_generations`] records where the data came from.
+//!
+//! Until the commit, the data on a former node is untouched, and a failure only needs to end the hold.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::run::Run;
+use crate::model::storage::is_ephemeral;
+use crate::model::volume_copies::{Candidate, KeepReason, Promotion, Request};
+use crate::model::volume_operations::{HELD_BY, OperationKind, is_held};
+use crate::reconcile::{CachedPod, Object};
+use crate::recovery::volumes::commit::{Decision, delete_pod, scheduled_pods};
+use crate::recovery::volumes::error::{Error, Result};
+use crate::recovery::volumes::planner::copy::Place;
+use crate::recovery::volumes::planner::live::Arrival;
+use crate::recovery::volumes::state::State;
+use crate::recovery::volumes::volume::{FORMER_NODES, LocalVolume, former_nodes_value};
+use crate::recovery::volumes::{generations, survey};
+
+/// The time that a pod gets to disappear after its grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(60);
+
+pub(super) struct Switch<'a> {
+    pub run: &'a Run,
+    /// In the order of their claims' names.
+    pub volumes: Vec<LocalVolume>,
+    /// The node that has the copies.
+    pub target: String,
+}
+
+impl<'a> Switch<'a> {
+    /// Returns the switch that an earlier attempt of the operation has chosen.
+    pub async fn chosen(run: &'a Run) -> Result<Option<Self>> {
+        let status = run.status();
+        let Some(target) = status.node else { return Ok(None) };
+
+        // Release 0.2.0 listed the claims only for a move.
+        let claims = if status.claims.is_empty() { vec![run.claim().name] } else { status.claims };
+        let volumes = LocalVolume::fetch_all(&run.state.client, &run.keys(&claims)).await?;
+        Ok(Some(Self { run, volumes, target }))
+    }
+
+    fn state(&self) -> &State {
+        &self.run.state
+    }
+
+    /// Notes the choices in the status, before anything is done about them.
+    pub async fn save(&self) -> Result<()> {
+        self.run.update(|status| {
+            status.node = Some(self.target.clone());
+            status.claims = self.volumes.iter().map(|it| it.origin.claim.clone()).collect();
+        });
+        self.run.save().await
+    }
+
+    /// Whether only the commit, or a part of it, is left to do.
+    pub async fn is_promoted(&self, token: &str) -> Result<bool> {
+        if Decision::find(&self.volumes, self.run.uid()).is_some() {
+            return Ok(true);
+        }
+
+        let answers = survey::ask(self.state(), &self.target, &self.volumes).await?;
+        Ok(answers.iter().all(|live| live.token.as_deref() == Some(token)))
+    }
+
+    /// Refuses what would be refused only after a long copy.
+    pub async fn check(&self) -> Result<()> {
+        for volume in &self.volumes {
+            if volume.claim.is_deleting() {
+                return Err(Error::Deleting(volume.origin.claim.clone()));
+            }
+            self.pods_to_stop(volume).await?;
+        }
+
+        Ok(())
+    }
+
+    pub async fn hold(&self) -> Result<()> {
+        let client = &self.state().client;
+        let planner = survey::cached(self.state(), &self.volumes);
+
+        for volume in &self.volumes {
+            let current = volume.refresh(client).await?;
+            if current.object.annotation(HELD_BY).is_some_and(|holder| holder != self.run.uid()) {
+                return Err(Error::Held(current.origin.claim));
+            }
+
+            // If the operation fails after its promotion, the target has data to retire. Data that was there
+            // before stays, however, and so does a promoted standby, which is all that the next failover has.
+            let mut former = current.former_nodes();
+            let has_data =
+                planner.find(&volume.origin.handle, &Place::Directory, &self.target).is_some();
+            if volume.node() != self.target
+                && !has_data
+                && self.run.spec().kind != OperationKind::Failover
+            {
+                // A restore may have used up the only copy.
+                let is_move = self.run.spec().kind == OperationKind::Move;
+                let reason = if is_move { KeepReason::Moved } else { KeepReason::SetAside };
+                former.entry(self.target.clone()).or_insert(reason);
+            }
+
+            let former = former_nodes_value(&former);
+            current
+                .annotate(client, json!({HELD_BY: self.run.uid(), FORMER_NODES: former}))
+                .await?;
+        }
+
+        Ok(())
+    }
+
+    pub async fn stop_pods(&self) -> Result<()> {
+        // A pod that is bound after the following lists finds the hold before it mounts.
+        self.hold().await?;
+        let mut pods = Vec::new();
+        for volume in &self.volumes {
+            pods.extend(self.pods_to_stop(volume).await?);
+        }
+
+        for pod in &pods {
+            self.run.step(format!("stopping pod {}", pod.name()));
+            let is_abandoned =
+                pod.node_name != self.target && !self.state().is_node_up(&pod.node_name);
+            delete_pod(self.state(), pod, is_abandoned).await?;
+        }
+        for pod in &pods {
+            self.wait_until_stopped(pod).await?;
+        }
+        Ok(())
+    }
+
+    async fn pods_to_stop(&self, volume: &LocalVolume) -> Result<Vec<CachedPod>> {
+        let state = self.state();
+        let has_live_data = state.is_node_up(volume.node())
+            && state.nodes.inspect(volume.node(), &volume.origin).await?.is_present;
+        let mut pods = scheduled_pods(state, volume).await?;
+
+        // Pods that wait for missing data start by themselves when it is back.
+        if !has_live_data && volume.node() == self.target {
+            pods.retain(|pod| pod.status.phase != "Pending" && pod.controller().is_some());
+        }
+
+        let unmanaged = pods.iter().find(|pod| pod.controller().is_none() && !pod.is_deleting());
+        if let Some(pod) = unmanaged.filter(|_| has_live_data) {
+            return Err(Error::UnmanagedPod(pod.name().to_owned()));
+        }
+        if !pods.is_empty() && is_ephemeral(&volume.claim) {
+            return Err(Error::Ephemeral(volume.origin.claim.clone()));
+        }
+        Ok(pods)
+    }
+
+    /// The node checks again that the volume is not mounted, so a cache is enough here.
+    async fn wait_until_stopped(&self, pod: &CachedPod) -> Result<()> {
+        let pods = &self.state().caches.pods;
+        let mut changes = pods.changes();
+        let stopped = async {
+            while pods
+                .get_by_key(&pod.key())
+                .is_some_and(|it| it.uid() == pod.uid() && !it.is_terminal())
+                && changes.changed().await.is_ok()
+            {}
+        };
+
+        let grace = pod.shared().spec.as_ref().and_then(|it| it.termination_grace_period_seconds);
+        let patience = Duration::from_secs(grace.unwrap_or_default().unsigned_abs()) + STOP_MARGIN;
+        timeout(patience, stopped).await.map_err(|_| Error::PodNotStopped(pod.name().to_owned()))
+    }
+
+    /// Promotes a candidate for each volume. `replaced` says what their live data on the target becomes.
+    pub async fn promote(
+        &self,
+        candidates: Vec<Candidate>,
+        replaced: KeepReason,
+        token: &str,
+    ) -> Result<()> {
+        let state = self.state();
+
+        // The write also proves that this master still leads, and that nobody has cancelled the operation.
+        self.run.step(format!("putting the data in place on node {}", self.target));
+        self.run.save().await?;
+
+        let mut members = Vec::new();
+        for (volume, from) in self.volumes.iter().zip(candidates) {
+            let reason = if volume.node() == self.target { replaced } else { KeepReason::SetAside };
+            let volume = volume.refresh(&state.client).await?.origin;
+            members.push(Promotion { displaced: state.keep(&volume, reason), volume, from });
+        }
+
+        // The copies of a move are final, so they may differ in time, and no pod sees them before the commit.
+        let token = token.to_owned();
+        if members.len() > 1 && self.run.spec().kind != OperationKind::Move {
+            return state.nodes.run(&self.target, &Request::PromoteSet { members, token }).await;
+        }
+
+        for Promotion { volume, from, displaced } in members {
+            let request = Request::Promote { volume, from, token: token.clone(), displaced };
+            state.nodes.run(&self.target, &request).await?;
+        }
+        Ok(())
+    }
+
+    /// `reason` says what the data on the former node becomes.
+    pub async fn commit(&self, reason: KeepReason) -> Result<()> {
+        let spec = self.run.spec();
+        let decision = Decision::find(&self.volumes, self.run.uid()).unwrap_or_else(|| Decision {
+            holder: self.run.uid().to_owned(),
+            node: self.target.clone(),
+            reason,
+            is_forced: spec.force && spec.kind == OperationKind::Failover,
+        });
+
+        decision.commit(self.state(), &self.volumes).await
+    }
+
+    /// If this is left out, the claims' controller begins generations that do not know their base.
+    pub async fn begin_generations(&self, arrivals: Vec<Arrival<'_>>) -> Result<()> {
+        survey::read_inventory(self.state(), &self.target).await?;
+        for (volume, arrival) in self.volumes.iter().zip(arrivals) {
+            generations::begin(self.state(), volume, arrival).await?;
+        }
+
+        Ok(())
+    }
+
+    /// Lets the volumes go on with their directories on the target, which need no copy.
+    pub async fn adopt(&self, arrivals: Vec<Arrival<'_>>) -> Result<()> {
+        self.run.step(format!("going on with the data on node {}", self.target));
+        if self.volumes.iter().any(|it| it.node() != self.target || is_held(&it.object)) {
+            self.stop_pods().await?;
+            self.commit(KeepReason::SetAside).await?;
+        }
+
+        self.begin_generations(arrivals).await
+    }
+}
