@@ -32,10 +32,10 @@
 //! | | [`runtime`] | the kubelet: pods on Docker, images, volumes, cgroups, eviction, exec |
 //! | | [`net`] | pod network, Service proxy, network policy, DNS, floating addresses |
 //! | | [`ingress`] | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
-//! | | [`monitoring`] | scraping, sample storage, PromQL, rules and alerts, remote write |
-//! | | [`logging`] | log collection, index, search and export |
-//! | | [`diagnosis`] | the findings of `ctl status` and `ctl why` |
-//! | | [`dashboard`] | the web dashboard: embedded files and sessions |
+//! | | [`observability::monitoring`] | scraping, sample storage, PromQL, rules and alerts, remote write |
+//! | | [`observability::logging`] | log collection, index, search and export |
+//! | | [`observability::diagnosis`] | the findings of `ctl status` and `ctl why` |
+//! | | [`observability::dashboard`] | the web dashboard: embedded files and sessions |
 //! | | [`federation`] | member clusters, propagation of objects, aggregated status |
 //! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
 //! | | [`recovery::snapshots`] | cluster snapshots: format, storage, schedule, restore |
@@ -93,17 +93,13 @@ mod commands;
 pub mod config;
 pub mod controllers;
 mod ctl;
-mod dashboard;
 mod delivery;
-mod diagnosis;
 pub mod etcd;
 mod federation;
 mod host_risks;
 mod ingress;
 mod interfaces;
-mod logging;
 mod model;
-mod monitoring;
 pub mod net;
 mod networking_warnings;
 pub mod object;
@@ -119,3 +115,4 @@ pub mod store;
 mod volume_worker;
 mod cluster;
 mod recovery;
+mod observability;

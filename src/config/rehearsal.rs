@@ -5,8 +5,8 @@
 //! `roles::server::components`, and `net::rehearsal` confines the pods.
 
 use crate::config::ServerOptions;
-use crate::logging::options::LoggingOptions;
-use crate::monitoring::options::MonitoringOptions;
+use crate::observability::logging::options::LoggingOptions;
+use crate::observability::monitoring::options::MonitoringOptions;
 
 pub(crate) fn hold_back_master(options: &mut ServerOptions) -> anyhow::Result<()> {
     let defaults = ServerOptions::defaults()?;

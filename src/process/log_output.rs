@@ -12,7 +12,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::log_queue::LogQueue;
 use crate::config::LogFormat;
-use crate::logging::own_log;
+use crate::observability::logging::own_log;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use crate::api::kind::Write;
 use crate::client::User;
 use crate::interfaces::fan_out::{NodeService, NodeServices, StreamingNodeService};
 use crate::interfaces::node::SharedNodeStreams;
-use crate::logging::NodeLogs;
+use crate::observability::logging::NodeLogs;
 use crate::model::request_path::{ROUTE_SERVICE, SOCKET_SERVICE};
 use crate::model::volume_copies;
 use crate::net::options::PodNetworkBackend;

@@ -24,7 +24,7 @@ use crate::commands::configuration::RoleOptions;
 use crate::config::rehearsal;
 use crate::config::{AgentOptions, address};
 use crate::interfaces::node::SharedNodeStreams;
-use crate::logging::NodeLogs;
+use crate::observability::logging::NodeLogs;
 use crate::cluster::membership::agent::identity::{Files, Identity};
 use crate::cluster::membership::agent::masters::MasterList;
 use crate::cluster::membership::agent::serving_certificate::Owner;
@@ -32,7 +32,7 @@ use crate::cluster::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_boo
 use crate::cluster::membership::clones::{Claimant, Subject};
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::{clocks, discovery, tunnel};
-use crate::monitoring;
+use crate::observability::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::reload::node_address::NodeAddresses;

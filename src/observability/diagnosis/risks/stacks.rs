@@ -1,0 +1,100 @@
+//! The risks of Compose stacks: private values that viewers can read, and sites without HTTPS.
+//!
+//! An observation names variables and objects, and never quotes a value.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::objects::at;
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
+use crate::observability::diagnosis::path::facts::INGRESS;
+use crate::observability::diagnosis::path::list;
+use crate::model::risk::{Observation, Risk};
+use crate::model::stack_variables::{
+    EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
+};
+use crate::object::annotations::{HTTP_UNTIL_CERTIFICATE, SERVICE_LABEL, STACK_LABEL};
+
+/// The kinds that hold a pod template. Each pod has the template of one of these objects.
+const TEMPLATE_KINDS: [Kind; 5] =
+    [Kind::DEPLOYMENT, Kind::DAEMON_SET, Kind::JOB, Kind::REPLICA_SET, Kind::REVISION];
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServiceId<'a> {
+    namespace: &'a str,
+    stack: &'a str,
+    service: &'a str,
+}
+
+pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
+    let mut services: BTreeMap<ServiceId, Vec<&Item>> = BTreeMap::new();
+    for item in TEMPLATE_KINDS.into_iter().flat_map(|kind| inventory.all(kind)) {
+        let labels = &item.metadata.labels;
+        if let (Some(stack), Some(service)) = (labels.get(STACK_LABEL), labels.get(SERVICE_LABEL)) {
+            let id = ServiceId { namespace: &item.metadata.namespace, stack, service };
+            services.entry(id).or_default().push(item);
+        }
+    }
+
+    let readable = services.iter().filter_map(|(id, objects)| readable_variables(id, objects));
+    let ingresses = inventory.all(INGRESS).iter();
+    readable.chain(ingresses.filter_map(|ingress| without_https(inventory, ingress))).collect()
+}
+
+fn listed<'a>(item: &'a Item, annotation: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    item.annotation(annotation).unwrap_or("").split_terminator(',')
+}
+
+fn readable_variables(id: &ServiceId, objects: &[&Item]) -> Option<Observation> {
+    // A revision from before the annotation has the same variables as its successors.
+    let private: BTreeSet<&str> =
+        objects.iter().flat_map(|object| listed(object, PRIVATE_VARIABLES)).collect();
+
+    let mut names = BTreeSet::new();
+    let mut holders = Vec::new();
+    for object in objects {
+        let found = readable_in(object, &private);
+        if !found.is_empty() {
+            holders.push(format!("{}/{}", object.kind.name.to_lowercase(), object.metadata.name));
+            names.extend(found);
+        }
+    }
+
+    let detail = format!("{} can be read in {}", list(&names), list(holders));
+    let place = format!("{}/{}", id.namespace, id.service);
+    (!names.is_empty()).then(|| Observation { place, ..Risk::ReadableVariables.seen(detail) })
+}
+
+/// Returns the names of the private variables whose values an object holds.
+fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
+    let workload =
+        if object.kind == Kind::REVISION { &object.revision().data } else { object.workload() };
+    let containers = &workload.spec.template.spec.containers;
+
+    let mut names = Vec::from_iter(listed(object, EXPOSED_VARIABLES));
+    for variable in containers.iter().flat_map(|container| &container.env) {
+        let name = variable.name.as_str();
+        let value = variable.value.as_str();
+        let is_private = private.contains(name) && !is_harmless(name);
+        if is_credential(name, value) || (is_private && !value.is_empty()) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn without_https(inventory: &Inventory, ingress: &Item) -> Option<Observation> {
+    if !ingress.mentions(HTTP_UNTIL_CERTIFICATE)
+        || ingress.annotation(HTTP_UNTIL_CERTIFICATE) != Some("true")
+    {
+        return None;
+    }
+
+    let namespace = &ingress.metadata.namespace;
+    let entries = ingress.route().spec.tls.iter();
+    let waiting = entries
+        .filter(|entry| inventory.get(Kind::SECRET, namespace, &entry.secret_name).is_absent());
+    let hosts = Vec::from_iter(waiting.flat_map(|entry| &entry.hosts));
+
+    let detail = format!("there is no certificate for {}", list(&hosts));
+    (!hosts.is_empty()).then(|| at(ingress, Risk::SiteWithoutHttps, &detail))
+}

@@ -1,0 +1,70 @@
+//! Finds the pods of the containers in which hosts have seen data outside every PVC.
+
+use std::collections::HashMap;
+
+use super::objects::at;
+use crate::observability::diagnosis::inventory::{Inventory, Kind};
+use crate::model::finding::shell_word;
+use crate::model::restore_testing::CHECK_POD_PREFIX;
+use crate::model::risk::{ACCEPTED_PREFIX, Observation, Risk};
+
+/// Docker's own abbreviation of a container's ID.
+const SHORT_ID_LENGTH: usize = 12;
+
+/// Replaces the hosts' observations by ones that name a pod and the command that rescues its data. Containers
+/// of no pod are left out, and so are pods that accept the risk.
+pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
+    let of_hosts: Vec<_> =
+        seen.extract_if(.., |observation| observation.risk == Risk::DataOutsidePvc).collect();
+    let mut directories = HashMap::<&str, Vec<&str>>::new();
+    for (id, directory) in
+        of_hosts.iter().filter_map(|observation| observation.detail.split_once(' '))
+    {
+        directories.entry(id).or_default().push(directory);
+    }
+    if directories.is_empty() {
+        return;
+    }
+
+    let acceptance = format!("{ACCEPTED_PREFIX}{}", Risk::DataOutsidePvc);
+    for pod in inventory.all(Kind::POD) {
+        let name = &pod.metadata.name;
+        if name.starts_with(CHECK_POD_PREFIX) || pod.annotation(&acceptance).is_some() {
+            continue;
+        }
+
+        let status = &pod.pod().status;
+        for container in status.container_statuses.iter().chain(&status.init_container_statuses) {
+            let id = container.container_id.trim_start_matches("docker://");
+            let Some(directories) = directories.get(id) else { continue };
+            let command =
+                rescue_command(id.get(..SHORT_ID_LENGTH).unwrap_or(id), directories, name);
+
+            // A finding has one command for all its pods, so each detail has its own too.
+            let detail = format!(
+                "container {} on node {} has data in {}; copy it with `{command}`",
+                container.name,
+                pod.spec.node_name,
+                directories.join(" and ")
+            );
+            seen.push(Observation {
+                command: Some(command),
+                ..at(pod, Risk::DataOutsidePvc, &detail)
+            });
+        }
+    }
+}
+
+/// The pause makes the archive one point in time, and Docker needs no program in the image.
+fn rescue_command(id: &str, directories: &[&str], pod: &str) -> String {
+    let container = shell_word(id);
+    let unpause = shell_word(&format!("sudo docker unpause {container}"));
+    let mut command = format!("(umask 077 && sudo docker pause {container} && trap {unpause} EXIT");
+
+    for (number, directory) in (1..).zip(directories) {
+        let source = shell_word(&format!("{id}:{directory}"));
+        let archive = shell_word(&format!("{pod}-{id}-{number}.tar"));
+        command += &format!(" && sudo docker cp {source} - >{archive}");
+    }
+    command + ")"
+}

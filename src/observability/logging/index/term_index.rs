@@ -1,0 +1,132 @@
+//! The tantivy index of a full segment, which finds the blocks that have a term.
+//!
+//! It is built once, without threads, and never merged. Each block is 1,024 documents: the high 10 bits of a
+//! term select the document, and only the low 16 bits are indexed. So the dictionary, which is what costs
+//! tantivy time and memory, has at most 65,536 entries, however many different words the segment has.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use tantivy::directory::RamDirectory;
+use tantivy::schema::{Field, IndexRecordOption, NumericOptions, Schema};
+use tantivy::{
+    Directory, DocSet, Index, IndexSettings, InvertedIndexReader, SegmentReader, TERMINATED,
+    TantivyDocument,
+};
+
+use super::archive::{self, Archive};
+use super::encoding::damaged;
+use crate::observability::logging::query::text::Term;
+
+const DOCUMENTS_PER_BLOCK: u32 = 1024;
+const INDEXED_BITS: u32 = 16;
+/// The only field of the schema.
+const FIELD: Field = Field::from_field_id(0);
+/// The archive's file with the headers of the blocks.
+const HEADERS_FILE: &str = "headers";
+/// tantivy sizes its hash table by this budget.
+const MEMORY_BUDGET_BYTES: usize = 1024 * 1024;
+
+pub(super) struct TermIndex {
+    archive: Archive,
+    /// Opened by the first search. `None` if that failed.
+    reader: OnceLock<Option<Arc<InvertedIndexReader>>>,
+    is_damaged: AtomicBool,
+}
+
+impl TermIndex {
+    /// Indexes the sorted terms of each block, and stores the index at `path` together with `headers`.
+    pub(super) fn create(path: &Path, blocks: &[Arc<[Term]>], headers: &[u8]) -> io::Result<Self> {
+        let directory = RamDirectory::create();
+        let index = build(directory.clone(), blocks).map_err(io::Error::other)?;
+
+        let mut names = index.directory().list_managed_files();
+        names.insert(PathBuf::from("meta.json"));
+        let mut contents = Vec::new();
+        for name in names {
+            let content = directory.open_read(&name).map_err(io::Error::other)?.read_bytes()?;
+            contents.push((name.display().to_string(), content));
+        }
+
+        let mut files = vec![(HEADERS_FILE.to_owned(), headers)];
+        files.extend(contents.iter().map(|(name, content)| (name.clone(), content.as_slice())));
+        archive::write(path, &files)?;
+        Self::open(path).map(|(index, _)| index)
+    }
+
+    /// Also returns the headers.
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<u8>)> {
+        let archive = Archive::open(path)?;
+        let headers = archive.atomic_read(Path::new(HEADERS_FILE)).map_err(|_| damaged())?;
+        Ok((Self { archive, reader: OnceLock::new(), is_damaged: AtomicBool::new(false) }, headers))
+    }
+
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.archive.disk_bytes
+    }
+
+    /// Whether a search failed to read the index, which must then be rebuilt.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    /// Returns for each of the segment's `blocks` whether it has a term, or `None` if the index is damaged.
+    pub(super) fn blocks_with(&self, term: Term, blocks: usize) -> Option<Vec<bool>> {
+        let found = self.look_up(term, blocks);
+        self.is_damaged.fetch_or(found.is_none(), Ordering::Relaxed);
+        found
+    }
+
+    fn look_up(&self, term: Term, blocks: usize) -> Option<Vec<bool>> {
+        let reader = self.reader.get_or_init(|| open_reader(self.archive.clone())).as_ref()?;
+        let indexed = tantivy::Term::from_field_u64(FIELD, indexed_part(term));
+
+        let mut has_term = vec![false; blocks];
+        if let Some(mut documents) =
+            reader.read_postings(&indexed, IndexRecordOption::Basic).ok()?
+        {
+            while documents.doc() != TERMINATED {
+                if documents.doc() % DOCUMENTS_PER_BLOCK == term >> INDEXED_BITS {
+                    *has_term.get_mut((documents.doc() / DOCUMENTS_PER_BLOCK) as usize)? = true;
+                }
+                documents.advance();
+            }
+        }
+        Some(has_term)
+    }
+}
+
+/// Returns the low bits of a term as the high bits of a key. A lookup decodes 4 KB of the dictionary, which
+/// would hold four times as many entries if the keys shared a long prefix.
+fn indexed_part(term: Term) -> u64 {
+    u64::from(term) << (u64::BITS - INDEXED_BITS)
+}
+
+fn build(directory: RamDirectory, blocks: &[Arc<[Term]>]) -> tantivy::Result<Index> {
+    let mut schema = Schema::builder();
+    schema.add_u64_field("term", NumericOptions::default().set_indexed());
+
+    let settings =
+        IndexSettings { docstore_compress_dedicated_thread: false, ..Default::default() };
+    let builder = Index::builder().schema(schema.build()).settings(settings);
+    let mut writer = builder.single_segment_index_writer(directory, MEMORY_BUDGET_BYTES)?;
+
+    for terms in blocks {
+        let mut terms = terms.iter().copied().peekable();
+        for number in 0..DOCUMENTS_PER_BLOCK {
+            let mut document = TantivyDocument::with_capacity(64);
+            while let Some(term) = terms.next_if(|term| term >> INDEXED_BITS == number) {
+                document.add_u64(FIELD, indexed_part(term));
+            }
+            writer.add_document(document)?;
+        }
+    }
+    writer.finalize()
+}
+
+fn open_reader(archive: Archive) -> Option<Arc<InvertedIndexReader>> {
+    let segments = Index::open(archive).ok()?.searchable_segments().ok()?;
+    SegmentReader::open(segments.first()?).ok()?.inverted_index(FIELD).ok()
+}

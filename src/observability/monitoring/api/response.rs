@@ -1,0 +1,214 @@
+//! Renders the responses of the Prometheus HTTP API.
+
+use std::ops::Range;
+
+use http::{Response, StatusCode};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::interfaces::fan_out::is_partial;
+use crate::interfaces::node::NodeBody;
+use crate::interfaces::service::json_response;
+use crate::observability::monitoring::promql::{Output, Value, format_value};
+use crate::observability::monitoring::query_error::QueryError;
+use crate::observability::monitoring::storage::Selected;
+
+const TRUNCATED: &str = "results truncated due to limit";
+/// serde_json writes these magnitudes without an exponent.
+const PLAIN_IN_JSON: Range<f64> = 1e-4..1e15;
+
+/// A successful response, which is written as it is built because a result may have millions of points.
+pub(super) struct Success(Vec<u8>);
+
+impl Success {
+    fn begin() -> Self {
+        Self(br#"{"status":"success","data":"#.to_vec())
+    }
+
+    fn push(&mut self, text: &str) {
+        self.0.extend_from_slice(text.as_bytes());
+    }
+
+    fn push_json(&mut self, value: &impl Serialize) {
+        // Writing to memory cannot fail.
+        let _ = serde_json::to_writer(&mut self.0, value);
+    }
+
+    fn push_list<T>(&mut self, items: &[T], push_item: impl Fn(&mut Self, &T)) {
+        self.push("[");
+        for (index, item) in items.iter().enumerate() {
+            self.push(if index == 0 { "" } else { "," });
+            push_item(self, item);
+        }
+        self.push("]");
+    }
+
+    fn push_point(&mut self, time: i64, value: f64) {
+        self.push("[");
+        self.push_number(seconds(time));
+        self.push(",\"");
+        self.push_number(value);
+        self.push("\"]");
+    }
+
+    /// Writes a number in the notation of [`format_value`], which is several times slower than serde_json.
+    fn push_number(&mut self, number: f64) {
+        if !PLAIN_IN_JSON.contains(&number.abs()) {
+            self.push(&format_value(number));
+        } else if number == (number as i64) as f64 {
+            self.push_json(&(number as i64));
+        } else {
+            self.push_json(&number);
+        }
+    }
+
+    fn finish(mut self, warnings: &[String], infos: &[String]) -> Self {
+        for (name, texts) in [(",\"warnings\":", warnings), (",\"infos\":", infos)] {
+            if !texts.is_empty() {
+                self.push(name);
+                self.push_json(&texts);
+            }
+        }
+        self.push(if is_partial(warnings) { ",\"isPartial\":true}" } else { "}" });
+        self
+    }
+
+    pub(super) fn data(data: &impl Serialize, warnings: &[String]) -> Self {
+        let mut out = Self::begin();
+        out.push_json(data);
+        out.finish(warnings, &[])
+    }
+
+    /// Renders data that is already JSON.
+    pub(super) fn raw_data(json: &[u8]) -> Self {
+        let mut out = Self::begin();
+        // With room for the closing brace, so that the buffer does not double.
+        out.0.reserve_exact(json.len() + 1);
+        out.0.extend_from_slice(json);
+        out.finish(&[], &[])
+    }
+
+    pub(super) fn list<T: Serialize>(selected: Selected<T>, limit: usize) -> Self {
+        let Selected { items, mut warnings } = selected;
+        let items = truncate(&items, limit, &mut warnings);
+        Self::data(&items, &warnings)
+    }
+
+    /// Renders the result of a query. `time` is that of an instant query.
+    pub(super) fn query_result(output: Output, time: i64, limit: usize) -> Self {
+        let Output { value, mut warnings, infos } = output;
+        let mut out = Self::begin();
+
+        match &value {
+            Value::Scalar(value) => {
+                out.push(r#"{"resultType":"scalar","result":"#);
+                out.push_point(time, *value);
+            }
+            Value::String(text) => {
+                out.push(&format!(r#"{{"resultType":"string","result":[{},"#, seconds(time)));
+                out.push_json(text);
+                out.push("]");
+            }
+            Value::Vector(samples) => {
+                out.push(r#"{"resultType":"vector","result":"#);
+                out.push_list(truncate(samples, limit, &mut warnings), |out, (labels, value)| {
+                    out.push(r#"{"metric":"#);
+                    out.push_json(labels);
+                    out.push(r#","value":"#);
+                    out.push_point(time, *value);
+                    out.push("}");
+                });
+            }
+            Value::Matrix(series) => {
+                out.push(r#"{"resultType":"matrix","result":"#);
+                out.push_list(truncate(series, limit, &mut warnings), |out, series| {
+                    out.push(r#"{"metric":"#);
+                    out.push_json(&series.labels);
+                    out.push(r#","values":"#);
+                    out.push_list(&series.samples, |out, it| out.push_point(it.time, it.value));
+                    out.push("}");
+                });
+            }
+        }
+
+        out.push("}");
+        out.finish(&warnings, &infos)
+    }
+
+    pub(super) fn into_response(self) -> Response<NodeBody> {
+        json_response(StatusCode::OK, self.0)
+    }
+}
+
+fn seconds(millis: i64) -> f64 {
+    millis as f64 / 1000.0
+}
+
+fn truncate<'a, T>(items: &'a [T], limit: usize, warnings: &mut Vec<String>) -> &'a [T] {
+    if items.len() > limit {
+        warnings.push(TRUNCATED.to_owned());
+    }
+    &items[..items.len().min(limit)]
+}
+
+pub(super) fn failure(error: &QueryError) -> Response<NodeBody> {
+    let (code, error_type) = error.code_and_type();
+    let body = json!({"status": "error", "errorType": error_type, "error": error.to_string()});
+    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    json_response(code, body.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observability::monitoring::storage::{Labels, Sample, Series};
+
+    fn render(value: Value, warnings: &[&str], limit: usize) -> serde_json::Value {
+        let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
+        let output = Output { value, warnings, infos: Vec::new() };
+        serde_json::from_slice(&Success::query_result(output, 1500, limit).0).unwrap()
+    }
+
+    #[test]
+    fn each_result_type_has_prometheus_format() {
+        let labels: Labels = [("a", "\"x\"\n")].into_iter().collect();
+        let samples =
+            vec![Sample { time: 1000, value: 0.5 }, Sample { time: 2001, value: f64::NAN }];
+        let matrix = Value::Matrix(vec![Series { labels: labels.clone(), samples }]);
+        let metric = json!({"a": "\"x\"\n"});
+        for (value, result_type, result) in [
+            (Value::Scalar(f64::INFINITY), "scalar", json!([1.5, "+Inf"])),
+            (Value::String("\"".to_owned()), "string", json!([1.5, "\""])),
+            (
+                Value::Vector(vec![(labels, 2.0)]),
+                "vector",
+                json!([{"metric": metric, "value": [1.5, "2"]}]),
+            ),
+            (matrix, "matrix", json!([{"metric": metric, "values": [[1, "0.5"], [2.001, "NaN"]]}])),
+        ] {
+            let data = json!({"resultType": result_type, "result": result});
+            assert_eq!(render(value, &[], 9), json!({"status": "success", "data": data}));
+        }
+    }
+
+    #[test]
+    fn numbers_of_every_magnitude_keep_their_notation() {
+        for exponent in -9..25 {
+            for digits in ["0", "-0", "1", "-2.5", "9.99999", "1.23456789012345"] {
+                let number = format!("{digits}e{exponent}").parse().unwrap();
+                let mut out = Success(Vec::new());
+                out.push_number(number);
+                assert_eq!(String::from_utf8(out.0).unwrap(), format_value(number));
+            }
+        }
+    }
+
+    #[test]
+    fn partial_and_truncated_results_are_marked() {
+        let vector = Value::Vector(vec![(Labels::default(), 1.0); 3]);
+        let response = render(vector, &["partial result: node"], 2);
+        assert_eq!(response["data"]["result"].as_array().unwrap().len(), 2);
+        assert_eq!(response["warnings"], json!(["partial result: node", TRUNCATED]));
+        assert_eq!(response["isPartial"], true);
+    }
+}
