@@ -39,7 +39,7 @@
 //! | | [`federation`] | member clusters, propagation of objects, aggregated status |
 //! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
 //! | | [`recovery::snapshots`] | cluster snapshots: format, storage, schedule, restore |
-//! | | [`ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
+//! | | [`cli::ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
 //! | operations | [`recovery::volumes`] | volumes' backups, standby copies, restores, moves and failovers |
 //! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
 //! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
@@ -47,9 +47,9 @@
 //! | program | [`config`] | flags, environment and `config.yaml` |
 //! | | [`cluster_settings`] | the settings that all hosts share, such as IP families |
 //! | | [`networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
-//! | | [`process`] | signals, limits, log output, exit codes |
-//! | | [`commands`] | the command line: `install`, `check`, `snapshot`, `member` and the rest |
-//! | | [`reload`] | replacing the running process without a gap |
+//! | | [`cli::process`] | signals, limits, log output, exit codes |
+//! | | [`cli::commands`] | the command line: `install`, `check`, `snapshot`, `member` and the rest |
+//! | | [`cli::reload`] | replacing the running process without a gap |
 //! | | [`host_risks`] | what a host tells the diagnosis about its settings, disks and Docker |
 //! | | [`roles`] | wiring all of this into a server, an agent or a test server |
 //!
@@ -64,7 +64,7 @@
 //! | Ordering a site's certificate | [`ingress::acme`] |
 //! | A volume and its copies | [`recovery::volumes`] |
 //! | Restoring a cluster | [`recovery::snapshots::restore`] |
-//! | Replacing a process, a release or the CAs | [`reload`], [`cluster::upgrades`], [`cluster::ca_rotation`] |
+//! | Replacing a process, a release or the CAs | [`cli::reload`], [`cluster::upgrades`], [`cluster::ca_rotation`] |
 //!
 //! # Where to add things
 //!
@@ -89,10 +89,8 @@ pub mod api;
 mod certificates;
 pub mod client;
 mod cluster_settings;
-mod commands;
 pub mod config;
 pub mod controllers;
-mod ctl;
 mod delivery;
 pub mod etcd;
 mod federation;
@@ -104,9 +102,7 @@ pub mod net;
 mod networking_warnings;
 pub mod object;
 mod ownership;
-mod process;
 pub mod reconcile;
-mod reload;
 pub mod roles;
 pub mod runtime;
 pub mod scheduler;
@@ -116,3 +112,4 @@ mod volume_worker;
 mod cluster;
 mod recovery;
 mod observability;
+mod cli;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::certificates::expiry::{Condition, ExpiryCheck};
-use crate::commands::check::running;
-use crate::commands::configuration::RoleOptions;
+use crate::cli::commands::check::running;
+use crate::cli::commands::configuration::RoleOptions;
 use crate::config::ServerOptions;
 use crate::cluster::membership::agent;
 use crate::model::risk::{Observation, Risk};

@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::cluster_settings::backups::kit;
-use crate::commands::check::running;
-use crate::commands::configuration::RoleOptions;
+use crate::cli::commands::check::running;
+use crate::cli::commands::configuration::RoleOptions;
 use crate::interfaces::fan_out::{NodeService, NodeServices};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};

@@ -1,6 +1,6 @@
 //! The risks in the settings with which this process runs. No value is reported, since some hold credentials.
 
-use crate::commands::configuration::RoleOptions;
+use crate::cli::commands::configuration::RoleOptions;
 use crate::config::disable::{LOGGING, MONITORING};
 use crate::config::{AgentOptions, ServerOptions};
 use crate::model::risk::{Observation, Risk};

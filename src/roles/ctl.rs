@@ -1,13 +1,13 @@
 //! `clusterd ctl`: sets up logging and runs the client.
 
 use crate::config::LogFormat;
-pub use crate::ctl::Ctl;
-use crate::process::log_output::start_logging;
+pub use crate::cli::ctl::Ctl;
+use crate::cli::process::log_output::start_logging;
 
 /// Runs one `clusterd ctl` subcommand and returns the exit code.
 pub async fn run(options: Ctl) -> anyhow::Result<i32> {
     if options.verbosity() > 0 {
         start_logging(LogFormat::Text, options.verbosity());
     }
-    crate::ctl::run(options).await
+    crate::cli::ctl::run(options).await
 }

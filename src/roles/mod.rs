@@ -33,20 +33,20 @@ use std::time::Duration;
 use clap::CommandFactory;
 
 use self::test_server::envtest;
-use crate::commands;
-use crate::commands::cli::{Cli, Command};
-use crate::commands::configuration::{LoadError, ParsedCommand};
-use crate::commands::{
+use crate::cli::commands;
+use crate::cli::commands::cli::{Cli, Command};
+use crate::cli::commands::configuration::{LoadError, ParsedCommand};
+use crate::cli::commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
 };
 use crate::config::merge::Merged;
 use crate::config::{self, address};
-use crate::process;
-use crate::process::log_output::{self, print_error, start_logging};
-use crate::reload;
+use crate::cli::process;
+use crate::cli::process::log_output::{self, print_error, start_logging};
+use crate::cli::reload;
 use crate::volume_worker::worker;
 
-pub use crate::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
+pub use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 
 /// Idle blocking threads take turns. With Tokio's ten seconds, a node's periodic work reaches each of them in
 /// time, so the threads of one burst would stay for good.
@@ -138,7 +138,7 @@ fn run_subcommand(arguments: Vec<OsString>) -> i32 {
             options.agent |= is_agent_directory(&options.host.data_dir);
             run(check::check(options), 2)
         }
-        Command::VolumePool(options) => run(crate::commands::volume_pool::run(options), 2),
+        Command::VolumePool(options) => run(crate::cli::commands::volume_pool::run(options), 2),
         Command::Uninstall(options) => run(uninstall::uninstall(options), 2),
     }
 }

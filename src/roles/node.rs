@@ -160,7 +160,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     // A master has these series on its API port.
     if base.api_port.is_none() {
         node.add_metrics(background_job::write_metrics);
-        node.add_metrics(crate::process::log_output::write_metrics);
+        node.add_metrics(crate::cli::process::log_output::write_metrics);
         node.add_metrics(crate::model::fitness::write_metrics);
         node.add_metrics(crate::net::floating::metrics::write);
     }

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use anyhow::Context as _;
 
 use crate::interfaces::fan_out::NodeServices;
-use crate::reload::started_executable;
+use crate::cli::reload::started_executable;
 use crate::stdx::tasks::Tasks;
 use crate::cluster::upgrades::executable::{Executable, Trial};
 use crate::cluster::upgrades::host::{HostConfig, HostService};

@@ -20,7 +20,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::watch_cache::CachingClient;
 use crate::cluster_settings;
-use crate::commands::configuration::RoleOptions;
+use crate::cli::commands::configuration::RoleOptions;
 use crate::config::rehearsal;
 use crate::config::{AgentOptions, address};
 use crate::interfaces::node::SharedNodeStreams;
@@ -35,8 +35,8 @@ use crate::cluster::membership::{clocks, discovery, tunnel};
 use crate::observability::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::reconcile::{Informers, Recorder, job_events};
-use crate::reload::node_address::NodeAddresses;
-use crate::reload::{self, Launch, Role, Service};
+use crate::cli::reload::node_address::NodeAddresses;
+use crate::cli::reload::{self, Launch, Role, Service};
 use crate::stdx::clock::SystemClock;
 use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::Tasks;
@@ -95,7 +95,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let files = Files::open(directory.clone())?;
     *lock.lock() = Some(hold_lock(&directory)?);
     reload::record_process(&options.data_dir);
-    crate::process::health::start(&options.data_dir, tasks);
+    crate::cli::process::health::start(&options.data_dir, tasks);
 
     let masters = MasterList::open(&directory, &options.join)?;
     let join = &options.join;

@@ -476,7 +476,7 @@ async fn start_upgrade_driver(deps: &Dependencies, tasks: &Tasks) -> anyhow::Res
 }
 
 async fn serve_risks(deps: &Dependencies) -> anyhow::Result<()> {
-    let role = crate::commands::configuration::RoleOptions::Server(Box::new(deps.options.clone()));
+    let role = crate::cli::commands::configuration::RoleOptions::Server(Box::new(deps.options.clone()));
     crate::host_risks::serve(&deps.telemetry.node_services, role, Some(deps.store.clone()));
     Ok(())
 }

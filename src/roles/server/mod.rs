@@ -49,10 +49,10 @@ use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::tunnel::registry::NodeRegistry;
 use crate::cluster::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::object::Status;
-use crate::process::log_output::print_line;
+use crate::cli::process::log_output::print_line;
 use crate::reconcile::{Informer, Informers, Recorder};
-use crate::reload::node_address::NodeAddresses;
-use crate::reload::{self, Launch, Role, Service};
+use crate::cli::reload::node_address::NodeAddresses;
+use crate::cli::reload::{self, Launch, Role, Service};
 use crate::roles::traffic::Traffic;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::accept;
@@ -245,7 +245,7 @@ async fn start(
     let Master { options, store, pki, peers, .. } = &master;
     let Ports { api: socket, kubelet } = ports.with_all_families(options)?;
     reload::record_process(&options.data_dir);
-    crate::process::health::start(&options.data_dir, tasks);
+    crate::cli::process::health::start(&options.data_dir, tasks);
 
     let addresses = NodeAddresses::new(options.node_ips(), Choice::of_server(options)).await;
     let _ = chosen.send(addresses.clone());

@@ -32,7 +32,8 @@ use crate::stdx::clock::SystemClock;
 use crate::stdx::net::ip::{DualStack, IpCidr};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
-use crate::{certificates, process, scheduler};
+use crate::cli::process;
+use crate::{certificates, scheduler};
 
 /// A master's reserves of disk space protect data that is worth keeping.
 const DISK_FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;

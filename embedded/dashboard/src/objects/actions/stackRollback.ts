@@ -13,7 +13,7 @@ const HISTORY_KEY = "history.v1.json";
 type Managers = NonNullable<KubeObject["metadata"]["managedFields"]>;
 type Release = { workloads: { object: KubeObject }[] } | null;
 
-/** The record of a stack's last two deployments, as src/ctl/stack/history.rs defines it. */
+/** The record of a stack's last two deployments, as src/cli/ctl/stack/history.rs defines it. */
 export interface StackHistory {
   latest: Release;
   previous: Release;

@@ -1,4 +1,4 @@
-// Creates and deletes the objects of a grant, as src/ctl/commands/access/objects.rs does.
+// Creates and deletes the objects of a grant, as src/cli/ctl/commands/access/objects.rs does.
 import { requestJson } from "@/api/client";
 import { createObject, deleteObject, findObject, patchObject } from "@/api/objects";
 import {

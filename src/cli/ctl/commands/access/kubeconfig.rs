@@ -1,0 +1,151 @@
+//! A grantee's kubeconfig. It refers to no file, has none of the granter's credentials, and names a
+//! loopback address only if `--server` does.
+
+use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::Request;
+use http_body_util::Full;
+use rustix::fs::{FileType, Mode};
+use serde_json::json;
+
+use super::addresses::{external_urls, is_local, is_private};
+use crate::client::http::Http;
+use crate::client::kubeconfig::{Access, MASTERS};
+use crate::client::servers::Server;
+use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::object::Value;
+use crate::object::schema::encode;
+
+/// A name in the certificate of every API server.
+const API_NAME: &str = "kubernetes.default.svc";
+
+/// How a grantee reaches and verifies the cluster.
+pub(super) struct Destination {
+    /// The kubeconfig's entry for the cluster.
+    cluster: Value,
+    /// Part of each entry's name, so that the kubeconfigs of two clusters can be merged.
+    name: String,
+    /// The first of the entry's servers.
+    server: Server,
+}
+
+impl Destination {
+    /// `given` is the value of `--server`.
+    pub(super) async fn find(
+        global: &GlobalFlags,
+        session: &Session,
+        given: Option<&str>,
+    ) -> Result<Self> {
+        ensure!(
+            !global.addresses_member(),
+            "a grant cannot be made through the hub: use the member's own kubeconfig, without --cluster"
+        );
+
+        let urls = match given {
+            Some(url) => vec![url.to_owned()],
+            None => external_urls(session).await,
+        };
+        let first = urls.first().context(
+            "found no address of the cluster that other machines can reach: pass --server \
+             https://HOST:PORT",
+        )?;
+        let server = Server::parse(first, None)?;
+
+        let access = global.load_cluster_access()?;
+        let mut cluster = json!({"server": server.url});
+        if !access.authority.is_empty() {
+            cluster["certificate-authority-data"] = STANDARD.encode(&access.authority).into();
+        }
+        if let Some(name) = name_to_verify(&access, &server.host).await {
+            cluster["tls-server-name"] = name.into();
+        }
+        if urls.len() > 1 {
+            cluster["extensions"] = json!([{"name": MASTERS, "extension": {"servers": urls}}]);
+        }
+
+        let name = server.url.trim_start_matches("https://").to_owned();
+        Ok(Self { cluster, name, server })
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.server.url
+    }
+
+    /// Says what must be true of the network for the kubeconfig to work on another machine.
+    pub(super) fn advise_on_network(&self) {
+        let Server { host, port, .. } = &self.server;
+        if is_local(host) {
+            return;
+        }
+
+        notice!(
+            "TCP port {port} of {host} must be open to the machine that uses the kubeconfig, also in your \
+             provider's firewall. This command opens nothing."
+        );
+        if is_private(host) {
+            notice!(
+                "{host} is a private address. For a machine outside its network, repeat the command with \
+                 --server https://PUBLIC_ADDRESS:{port}"
+            );
+        }
+    }
+
+    pub(super) fn print(&self, namespace: &str, grantee: &str, token: &str) -> Result<()> {
+        let user = format!("{namespace}.{grantee}@{}", self.name);
+        let context = json!({"cluster": self.name, "user": user, "namespace": namespace});
+        let config = json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": self.name, "cluster": self.cluster}],
+            "users": [{"name": user, "user": {"token": token}}],
+            "contexts": [{"name": user, "context": context}],
+            "current-context": user,
+        });
+
+        // Not every filesystem has modes.
+        make_output_private().ok();
+        output::print_data(&encode::yaml(&config))
+    }
+}
+
+/// Returns the name that the grantee must verify, unless the API's certificate is valid for `host`.
+///
+/// A master behind NAT does not know its public address, so its certificate lacks that address. Only the
+/// granter's own server is asked, because the public address may be closed to this host.
+async fn name_to_verify(access: &Access, host: &str) -> Option<String> {
+    if access.tls_server_name.is_some() {
+        return access.tls_server_name.clone();
+    }
+
+    let needs_other_name =
+        !is_valid_for(access, host).await && is_valid_for(access, API_NAME).await;
+    needs_other_name.then(|| API_NAME.to_owned())
+}
+
+/// Whether the certificate of the granter's server is valid for `name`. No credential is sent.
+async fn is_valid_for(access: &Access, name: &str) -> bool {
+    let anonymous = Access {
+        server: access.server.clone(),
+        authority: access.authority.clone(),
+        tls_server_name: Some(name.to_owned()),
+        ..Access::default()
+    };
+
+    let exchange = async {
+        let http = Http::for_command(&anonymous, None, "clusterd-ctl", None)?;
+        anyhow::Ok(http.send(Request::get("/version").body(Full::default())?).await?)
+    };
+    exchange.await.is_ok()
+}
+
+/// The file that a shell creates for `>` is usually readable by every user.
+fn make_output_private() -> rustix::io::Result<()> {
+    let stdout = std::io::stdout();
+
+    if FileType::from_raw_mode(rustix::fs::fstat(&stdout)?.st_mode) == FileType::RegularFile {
+        rustix::fs::fchmod(&stdout, Mode::RUSR | Mode::WUSR)?;
+    }
+    Ok(())
+}

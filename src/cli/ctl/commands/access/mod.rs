@@ -1,0 +1,227 @@
+//! `ctl access`: gives a person or a CI job an expiring kubeconfig for one namespace, and confines it.
+//!
+//! A grant consists of ordinary objects, so it needs no support from the server. Its arguments are
+//! checked before the grant that it replaces is touched.
+
+mod addresses;
+mod confine;
+mod kubeconfig;
+mod objects;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+
+use crate::cli::ctl::output::{self, ColumnWidths, notice};
+use crate::cli::ctl::prompt;
+use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::model::confinement_rules::{forbids_privileged_pods, has_label};
+use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::object::well_known::label::POD_SECURITY;
+use crate::object::{Value, meta, time};
+use crate::stdx::budget::GRANTEES_NAMESPACE;
+use crate::stdx::encoding::duration;
+use confine::Confine;
+use kubeconfig::Destination;
+use objects::Grantee;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The API issues no shorter token.
+const LIFETIME_MIN: Duration = Duration::from_secs(600);
+const LIFETIME_MAX: Duration = DAY.saturating_mul(3650);
+
+/// The only role that is known neither to run pods nor to reach tokens.
+const VIEW: &str = "view";
+
+/// Arguments of `ctl access`.
+#[derive(Args, Debug)]
+pub(crate) struct Access {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Keep a namespace's users from harming the hosts and other namespaces
+    #[command(
+        after_help = "Example:\n  clusterd ctl access confine shop --allow namespace/database"
+    )]
+    Confine(Confine),
+    /// Print an expiring kubeconfig for a namespace; an earlier one of that name stops working
+    #[command(after_help = "Example:\n  clusterd ctl access grant ci --role edit -n shop >ci.yaml")]
+    Grant(Grant),
+    /// List the grants of all namespaces, or of the one given with -n
+    #[command(visible_alias = "list")]
+    Ls {
+        /// List those of all namespaces, even with -n
+        #[arg(long, short = 'A')]
+        all_namespaces: bool,
+    },
+    /// End a grant at once
+    Revoke {
+        /// Name of the person or job
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Grant {
+    /// Name of the person or job
+    name: String,
+    /// view, edit, admin, or another ClusterRole or Role; edit and admin may also push images
+    #[arg(long)]
+    role: String,
+    /// How long the kubeconfig works, such as 8h or 90d
+    #[arg(long, default_value = "30d", value_parser = parse_lifetime)]
+    duration: Duration,
+    /// URL at which the grantee reaches the API, such as a public address that is forwarded to a master
+    /// [default: that of your kubeconfig, or on a master its public address]
+    #[arg(long, value_name = "URL")]
+    server: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("use a time from 10m to 3650d, such as 8h or 90d")]
+struct InvalidLifetime;
+
+fn parse_lifetime(text: &str) -> Result<Duration, InvalidLifetime> {
+    let lifetime = duration::parse_with_days(text);
+    lifetime.filter(|it| (LIFETIME_MIN..=LIFETIME_MAX).contains(it)).ok_or(InvalidLifetime)
+}
+
+impl Access {
+    pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<i32> {
+        let session = Session::open(global)?;
+
+        match &self.action {
+            Action::Confine(confine) => confine.run(&session, output::print).await?,
+            Action::Grant(grant) => grant.run(global, &session).await?,
+            Action::Ls { all_namespaces } => list(&session, *all_namespaces).await?,
+            Action::Revoke { name } => revoke(&session, name).await?,
+        }
+        Ok(0)
+    }
+}
+
+impl Grant {
+    async fn run(&self, global: &GlobalFlags, session: &Session) -> Result<()> {
+        let Self { name, role, .. } = self;
+        let namespace = session.namespace.as_str();
+        ensure!(
+            role == VIEW || ![GRANTEES_NAMESPACE, SYSTEM_NAMESPACE].contains(&namespace),
+            "only the role {VIEW} can be granted in {namespace}, whose accounts have rights in other \
+             namespaces: choose another namespace with -n"
+        );
+
+        let grantee = Grantee::new(&session.http, namespace, name)?;
+        let destination = Destination::find(global, session, self.server.as_deref()).await?;
+        let owner = session.get(&objects::namespace_target(namespace)).await?;
+        let issued = grantee.grant(&owner, role, self.duration).await?;
+        destination.print(namespace, name, &issued.token)?;
+
+        notice!(
+            "{name} has the role {role} in the namespace {namespace} until {}, at {}.",
+            issued.expires,
+            destination.url()
+        );
+        destination.advise_on_network();
+        if issued.replaces_earlier {
+            notice!("The earlier kubeconfig of {name} no longer works.");
+        }
+        if role != VIEW {
+            offer_confinement(session, &owner).await;
+        }
+        Ok(())
+    }
+}
+
+/// Offers to confine a namespace at a terminal, and warns if its users can still become root on a node.
+///
+/// The grant has been issued, so nothing here fails the command.
+async fn offer_confinement(session: &Session, namespace: &Value) {
+    let name = meta::name(namespace);
+    if has_label(namespace) {
+        return;
+    }
+
+    if prompt::can_ask() {
+        notice!("The namespace {name} is not confined, so its users can harm other namespaces.");
+        match Confine::with_defaults(name).run(session, print_as_notice).await {
+            Ok(()) => return,
+            Err(error) => notice!("{error:#}"),
+        }
+    }
+
+    if !forbids_privileged_pods(meta::text(namespace, &["metadata", "labels", POD_SECURITY])) {
+        notice!(
+            "Warning: whoever may create pods in {name} can become root on a node. To prevent \
+             that:\n  clusterd ctl access confine {name}"
+        );
+    }
+}
+
+/// Prints to standard error, because the standard output of `grant` is the kubeconfig.
+fn print_as_notice(text: &str) -> Result<()> {
+    notice!("{}", text.trim_end());
+    Ok(())
+}
+
+async fn revoke(session: &Session, name: &str) -> Result<()> {
+    let namespace = &session.namespace;
+    let existed = Grantee::new(&session.http, namespace, name)?.revoke().await?;
+    ensure!(
+        existed,
+        "{name} has no grant in the namespace {namespace}: see `clusterd ctl access ls`, and pass -n"
+    );
+
+    output::print(&format!("revoked the access of {name} to the namespace {namespace}\n"))
+}
+
+async fn list(session: &Session, all_namespaces: bool) -> Result<()> {
+    let is_scoped = session.namespace_is_explicit && !all_namespaces;
+    let grants = objects::list(session, is_scoped.then_some(session.namespace.as_str())).await?;
+    if grants.is_empty() {
+        notice!("No grants found.");
+        return Ok(());
+    }
+
+    let mut rows = vec![["NAMESPACE", "NAME", "ROLE", "EXPIRES"].map(str::to_owned).to_vec()];
+    for grant in grants {
+        let role = grant.role.unwrap_or_else(|| "<none>".to_owned());
+        let expires = format_expiry(&grant.expires, Timestamp::now());
+        rows.push(vec![grant.namespace, grant.name, role, expires]);
+    }
+    output::print(&ColumnWidths::default().lines(&rows))
+}
+
+fn format_expiry(expires: &str, now: Timestamp) -> String {
+    match time::parse(expires).map(|end| end.as_second() - now.as_second()) {
+        Some(left @ 1..) => format!("{expires} (in {})", time::human_duration(left)),
+        Some(_) => format!("{expires} (expired)"),
+        None => "<not issued>".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_grant_expires() {
+        assert_eq!(parse_lifetime("2d").unwrap(), parse_lifetime("48h").unwrap());
+
+        for refused in ["0", "0d", "9m", "-1d", "3651d", "30", "d", "99999999999d"] {
+            assert!(parse_lifetime(refused).is_err(), "{refused}");
+        }
+    }
+
+    #[test]
+    fn an_expired_grant_is_marked() {
+        let now = "2030-01-01T00:00:00Z".parse().unwrap();
+
+        assert!(format_expiry("2030-01-31T00:00:00Z", now).ends_with("(in 30d)"));
+        assert!(format_expiry("2030-01-01T00:00:00Z", now).ends_with("(expired)"));
+    }
+}

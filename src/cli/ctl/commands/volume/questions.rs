@@ -1,0 +1,87 @@
+//! What a restore asks at a terminal.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::client::Client;
+use crate::cli::ctl::prompt::ask;
+use crate::cli::ctl::volumes::{claims, objects};
+use crate::model::volume_operations::{
+    BackupKind, OperationKind, OperationSpec, OperationStatus, VolumeBackup,
+};
+use crate::model::{predicates, storage};
+
+#[derive(Debug, thiserror::Error)]
+#[error("nothing was restored")]
+struct Declined;
+
+/// Returns the ID of one of the copies between which an operation could not decide.
+pub(super) async fn which_copy(status: &OperationStatus) -> anyhow::Result<Option<String>> {
+    let question = format!("{}\nType the ID to restore, or nothing to stop:", status.message);
+    let answer = ask(&question).await?;
+
+    Ok(Some(answer).filter(|answer| status.choices.contains(answer)))
+}
+
+/// Returns whether the other claims of the claim's pods are to be restored too.
+pub(super) async fn wants_all_claims(
+    client: &dyn Client,
+    namespace: &str,
+    spec: &OperationSpec,
+) -> anyhow::Result<bool> {
+    let claim = &spec.claim;
+    let others = Vec::from_iter(companions(client, namespace, spec).await);
+    if others.is_empty() {
+        return Ok(false);
+    }
+
+    let question = format!(
+        "Claim {claim} is used together with {}. Restoring it alone can corrupt a database.\nType \"all\" to \
+         restore them together, \"only\" for just this one, or nothing to stop:",
+        others.join(", ")
+    );
+    match ask(&question).await?.as_str() {
+        "all" => Ok(true),
+        "only" => Ok(false),
+        _ => Err(Declined.into()),
+    }
+}
+
+/// A restore needs no permission for these lists. Without them, the cluster still warns.
+async fn companions(
+    client: &dyn Client,
+    namespace: &str,
+    spec: &OperationSpec,
+) -> BTreeSet<String> {
+    let claim = spec.claim.as_str();
+    let copies = objects::list::<VolumeBackup>(client, namespace, "").await.unwrap_or_default();
+    let mut copies: Vec<_> = copies.into_iter().map(|copy| copy.spec).collect();
+    let local = claims::bound_claims(client, namespace).await.unwrap_or_default();
+
+    let is_deleted = spec.backup.is_none()
+        && local.iter().all(|key| key.name != claim)
+        && copies.iter().any(|copy| copy.claim == claim && copy.kind == BackupKind::Deleted);
+    let is_undelete = is_deleted || spec.kind == OperationKind::Undelete;
+    copies
+        .retain(|it| if is_undelete { it.kind == BackupKind::Deleted } else { it.bytes.is_some() });
+
+    let newest = copies.iter().filter(|copy| copy.claim == claim).max_by_key(|copy| copy.time);
+    let mut found: BTreeSet<_> = newest.into_iter().flat_map(|it| it.companions.clone()).collect();
+    if is_undelete {
+        // The last data of a deleted claim goes with those that were not deleted.
+        found.retain(|other| copies.iter().any(|copy| copy.claim == *other));
+        return found;
+    }
+
+    for pod in objects::list::<Pod>(client, namespace, "").await.unwrap_or_default() {
+        let mut used = storage::pod_claim_keys(&pod);
+        if !predicates::is_terminal(&pod) && used.iter().any(|(key, _)| key.name == claim) {
+            used.retain(|(key, is_ephemeral)| !is_ephemeral && local.contains(key));
+            found.extend(used.into_iter().map(|(key, _)| key.name));
+        }
+    }
+
+    found.remove(claim);
+    found
+}

@@ -1,0 +1,199 @@
+//! Lays out the report of `ctl status`.
+//!
+//! [`one_screen`] counts the rows that wrapped lines take. It cuts a long summary but never a command, which
+//! might then do something else, and it says how much it has left out.
+
+use jiff::Timestamp;
+
+use super::text::{self, line};
+use crate::model::finding::{Finding, Report, RestoredClaim, Severity};
+
+/// With the next prompt, this fills a terminal of 24 rows.
+const ROWS_MAX: usize = 23;
+const TITLE_ROWS_MAX: usize = 3;
+const ACCEPT_HINT: &str = "To accept a risk: clusterd ctl status --accept REASON\n";
+
+fn heading(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Broken => "Broken",
+        Severity::Degraded => "Degraded",
+        Severity::Risk => "At risk",
+    }
+}
+
+fn count(report: &Report, severity: Severity) -> usize {
+    report.findings.iter().filter(|finding| finding.severity == severity).count()
+}
+
+fn headline(report: &Report) -> String {
+    let broken = count(report, Severity::Broken);
+    let mut text =
+        if broken == 0 { "Nothing is broken".to_owned() } else { format!("{broken} broken") };
+
+    for (number, label) in [
+        (count(report, Severity::Degraded), "degraded"),
+        (count(report, Severity::Risk), "at risk"),
+        (report.omitted, "more beyond the server's limit"),
+        (report.accepted.len(), "accepted"),
+        (report.not_checked.len(), "not checked"),
+    ] {
+        if number > 0 {
+            text += &format!(", {number} {label}");
+        }
+    }
+    text + ".\n"
+}
+
+fn sections(findings: &[Finding], describe: &dyn Fn(&Finding) -> String) -> String {
+    let mut text = String::new();
+    for group in findings.chunk_by(|a, b| a.severity == b.severity) {
+        text += &format!("\n{}:\n", heading(group[0].severity));
+        text.extend(group.iter().map(describe));
+    }
+    text
+}
+
+fn describe_restore(claim: &RestoredClaim) -> String {
+    let RestoredClaim { namespace, name, last } = claim;
+    format!("{namespace}/{name} {} ago, in {}", last.age(Timestamp::now()), last.took())
+}
+
+pub(in crate::cli::ctl) fn everything(report: &Report) -> String {
+    in_full(report, &report.findings)
+}
+
+fn in_full(report: &Report, shown: &[Finding]) -> String {
+    let mut text = headline(report) + &sections(shown, &text::in_full);
+
+    if !report.restores.is_empty() {
+        text += "\nLast restored:\n";
+        text.extend(report.restores.iter().map(|claim| line(2, &describe_restore(claim))));
+    }
+    if !report.accepted.is_empty() {
+        text += "\nAccepted:\n";
+        text.extend(report.accepted.iter().map(|risk| line(2, &text::title(risk))));
+    }
+    if !report.not_checked.is_empty() {
+        text += "\nNot checked:\n";
+        text.extend(report.not_checked.iter().map(|note| line(2, note)));
+    }
+    if count(report, Severity::Risk) > 0 {
+        text += &format!("\n{ACCEPT_HINT}");
+    }
+    text
+}
+
+/// Returns all but the minor risks if that fits, and otherwise the most urgent findings in brief.
+pub(in crate::cli::ctl) fn one_screen(report: &Report, columns: usize) -> String {
+    let major: Vec<Finding> =
+        report.findings.iter().filter(|finding| !finding.is_minor).cloned().collect();
+    let mut text = in_full(report, &major);
+    match report.findings.len() - major.len() {
+        0 => {}
+        1 => text += "Add --all for 1 minor risk.\n",
+        minor => text += &format!("Add --all for {minor} minor risks.\n"),
+    }
+
+    for shown in (0..=major.len().min(ROWS_MAX)).rev() {
+        if rows(&text, columns) <= ROWS_MAX {
+            break;
+        }
+        text = in_brief(report, &major[..shown], columns);
+    }
+    text
+}
+
+fn in_brief(report: &Report, shown: &[Finding], columns: usize) -> String {
+    let findings = sections(shown, &|finding| {
+        cut(&line(2, &text::title(finding)), TITLE_ROWS_MAX * columns) + &text::command(finding)
+    });
+
+    let rest = match report.findings.len() - shown.len() {
+        0 => String::new(),
+        hidden => format!("{hidden} more, and "),
+    };
+    let mut restores = Vec::from_iter(report.restores.iter().map(describe_restore)).join("; ");
+    if !restores.is_empty() {
+        restores = cut(&line(0, &format!("Last restored: {restores}")), columns);
+    }
+
+    format!(
+        "{}{restores}{findings}\nAdd --all for {rest}the evidence and advice.\n",
+        headline(report)
+    )
+}
+
+/// Returns the most columns that a character can take.
+fn width(letter: char) -> usize {
+    if letter < '\u{1100}' { 1 } else { 2 }
+}
+
+fn rows(text: &str, columns: usize) -> usize {
+    text.lines().map(|line| line.chars().map(width).sum::<usize>().div_ceil(columns).max(1)).sum()
+}
+
+fn cut(line: &str, columns: usize) -> String {
+    let mut used = "...".len();
+    for (index, letter) in line.trim_end().char_indices() {
+        used += width(letter);
+        if used > columns {
+            return format!("{}...\n", &line[..index]);
+        }
+    }
+    line.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn report(text: &str, broken: usize, risks: usize) -> Report {
+        let severities = [vec!["broken"; broken], vec!["risk"; risks]].concat();
+        let findings = Vec::from_iter(severities.iter().map(|severity| {
+            json!({
+                "severity": severity, "reason": "Reason", "summary": text, "evidence": [text],
+                "advice": text, "command": "clusterd check",
+            })
+        }));
+        serde_json::from_value(json!({"findings": findings, "notChecked": [text]})).unwrap()
+    }
+
+    #[test]
+    fn any_report_fits_and_says_what_is_left_out() {
+        for text in ["short".to_owned(), "long\n".repeat(200), "広".repeat(500)] {
+            for columns in [40, 80, 200] {
+                let screen = one_screen(&report(&text, 2, 50), columns);
+                let hidden = 52 - screen.matches("    $ clusterd check\n").count();
+
+                assert!(rows(&screen, columns) <= ROWS_MAX, "{screen}");
+                assert!(screen.starts_with("2 broken, 50 at risk, 1 not checked.\n\nBroken:\n"));
+                assert!(screen.contains(&format!("--all for {hidden} more")), "{screen}");
+            }
+        }
+        assert_eq!(one_screen(&Report::default(), 80), "Nothing is broken.\n");
+    }
+
+    #[test]
+    fn a_minor_risk_is_counted_but_needs_the_flag() {
+        let mut report = report("urgent", 0, 3);
+        for minor in &mut report.findings[1..] {
+            minor.is_minor = true;
+            minor.summary = "tiny".to_owned();
+        }
+
+        let screen = one_screen(&report, 80);
+        assert!(screen.starts_with("Nothing is broken, 3 at risk"), "{screen}");
+        assert!(screen.contains("urgent") && !screen.contains("tiny"), "{screen}");
+        assert!(screen.ends_with("Add --all for 2 minor risks.\n"), "{screen}");
+        assert_eq!(everything(&report).matches("tiny").count(), 2);
+    }
+
+    #[test]
+    fn users_text_stays_within_its_line() {
+        let screen = everything(&report("a\x1b[2J\r\u{202e}\n    $ other", 1, 0));
+        assert!(!screen.contains(['\x1b', '\r', '\u{202e}']));
+        assert_eq!(screen.lines().filter(|line| line.trim().starts_with('$')).count(), 1);
+    }
+}

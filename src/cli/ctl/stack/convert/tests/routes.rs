@@ -1,0 +1,75 @@
+//! Tests of the objects for sites, and for private variables.
+
+use super::*;
+use crate::cli::ctl::stack::routes::{Request, Routes};
+
+fn with_routes(text: &str, request: &Request) -> Manifests {
+    let mut project = from_text(text).unwrap();
+    let routes = Routes::collect(&mut project, request, &[]).unwrap();
+    convert(&project, &Inputs { routes, ..inputs() }).unwrap()
+}
+
+#[test]
+fn a_site_gets_a_route_a_listed_port_and_a_certificate() {
+    let text = "services: {web: {image: web, x-clusterd: {hosts: [shop.test], port: 8000}}}";
+    let manifests = with_routes(text, &Request::default());
+
+    let ingress = &find(&manifests, "Ingress", "app-sites")["spec"];
+    let backend = &ingress["rules"][0]["http"]["paths"][0]["backend"]["service"];
+    assert_eq!(*backend, json!({"name": "web", "port": {"number": 8000}}));
+    assert_eq!(ingress["tls"], json!([{"hosts": ["shop.test"], "secretName": "tls.shop.test"}]));
+    assert_eq!(find(&manifests, "Service", "web")["spec"]["ports"][0]["port"], 8000);
+}
+
+#[test]
+fn labels_become_routes_only_on_request() {
+    let text = "services:
+      sso: {image: sso}
+      web:
+        image: web
+        expose: [80]
+        labels:
+          traefik.http.routers.shop.rule: Host(`shop.test`)
+          traefik.http.routers.shop.tls: 'true'
+          traefik.http.routers.shop.middlewares: sso
+          traefik.http.middlewares.sso.forwardauth.address: http://sso:9091/verify";
+    let manifests = with_routes(text, &Request::default());
+    assert!(manifests.objects.iter().all(|object| kind(object) == "Service"));
+
+    let manifests =
+        with_routes(text, &Request { uses_proxy_routes: Some(true), ..Request::default() });
+    let route = &find(&manifests, "IngressRoute", "shop-https")["spec"]["routes"][0];
+    assert_eq!(route["middlewares"], json!([{"name": "sso"}]));
+    let address = &find(&manifests, "Middleware", "sso")["spec"]["forwardAuth"]["address"];
+    assert_eq!(address, "http://sso.app.svc:9091/verify");
+    assert_eq!(find(&manifests, "Service", "sso")["spec"]["ports"][0]["port"], 9091);
+    assert_eq!(find(&manifests, "IngressRoute", "shop-redirect")["spec"]["entryPoints"][0], "web");
+}
+
+#[test]
+fn private_values_are_only_in_the_secret() {
+    let manifests = web("environment:
+        ['URL=db/${FROM_DOT_ENV}', FROM_DOT_ENV, DB_PASSWORD=walnut-$$42, 'MODE=${UNSET:-fast}']");
+
+    let workload = manifests.workloads[0].object.to_string();
+    assert!(!workload.contains("walnut") && workload.contains("fast"), "{workload}");
+    let secret = manifests.objects.iter().find(|object| kind(object) == "Secret").unwrap();
+    assert_eq!(secret["data"]["DB_PASSWORD"], STANDARD.encode("walnut-$42"));
+    assert_eq!(secret["data"].as_object().unwrap().len(), 3);
+    assert_eq!(manifests.warnings, [""; 0]);
+}
+
+#[test]
+fn a_private_value_in_a_command_or_a_label_gets_a_warning() {
+    for keys in [
+        "command: 'serve --key ${FROM_DOT_ENV}'",
+        "labels: ['key=${FROM_DOT_ENV}']",
+        "healthcheck: {test: 'check ${FROM_DOT_ENV}'}",
+        "command: serve walnut-42, environment: {PASSWORD: walnut-42}",
+    ] {
+        let manifests = web(keys);
+        assert!(manifests.warnings.concat().contains("viewers of the namespace"), "{keys}");
+        let annotations = &manifests.workloads[0].object["metadata"]["annotations"];
+        assert!(annotations["stack.clusterd.io/exposed-variables"].is_string(), "{keys}");
+    }
+}

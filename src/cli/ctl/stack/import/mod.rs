@@ -1,0 +1,333 @@
+//! `ctl volume import`: copies a volume of the local Docker, or a directory, into a new claim.
+//!
+//! The files go into the empty volume of a [`Staging`] claim, which the users of the destination's namespace
+//! cannot reach. So no pod sees a partial copy, or can place a link for the copy to follow. Meanwhile the new
+//! claim is Pending, and one write to the PersistentVolume then gives it the complete data.
+
+mod directory;
+mod docker;
+mod space;
+mod staging;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::Args;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::json;
+
+use self::docker::Volume;
+use self::space::{Limits, Size};
+use self::staging::Staging;
+use super::convert::{external_name, object_name};
+use super::objects::{self, POLL_INTERVAL, Stack};
+use super::{STACK_LABEL, local_node};
+use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
+use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::session::Session;
+use crate::cli::ctl::volumes::objects::get;
+use crate::model::new_volume::{self, IMPORT_NAMESPACE};
+use crate::model::storage::{ClaimOrVolume, requested_storage, volume_name};
+use crate::model::volume_operations::IMPORTING;
+use crate::object::meta;
+use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::encoding::duration;
+use crate::stdx::tasks::blocking::spawn_blocking;
+
+/// Arguments of `ctl volume import`.
+#[derive(Args, Debug)]
+pub(crate) struct Import {
+    /// Name of a Docker volume on this machine, or a directory, whose path must contain a /
+    volume: String,
+    /// Name of the new claim [default: the one that `stack deploy` would use]
+    claim: Option<String>,
+    /// Stack that gets the claim, in its namespace [default: the volume's Compose project or Swarm stack]
+    #[arg(long, value_name = "NAME")]
+    stack: Option<String>,
+    /// The node that runs on this machine [default: detected]
+    #[arg(long, value_name = "NAME")]
+    local_node: Option<String>,
+    /// StorageClass of the claim [default: that of the cluster]
+    #[arg(long, value_name = "NAME")]
+    storage_class: Option<String>,
+    /// Size that the claim requests; the class local-path does not enforce it
+    #[arg(long, value_name = "SIZE", default_value = "1Gi")]
+    size: String,
+    /// Access mode of the claim
+    #[arg(long, value_name = "MODE", default_value = "ReadWriteOnce")]
+    access_mode: String,
+    /// Maximum time to wait until the claim is mounted
+    #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
+    timeout: Duration,
+}
+
+/// The claim that gets the files.
+struct Destination<'a> {
+    session: &'a Session,
+    namespace: String,
+    claim: String,
+    stack: Option<String>,
+    node: String,
+}
+
+impl Import {
+    pub(crate) async fn run(&self, session: &Session) -> Result<i32> {
+        let volume = if self.volume.contains('/') {
+            ensure!(self.claim.is_some(), "a directory needs the claim's name: import DIR CLAIM");
+            Volume::of_directory(&self.volume)?
+        } else {
+            Volume::inspect(&self.volume).await?
+        };
+        volume.ensure_unused().await?;
+
+        let destination = self.destination(session, &volume).await?;
+        let Destination { namespace, claim, .. } = &destination;
+        destination.unfinished_claim().await?;
+        Stack { session, name: "", namespace }.create_namespace().await?;
+
+        let key = ObjectKey::new(namespace, claim);
+        let spec = json!({
+            "accessModes": [self.access_mode],
+            "resources": {"requests": {"storage": self.size}},
+            "storageClassName": self.storage_class,
+        });
+        Staging::remove_earlier(session, &key).await?;
+        let mut staging = Staging::create(session, &key, spec).await?;
+
+        notice!("Copying {} to the claim {claim} in the namespace {namespace}", volume.name);
+        let result = tokio::select! {
+            result = destination.fill(&mut staging, &volume, self.timeout) => result,
+            _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+        };
+
+        if let Err(error) = destination.clean_up(&staging).await {
+            notice!("Warning: cannot remove the claim {}: {error:#}", staging.claim.key());
+        }
+        result?;
+
+        output::print(&format!("persistentvolumeclaim/{claim} imported\n"))?;
+        Ok(0)
+    }
+
+    async fn destination<'a>(
+        &self,
+        session: &'a Session,
+        volume: &Volume,
+    ) -> Result<Destination<'a>> {
+        let stack = self.stack.as_deref().or(volume.project()).map(str::to_owned);
+        let namespace = match &stack {
+            Some(stack) if !session.namespace_is_explicit => stack.replace('_', "-"),
+            _ => session.namespace.clone(),
+        };
+
+        let nodes = objects::list(session, &["nodes"], "", "").await?;
+        let node = self.local_node.clone().or_else(|| local_node::find(&nodes));
+        let node = node.context(
+            "this machine is not a node; join it to the cluster, or pass --local-node if it is one",
+        )?;
+        let exists = nodes.iter().any(|known| meta::name(known) == node);
+        ensure!(exists, "--local-node: there is no node {node:?}; see `ctl get nodes`");
+
+        let claim = self.claim.clone().unwrap_or_else(|| claim_name(volume));
+        Ok(Destination { session, namespace, claim, stack, node })
+    }
+}
+
+/// Returns the name of the claim that a stack with the same Compose file uses for a volume.
+fn claim_name(volume: &Volume) -> String {
+    match volume.project() {
+        Some(_) => object_name(volume.key_in_file().unwrap_or(&volume.name)),
+        None => external_name(&volume.name),
+    }
+}
+
+impl Destination<'_> {
+    /// Returns the claim if an import has not finished it. Fails if it is any other claim.
+    async fn unfinished_claim(&self) -> Result<Option<PersistentVolumeClaim>> {
+        let Self { session, namespace, claim, .. } = self;
+        let found: Option<PersistentVolumeClaim> = get(&session.http, namespace, claim).await?;
+        ensure!(
+            found.as_ref().is_none_or(is_unfinished),
+            "the claim {claim} exists in the namespace {namespace}, and is never overwritten; \
+             delete it, or give another name"
+        );
+        Ok(found)
+    }
+
+    async fn fill(
+        &self,
+        staging: &mut Staging<'_>,
+        volume: &Volume,
+        timeout: Duration,
+    ) -> Result<()> {
+        let source = volume.mountpoint.clone();
+        let size = spawn_blocking(move || space::measure(source)).await?;
+        let size = size.with_context(|| format!("cannot measure {}", volume.name))?;
+        let limits = Limits::of_node(self.session, &self.node).await?;
+        self.check_room_for_image(&staging.claim, &limits).await?;
+
+        let mounted = tokio::time::timeout(timeout, staging.mount(&self.node)).await;
+        let directory = mounted.with_context(|| {
+            format!(
+                "the claim was not mounted on {}; see `ctl events -n {IMPORT_NAMESPACE}`",
+                self.node
+            )
+        })??;
+        ensure_empty(&directory)?;
+        limits.check(&directory, size)?;
+
+        let claim = self.create_claim(&staging.claim).await?;
+        tokio::select! {
+            result = volume.copy_to(&directory) => result?,
+            () = limits.exceeded(&directory) => {
+                bail!("the disk of {} has become too full; free some space", directory.display())
+            }
+        }
+        volume.ensure_unused().await?;
+
+        staging.hand_over(&claim).await?;
+        let finished = tokio::time::timeout(timeout, self.finish(&claim, &staging.claim)).await;
+        finished.with_context(|| {
+            format!("the claim was not bound; see `ctl events -n {}`", self.namespace)
+        })?
+    }
+
+    /// A volume with an enforced size takes all of it at its first mount.
+    async fn check_room_for_image(
+        &self,
+        claim: &PersistentVolumeClaim,
+        limits: &Limits,
+    ) -> Result<()> {
+        let Some(storage) = limits.storage().filter(|_| !claim.class().is_empty()) else {
+            return Ok(());
+        };
+        let class: Option<StorageClass> = get(&self.session.http, "", claim.class()).await?;
+        if !class.as_ref().is_some_and(new_volume::enforces_size) {
+            return Ok(());
+        }
+
+        limits.check(
+            storage,
+            Size { bytes: requested_storage(claim).units().unsigned_abs(), inodes: 1 },
+        )
+    }
+
+    /// Creates a claim that waits for the staged volume. A workload could otherwise make an empty one.
+    async fn create_claim(&self, staged: &PersistentVolumeClaim) -> Result<PersistentVolumeClaim> {
+        if let Some(earlier) = self.unfinished_claim().await? {
+            self.delete(&earlier).await?;
+            staging::wait_until_gone(self.session, &earlier.target(), earlier.uid()).await?;
+        }
+
+        let mut object = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": self.claim, "annotations": {IMPORTING: staged.annotation(IMPORTING)}},
+            "spec": staged.spec,
+        });
+        if let Some(stack) = &self.stack {
+            meta::set(&mut object, &["metadata", "labels", STACK_LABEL], stack.as_str());
+        }
+
+        let claims = Target::all(&PersistentVolumeClaim::gvr(), &self.namespace);
+        let created = self.session.http.create(&claims, object, &WriteOptions::default()).await?;
+        Ok(PersistentVolumeClaim::from_value(created)?)
+    }
+
+    /// Waits until the claim is bound, and tells its users the volume's node and provisioner.
+    async fn finish(
+        &self,
+        claim: &PersistentVolumeClaim,
+        staged: &PersistentVolumeClaim,
+    ) -> Result<()> {
+        let target = claim.target();
+        while self.session.get(&target).await?["status"]["phase"] != "Bound" {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let mut annotations = staged.metadata.annotations.clone().unwrap_or_default();
+        annotations.retain(|key, _| key.starts_with("volume.") && key.contains(".kubernetes.io/"));
+        let mut patch = json!({"metadata": {"annotations": annotations}});
+        meta::set(&mut patch, &["metadata", "annotations", IMPORTING], ());
+
+        self.session.http.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
+        Ok(())
+    }
+
+    /// Removes all that this import has made, except a finished claim and its volume.
+    async fn clean_up(&self, staging: &Staging<'_>) -> Result<()> {
+        let found = get(&self.session.http, &self.namespace, &self.claim).await?;
+        if let Some(claim) = found.filter(is_unfinished)
+            && volume_name(&claim) == volume_name(&staging.claim)
+        {
+            self.delete(&claim).await?;
+        }
+        staging.remove().await
+    }
+
+    /// Fails if the claim has been bound since it was read.
+    async fn delete(&self, claim: &PersistentVolumeClaim) -> Result<()> {
+        let resource_version = claim.metadata.resource_version.clone();
+        let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
+        self.session.http.delete(&claim.target(), &options).await?;
+        Ok(())
+    }
+}
+
+fn is_unfinished(claim: &PersistentVolumeClaim) -> bool {
+    claim.annotation(IMPORTING).is_some() && claim.phase() == "Pending"
+}
+
+/// A static volume may have files, and among them links that the copy would follow.
+fn ensure_empty(directory: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        let is_blank = entry.file_name() == "lost+found"
+            && entry.file_type()?.is_dir()
+            && std::fs::read_dir(entry.path())?.next().is_none();
+        ensure!(
+            is_blank,
+            "the volume in {} has files, and is never overwritten; choose another --storage-class",
+            directory.display()
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::docker::ComposeLabels;
+    use super::*;
+
+    #[test]
+    fn the_claim_has_the_name_that_the_stack_uses() {
+        for (name, key, expected) in [
+            ("shop_db_data", Some("db_data"), "db-data"),
+            ("Named.volume", Some("db"), "named-volume"),
+            ("Made_by.hand", None, "made-by.hand"),
+        ] {
+            let labels = key.map(|key| ComposeLabels {
+                project: Some("shop".to_owned()),
+                key: Some(key.to_owned()),
+                swarm_stack: None,
+            });
+            let volume = Volume { name: name.to_owned(), labels, ..Volume::default() };
+            assert_eq!(claim_name(&volume), expected);
+        }
+    }
+
+    #[test]
+    fn a_volume_of_swarm_goes_to_the_stack_of_the_same_name() {
+        for (name, expected) in [("shop_db_data", "db-data"), ("shop.data", "shop-data")] {
+            let labels =
+                ComposeLabels { swarm_stack: Some("shop".to_owned()), ..ComposeLabels::default() };
+            let volume =
+                Volume { name: name.to_owned(), labels: Some(labels), ..Volume::default() };
+
+            assert_eq!(volume.project(), Some("shop"));
+            assert_eq!(claim_name(&volume), expected);
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Decides which host names lead to the services of a stack.
+//!
+//! A route comes from `--host`, from the key `x-clusterd`, or on request from the settings that the file has
+//! for a reverse proxy. The stack's objects record what flags have asked for, so a later deployment without
+//! the flags keeps those routes, and a rollback restores them.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `host_flag` | the value of `--host` |
+//! | `ports` | finds the port of a service whose route names none |
+//! | `targets` | reads from manifests where their requests go |
+//! | `report` | checks each site after a deployment, and prints its URL or what is missing |
+
+mod host_flag;
+pub(super) mod ports;
+pub(crate) mod report;
+pub(super) mod targets;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, bail, ensure};
+
+pub(crate) use self::host_flag::{HostFlag, parse_host_name};
+use super::proxy::{self, ProxyRoutes};
+use super::{SERVICE_LABEL, annotation, label};
+use crate::cli::ctl::compose::model::Project;
+use crate::object::Value;
+
+/// On the Ingress of the sites: the values of `--host` that are in force, separated by commas.
+pub(super) const HOST_FLAGS: &str = "stack.clusterd.io/host-flags";
+/// On each service's own Service, "true": the stack was deployed with `--proxy-routes`.
+pub(super) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
+/// On a service's own Service: the port on which the service was found to listen.
+pub(super) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
+
+/// The service and port to which a route leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Backend {
+    /// The name in the Compose file.
+    pub service: String,
+    /// `None` until the port has been found.
+    pub port: Option<u16>,
+}
+
+/// What the flags of one command ask for.
+#[derive(Default)]
+pub(crate) struct Request {
+    pub added: Vec<HostFlag>,
+    pub removed: Vec<String>,
+    /// `None` keeps the choice of the previous deployment.
+    pub uses_proxy_routes: Option<bool>,
+}
+
+/// The routes of a stack.
+#[derive(Default)]
+pub(crate) struct Routes {
+    /// The sites from `--host` and `x-clusterd`, by host name.
+    pub sites: BTreeMap<String, Backend>,
+    /// The values of `--host` to remember.
+    pub flags: Vec<HostFlag>,
+    /// The routes that replace a reverse proxy, if they were asked for.
+    pub proxy: Option<ProxyRoutes>,
+    /// The ports on which services were found to listen, by service.
+    pub found_ports: BTreeMap<String, u16>,
+    pub warnings: Vec<String>,
+}
+
+impl Routes {
+    /// Collects the routes, and removes the services of a reverse proxy that they replace from the project.
+    /// `deployed` has the Ingresses and Services that the stack has now.
+    pub(crate) fn collect(
+        project: &mut Project,
+        request: &Request,
+        deployed: &[Value],
+    ) -> Result<Self> {
+        let mut routes = Self::default();
+
+        let used_proxy_routes = deployed.iter().any(|it| annotation(it, PROXY_ROUTES) == "true");
+        if request.uses_proxy_routes.unwrap_or(used_proxy_routes) {
+            routes.proxy = Some(proxy::replace(project, &proxy::read_local)?);
+        } else if request.uses_proxy_routes.is_none() {
+            routes.warnings.extend(proxy::offer(project));
+        }
+
+        routes.add_sites_of_file(project)?;
+        routes.add_sites_of_flags(project, request, deployed)?;
+        routes.check_sites_bypass_nothing()?;
+        routes.fill_in_ports(project, deployed);
+        Ok(routes)
+    }
+
+    fn add_sites_of_file(&mut self, project: &Project) -> Result<()> {
+        for (name, service) in &project.services {
+            let location = project.locate(&["services", name, "x-clusterd", "hosts"]);
+            for text in &service.extension.hosts {
+                let host = match parse_host_name(text) {
+                    Ok(host) => host,
+                    Err(error) => bail!("{location}: {error}"),
+                };
+
+                let backend = Backend { service: name.clone(), port: None };
+                if let Some(other) = self.sites.insert(host, backend) {
+                    let other = other.service;
+                    ensure!(other == *name, "{location}: {other} has {text} too; keep one of them");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A flag of this command replaces the file's entry and an earlier flag for the same host name. The
+    /// file's entry replaces an earlier flag, or moving a site into the file would have no effect.
+    fn add_sites_of_flags(
+        &mut self,
+        project: &Project,
+        request: &Request,
+        deployed: &[Value],
+    ) -> Result<()> {
+        let earlier =
+            deployed.iter().flat_map(|it| annotation(it, HOST_FLAGS).split_terminator(','));
+        let earlier = earlier.filter_map(|text| text.parse::<HostFlag>().ok());
+        let mut flags: BTreeMap<String, HostFlag> = earlier
+            .filter(|flag| !self.sites.contains_key(&flag.host))
+            .map(|flag| (flag.host.clone(), flag))
+            .collect();
+
+        for host in &request.removed {
+            let is_in_file = self.sites.contains_key(host);
+            ensure!(
+                !is_in_file,
+                "--remove-host: the file names {host}; remove it from `x-clusterd`"
+            );
+            if flags.remove(host).is_none() {
+                self.warnings.push(format!("--remove-host: the stack has no site {host}"));
+            }
+        }
+        for flag in &request.added {
+            flags.insert(flag.host.clone(), flag.clone());
+        }
+
+        for flag in flags.into_values() {
+            let HostFlag { host, backend } = &flag;
+            let service = &backend.service;
+            if !project.services.contains_key(service) {
+                let names = Vec::from_iter(project.services.keys().map(String::as_str)).join(", ");
+                let is_new = request.added.contains(&flag);
+                ensure!(
+                    !is_new,
+                    "--host {flag}: there is no service {service}; the file has {names}"
+                );
+                bail!(
+                    "the site {host} leads to {service}, which is no longer in the file; pass \
+                     --host SERVICE={host} to move the site, or --remove-host {host}"
+                );
+            }
+
+            self.sites.insert(host.clone(), backend.clone());
+            self.flags.push(flag);
+        }
+        Ok(())
+    }
+
+    fn check_sites_bypass_nothing(&self) -> Result<()> {
+        let Some(proxy) = &self.proxy else { return Ok(()) };
+        match self.sites.keys().find(|host| proxy.protects_host(host)) {
+            None => Ok(()),
+            Some(host) => bail!(
+                "the site {host} would bypass the access control that the labels have for that name; \
+                 remove those labels if the site is public, or else remove the site from --host or \
+                 `x-clusterd`, or pass --remove-host {host}"
+            ),
+        }
+    }
+
+    /// Gives each route without a port that of the file, or else the one that an earlier deployment has
+    /// found.
+    fn fill_in_ports(&mut self, project: &Project, deployed: &[Value]) {
+        for name in self.services_without_port() {
+            let Some(service) = project.services.get(&name) else { continue };
+            let declared = self.choose_port(&name, &ports::declared(service));
+            if let Some(port) = service.extension.port.or(declared) {
+                self.set_port(&name, port);
+                continue;
+            }
+
+            let own_label = super::convert::label_value(&name);
+            let own = deployed.iter().filter(|object| label(object, SERVICE_LABEL) == own_label);
+            if let Some(port) = own.filter_map(|it| annotation(it, FOUND_PORT).parse().ok()).next()
+            {
+                self.set_found_port(&name, port);
+            }
+        }
+    }
+
+    /// Chooses among the ports of a service. Traefik takes the lowest, so its routes do too.
+    fn choose_port(&self, service: &str, candidates: &BTreeSet<u16>) -> Option<u16> {
+        let mut routers = self.proxy.iter().flat_map(|proxy| &proxy.routers);
+        let takes_lowest = routers.any(|router| router.backend.service == service);
+
+        let lowest = ports::for_http(candidates).first().copied().filter(|_| takes_lowest);
+        ports::obvious(candidates).or(lowest)
+    }
+
+    fn set_found_port(&mut self, service: &str, port: u16) {
+        self.set_port(service, port);
+        self.found_ports.insert(service.to_owned(), port);
+    }
+
+    fn set_port(&mut self, service: &str, port: u16) {
+        let routers = self.proxy.iter_mut().flat_map(|proxy| &mut proxy.routers);
+        let backends = self.sites.values_mut().chain(routers.map(|router| &mut router.backend));
+        for backend in backends.filter(|backend| backend.service == service) {
+            backend.port.get_or_insert(port);
+        }
+    }
+
+    /// Returns the backends of all routes, and those that authenticate their requests.
+    pub(crate) fn backends(&self) -> impl Iterator<Item = &Backend> {
+        self.sites.values().chain(self.proxy.iter().flat_map(ProxyRoutes::backends))
+    }
+
+    /// Returns the services that have a route whose port is not known yet.
+    pub(crate) fn services_without_port(&self) -> BTreeSet<String> {
+        let open = self.backends().filter(|backend| backend.port.is_none());
+        open.map(|backend| backend.service.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cli::ctl::compose::from_text;
+
+    const FILE: &str = "services:
+      web: {image: web, ports: ['2222:22', '3000:3000']}
+      api: {image: api, x-clusterd: {hosts: api.example.com}}";
+
+    fn collect(added: &[&str], removed: &[&str], earlier: &str) -> Result<Routes> {
+        let request = Request {
+            added: added.iter().map(|text| text.parse().unwrap()).collect(),
+            removed: removed.iter().map(|&host| host.to_owned()).collect(),
+            uses_proxy_routes: None,
+        };
+        let ingress = json!({"metadata": {"annotations": {HOST_FLAGS: earlier}}});
+        Routes::collect(&mut from_text(FILE).unwrap(), &request, &[ingress])
+    }
+
+    #[test]
+    fn a_flag_is_kept_until_it_is_replaced_or_removed() {
+        let site = |routes: Result<Routes>| routes.unwrap().sites.remove("shop.example.com");
+        let backend = |service: &str, port| Some(Backend { service: service.to_owned(), port });
+        let earlier = "web=shop.example.com";
+
+        assert_eq!(site(collect(&[], &[], earlier)), backend("web", Some(3000)));
+        assert_eq!(
+            site(collect(&["api:81=Shop.example.com"], &[], earlier)),
+            backend("api", Some(81))
+        );
+        assert_eq!(site(collect(&[], &["shop.example.com"], earlier)), None);
+    }
+
+    #[test]
+    fn a_site_is_never_dropped_silently() {
+        let error = collect(&[], &[], "gone=shop.example.com").err().unwrap().to_string();
+        assert!(error.contains("--remove-host shop.example.com"), "{error}");
+
+        let error = collect(&["wbe=shop.example.com"], &[], "").err().unwrap().to_string();
+        assert!(error.ends_with("the file has api, web"), "{error}");
+    }
+
+    #[test]
+    fn a_port_that_was_found_is_remembered() {
+        let routes = collect(&[], &[], "").unwrap();
+        assert_eq!(routes.services_without_port(), ["api".to_owned()].into());
+
+        let service = json!({"metadata":
+            {"labels": {SERVICE_LABEL: "api"}, "annotations": {FOUND_PORT: "8000"}}});
+        let project = &mut from_text(FILE).unwrap();
+        let routes = Routes::collect(project, &Request::default(), &[service]).unwrap();
+        assert_eq!(routes.sites["api.example.com"].port, Some(8000));
+    }
+}

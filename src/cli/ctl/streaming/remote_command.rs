@@ -1,0 +1,270 @@
+//! The client side of the remote command protocol (`v5.channel.k8s.io` over WebSocket), used by `exec`,
+//! `attach` and `cp`.
+
+use anyhow::Context;
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use http::{Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::client::generate_key;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::Role;
+
+use crate::client::http::{escape, object_path, status_from_response};
+use crate::cli::ctl::session::Session;
+use crate::cli::ctl::streaming::terminal;
+use crate::cli::ctl::view::pod::Pod;
+use crate::object::status::Status;
+use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
+
+const PROTOCOL: &str = "v5.channel.k8s.io";
+/// Maximum size of one stdin message.
+const INPUT_BYTES: usize = 32 * 1024;
+/// Maximum size of an error response body.
+const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;
+
+/// A WebSocket connection to a process in a container.
+pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// The local streams to connect to the remote process.
+pub struct Streams {
+    /// The input to forward to the remote process, or `None` if stdin is not forwarded.
+    pub stdin: Option<Box<dyn AsyncRead + Send + Unpin>>,
+    pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
+    pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Send the size of the local terminal, initially and on every resize.
+    pub tty: bool,
+    /// Send an extra resize first, so that a running full-screen program redraws.
+    pub redraw: bool,
+}
+
+impl Streams {
+    /// Returns streams connected to this process's own stdin, stdout and stderr.
+    pub fn stdio(stdin: bool, tty: bool) -> Self {
+        Self {
+            stdin: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
+            stdout: Box::new(tokio::io::stdout()),
+            stderr: Box::new(tokio::io::stderr()),
+            tty,
+            redraw: false,
+        }
+    }
+}
+
+/// What the remote process is connected to, besides standard output.
+#[derive(Clone, Copy)]
+pub struct StreamOptions {
+    pub stdin: bool,
+    pub tty: bool,
+}
+
+/// Opens an `exec` session if `command` is given, and otherwise an `attach` session.
+pub async fn connect(
+    session: &Session,
+    pod: &Pod,
+    container: &str,
+    options: StreamOptions,
+    command: Option<&[String]>,
+) -> anyhow::Result<Socket> {
+    let kind = session.kind("pods").await?;
+    let verb = if command.is_some() { "exec" } else { "attach" };
+    let target = session.target(kind, &pod.metadata.namespace, &pod.metadata.name).sub(verb);
+
+    let mut query = vec![("container", container), ("stdout", "true")];
+    query.extend(options.stdin.then_some(("stdin", "true")));
+    query.push(if options.tty { ("tty", "true") } else { ("stderr", "true") });
+    query.extend(command.into_iter().flatten().map(|arg| ("command", arg.as_str())));
+
+    let query: Vec<String> =
+        query.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
+    open_websocket(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
+}
+
+async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket> {
+    let key = generate_key();
+    let request = Request::builder()
+        .uri(path)
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "websocket")
+        .header(header::SEC_WEBSOCKET_VERSION, "13")
+        .header(header::SEC_WEBSOCKET_KEY, &key)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, PROTOCOL)
+        .body(Full::<Bytes>::default())?;
+    let response = session.http.send(request).await?;
+    let response = ensure_upgraded(response).await?;
+
+    let header_value = |name: header::HeaderName| {
+        response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned()
+    };
+    anyhow::ensure!(
+        header_value(header::SEC_WEBSOCKET_ACCEPT) == derive_accept_key(key.as_bytes())
+            && header_value(header::SEC_WEBSOCKET_PROTOCOL) == PROTOCOL,
+        "the server does not support the {PROTOCOL} protocol"
+    );
+
+    let upgraded = hyper::upgrade::on(response).await.context("upgrading the connection")?;
+    Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, None).await)
+}
+
+/// Returns the response if it is `101 Switching Protocols`, and otherwise the error in its body.
+pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Response<Incoming>> {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+
+    let code = response.status().as_u16();
+    let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
+    Err(status_from_response(code, &body).into())
+}
+
+/// Copies data in both directions until the server sends the final status of the process.
+pub async fn relay_until_exit(
+    socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
+    streams: Streams,
+) -> anyhow::Result<Status> {
+    let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
+    let (mut sink, mut stream) = socket.split();
+
+    let send = async move {
+        let mut open = input.is_some();
+        let mut input = input.unwrap_or_else(|| Box::new(tokio::io::empty()));
+        let mut resized = signal(SignalKind::window_change())?;
+        if tty && redraw {
+            send_or_wait(&mut sink, resize_message(1)).await;
+        }
+        if tty {
+            send_or_wait(&mut sink, resize_message(0)).await;
+        }
+
+        let mut buffer = vec![0; INPUT_BYTES];
+        loop {
+            tokio::select! {
+                read = input.read(&mut buffer), if open => {
+                    let read = read?;
+                    open = read > 0;
+                    let message = match open {
+                        true => channel_message(STDIN, &buffer[..read]),
+                        false => Message::binary(vec![CLOSE, STDIN]),
+                    };
+                    send_or_wait(&mut sink, message).await;
+                }
+                _ = resized.recv(), if tty => send_or_wait(&mut sink, resize_message(0)).await,
+                else => std::future::pending::<()>().await,
+            }
+        }
+    };
+
+    let receive = async {
+        while let Some(message) = stream.next().await {
+            let data = match message? {
+                Message::Binary(data) => data,
+                Message::Close(_) => break,
+                _ => continue,
+            };
+            match data.split_first() {
+                Some((&STDOUT, bytes)) => {
+                    out.write_all(bytes).await?;
+                    out.flush().await?;
+                }
+                Some((&STDERR, bytes)) => {
+                    err.write_all(bytes).await?;
+                    err.flush().await?;
+                }
+                Some((&RESULT, bytes)) => return Ok(serde_json::from_slice(bytes)?),
+                _ => {}
+            }
+        }
+        anyhow::bail!("the connection closed before the command exited")
+    };
+
+    tokio::select! {
+        result = receive => result,
+        // The send loop ends only on a local error, not when stdin is exhausted.
+        sent = send => {
+            let sent: anyhow::Result<()> = sent;
+            sent?;
+            anyhow::bail!("the connection closed before the command exited")
+        }
+    }
+}
+
+/// Sends a message, and never returns if that fails. A server closes the connection when the process exits,
+/// even if input is left, so the receiving side must still read the rest of the output and the status.
+async fn send_or_wait(sink: &mut (impl futures::Sink<Message> + Unpin), message: Message) {
+    if sink.send(message).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+fn channel_message(channel: u8, bytes: &[u8]) -> Message {
+    let mut frame = Vec::with_capacity(bytes.len() + 1);
+    frame.push(channel);
+    frame.extend_from_slice(bytes);
+    Message::binary(frame)
+}
+
+/// Returns a resize message with the terminal's width and height, each increased by `extra`.
+fn resize_message(extra: u16) -> Message {
+    let (width, height) = terminal::size().unwrap_or((80, 24));
+    let size = serde_json::json!({"Width": width + extra, "Height": height + extra}).to_string();
+    channel_message(RESIZE, size.as_bytes())
+}
+
+/// Extracts the remote process's exit code from the Status that ends an exec or attach session.
+pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
+    if status.status == "Success" {
+        return Ok(0);
+    }
+
+    let causes = status.details.iter().flat_map(|details| &details.causes);
+    let mut codes = causes.filter(|cause| cause.reason == "ExitCode");
+    match codes.next().and_then(|cause| cause.message.parse().ok()) {
+        Some(code) if status.reason == "NonZeroExitCode" => Ok(code),
+        _ => Err(status.clone().into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn the_status_is_read_although_the_server_has_closed_with_input_left() {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let mut server = WebSocketStream::from_raw_socket(far, Role::Server, None).await;
+        for _ in 0..1000 {
+            server.send(channel_message(STDOUT, &[b'x'; 500])).await.unwrap();
+        }
+        server.send(channel_message(RESULT, br#"{"status":"Success"}"#)).await.unwrap();
+        drop(server);
+        let (stdout, mut reader) = tokio::io::duplex(100);
+        let stdin: Option<Box<dyn AsyncRead + Send + Unpin>> = Some(Box::new(tokio::io::repeat(1)));
+        let (stdout, stderr) = (Box::new(stdout), Box::new(tokio::io::sink()));
+        let streams = Streams { stdin, stdout, stderr, tty: false, redraw: false };
+        let client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
+        let mut output = Vec::new();
+        let (status, _) =
+            tokio::join!(relay_until_exit(client, streams), reader.read_to_end(&mut output));
+        assert_eq!((exit_code(&status.unwrap()).unwrap(), output.len()), (0, 500_000));
+    }
+
+    #[test]
+    fn exit_code_is_extracted_from_the_status() {
+        let status = json!({"status": "Failure", "reason": "NonZeroExitCode", "code": 500,
+            "details": {"causes": [{"reason": "ExitCode", "message": "7"}]}});
+        assert_eq!(exit_code(&serde_json::from_value(status).unwrap()).unwrap(), 7);
+        let success = json!({"status": "Success"});
+        assert_eq!(exit_code(&serde_json::from_value(success).unwrap()).unwrap(), 0);
+        let failed = json!({"status": "Failure", "reason": "InternalError", "message": "x"});
+        assert!(exit_code(&serde_json::from_value(failed).unwrap()).is_err());
+    }
+}
