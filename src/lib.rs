@@ -43,7 +43,7 @@
 //! | operations | [`recovery::volumes`] | volumes' backups, standby copies, restores, moves and failovers |
 //! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
 //! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
-//! | | [`ownership`] | recording which namespace has a host name, port or address |
+//! | | [`ingress::ownership`] | recording which namespace has a host name, port or address |
 //! | program | [`config`] | flags, environment and `config.yaml` |
 //! | | [`cluster_settings`] | the settings that all hosts share, such as IP families |
 //! | | [`networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
@@ -101,7 +101,6 @@ mod model;
 pub mod net;
 mod networking_warnings;
 pub mod object;
-mod ownership;
 pub mod reconcile;
 pub mod roles;
 pub mod runtime;

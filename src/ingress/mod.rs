@@ -18,6 +18,7 @@
 //! | [`options`] | both | the flags |
 //! | [`preview`] | client | how routes would be served, for the migration check |
 
+pub(crate) mod ownership;
 pub(crate) mod acme;
 mod addresses;
 pub(crate) mod claims;

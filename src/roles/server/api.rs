@@ -26,7 +26,7 @@ use crate::cluster::membership::{encryption, endpoints};
 use crate::model::confinement_rules;
 use crate::networking_warnings::NetworkingWarnings;
 use crate::object::Gvk;
-use crate::ownership::{Confinement, Ownership};
+use crate::ingress::ownership::{Confinement, Ownership};
 use crate::recovery::snapshots;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
