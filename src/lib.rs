@@ -45,7 +45,7 @@
 //! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
 //! | | [`ingress::ownership`] | recording which namespace has a host name, port or address |
 //! | program | [`config`] | flags, environment and `config.yaml` |
-//! | | [`cluster_settings`] | the settings that all hosts share, such as IP families |
+//! | | [`config::cluster_settings`] | the settings that all hosts share, such as IP families |
 //! | | [`networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
 //! | | [`cli::process`] | signals, limits, log output, exit codes |
 //! | | [`cli::commands`] | the command line: `install`, `check`, `snapshot`, `member` and the rest |
@@ -88,7 +88,6 @@
 pub mod api;
 mod certificates;
 pub mod client;
-mod cluster_settings;
 pub mod config;
 pub mod controllers;
 mod delivery;

@@ -16,7 +16,7 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::cluster_settings::backups::kit;
+use crate::config::cluster_settings::backups::kit;
 use crate::cli::commands::check::running;
 use crate::cli::commands::configuration::RoleOptions;
 use crate::interfaces::fan_out::{NodeService, NodeServices};

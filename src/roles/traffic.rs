@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::client::SharedClient;
-use crate::cluster_settings::ClusterSettings;
+use crate::config::cluster_settings::ClusterSettings;
 use crate::config::{ServerOptions, disable};
 use crate::ingress::options::IngressOptions;
 use crate::net::floating::{Candidate, Hook};

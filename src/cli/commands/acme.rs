@@ -1,6 +1,6 @@
 //! `clusterd acme`: turns automatic certificates on or off for the whole cluster.
 //!
-//! The masters do the work (see [`crate::cluster_settings::acme`]), so the command may be interrupted.
+//! The masters do the work (see [`crate::config::cluster_settings::acme`]), so the command may be interrupted.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::shared_settings::{repeat_until_done, send, wait_for_masters};
 use crate::client::http::Http;
-use crate::cluster_settings::acme::{Command, PATH};
+use crate::config::cluster_settings::acme::{Command, PATH};
 use crate::cli::ctl::GlobalFlags;
 use crate::ingress::acme::{AcmeSettings, parse_email, parse_server};
 use crate::stdx::encoding::text;

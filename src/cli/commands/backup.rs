@@ -1,6 +1,6 @@
 //! `clusterd backup`: turns backups on for the whole cluster, and writes and verifies the recovery kit.
 //!
-//! The masters do the work (see [`crate::cluster_settings::backups`]), so the command may be interrupted.
+//! The masters do the work (see [`crate::config::cluster_settings::backups`]), so the command may be interrupted.
 
 use std::path::{Path, PathBuf};
 
@@ -13,9 +13,9 @@ use super::recovery_kit::{self, STANDARD_STREAM};
 use super::shared_settings::{self, repeat_until_done, wait_for_masters};
 use crate::client::http::Http;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
-use crate::cluster_settings::backups::endpoint::{Command, PATH};
-use crate::cluster_settings::backups::kit::Kit;
-use crate::cluster_settings::backups::settings::Destination;
+use crate::config::cluster_settings::backups::endpoint::{Command, PATH};
+use crate::config::cluster_settings::backups::kit::Kit;
+use crate::config::cluster_settings::backups::settings::Destination;
 use crate::cli::ctl::GlobalFlags;
 use crate::object::restore_testing::{DEFAULT_INTERVAL, INTERVAL};
 use crate::object::well_known::SYSTEM_NAMESPACE;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cluster_settings::ClusterSettings;
+use crate::config::cluster_settings::ClusterSettings;
 use crate::config::{self, ProxyMode};
 use crate::net::options::{IpvsScheduler, NetworkOptions, PodNetworkBackend};
 use crate::stdx::net::ip::{DualStack, IpCidr};

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 
 use crate::api::storage;
-use crate::cluster_settings::backups::kit::Kit;
-use crate::cluster_settings::backups::settings::FlagValues;
+use crate::config::cluster_settings::backups::kit::Kit;
+use crate::config::cluster_settings::backups::settings::FlagValues;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::runtime::images::shared;
 use crate::recovery::snapshots::namespace;

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::client::http::Http;
-use crate::cluster_settings::sharing::MasterState;
+use crate::config::cluster_settings::sharing::MasterState;
 
 /// How long a command waits for the masters, or for their first result.
 const PATIENCE: Duration = Duration::from_secs(180);

@@ -19,7 +19,7 @@ use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::watch_cache::CachingClient;
-use crate::cluster_settings;
+use crate::config::cluster_settings;
 use crate::cli::commands::configuration::RoleOptions;
 use crate::config::rehearsal;
 use crate::config::{AgentOptions, address};

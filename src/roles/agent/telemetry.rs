@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 
-use crate::cluster_settings::{CONFIG_MAP, TelemetrySettings};
+use crate::config::cluster_settings::{CONFIG_MAP, TelemetrySettings};
 use crate::interfaces::fan_out::NodeServices;
 use crate::interfaces::node::SharedNodeStreams;
 use crate::observability::logging::{self, NodeLogs};

@@ -16,8 +16,8 @@ use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews}
 use crate::cluster::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
 use crate::cluster::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
 use crate::client::{SharedClient, User};
-use crate::cluster_settings::acme;
-use crate::cluster_settings::backups::endpoint as backup;
+use crate::config::cluster_settings::acme;
+use crate::config::cluster_settings::backups::endpoint as backup;
 use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;

@@ -20,8 +20,8 @@ use crate::api::objects::SharedObjects;
 use crate::certificates::Pki;
 use crate::client::SharedClient;
 use crate::client::detour::Detour;
-use crate::cluster_settings::node_ports;
-use crate::cluster_settings::{self, families};
+use crate::config::cluster_settings::node_ports;
+use crate::config::cluster_settings::{self, families};
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{
     self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests,

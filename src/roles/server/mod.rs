@@ -34,7 +34,7 @@ use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, server};
 use crate::certificates;
 use crate::certificates::member::id_text;
-use crate::cluster_settings::{self, families};
+use crate::config::cluster_settings::{self, families};
 use crate::config::address::Choice;
 use crate::config::{self, ServerOptions};
 use crate::controllers::token_secrets::SignToken;

@@ -9,7 +9,7 @@ use super::api::component_client_factory;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::local::LocalClient;
 use crate::api::server::Api;
-use crate::cluster_settings;
+use crate::config::cluster_settings;
 use crate::cluster::membership::lifecycle;
 use crate::cluster::membership::member_state::MemberState;
 use crate::reconcile::Informers;

@@ -14,7 +14,7 @@ use crate::api::changes::{self, ChangeService};
 use crate::api::server::Api;
 use crate::api::state::services::{MountedService, Services};
 use crate::certificates::{self, member};
-use crate::cluster_settings::{ClusterSettings, TelemetrySettings};
+use crate::config::cluster_settings::{ClusterSettings, TelemetrySettings};
 use crate::config::disable::{CHANGE_HISTORY, DASHBOARD, LOGGING, MONITORING, NETWORK_POLICY};
 use crate::observability::dashboard::Dashboard;
 use crate::observability::diagnosis::{self, Diagnosis};

@@ -19,7 +19,7 @@ use self::report::{CheckResult, Report, format_results, recommendation, requirem
 use super::host::{Role, running_role};
 use super::host_options::{CheckOptions, HostOptions};
 use super::inventory::HostInventory;
-use crate::cluster_settings::ClusterSettings;
+use crate::config::cluster_settings::ClusterSettings;
 use crate::cli::commands::configuration::RoleOptions;
 use crate::config::last_address::LastAddress;
 use crate::cluster::membership::agent;

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::{format_master_list, open, passphrase_beside};
 use crate::api::masters::files::STORE;
-use crate::cluster_settings::ClusterSettings;
-use crate::cluster_settings::backups::kit::Kit;
-use crate::cluster_settings::sharing::files::ConfigFiles;
+use crate::config::cluster_settings::ClusterSettings;
+use crate::config::cluster_settings::backups::kit::Kit;
+use crate::config::cluster_settings::sharing::files::ConfigFiles;
 use crate::cli::commands::output::Output;
 use crate::cli::commands::{host, recovery_kit};
 use crate::config::{LocalPaths, default_config_file, snapshot_passphrase_path};

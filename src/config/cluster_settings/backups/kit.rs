@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 
 use super::settings::{Destination, Settings};
 use crate::api::storage;
-use crate::cluster_settings::sharing::files::ConfigFiles;
-use crate::cluster_settings::sharing::records;
+use crate::config::cluster_settings::sharing::files::ConfigFiles;
+use crate::config::cluster_settings::sharing::records;
 use crate::config::{self, BACKUP_SCHEDULE_KEYS, ServerOptions};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET};

@@ -4,8 +4,8 @@ use serde_json::{Map, json};
 
 use super::kit::{Kit, PORTABLE_KEYS, running_settings};
 use super::settings::Settings;
-use crate::cluster_settings::sharing::Shareable;
-use crate::cluster_settings::sharing::files::{ConfigFiles, new_id};
+use crate::config::cluster_settings::sharing::Shareable;
+use crate::config::cluster_settings::sharing::files::{ConfigFiles, new_id};
 use crate::config::{self, BACKUP_SCHEDULE_KEYS, ServerOptions};
 use crate::stdx::tasks::background_job::JobKind;
 use crate::store::Store;

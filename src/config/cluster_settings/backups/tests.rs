@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::kit::Kit;
 use super::settings::Destination;
-use crate::cluster_settings::sharing::files::ConfigFiles;
+use crate::config::cluster_settings::sharing::files::ConfigFiles;
 use crate::config::read_values;
 
 fn kit_text(format: u32) -> String {

@@ -9,7 +9,7 @@ use crate::api::masters::files::SETTINGS;
 use crate::api::objects::SharedObjects;
 use crate::certificates;
 use crate::client::{PatchKind, SharedClient, WriteOptions};
-use crate::cluster_settings::{self, ClusterSettings};
+use crate::config::cluster_settings::{self, ClusterSettings};
 use crate::config::{Error, ServerOptions};
 use crate::cluster::membership::member_state::MemberState;
 use crate::net;
