@@ -8,12 +8,12 @@
 //! The flags are in `server` and `agent`, which include each component's own options. `merge` applies the
 //! precedence, `checks` validates, and `k3s` translates the settings of k3s.
 
-pub(crate) mod cluster_settings;
 pub(crate) mod address;
 mod admission;
 mod agent;
 mod audit;
 mod checks;
+pub(crate) mod cluster_settings;
 mod compat;
 pub(crate) mod disable;
 mod etcd;

@@ -46,11 +46,11 @@
 //! | | [`ingress::ownership`] | recording which namespace has a host name, port or address |
 //! | program | [`config`] | flags, environment and `config.yaml` |
 //! | | [`config::cluster_settings`] | the settings that all hosts share, such as IP families |
-//! | | [`networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
+//! | | [`roles::networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
 //! | | [`cli::process`] | signals, limits, log output, exit codes |
 //! | | [`cli::commands`] | the command line: `install`, `check`, `snapshot`, `member` and the rest |
 //! | | [`cli::reload`] | replacing the running process without a gap |
-//! | | [`host_risks`] | what a host tells the diagnosis about its settings, disks and Docker |
+//! | | [`roles::host_risks`] | what a host tells the diagnosis about its settings, disks and Docker |
 //! | | [`roles`] | wiring all of this into a server, an agent or a test server |
 //!
 //! # Protocols and state machines
@@ -87,27 +87,25 @@
 
 pub mod api;
 mod certificates;
+mod cli;
 pub mod client;
+mod cluster;
 pub mod config;
 pub mod controllers;
 mod delivery;
 pub mod etcd;
 mod federation;
-mod host_risks;
 mod ingress;
 mod interfaces;
 mod model;
 pub mod net;
-mod networking_warnings;
 pub mod object;
+mod observability;
 pub mod reconcile;
+mod recovery;
 pub mod roles;
 pub mod runtime;
 pub mod scheduler;
 pub mod stdx;
 pub mod store;
 mod volume_worker;
-mod cluster;
-mod recovery;
-mod observability;
-mod cli;

@@ -11,13 +11,13 @@ use k8s_openapi::api::core::v1::Taint;
 
 use super::{DATA_DIR, Error, KUBELET_PORT, LogFormat, ProxyMode, checks, node_name_or_host_name};
 use crate::api::admission::is_forbidden_label;
-use crate::ingress::options::IngressOptions;
-use crate::observability::logging::options::LoggingOptions;
 use crate::cluster::membership::node_name;
-use crate::observability::monitoring::options::MonitoringOptions;
+use crate::ingress::options::IngressOptions;
 use crate::net::options::NetworkOptions;
 use crate::object::selector::{is_label_value, is_qualified_name};
 use crate::object::well_known::TAINT_EFFECTS;
+use crate::observability::logging::options::LoggingOptions;
+use crate::observability::monitoring::options::MonitoringOptions;
 use crate::runtime::options::KubeletOptions;
 use crate::stdx::net::ip::DualStack;
 

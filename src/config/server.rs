@@ -21,19 +21,21 @@ use super::{
     node_name_or_host_name,
 };
 use crate::api::masters::files::{CLUSTER, SETTINGS};
+use crate::cluster::membership::hosts::options::FailoverOptions;
+use crate::cluster::membership::node_name;
 use crate::controllers::ControllerOptions;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
-use crate::observability::logging::options::LoggingOptions;
-use crate::cluster::membership::hosts::options::FailoverOptions;
-use crate::cluster::membership::node_name;
-use crate::observability::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::object::node_ports::PortRange;
-use crate::runtime::options::KubeletOptions;
-use crate::scheduler::options::SchedulerOptions;
+use crate::observability::logging::options::LoggingOptions;
+use crate::observability::monitoring::options::{
+    MonitoringOptions, ServerMonitoringOptions, parse_size,
+};
 use crate::recovery::snapshots::format::read_passphrase_file;
 use crate::recovery::snapshots::storage::Storage;
+use crate::runtime::options::KubeletOptions;
+use crate::scheduler::options::SchedulerOptions;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.

@@ -9,8 +9,8 @@ use clap::Args;
 use super::Error;
 use super::checks::refuse;
 use crate::recovery::snapshots::s3::Bucket;
-use crate::stdx::encoding::text;
 use crate::recovery::volumes::{BackupSchedule, BackupSettings, RepositoryAccess, Retention};
+use crate::stdx::encoding::text;
 use crate::volume_worker::creation::Directory;
 use crate::volume_worker::job::Location;
 

@@ -18,7 +18,6 @@
 //! | [`options`] | both | the flags |
 //! | [`preview`] | client | how routes would be served, for the migration check |
 
-pub(crate) mod ownership;
 pub(crate) mod acme;
 mod addresses;
 pub(crate) mod claims;
@@ -27,6 +26,7 @@ pub(crate) mod filters;
 pub(crate) mod gateway;
 pub(crate) mod node;
 pub(crate) mod options;
+pub(crate) mod ownership;
 pub(crate) mod preview;
 pub(crate) mod proxy;
 pub(crate) mod table;

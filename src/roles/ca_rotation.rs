@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::cluster::ca_rotation::agent::AgentFollower;
-use crate::cluster::ca_rotation::pods::LocalPods;
 use crate::client::SharedClient;
 use crate::client::http::Http;
+use crate::cluster::ca_rotation::agent::AgentFollower;
+use crate::cluster::ca_rotation::pods::LocalPods;
 use crate::cluster::membership::agent::identity::Identity;
 use crate::model::pod_credentials::CredentialFile;
 use crate::reconcile::Informers;

@@ -1,8 +1,8 @@
 //! `clusterd ctl`: sets up logging and runs the client.
 
-use crate::config::LogFormat;
 pub use crate::cli::ctl::Ctl;
 use crate::cli::process::log_output::start_logging;
+use crate::config::LogFormat;
 
 /// Runs one `clusterd ctl` subcommand and returns the exit code.
 pub async fn run(options: Ctl) -> anyhow::Result<i32> {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::api::server::Api;
+use crate::cluster::membership::store_fitness::{Health, OtherMasters, StoreFitness};
 use crate::config::ServerOptions;
 use crate::ingress::proxy::{Binding, Proxy};
-use crate::cluster::membership::store_fitness::{Health, OtherMasters, StoreFitness};
 use crate::model::fitness::HostFitness;
 use crate::model::floating::Purpose;
 use crate::net::Network;

@@ -16,8 +16,10 @@ mod agent;
 mod ca_rotation;
 pub mod ctl;
 mod floating;
+mod host_risks;
 #[cfg(test)]
 mod multiplying_objects;
+mod networking_warnings;
 mod node;
 mod scrape_targets;
 mod server;
@@ -39,11 +41,11 @@ use crate::cli::commands::configuration::{LoadError, ParsedCommand};
 use crate::cli::commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
 };
-use crate::config::merge::Merged;
-use crate::config::{self, address};
 use crate::cli::process;
 use crate::cli::process::log_output::{self, print_error, start_logging};
 use crate::cli::reload;
+use crate::config::merge::Merged;
+use crate::config::{self, address};
 use crate::volume_worker::worker;
 
 pub use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};

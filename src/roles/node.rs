@@ -13,7 +13,6 @@ use crate::api::kind::Write;
 use crate::client::User;
 use crate::interfaces::fan_out::{NodeService, NodeServices, StreamingNodeService};
 use crate::interfaces::node::SharedNodeStreams;
-use crate::observability::logging::NodeLogs;
 use crate::model::request_path::{ROUTE_SERVICE, SOCKET_SERVICE};
 use crate::model::volume_copies;
 use crate::net::options::PodNetworkBackend;
@@ -21,6 +20,7 @@ use crate::object::Value;
 use crate::object::ingress::{
     ADDRESS_FOR_PODS_ANNOTATION, NODE_PORTS_ANNOTATION, NodePorts, POD_GATEWAY,
 };
+use crate::observability::logging::NodeLogs;
 use crate::reconcile::Informer;
 use crate::runtime::images::shared::ImageSharing;
 use crate::runtime::kubelet::{Dependencies, Settings};

@@ -7,13 +7,13 @@ use std::sync::OnceLock;
 
 use anyhow::Context as _;
 
-use crate::interfaces::fan_out::NodeServices;
 use crate::cli::reload::started_executable;
-use crate::stdx::tasks::Tasks;
 use crate::cluster::upgrades::executable::{Executable, Trial};
 use crate::cluster::upgrades::host::{HostConfig, HostService};
 use crate::cluster::upgrades::protocol::NODE_SERVICE;
 use crate::cluster::upgrades::release::UpgradeOptions;
+use crate::interfaces::fan_out::NodeServices;
+use crate::stdx::tasks::Tasks;
 
 /// The file that a reload starts. After a failed reload, the kernel no longer knows it as this process's.
 static EXECUTABLE: OnceLock<Executable> = OnceLock::new();

@@ -8,9 +8,9 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 
 use super::shared_settings::{repeat_until_done, send, wait_for_masters};
+use crate::cli::ctl::GlobalFlags;
 use crate::client::http::Http;
 use crate::config::cluster_settings::acme::{Command, PATH};
-use crate::cli::ctl::GlobalFlags;
 use crate::ingress::acme::{AcmeSettings, parse_email, parse_server};
 use crate::stdx::encoding::text;
 

@@ -11,12 +11,12 @@ use serde_json::json;
 
 use super::recovery_kit::{self, STANDARD_STREAM};
 use super::shared_settings::{self, repeat_until_done, wait_for_masters};
+use crate::cli::ctl::GlobalFlags;
 use crate::client::http::Http;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::config::cluster_settings::backups::endpoint::{Command, PATH};
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::backups::settings::Destination;
-use crate::cli::ctl::GlobalFlags;
 use crate::object::restore_testing::{DEFAULT_INTERVAL, INTERVAL};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::{Gvr, Status};

@@ -4,10 +4,10 @@ use clap::{Parser, Subcommand};
 
 use super::host_options::{CheckOptions, UninstallOptions};
 use super::{certificate, encryption, install, member, snapshot, support_bundle, token};
-use crate::config::test_server::TestServerOptions;
-use crate::config::{AgentOptions, ServerOptions};
 use crate::cli::ctl;
 use crate::cli::reload;
+use crate::config::test_server::TestServerOptions;
+use crate::config::{AgentOptions, ServerOptions};
 use crate::stdx::build_info;
 
 /// Kubernetes in one executable.

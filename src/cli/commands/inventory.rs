@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::host_options::HostOptions;
 use super::install;
+use crate::net;
+use crate::recovery::snapshots;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
@@ -17,8 +19,6 @@ use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
 use crate::runtime::volumes::pool::FORMER_STORAGE;
 use crate::volume_worker::restic::CACHE_DIRECTORY;
-use crate::recovery::snapshots;
-use crate::net;
 
 /// What clusterd has created on this host, one line per item.
 #[derive(Default)]

@@ -11,14 +11,14 @@ use crate::api::storage;
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::backups::settings::FlagValues;
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::runtime::images::shared;
 use crate::recovery::snapshots::namespace;
 use crate::recovery::snapshots::storage::{Name, OpenedSnapshot, Storage};
+use crate::recovery::volumes::list_backups;
+use crate::runtime::images::shared;
 use crate::stdx::encoding::text;
 use crate::stdx::os::files::{self, memory_file};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::View;
-use crate::recovery::volumes::list_backups;
 
 /// In the place of a file, this means standard input or output.
 pub(super) const STANDARD_STREAM: &str = "-";

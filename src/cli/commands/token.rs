@@ -12,9 +12,9 @@ use serde_json::json;
 use super::output::Output;
 use crate::api::kind::human_duration;
 use crate::certificates::ca_hash::ca_cert_hash;
+use crate::cli::ctl::GlobalFlags;
 use crate::client::http::Http;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
-use crate::cli::ctl::GlobalFlags;
 use crate::cluster::membership::endpoints::join;
 use crate::cluster::membership::token::{
     JoinToken, NAMESPACE, SECRET_TYPE, cluster, field, secrets, token_secret_target,

@@ -14,8 +14,10 @@ use super::host::running_role;
 use super::host_options::{HostOptions, UninstallOptions};
 use super::install;
 use super::inventory::{HostInventory, entries_except, node_dir, preserved_dirs};
-use crate::cluster::membership::agent;
 use crate::cli::process::exit_code::EXIT_FAILURE;
+use crate::cluster::membership::agent;
+use crate::net;
+use crate::recovery::snapshots;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
@@ -27,8 +29,6 @@ use crate::runtime::volumes::STORAGE;
 use crate::runtime::volumes::copies::store::COPIES;
 use crate::runtime::volumes::pool::{self, FORMER_STORAGE};
 use crate::volume_worker::restic::CACHE_DIRECTORY;
-use crate::recovery::snapshots;
-use crate::net;
 
 /// Runs `clusterd uninstall` and returns the exit code.
 pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {

@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 
-use crate::client::{ListOptions, Target};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::cluster::Cluster;
+use crate::client::{ListOptions, Target};
 use crate::object::federation::{self, CLUSTERS};
 use crate::object::status::Result;
 

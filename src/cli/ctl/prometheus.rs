@@ -5,11 +5,11 @@ use http::{Request, header};
 use http_body_util::{BodyExt, Full};
 use serde::Deserialize;
 
-use crate::client::error::transport_error;
-use crate::client::http::status_from_response;
 use crate::cli::ctl::output::{self, OutputFormat, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::{self, Strings};
+use crate::client::error::transport_error;
+use crate::client::http::status_from_response;
 use crate::object::Value;
 use crate::stdx::encoding::percent;
 

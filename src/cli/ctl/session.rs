@@ -15,14 +15,14 @@ use http_body_util::Full;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::client::credentials::CredentialSource;
-use crate::client::http::{Http, list_path};
-use crate::client::kubeconfig::{Access, KubeconfigFiles};
-use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::discovery::{self, Kind};
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::cluster::Cluster;
+use crate::client::credentials::CredentialSource;
+use crate::client::http::{Http, list_path};
+use crate::client::kubeconfig::{Access, KubeconfigFiles};
+use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::object::schema::decisions::{awaited_version, version_advice};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::channel::{Channel, Message};
 use super::control;
 use crate::cli::commands::host;
-use crate::config::LocalPaths;
-use crate::cluster::membership::self_reload::PID_FILE;
 use crate::cli::process::exit_code::EXIT_FAILURE;
+use crate::cluster::membership::self_reload::PID_FILE;
+use crate::config::LocalPaths;
 use crate::stdx::tasks::retry::Retry;
 
 /// How long a process that is starting may take to accept requests.

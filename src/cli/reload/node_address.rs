@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::config::address::Choice;
 use crate::cluster::membership::self_reload;
+use crate::config::address::Choice;
 use crate::model::fitness::{Check, FIXED_ADDRESS_GONE, Fault, HostFitness};
 use crate::net::podnet::changes::InterfaceChanges;
 use crate::net::podnet::links::Links;

@@ -17,11 +17,11 @@ use crate::api::masters::ca_rotation::{self as state, Choices, Outcome, Rotation
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::certificates::replacement::Stage;
 use crate::cluster::membership::endpoints::EndpointState;
+use crate::cluster::upgrades;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::ids;
-use crate::cluster::upgrades;
 
 pub(crate) const PATH: &str = "/clusterd/v1/ca-rotation";
 /// The query parameter that asks for [`Overview::affected`].

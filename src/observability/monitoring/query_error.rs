@@ -1,7 +1,7 @@
 //! The ways in which a query fails, for the Prometheus HTTP API and for rules.
 
-use crate::observability::monitoring::promql;
 use crate::object::Status;
+use crate::observability::monitoring::promql;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]

@@ -15,16 +15,13 @@ use parking_lot::Mutex;
 
 use super::traffic::TrafficOptions;
 use super::{ca_rotation, node};
+use crate::cli::commands::configuration::RoleOptions;
+use crate::cli::reload::node_address::NodeAddresses;
+use crate::cli::reload::{self, Launch, Role, Service};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::watch_cache::CachingClient;
-use crate::config::cluster_settings;
-use crate::cli::commands::configuration::RoleOptions;
-use crate::config::rehearsal;
-use crate::config::{AgentOptions, address};
-use crate::interfaces::node::SharedNodeStreams;
-use crate::observability::logging::NodeLogs;
 use crate::cluster::membership::agent::identity::{Files, Identity};
 use crate::cluster::membership::agent::masters::MasterList;
 use crate::cluster::membership::agent::serving_certificate::Owner;
@@ -32,11 +29,14 @@ use crate::cluster::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_boo
 use crate::cluster::membership::clones::{Claimant, Subject};
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::{clocks, discovery, tunnel};
-use crate::observability::monitoring;
+use crate::config::cluster_settings;
+use crate::config::rehearsal;
+use crate::config::{AgentOptions, address};
+use crate::interfaces::node::SharedNodeStreams;
 use crate::object::node_identity::IDENTITY_KEY;
+use crate::observability::logging::NodeLogs;
+use crate::observability::monitoring;
 use crate::reconcile::{Informers, Recorder, job_events};
-use crate::cli::reload::node_address::NodeAddresses;
-use crate::cli::reload::{self, Launch, Role, Service};
 use crate::stdx::clock::SystemClock;
 use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::Tasks;
@@ -239,6 +239,6 @@ async fn start_node(
     started.serve_volumes(&served);
     started.images.connect(&served, Arc::new(masters));
     super::upgrade::serve(&served, &flags.upgrade, &flags.data_dir, None, tasks)?;
-    crate::host_risks::serve(&served, RoleOptions::Agent(Box::new(flags.clone())), None);
+    crate::roles::host_risks::serve(&served, RoleOptions::Agent(Box::new(flags.clone())), None);
     Ok((started, served))
 }

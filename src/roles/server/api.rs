@@ -13,24 +13,24 @@ use crate::api::object_store::ObjectStore;
 use crate::api::server::Endpoint;
 use crate::api::server::{Api, Check, Parts};
 use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews};
+use crate::client::{SharedClient, User};
 use crate::cluster::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
 use crate::cluster::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
-use crate::client::{SharedClient, User};
+use crate::cluster::membership::endpoints::{join, members, version};
+use crate::cluster::membership::{encryption, endpoints};
+use crate::cluster::upgrades;
 use crate::config::cluster_settings::acme;
 use crate::config::cluster_settings::backups::endpoint as backup;
 use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
-use crate::cluster::membership::endpoints::{join, members, version};
-use crate::cluster::membership::{encryption, endpoints};
-use crate::model::confinement_rules;
-use crate::networking_warnings::NetworkingWarnings;
-use crate::object::Gvk;
 use crate::ingress::ownership::{Confinement, Ownership};
+use crate::model::confinement_rules;
+use crate::object::Gvk;
 use crate::recovery::snapshots;
+use crate::roles::networking_warnings::NetworkingWarnings;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
-use crate::cluster::upgrades;
 
 pub(super) fn build_api(
     master: &Master,

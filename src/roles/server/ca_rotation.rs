@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::components::Dependencies;
 use crate::api::bootstrap::apiserver_user;
+use crate::certificates::Pki;
 use crate::cluster::ca_rotation::coordinator::Coordinator;
 use crate::cluster::ca_rotation::master::MasterFollower;
 use crate::cluster::ca_rotation::sign_request;
-use crate::certificates::Pki;
 use crate::controllers::Sign;
 use crate::roles::ca_rotation::local_pods;
 use crate::stdx::clock::SharedClock;

@@ -20,6 +20,12 @@ use crate::api::objects::SharedObjects;
 use crate::certificates::Pki;
 use crate::client::SharedClient;
 use crate::client::detour::Detour;
+use crate::cluster::membership::discovery::MasterUrls;
+use crate::cluster::membership::store_fitness::endpoints::serving_masters;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
+use crate::cluster::membership::tunnel::registry::NodeRegistry;
+use crate::cluster::membership::{alarms, clocks, control_plane_label, hosts, token, tunnel};
+use crate::cluster::upgrades;
 use crate::config::cluster_settings::node_ports;
 use crate::config::cluster_settings::{self, families};
 use crate::config::{ServerOptions, disable};
@@ -28,25 +34,19 @@ use crate::controllers::{
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
-use crate::cluster::membership::discovery::MasterUrls;
-use crate::cluster::membership::store_fitness::endpoints::serving_masters;
-use crate::cluster::membership::tunnel::directory::ClusterDirectory;
-use crate::cluster::membership::tunnel::registry::NodeRegistry;
-use crate::cluster::membership::{alarms, clocks, control_plane_label, hosts, token, tunnel};
 use crate::model::cluster_identity::Addresses;
 use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
+use crate::recovery::snapshots;
+use crate::recovery::snapshots::identity::{self, Lookout};
+use crate::recovery::volumes;
 use crate::roles::node;
 use crate::roles::traffic::{Traffic, TrafficOptions};
-use crate::recovery::snapshots::identity::{self, Lookout};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::background_job::Registry;
 use crate::store::Store;
-use crate::cluster::upgrades;
-use crate::recovery::volumes;
-use crate::recovery::snapshots;
 use crate::{federation, runtime, scheduler};
 
 pub const ROLE_AGGREGATOR: &str =
@@ -476,8 +476,9 @@ async fn start_upgrade_driver(deps: &Dependencies, tasks: &Tasks) -> anyhow::Res
 }
 
 async fn serve_risks(deps: &Dependencies) -> anyhow::Result<()> {
-    let role = crate::cli::commands::configuration::RoleOptions::Server(Box::new(deps.options.clone()));
-    crate::host_risks::serve(&deps.telemetry.node_services, role, Some(deps.store.clone()));
+    let role =
+        crate::cli::commands::configuration::RoleOptions::Server(Box::new(deps.options.clone()));
+    crate::roles::host_risks::serve(&deps.telemetry.node_services, role, Some(deps.store.clone()));
     Ok(())
 }
 

@@ -9,11 +9,11 @@ use super::components::Dependencies;
 use crate::api::bootstrap::apiserver_user;
 use crate::certificates::member::id_text;
 use crate::certificates::{ClientTlsOptions, Leaf};
+use crate::cli::reload::node_address::{NodeAddresses, host_addresses};
 use crate::cluster::membership::clones::{Claimant, Subject};
 use crate::cluster::membership::member_state::MemberState;
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::reconcile::Recorder;
-use crate::cli::reload::node_address::{NodeAddresses, host_addresses};
 use crate::stdx::tasks::Tasks;
 
 /// Fails if this member runs on another machine. Call it before the peers start, or the two would both vote.

@@ -8,8 +8,8 @@ use tokio::net::TcpListener;
 
 use crate::api::authn::x509::Certificates;
 use crate::certificates;
-use crate::config::ServerOptions;
 use crate::cluster::membership::{peers, tunnel};
+use crate::config::ServerOptions;
 use crate::runtime;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::{DualStack, Family};

@@ -34,10 +34,9 @@ use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, server};
 use crate::certificates;
 use crate::certificates::member::id_text;
-use crate::config::cluster_settings::{self, families};
-use crate::config::address::Choice;
-use crate::config::{self, ServerOptions};
-use crate::controllers::token_secrets::SignToken;
+use crate::cli::process::log_output::print_line;
+use crate::cli::reload::node_address::NodeAddresses;
+use crate::cli::reload::{self, Launch, Role, Service};
 use crate::cluster::membership::expired_certificate::RenewalAcceptor;
 use crate::cluster::membership::member_state::MemberState;
 use crate::cluster::membership::peers::Peers;
@@ -47,21 +46,24 @@ use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::cluster::membership::tunnel::master::TunnelAcceptor;
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::tunnel::registry::NodeRegistry;
-use crate::cluster::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
+use crate::cluster::membership::{
+    admin_kubeconfig, discovery, encryption, leader, lifecycle, token,
+};
+use crate::config::address::Choice;
+use crate::config::cluster_settings::{self, families};
+use crate::config::{self, ServerOptions};
+use crate::controllers::token_secrets::SignToken;
 use crate::object::Status;
-use crate::cli::process::log_output::print_line;
 use crate::reconcile::{Informer, Informers, Recorder};
-use crate::cli::reload::node_address::NodeAddresses;
-use crate::cli::reload::{self, Launch, Role, Service};
+use crate::recovery::snapshots;
 use crate::roles::traffic::Traffic;
+use crate::runtime;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::accept;
 use crate::stdx::net::handover::HANDOVER;
 use crate::stdx::net::sockets;
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Room, Store};
-use crate::recovery::snapshots;
-use crate::runtime;
 
 /// How long in a reload running API requests keep the store open.
 const RUNNING_REQUESTS_WAIT: Duration = Duration::from_secs(2);

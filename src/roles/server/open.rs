@@ -10,24 +10,24 @@ use crate::api::masters::files::{STORE, has_store};
 use crate::api::masters::records::MemberRecord;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::certificates;
-use crate::config::cluster_settings::families;
-use crate::config::cluster_settings::{self, ClusterSettings};
-use crate::config::rehearsal;
-use crate::config::{ServerOptions, address, ranges};
 use crate::cluster::membership::addresses::AddressBook;
 use crate::cluster::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
 use crate::cluster::membership::member_state::{self, MemberState};
 use crate::cluster::membership::peers::{LocalMember, Peers};
 use crate::cluster::membership::store_fitness::StoreFitness;
 use crate::cluster::membership::tunnel::registry::NodeRegistry;
+use crate::cluster::upgrades::endpoint::UpgradeEndpoint;
+use crate::cluster::upgrades::remote::Hosts;
+use crate::config::cluster_settings::families;
+use crate::config::cluster_settings::{self, ClusterSettings};
+use crate::config::rehearsal;
+use crate::config::{ServerOptions, address, ranges};
 use crate::recovery::snapshots;
 use crate::recovery::snapshots::upgrade::{self, UpgradeSnapshots};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::net::ip::{DualStack, Family};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
-use crate::cluster::upgrades::endpoint::UpgradeEndpoint;
-use crate::cluster::upgrades::remote::Hosts;
 
 /// Opens the data directory, after joining a cluster if `--join` is set.
 pub(super) async fn open_data_dir(

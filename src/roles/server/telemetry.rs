@@ -14,22 +14,22 @@ use crate::api::changes::{self, ChangeService};
 use crate::api::server::Api;
 use crate::api::state::services::{MountedService, Services};
 use crate::certificates::{self, member};
+use crate::cluster::membership::tunnel;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::config::cluster_settings::{ClusterSettings, TelemetrySettings};
 use crate::config::disable::{CHANGE_HISTORY, DASHBOARD, LOGGING, MONITORING, NETWORK_POLICY};
-use crate::observability::dashboard::Dashboard;
-use crate::observability::diagnosis::{self, Diagnosis};
 use crate::interfaces::fan_out::{FanOut, NodeServices};
 use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{
     AccessReview, Caller, HttpService, ServiceRequest, SharedHttpService,
 };
 use crate::interfaces::session::Sessions;
+use crate::object::status::{Result, Status};
+use crate::observability::dashboard::Dashboard;
+use crate::observability::diagnosis::{self, Diagnosis};
 use crate::observability::logging::{self, NodeLogs};
-use crate::cluster::membership::tunnel;
-use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::observability::monitoring::api::{ClusterQuerier, PrometheusApi};
 use crate::observability::monitoring::{self, Monitoring};
-use crate::object::status::{Result, Status};
 use crate::reconcile::Informers;
 use crate::roles::node::Started;
 use crate::roles::scrape_targets;

@@ -20,8 +20,8 @@ use hyper_util::rt::TokioIo;
 
 use super::command::Signals;
 use super::plane;
-use crate::config::test_server::{ApiServerFlags, IGNORE_VARIABLE};
 use crate::cli::process::exit_code::EXIT_FAILURE;
+use crate::config::test_server::{ApiServerFlags, IGNORE_VARIABLE};
 use crate::stdx::net::accept::accept;
 use crate::stdx::os::files::is_same_file;
 use crate::stdx::tasks::Tasks;

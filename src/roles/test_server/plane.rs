@@ -16,6 +16,7 @@ use crate::api::authz::rbac;
 use crate::api::objects::StoreObjects;
 use crate::api::server::{self, Api, Listener};
 use crate::api::{aggregation, bootstrap};
+use crate::cli::process;
 use crate::client::{Target, WriteOptions};
 use crate::config::LogFormat;
 use crate::config::test_server::ApiServerFlags;
@@ -32,7 +33,6 @@ use crate::stdx::clock::SystemClock;
 use crate::stdx::net::ip::{DualStack, IpCidr};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
-use crate::cli::process;
 use crate::{certificates, scheduler};
 
 /// A master's reserves of disk space protect data that is worth keeping.

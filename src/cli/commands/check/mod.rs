@@ -19,13 +19,13 @@ use self::report::{CheckResult, Report, format_results, recommendation, requirem
 use super::host::{Role, running_role};
 use super::host_options::{CheckOptions, HostOptions};
 use super::inventory::HostInventory;
-use crate::config::cluster_settings::ClusterSettings;
 use crate::cli::commands::configuration::RoleOptions;
-use crate::config::last_address::LastAddress;
+use crate::cli::process::exit_code::EXIT_FAILURE;
 use crate::cluster::membership::agent;
+use crate::config::cluster_settings::ClusterSettings;
+use crate::config::last_address::LastAddress;
 use crate::net::options::PodNetworkBackend;
 use crate::net::{self, firewall};
-use crate::cli::process::exit_code::EXIT_FAILURE;
 use crate::stdx::net::ip::DualStack;
 use crate::stdx::net::sockets;
 use crate::stdx::os::sysctl::Sysctls;

@@ -17,12 +17,12 @@ use serde_json::{Map, Value};
 
 use super::cli::{Cli, Command};
 use super::help;
+use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
+use crate::cli::process::log_output::print_error;
 use crate::config::merge::{
     Merged, Origin, RoleFlags, SavedSettings, Setting, Settings, VERBOSITY,
 };
 use crate::config::{self, AgentOptions, Flags, K3sFlags, ServerOptions};
-use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
-use crate::cli::process::log_output::print_error;
 
 /// The commands that read the configuration file.
 const CONFIGURED_COMMANDS: [&str; 4] = ["server", "agent", "check", "uninstall"];

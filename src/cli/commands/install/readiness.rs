@@ -11,11 +11,11 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::unit;
+use crate::cli::commands::configuration::RoleOptions;
+use crate::cli::reload;
 use crate::client::http::Http;
 use crate::client::kubeconfig;
-use crate::cli::commands::configuration::RoleOptions;
 use crate::config::ServerOptions;
-use crate::cli::reload;
 use crate::stdx::tasks::Tasks;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(300);

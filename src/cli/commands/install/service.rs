@@ -9,11 +9,11 @@ use anyhow::Context as _;
 
 use super::unit::{self, Installation};
 use crate::cluster::membership::token::JoinToken;
+use crate::cluster::upgrades::executable::Executable;
+use crate::cluster::upgrades::host::PACKAGED_EXECUTABLE;
 use crate::stdx::encoding::text;
 use crate::stdx::os::files;
 use crate::stdx::os::files::RUNNING_EXECUTABLE;
-use crate::cluster::upgrades::executable::Executable;
-use crate::cluster::upgrades::host::PACKAGED_EXECUTABLE;
 
 /// The first line of the text files that `install` creates. `uninstall` keeps files without it.
 pub(super) const HEADER: &str = "# Created by `clusterd install`; `clusterd uninstall` removes it.";

@@ -17,10 +17,10 @@ use http_body_util::Full;
 
 use self::report::Progress;
 use super::output::Output;
-use crate::cluster::ca_rotation::endpoint::{AFFECTED, Order, Overview, PATH, check_start};
+use crate::cli::process::exit_code::EXIT_FAILURE;
 use crate::client::http::Http;
 use crate::client::kubeconfig;
-use crate::cli::process::exit_code::EXIT_FAILURE;
+use crate::cluster::ca_rotation::endpoint::{AFFECTED, Order, Overview, PATH, check_start};
 use crate::stdx::encoding::duration;
 use crate::stdx::tasks::Tasks;
 

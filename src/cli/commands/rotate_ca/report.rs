@@ -8,9 +8,9 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::api::masters::ca_rotation::{Outcome, Rotation};
+use crate::certificates::replacement::Stage;
 use crate::cluster::ca_rotation::endpoint::Overview;
 use crate::cluster::ca_rotation::hosts::Host;
-use crate::certificates::replacement::Stage;
 use crate::object::Value;
 
 /// How many hosts a line of progress names.

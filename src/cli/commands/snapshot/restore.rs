@@ -8,11 +8,11 @@ use serde_json::json;
 
 use super::{format_master_list, open, passphrase_beside};
 use crate::api::masters::files::STORE;
+use crate::cli::commands::output::Output;
+use crate::cli::commands::{host, recovery_kit};
 use crate::config::cluster_settings::ClusterSettings;
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::sharing::files::ConfigFiles;
-use crate::cli::commands::output::Output;
-use crate::cli::commands::{host, recovery_kit};
 use crate::config::{LocalPaths, default_config_file, snapshot_passphrase_path};
 use crate::object::Value;
 use crate::recovery::snapshots::format::{Reader, read_passphrase_file};

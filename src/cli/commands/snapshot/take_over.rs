@@ -7,10 +7,10 @@ use http_body_util::Full;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::USER_AGENT;
-use crate::client::Client;
 use crate::cli::commands::output::Output;
 use crate::cli::ctl::GlobalFlags;
 use crate::cli::ctl::volumes::objects;
+use crate::client::Client;
 use crate::model::volume_copies::{origin_of, recorded_lineage};
 use crate::model::volume_operations::{BackupKind, BackupSpec, Ownership, VolumeBackup};
 use crate::object::{Value, time};

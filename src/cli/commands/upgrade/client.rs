@@ -10,13 +10,13 @@ use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::client::http::Http;
 use crate::cli::ctl::GlobalFlags;
-use crate::object::Status;
+use crate::client::http::Http;
 use crate::cluster::upgrades::endpoint::{self, Command, PATH};
 use crate::cluster::upgrades::protocol::{CHUNK_BYTES, ChunkHeader, Received};
 use crate::cluster::upgrades::release::Archive;
 use crate::cluster::upgrades::state::Upgrade;
+use crate::object::Status;
 
 /// How long a command is repeated while a host is unavailable, as it is during a restart.
 const PATIENCE: Duration = Duration::from_secs(8);

@@ -14,12 +14,12 @@ use self::client::UpgradeClient;
 use self::source::Source;
 use super::output::Output;
 use crate::cli::ctl::GlobalFlags;
-use crate::stdx::encoding::duration;
 use crate::cluster::upgrades::endpoint::{AcceptedLosses, Checked, Command};
 use crate::cluster::upgrades::installer::Installer;
 use crate::cluster::upgrades::protocol::Description;
 use crate::cluster::upgrades::release::{Trust, parse_key};
 use crate::cluster::upgrades::state::{Phase, Policy, Upgrade};
+use crate::stdx::encoding::duration;
 
 /// The arguments of `clusterd upgrade`.
 #[derive(Args, Debug)]

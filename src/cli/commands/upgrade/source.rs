@@ -8,12 +8,12 @@ use bytes::Bytes;
 use tokio::io::AsyncReadExt;
 use url::Url;
 
-use crate::stdx::net::connector;
-use crate::stdx::net::tls::TrustedCertificates;
 use crate::cluster::upgrades::release::{
     ARCHIVE_BYTES_MAX, Architecture, Archive, CHECKSUMS_FILE, Checksum, Release, SIGNATURE_FILE,
     TEXT_BYTES_MAX, Trust,
 };
+use crate::stdx::net::connector;
+use crate::stdx::net::tls::TrustedCertificates;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

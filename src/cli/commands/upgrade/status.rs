@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::client::UpgradeClient;
 use crate::cli::commands::output::Output;
+use crate::cluster::upgrades::state::{Direction, Host, Phase, Step, Upgrade};
 use crate::object::Value;
 use crate::stdx::sort::StableSort;
-use crate::cluster::upgrades::state::{Direction, Host, Phase, Step, Upgrade};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

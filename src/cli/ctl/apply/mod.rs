@@ -13,12 +13,12 @@ mod three_way;
 use clap::Args;
 use serde_json::json;
 
-use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::migration::History;
 use crate::cli::ctl::names::{LAST_APPLIED, RESOURCE_VERSION};
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::{self, ObjectInfo, pending_crds};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::object::patch::merge;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};

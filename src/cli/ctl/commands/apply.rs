@@ -4,12 +4,12 @@
 
 use clap::Args;
 
-use crate::client::WriteOptions;
 use crate::cli::ctl::apply::{ApplyFlags, DEFAULT_MANAGER, is_field_conflict};
 use crate::cli::ctl::errors;
 use crate::cli::ctl::output::{self, OutputFormat, notice};
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, ValidateFlag};
 use crate::cli::ctl::session::Session;
+use crate::client::WriteOptions;
 use crate::object::status::Status;
 
 /// Arguments of `ctl apply`.

@@ -3,11 +3,11 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::client::Client;
 use crate::cli::ctl::resource;
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
 use crate::cli::ctl::session::Session;
+use crate::client::Client;
 use crate::object::{Value, meta, time};
 
 const RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";

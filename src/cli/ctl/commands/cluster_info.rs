@@ -3,9 +3,9 @@
 use clap::Args;
 use k8s_openapi::api::core::v1::Service;
 
-use crate::client::{ListOptions, Target};
 use crate::cli::ctl::output;
 use crate::cli::ctl::session::Session;
+use crate::client::{ListOptions, Target};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label;
 use crate::reconcile::Object as _;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::client::{Client, DeleteOptions, Propagation};
 use crate::cli::ctl::commands::wait;
 use crate::cli::ctl::errors::{EXIT_FAILURE, ManifestError};
 use crate::cli::ctl::output::{self, notice};
@@ -15,6 +14,7 @@ use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::DryRun;
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, Propagation};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::encoding::duration;

@@ -5,13 +5,13 @@
 
 use clap::Args;
 
-use crate::client::WriteOptions;
 use crate::cli::ctl::apply::{ApplyFlags, DEFAULT_MANAGER};
 use crate::cli::ctl::names::LAST_APPLIED;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::ObjectInfo;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::temp_dir::TempDir;
+use crate::client::WriteOptions;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 

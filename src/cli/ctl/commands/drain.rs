@@ -15,7 +15,6 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::cli::ctl::commands::cordon::{self, NodeSelection};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output::{self, notice};
@@ -27,6 +26,7 @@ use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::Pod;
 use crate::cli::ctl::volumes::drain::{self as volumes, MovePlan, NodeVolume};
 use crate::cli::ctl::volumes::operations::Operations;
+use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::model::restore_testing::CHECK_POD_PREFIX;
 use crate::object::status::Status;
 use crate::object::well_known::annotation::MIRROR_POD;

@@ -6,7 +6,6 @@
 
 use clap::Args;
 
-use crate::client::{Client, PatchKind};
 use crate::cli::ctl::errors;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::manifests::Files;
@@ -14,6 +13,7 @@ use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::temp_dir::TempDir;
+use crate::client::{Client, PatchKind};
 use crate::object::patch::merge;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::encode;

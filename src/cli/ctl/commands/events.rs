@@ -5,12 +5,12 @@
 use clap::Args;
 use serde::Deserialize;
 
-use crate::client::ListOptions;
-use crate::client::http::list_path;
 use crate::cli::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::event::Event;
+use crate::client::ListOptions;
+use crate::client::http::list_path;
 use crate::object::Value;
 
 /// Arguments of `ctl events`.

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use clap::Args;
 use serde_json::json;
 
-use crate::client::Client;
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
@@ -16,6 +15,7 @@ use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::Pod;
 use crate::cli::ctl::view::service::Service;
 use crate::cli::ctl::view::workload::Workload;
+use crate::client::Client;
 use crate::object::{Value, meta};
 
 /// Maximum length of a Service name, in bytes.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 
-use crate::client::http::{object_path, with_query};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::logs::{ContainerLogSource, print_stream};
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::pod::Pod;
+use crate::client::http::{object_path, with_query};
 use crate::stdx::encoding::duration;
 
 /// Default `--tail` when pods are selected by label, as in kubectl.

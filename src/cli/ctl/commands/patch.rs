@@ -5,11 +5,11 @@
 
 use clap::{Args, ValueEnum};
 
-use crate::client::{Client, PatchKind};
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, PatchKind};
 use crate::object::Value;
 use crate::object::schema::decode::{self, Validation};
 

@@ -19,7 +19,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use crate::client::http::object_path;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::resource::watcher::WatchRetry;
@@ -28,6 +27,7 @@ use crate::cli::ctl::streaming::remote_command;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::Pod;
 use crate::cli::ctl::view::service::Service;
+use crate::client::http::object_path;
 use crate::object::Status;
 use crate::object::well_known::PORT_FORWARD_PROTOCOL;
 use crate::stdx::net::spdy::{self, Connection, Headers, Side, Stream};

@@ -19,9 +19,9 @@ use hyper_util::rt::TokioIo;
 use regex::Regex;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::http::Http;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
+use crate::client::http::Http;
 use crate::stdx::encoding::percent;
 use crate::stdx::net::{accept, relay};
 use crate::stdx::tasks::Tasks;

@@ -7,7 +7,6 @@ use clap::Args;
 use http::{Request, header};
 use http_body_util::Full;
 
-use crate::client::{Client, DeleteOptions, WriteOptions};
 use crate::cli::ctl::commands::delete::{CascadeStrategy, deleted_object_uid};
 use crate::cli::ctl::commands::wait;
 use crate::cli::ctl::errors::ManifestError;
@@ -17,6 +16,7 @@ use crate::cli::ctl::resource::manifests::{self, Files};
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, ValidateFlag, report_error};
 use crate::cli::ctl::resource::{self, ObjectInfo, pending_crds};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, WriteOptions};
 use crate::object::status::{self, Status};
 use crate::object::{Value, meta};
 use crate::stdx::encoding::duration;

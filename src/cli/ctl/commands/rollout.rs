@@ -11,7 +11,6 @@ use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::cli::ctl::changes::{self, Filter};
 use crate::cli::ctl::commands::describe;
 use crate::cli::ctl::commands::describe::writer::{DescribeWriter, none_placeholder_if_empty};
@@ -23,6 +22,7 @@ use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::workload::Workload;
 use crate::cli::ctl::view::{self, Metadata};
+use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::object::changes::{Change, LIMIT_MAX, template_checksum};
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::{self, CHANGE_CAUSE, RESTART_TIME, REVISION};

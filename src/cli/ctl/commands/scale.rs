@@ -5,13 +5,13 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::client::{Client, PatchKind};
 use crate::cli::ctl::resource::ObjectSelectionArgs;
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::workload::Workload;
+use crate::client::{Client, PatchKind};
 use crate::object::meta;
 
 /// Arguments of `ctl scale`.

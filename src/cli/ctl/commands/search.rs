@@ -10,10 +10,10 @@ use http_body_util::Full;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use crate::client::http::with_query;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
+use crate::client::http::with_query;
 use crate::object::Value;
 use crate::object::selector::{Operator, Selector};
 use crate::object::status::Status;

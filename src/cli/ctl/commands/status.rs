@@ -5,12 +5,12 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::diagnosis::{self, Format, screen};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::terminal;
+use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::model::finding::{Report, Severity};
 use crate::model::risk::{ACCEPTED_PREFIX, Risk};
 use crate::object::well_known::SYSTEM_NAMESPACE;

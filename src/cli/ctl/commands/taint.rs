@@ -69,7 +69,8 @@ impl TaintSpec {
     }
 
     fn from_json(taint: &Value) -> Self {
-        let crate::cli::ctl::view::node::Taint { key, value, effect } = crate::cli::ctl::view::read(taint);
+        let crate::cli::ctl::view::node::Taint { key, value, effect } =
+            crate::cli::ctl::view::read(taint);
         Self { key, value, effect }
     }
 

@@ -5,11 +5,11 @@ use std::cmp::Reverse;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 
-use crate::client::{ListOptions, Target};
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::node::Node;
 use crate::cli::ctl::view::{self, Metadata, Quantities};
+use crate::client::{ListOptions, Target};
 use crate::object::quantity::Quantity;
 use crate::object::{Gvr, Value};
 

@@ -201,7 +201,10 @@ impl Wait {
                 }
                 Ok(Err(error)) => {
                     code = EXIT_FAILURE;
-                    notice!("{}", crate::cli::ctl::errors::format_error(&error).unwrap_or_default());
+                    notice!(
+                        "{}",
+                        crate::cli::ctl::errors::format_error(&error).unwrap_or_default()
+                    );
                 }
                 Err(_) => {
                     code = EXIT_FAILURE;

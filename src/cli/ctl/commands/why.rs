@@ -12,13 +12,13 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::client::Target;
-use crate::client::http::{object_path, with_query};
 use crate::cli::ctl::diagnosis::text::{self, line};
 use crate::cli::ctl::diagnosis::{self, Format};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::{changes, output};
+use crate::client::Target;
+use crate::client::http::{object_path, with_query};
 use crate::model::finding::{Explanation, Finding, Outcome, STACK_KIND, Severity, Step, Subject};
 use crate::model::stack::default_namespace;
 use crate::object::changes::Action;

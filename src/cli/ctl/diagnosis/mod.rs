@@ -13,10 +13,10 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use serde_json::json;
 
-use crate::client::error::ErrorKind;
-use crate::client::http::with_query;
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::session::Session;
+use crate::client::error::ErrorKind;
+use crate::client::http::with_query;
 use crate::model::finding::{Finding, PATH};
 use crate::object::Value;
 use crate::object::status::{Result, Status};

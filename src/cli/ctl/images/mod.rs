@@ -19,10 +19,10 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio_util::io::SyncIoBridge;
 
-use crate::client::http::with_query;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::temp_dir::TempDir;
+use crate::client::http::with_query;
 use crate::model::shared_images::pack::SavedImage;
 use crate::model::shared_images::{
     API_PATH, COMMIT, PART_BYTES, Pushed, SharedImage, UPLOADS, Upload,

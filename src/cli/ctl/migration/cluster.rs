@@ -6,10 +6,10 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 
 use super::entry::{Entry, Source, Unread};
-use crate::client::kubeconfig::KubeconfigFiles;
-use crate::client::{ListOptions, Target};
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::cli::ctl::session::Session;
+use crate::client::kubeconfig::KubeconfigFiles;
+use crate::client::{ListOptions, Target};
 use crate::model::migration::Verdict::NotChecked;
 
 /// Resources that only record the state of their own cluster.

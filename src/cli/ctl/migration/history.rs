@@ -13,9 +13,9 @@ use flate2::read::GzDecoder;
 use serde_json::json;
 
 use super::entry::{Entry, was_stored};
-use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::names::{CLIENT_SIDE_MANAGER, LAST_APPLIED};
 use crate::cli::ctl::restore::helm;
+use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::model::migration::Verdict::NeedsStep;
 use crate::model::migration::{Inventory, ObjectId};
 use crate::object::patch::fields::Set;

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 
-use crate::client::http::status_from_response;
 use crate::cli::ctl::output;
 use crate::cli::ctl::session::Session;
+use crate::client::http::status_from_response;
 
 /// Maximum size of an error response body.
 const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;

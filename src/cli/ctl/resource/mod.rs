@@ -14,9 +14,9 @@ pub(super) mod watcher;
 
 use clap::Args;
 
+use crate::cli::ctl::session::Session;
 use crate::client::ListOptions;
 use crate::client::http::EMPTY_NAME_MESSAGE;
-use crate::cli::ctl::session::Session;
 use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;

@@ -5,12 +5,12 @@
 
 use clap::{Args, ValueEnum};
 
-use crate::client::{Client, PatchKind, WriteOptions};
 use crate::cli::ctl::errors;
 use crate::cli::ctl::output::{self, OutputFormat, notice};
 use crate::cli::ctl::resource::ObjectInfo;
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, PatchKind, WriteOptions};
 use crate::object::patch::{merge, strategic};
 use crate::object::{Value, meta, schema};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::client::{Client, ListOptions, Target};
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
+use crate::client::{Client, ListOptions, Target};
 use crate::object::{Gvr, Value};
 
 /// How many times, and at what interval, to check whether the server serves a new CRD's kind. After that,

@@ -2,13 +2,13 @@
 //!
 //! A workload reference such as `deploy/web` is resolved through its label selector.
 
-use crate::client::ListOptions;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::pod::{Container, Pod};
 use crate::cli::ctl::view::service::Service;
 use crate::cli::ctl::view::workload::Workload;
 use crate::cli::ctl::view::{self, LabelSelector};
+use crate::client::ListOptions;
 use crate::stdx::sort::StableSort;
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::client::error::is_retryable;
-use crate::client::{Client, ListOptions, Target, WatchEvent};
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::cli::ctl::session::Session;
+use crate::client::error::is_retryable;
+use crate::client::{Client, ListOptions, Target, WatchEvent};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::tasks::backoff::Backoff;

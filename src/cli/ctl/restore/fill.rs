@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 use super::claims::{Claim, Source};
 use super::request::Request;
 use super::{fields, objects, write};
-use crate::client::{Client, DeleteOptions, Target};
 use crate::cli::ctl::output;
 use crate::cli::ctl::volumes::objects::{get, manifest};
 use crate::cli::ctl::volumes::operations::{Operations, outcome};
+use crate::client::{Client, DeleteOptions, Target};
 use crate::model::new_volume;
 use crate::model::storage::ClaimOrVolume;
 use crate::model::volume_operations::{

@@ -6,10 +6,10 @@ use super::convert::Workload;
 use super::objects::{Stack, is_same};
 use super::routes::ports;
 use super::{SERVICE_LABEL, containers, kind, label};
-use crate::client::http::{object_path, with_query};
 use crate::cli::ctl::diagnosis;
 use crate::cli::ctl::diagnosis::text::{line, log_line};
 use crate::cli::ctl::view::{self, pod::Pod};
+use crate::client::http::{object_path, with_query};
 use crate::object::annotations::{TRIAL, trial_ports};
 use crate::object::{Value, meta};
 

@@ -10,9 +10,9 @@ use futures::stream::FuturesUnordered;
 
 use super::objects::Stack;
 use super::{SERVICE_LABEL, items, label};
-use crate::client::http::{object_path, with_query};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::logs::{ContainerLogSource, print_stream};
+use crate::client::http::{object_path, with_query};
 use crate::object::{Status, Value, meta};
 use crate::stdx::encoding::duration;
 

@@ -11,14 +11,14 @@ use super::updates::set_template_annotation;
 use super::{
     SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, containers, items, kind, label, progress,
 };
-use crate::client::{
-    Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
-};
 use crate::cli::ctl::names::STORAGE_CLASS;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::service::Service;
+use crate::client::{
+    Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
+};
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::status::{self, Status};

@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
 use super::operations::{self, Operations};
 use super::{claims, objects};
-use crate::client::{Client, WriteOptions};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::mutation::DryRun;
+use crate::client::{Client, WriteOptions};
 use crate::model::volume_operations::{OperationKind, OperationSpec};
 use crate::model::{predicates, storage};
 use crate::object::status::Result;
@@ -165,8 +165,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::client::fake::FakeServer;
     use crate::cli::ctl::volumes::testing::{self, put_claim};
+    use crate::client::fake::FakeServer;
     use crate::model::volume_operations::Phase;
 
     fn put_pod(server: &FakeServer, name: &str, claim: &str, has_controller: bool) -> Value {

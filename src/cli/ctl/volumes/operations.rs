@@ -5,8 +5,8 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{claims, follow, objects};
-use crate::client::{Client, Target, WriteOptions};
 use crate::cli::ctl::output::notice;
+use crate::client::{Client, Target, WriteOptions};
 use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
 use crate::reconcile::{Object, ObjectKey};
 
@@ -145,9 +145,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::cli::ctl::volumes::testing;
     use crate::client::DeleteOptions;
     use crate::client::fake::flaky::FlakyClient;
-    use crate::cli::ctl::volumes::testing;
 
     async fn start_backup(operations: &Operations<'_>) -> VolumeOperation {
         let spec = OperationSpec { claim: "db".to_owned(), ..Default::default() };

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::certificates::ClientTlsOptions;
-use crate::interfaces::node::Connection;
 use crate::cluster::membership::outage::MasterOutageTracker;
 use crate::cluster::membership::tunnel::claims::{read_line, write_line};
 use crate::cluster::membership::tunnel::node::connect_to_master;
+use crate::interfaces::node::Connection;
 use crate::object::Value;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::detector::Detector;
 use super::echo;
+use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::interfaces::fan_out::{FanOut, NodeCall, NodeService};
 use crate::interfaces::node::{NodeBody, full_body};
-use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::object::status::{Result, Status};
 
 pub(super) const SERVICE: &str = "hosts";

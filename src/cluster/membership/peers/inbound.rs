@@ -10,8 +10,8 @@ use super::{ALPN, Peers, RETRY, wire};
 use crate::api::server::Protocol;
 use crate::certificates::member;
 use crate::client::User;
-use crate::interfaces::node::Connection;
 use crate::cluster::membership::addresses;
+use crate::interfaces::node::Connection;
 use crate::stdx::tasks::retry::Retry;
 use crate::store::Store;
 

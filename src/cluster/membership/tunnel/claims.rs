@@ -128,7 +128,9 @@ impl Protocol for ClaimAcceptor {
     }
 }
 
-pub(in crate::cluster::membership) async fn read_line(stream: &mut Connection) -> std::io::Result<Value> {
+pub(in crate::cluster::membership) async fn read_line(
+    stream: &mut Connection,
+) -> std::io::Result<Value> {
     let mut line = String::new();
     BufReader::new(stream.take(MESSAGE_BYTES_MAX as u64)).read_line(&mut line).await?;
     Ok(serde_json::from_str(&line)?)

@@ -22,13 +22,13 @@ use tokio_rustls::client::TlsStream;
 
 use crate::certificates::{self, ClientTlsOptions};
 use crate::client::servers::Server;
-use crate::interfaces::node::{Connection, NodeBody, SharedNodeStreams, full_body};
 use crate::cluster::membership::outage::MasterOutageTracker;
 use crate::cluster::membership::tunnel::sessions::{Session, Sessions};
 use crate::cluster::membership::tunnel::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
+use crate::interfaces::node::{Connection, NodeBody, SharedNodeStreams, full_body};
 use crate::object::Status;
 use crate::stdx::net::connector;
 use crate::stdx::net::http2::omit_body;
@@ -313,9 +313,9 @@ mod tests {
     use super::*;
     use crate::api::server::Protocol;
     use crate::client::User;
-    use crate::interfaces::node::NodeStreams;
     use crate::cluster::membership::tunnel::master::TunnelAcceptor;
     use crate::cluster::membership::tunnel::registry::NodeRegistry;
+    use crate::interfaces::node::NodeStreams;
     use crate::object::status::Result;
     use async_trait::async_trait;
     use http_body_util::Empty;

@@ -16,19 +16,19 @@ use super::kit::{Kit, VERIFIED, generated_password, read_password};
 use super::settings::{Destination, FlagValues, Settings};
 use crate::api::authn::MASTERS;
 use crate::api::server::{Endpoint, EndpointRequest};
+use crate::config::ServerOptions;
 use crate::config::cluster_settings::sharing::MasterState;
 use crate::config::cluster_settings::sharing::files::{ConfigFiles, new_id};
 use crate::config::cluster_settings::sharing::follower::are_masters_reloading;
 use crate::config::cluster_settings::sharing::records::{self, Shared};
-use crate::config::ServerOptions;
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::recovery::snapshots::storage::{Name, Storage};
+use crate::recovery::volumes::try_repository;
 use crate::stdx::crypto::aead;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::Store;
-use crate::recovery::volumes::try_repository;
 
 pub(crate) const PATH: &str = "/clusterd/v1/backup";
 

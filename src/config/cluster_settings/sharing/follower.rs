@@ -15,13 +15,13 @@ use super::Shareable;
 use super::files::ConfigFiles;
 use super::records::{self, Outcome, Shared};
 use crate::api::masters::ca_rotation;
-use crate::config::ServerOptions;
 use crate::cluster::membership::self_reload;
+use crate::cluster::upgrades;
+use crate::config::ServerOptions;
 use crate::stdx::tasks::background_job::BackgroundJob;
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{KeyRange, Keyspace, Store};
-use crate::cluster::upgrades;
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a master waits for each master before it, which may be down.

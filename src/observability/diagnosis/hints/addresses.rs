@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::container::{Container, Setting, WORDS_MAX};
 use super::{DEPENDENCY_DOWN, pod, subjects};
+use crate::model::finding::Finding;
 use crate::observability::diagnosis::inquiry::Network;
 use crate::observability::diagnosis::inventory::views::common::Strings;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::forwards_all_ports;
 use crate::observability::diagnosis::workloads;
-use crate::model::finding::Finding;
 
 const ADDRESSES_MAX: usize = 20;
 const LOCALHOST: &str = "localhost";

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use super::container::Container;
 use super::{DEPENDENCY_DOWN, Scene, pod};
+use crate::model::finding::{Finding, Subject};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::path::{forwards_all_ports, list};
 use crate::observability::diagnosis::workloads;
-use crate::model::finding::{Finding, Subject};
 
 /// Only the first words of a line are searched.
 const WORDS_MAX: usize = 100;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::model::finding::Finding;
+use crate::object::quantity::Quantity;
 use crate::observability::diagnosis::containers::{arguments, is_shell};
 use crate::observability::diagnosis::inventory::views::pods::{
     ContainerSpec, ContainerStatus, Exit, PodVolume, VolumeMount,
 };
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
-use crate::model::finding::Finding;
-use crate::object::quantity::Quantity;
 
 pub(super) const WORDS_MAX: usize = 500;
 const MOUNTS_MAX: usize = 50;

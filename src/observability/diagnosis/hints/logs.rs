@@ -11,11 +11,11 @@ use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
 use super::container::Container;
-use crate::observability::diagnosis::inquiry::Inquiry;
-use crate::observability::diagnosis::inventory::{Inventory, Item};
 use crate::interfaces::node::full_body;
 use crate::interfaces::service::Permission;
 use crate::object::time;
+use crate::observability::diagnosis::inquiry::Inquiry;
+use crate::observability::diagnosis::inventory::{Inventory, Item};
 
 /// So many logs of one namespace are read for hints.
 const LOGS_MAX: usize = 8;

@@ -3,9 +3,9 @@
 use super::container::Container;
 use super::sources::{self, Sources};
 use super::symptom::Symptom;
+use crate::model::finding::Finding;
 use crate::observability::diagnosis::inventory::views::pods::PodVolume;
 use crate::observability::diagnosis::path::list;
-use crate::model::finding::Finding;
 
 struct Mount<'a> {
     container: &'a Container<'a>,

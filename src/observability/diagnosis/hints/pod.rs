@@ -2,6 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::model::finding::Finding;
+use crate::object::Value;
+use crate::object::selector::Selector;
+use crate::object::well_known::RBAC_V1;
+use crate::object::well_known::label::SERVICE_NAME;
 use crate::observability::diagnosis::inventory::views::access::RoleReference;
 use crate::observability::diagnosis::inventory::views::network::{Endpoint, PolicySpec};
 use crate::observability::diagnosis::inventory::views::pods::PodVolume;
@@ -9,11 +14,6 @@ use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::facts::POLICY;
 use crate::observability::diagnosis::path::list;
 use crate::observability::diagnosis::settings::unmounted_volumes;
-use crate::model::finding::Finding;
-use crate::object::Value;
-use crate::object::selector::Selector;
-use crate::object::well_known::RBAC_V1;
-use crate::object::well_known::label::SERVICE_NAME;
 
 pub(super) const ROLE: Kind = Kind::namespaced(RBAC_V1, "Role", "roles");
 pub(super) const CLUSTER_ROLE: Kind = Kind::cluster(RBAC_V1, "ClusterRole", "clusterroles");

@@ -10,14 +10,16 @@ use jiff::Timestamp;
 
 use super::container::Container;
 use crate::client::Target;
-use crate::observability::diagnosis::inquiry::Inquiry;
-use crate::observability::diagnosis::inventory::views::configuration::SourceView;
-use crate::observability::diagnosis::inventory::views::pods::{PodVolume, ValueSource, VariablesSource};
-use crate::observability::diagnosis::inventory::views::reader;
-use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::model::finding::Finding;
 use crate::object::Value;
 use crate::object::selector::is_dns_subdomain;
+use crate::observability::diagnosis::inquiry::Inquiry;
+use crate::observability::diagnosis::inventory::views::configuration::SourceView;
+use crate::observability::diagnosis::inventory::views::pods::{
+    PodVolume, ValueSource, VariablesSource,
+};
+use crate::observability::diagnosis::inventory::views::reader;
+use crate::observability::diagnosis::inventory::{Item, Kind};
 
 const SOURCES_MAX: usize = 20;
 /// What a key of a source takes, without its text.

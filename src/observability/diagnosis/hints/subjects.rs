@@ -6,12 +6,12 @@
 use super::Scene;
 use super::container::Container;
 use super::pod::{BINDING, CLUSTER_BINDING, CLUSTER_ROLE, ROLE, accounts};
+use crate::model::finding::{Finding, Subject};
+use crate::object::annotations::STACK_LABEL;
 use crate::observability::diagnosis::inventory::views::access::RoleReference;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::list;
 use crate::observability::diagnosis::workloads;
-use crate::model::finding::{Finding, Subject};
-use crate::object::annotations::STACK_LABEL;
 
 /// What resolvers write before the name that they have not found.
 const BEFORE_HOST: &[&str] = &[

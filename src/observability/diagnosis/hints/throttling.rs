@@ -1,16 +1,19 @@
 //! Confirms by measurement that a container fails its probes for lack of CPU time.
 
 use super::{Cause, Examination};
-use crate::observability::diagnosis::inquiry::Inquiry;
 use crate::model::finding::Finding;
 use crate::object::Value;
+use crate::observability::diagnosis::inquiry::Inquiry;
 use crate::stdx::encoding::percent;
 
 /// A container that reaches its limit in this share of the scheduler's periods hardly gets to answer.
 const THROTTLED_SHARE: f64 = 0.9;
 
 /// Gives a container the cause `CpuThrottled`, if the metrics that the caller may read show that.
-pub(in crate::observability::diagnosis) async fn confirm(inquiry: &Inquiry, examination: &mut Examination) {
+pub(in crate::observability::diagnosis) async fn confirm(
+    inquiry: &Inquiry,
+    examination: &mut Examination,
+) {
     let Examination { pod, container, .. } = &*examination;
     let [namespace, name, quoted] =
         [&pod.namespace, &pod.name, container].map(|text| Value::from(text.as_str()));

@@ -4,11 +4,11 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::facts::{Facts, GATEWAY, GATEWAY_CLASS, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use super::trace::list;
-use crate::observability::diagnosis::inventory::views::routes::RouteCondition;
-use crate::observability::diagnosis::inventory::{Item, split_api_version};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
 use crate::model::ingress_classes::{Classes, class_name};
 use crate::object::ingress::CONTROLLER_NAME;
+use crate::observability::diagnosis::inventory::views::routes::RouteCondition;
+use crate::observability::diagnosis::inventory::{Item, split_api_version};
 
 /// The time that a controller has to publish an address.
 const ADDRESS_GRACE_SECONDS: i64 = 30;

@@ -5,11 +5,11 @@
 use super::facts::Facts;
 use super::trace::Trace;
 use super::{policies, routes, services};
+use crate::model::finding::{ApplicationKind, Outcome, Step, Subject};
+use crate::model::request_path::Served;
 use crate::observability::diagnosis::application::{self, Identity, Members};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::{objects, settings, workloads};
-use crate::model::finding::{ApplicationKind, Outcome, Step, Subject};
-use crate::model::request_path::Served;
 
 /// A route can lead to many applications. Only the first few are examined.
 const APPLICATIONS_MAX: usize = 4;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use crate::observability::diagnosis::inquiry::Network;
-use crate::observability::diagnosis::inventory::{Inventory, Item, Kind, split_api_version};
 use crate::model::finding::Subject;
 use crate::model::policy_budget::{self, Budgeted};
 use crate::model::request_path::{PodSockets, RouteId, Served, Table, Traffic};
+use crate::observability::diagnosis::inquiry::Network;
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind, split_api_version};
 
 const NETWORKING: &str = "networking.k8s.io/v1";
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";

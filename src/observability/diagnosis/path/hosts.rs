@@ -6,11 +6,11 @@ use super::facts::Facts;
 use super::services::{self, Usage};
 use super::trace::{Trace, list};
 use super::{routes, sockets, wording};
-use crate::observability::diagnosis::inventory::{Item, Kind};
-use crate::observability::diagnosis::{pods, workloads};
 use crate::model::finding::{Finding, ctl_command};
 use crate::model::request_path::Url;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
+use crate::observability::diagnosis::inventory::{Item, Kind};
+use crate::observability::diagnosis::{pods, workloads};
 
 const ROLES_MAX: usize = 3;
 pub(super) const STEP: &str = "Host";

@@ -7,14 +7,14 @@ use futures::{FutureExt, StreamExt, stream};
 
 use super::facts::Facts;
 use super::trace::PodsByNode;
-use crate::observability::diagnosis::inquiry::{Inquiry, compute};
-use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::interfaces::fan_out::{FanOut, Gathered, NodeCall};
 use crate::interfaces::service::Namespaces;
 use crate::model::request_path::{
     PodSockets, ROUTE_SERVICE, RouteQuery, SOCKET_SERVICE, TABLE_PATH, TRAFFIC_PATH, Traffic, Url,
 };
 use crate::object::status::{Result, Status};
+use crate::observability::diagnosis::inquiry::{Inquiry, compute};
+use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::stdx::budget::MIB;
 
 /// For each of the three rounds: traffic, table and sockets.

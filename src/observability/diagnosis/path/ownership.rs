@@ -4,12 +4,12 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::facts::Facts;
 use super::trace::Trace;
-use crate::observability::diagnosis::inventory::Item;
 use crate::model::finding::Finding;
 use crate::model::ownership::RECORD_ANNOTATION;
 use crate::model::ownership::services::Frontends;
 use crate::model::ownership::sharing::SHARED_WITH;
 use crate::model::request_path::{Guest, Served};
+use crate::observability::diagnosis::inventory::Item;
 
 /// Fails a step if the nodes do not serve a Service at one of its addresses.
 pub(super) fn check_withheld(facts: &Facts, service: &Item, trace: &mut Trace) {

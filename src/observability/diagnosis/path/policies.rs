@@ -9,15 +9,15 @@ use k8s_openapi::api::core::v1::Pod;
 use super::facts::{Facts, POLICY};
 use super::sockets::{ports_to_check, target_number};
 use super::trace::{Trace, list};
-use crate::observability::diagnosis::inventory::views::network::ServicePort;
-use crate::observability::diagnosis::inventory::{Item, Kind};
-use crate::observability::diagnosis::{pods, workloads};
 use crate::model::finding::{Finding, Subject};
 use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Port, Protocol, ROUTES_COMPONENT, Rule,
 };
 use crate::model::policy_components::Components;
 use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::observability::diagnosis::inventory::views::network::ServicePort;
+use crate::observability::diagnosis::inventory::{Item, Kind};
+use crate::observability::diagnosis::{pods, workloads};
 use crate::reconcile::Object;
 use crate::stdx::net::ip::IpCidr;
 

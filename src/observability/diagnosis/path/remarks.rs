@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use super::facts::{Facts, Purpose};
+use crate::model::finding::Finding;
 use crate::observability::diagnosis::inventory::views::common::NumberOrName;
 use crate::observability::diagnosis::inventory::views::routes::{IngressPath, ServiceBackend};
 use crate::observability::diagnosis::inventory::{Item, Kind};
-use crate::model::finding::Finding;
 
 const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 

@@ -8,10 +8,10 @@ use jiff::SignedDuration;
 use super::facts::{Facts, INGRESS, Purpose};
 use super::trace::Trace;
 use super::{routes, services, sockets, wording};
-use crate::observability::diagnosis::inventory::{Item, Kind};
-use crate::observability::diagnosis::workloads;
 use crate::model::finding::{ContainerLog, Finding, Severity, UNKNOWN_CAUSE};
 use crate::model::request_path::{FailingRule, Served, Traffic};
+use crate::observability::diagnosis::inventory::{Item, Kind};
+use crate::observability::diagnosis::workloads;
 
 pub(super) const STEP: &str = "Responses";
 /// From this share of failed requests, a route is broken and not only degraded.

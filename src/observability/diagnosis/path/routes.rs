@@ -3,9 +3,9 @@
 use super::facts::{Facts, GATEWAY, Purpose};
 use super::trace::{Trace, list};
 use super::{admission, certificates, remarks, responses, services, wording};
-use crate::observability::diagnosis::inventory::Item;
 use crate::model::finding::{Finding, Severity};
 use crate::model::request_path::Served;
+use crate::observability::diagnosis::inventory::Item;
 
 pub(super) const STEP: &str = "Route";
 /// The reason of a route whose backend has a finding of its own.

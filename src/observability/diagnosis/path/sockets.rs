@@ -6,14 +6,14 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::facts::Facts;
 use super::trace::{Trace, list};
-use crate::observability::diagnosis::inventory::views::common::NumberOrName;
-use crate::observability::diagnosis::inventory::views::network::ServicePort;
-use crate::observability::diagnosis::inventory::{Item, Kind};
-use crate::observability::diagnosis::workloads;
 use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::network_policy::{NamedPort, Protocol};
 use crate::model::request_path::Socket;
 use crate::object::annotations::{ALL_PORTS, PLACEHOLDER_PORT};
+use crate::observability::diagnosis::inventory::views::common::NumberOrName;
+use crate::observability::diagnosis::inventory::views::network::ServicePort;
+use crate::observability::diagnosis::inventory::{Item, Kind};
+use crate::observability::diagnosis::workloads;
 use crate::stdx::net::DOCKER_RESOLVER;
 
 const STEP: &str = "Listening socket";

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::observability::diagnosis::inquiry::Network;
 use crate::model::request_path::Socket;
 use crate::object::ingress::CONTROLLER_NAME;
+use crate::observability::diagnosis::inquiry::Network;
 
 const LONG_AGO: &str = "2026-01-01T00:00:00Z";
 const NOW: &str = "2026-01-01T01:00:00Z";

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::observability::diagnosis::inventory::Item;
 use crate::model::finding::{Explanation, Finding, Outcome, Step, Subject};
+use crate::observability::diagnosis::inventory::Item;
 use crate::stdx::sort::StableSort;
 
 /// A longer explanation has only its failed steps, and no more of those.
@@ -72,7 +72,9 @@ impl Trace {
 }
 
 /// Lists the first few distinct texts.
-pub(in crate::observability::diagnosis) fn list(texts: impl IntoIterator<Item = impl ToString>) -> String {
+pub(in crate::observability::diagnosis) fn list(
+    texts: impl IntoIterator<Item = impl ToString>,
+) -> String {
     let distinct: BTreeSet<String> = texts.into_iter().map(|it| it.to_string()).collect();
     let first: Vec<&str> = distinct.iter().take(LISTED_MAX).map(String::as_str).collect();
 

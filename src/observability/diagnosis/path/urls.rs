@@ -7,12 +7,12 @@ use http::Uri;
 use super::facts::{Facts, GATEWAY, route_id};
 use super::trace::{Trace, list};
 use super::{admission, certificates, hosts, routes, services};
-use crate::observability::diagnosis::inventory::views::network::{BalancerAddress, ServiceView};
-use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
 use crate::model::finding::{Finding, ctl_command};
 use crate::model::request_path::{Backend, Matched, Url};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 use crate::object::status::{Result, Status};
+use crate::observability::diagnosis::inventory::views::network::{BalancerAddress, ServiceView};
+use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
 
 const URL_BYTES_MAX: usize = 2048;
 

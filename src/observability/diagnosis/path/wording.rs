@@ -2,10 +2,12 @@
 
 use super::sockets::forwards_all_ports;
 use super::trace::list;
+use crate::model::request_path::Served;
 use crate::observability::diagnosis::inventory::Item;
 use crate::observability::diagnosis::inventory::views::common::NumberOrName;
-use crate::observability::diagnosis::inventory::views::network::{BalancerAddress, ServicePort, ServiceView};
-use crate::model::request_path::Served;
+use crate::observability::diagnosis::inventory::views::network::{
+    BalancerAddress, ServicePort, ServiceView,
+};
 
 pub(super) fn route(route: &Item, served: &Served) -> String {
     if served.backends.is_empty() {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::observability::diagnosis::inquiry::Inquiry;
-use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::interfaces::fan_out::NodeCall;
 use crate::interfaces::service::Permission;
 use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};
 use crate::object::well_known::label::CONTROL_PLANE;
+use crate::observability::diagnosis::inquiry::Inquiry;
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::stdx::budget::MIB;
 
 const HOSTS_MAX: usize = 100;

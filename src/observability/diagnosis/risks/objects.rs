@@ -7,10 +7,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use crate::observability::diagnosis::inventory::views::pods::PodVolume;
-use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
-use crate::observability::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
-use crate::observability::diagnosis::settings::unmounted_volumes;
 use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
 use crate::model::confinement;
 use crate::model::risk::{Observation, Risk};
@@ -22,6 +18,12 @@ use crate::object::schedule::{Schedule, means_off};
 use crate::object::time;
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::SERVICE_NAME;
+use crate::observability::diagnosis::inventory::views::pods::PodVolume;
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
+use crate::observability::diagnosis::path::facts::{
+    HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE,
+};
+use crate::observability::diagnosis::settings::unmounted_volumes;
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::volume_worker::job::Origin;
 

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::objects::at;
-use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
-use crate::observability::diagnosis::path::facts::INGRESS;
-use crate::observability::diagnosis::path::list;
 use crate::model::risk::{Observation, Risk};
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
 };
 use crate::object::annotations::{HTTP_UNTIL_CERTIFICATE, SERVICE_LABEL, STACK_LABEL};
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
+use crate::observability::diagnosis::path::facts::INGRESS;
+use crate::observability::diagnosis::path::list;
 
 /// The kinds that hold a pod template. Each pod has the template of one of these objects.
 const TEMPLATE_KINDS: [Kind; 5] =

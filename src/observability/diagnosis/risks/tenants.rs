@@ -10,8 +10,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 
 use super::objects::{BINDING, LIMIT_RANGE, MIDDLEWARE, QUOTA, at, binds_people, is_confined};
-use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
-use crate::observability::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE};
 use crate::model::confinement_rules::{
     LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
 };
@@ -26,6 +24,10 @@ use crate::object::ingress::{CLASS_NAME, ports_in_use};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Map, pod_security};
+use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
+use crate::observability::diagnosis::path::facts::{
+    HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE,
+};
 use crate::reconcile::Object;
 
 const SERVER_ALIAS: &str = "nginx.ingress.kubernetes.io/server-alias";

@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 use super::protocol::{Operation, PATH, Reply, Request, SCAN_TIME_MAX, Selection, WAIT_MAX};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
+use crate::object::status::{Result, Status};
 use crate::observability::logging::NodeLogs;
 use crate::observability::logging::entry::{Entry, Fields, source};
 use crate::observability::logging::index::{Page, Scan, Snapshot};
 use crate::observability::logging::query::Query;
-use crate::object::status::{Result, Status};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The pause between two scans for a follower, so that a busy node sends batches.

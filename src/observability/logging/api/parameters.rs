@@ -6,9 +6,9 @@ use jiff::Timestamp;
 
 use super::protocol::Cursor;
 use crate::interfaces::service::Parameters;
+use crate::object::status::{Result, Status};
 use crate::observability::logging::entry::{SECOND, unix_nanos};
 use crate::observability::logging::options;
-use crate::object::status::{Result, Status};
 
 /// The steps of a histogram, in milliseconds, up to a day. Longer ones are whole days.
 const STEPS: [i64; 21] = [

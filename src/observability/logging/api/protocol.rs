@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::interfaces::fan_out::NodeCall;
 use crate::interfaces::service::{Caller, Namespaces, Permission};
+use crate::object::status::{Result, Status};
 use crate::observability::logging::NODE_SERVICE;
 use crate::observability::logging::entry::{Entry, Fields, source, unix_nanos};
 use crate::observability::logging::query::Query;
-use crate::object::status::{Result, Status};
 use crate::reconcile::informer::{CacheSync, Informers};
 use crate::stdx::budget::Tenant;
 

@@ -8,9 +8,9 @@ use serde_json::{Map, Value, json};
 
 use super::protocol::{Cursor, Reply, Request};
 use crate::interfaces::fan_out::{FanOut, NodeFailure, PARTIAL_RESULT, partial_warnings};
-use crate::observability::logging::entry::{Entry, source};
 use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
+use crate::observability::logging::entry::{Entry, source};
 use crate::stdx::budget::{Charge, MIB, Pool, Resource, Tenant};
 use crate::stdx::tasks::blocking::spawn_blocking;
 

@@ -10,11 +10,11 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::container::{ContainerReader, Destination, POSITION_PREFIX};
 use super::rate_limit::RateLimit;
+use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::observability::logging::counters::Counts;
 use crate::observability::logging::entry::{Fields, SECOND, source};
 use crate::observability::logging::index::{Job, Outcome, Writer};
 use crate::observability::logging::{NodeLogs, own_log};
-use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::stdx::encoding::format;

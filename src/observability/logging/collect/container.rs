@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use super::assemble::Assembler;
 use super::level;
 use super::rate_limit::RateLimit;
+use crate::model::container_logs::files::{LogFiles, Position};
+use crate::model::container_logs::record;
 use crate::observability::logging::counters::Counts;
 use crate::observability::logging::entry::{Fields, Level};
 use crate::observability::logging::index::Writer;
-use crate::model::container_logs::files::{LogFiles, Position};
-use crate::model::container_logs::record;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";

@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::Event;
 
 use crate::client::{ListOptions, SharedClient, Target, WatchEvent};
 use crate::interfaces::fan_out::FanOut;
+use crate::object::status::Result;
+use crate::object::{Value, meta};
 use crate::observability::logging::entry::{Fields, Level, source, unix_nanos};
 use crate::observability::logging::inbox::NewEntry;
 use crate::observability::logging::{NodeLogs, api};
-use crate::object::status::Result;
-use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::reconcile::decode::without_managed_fields;
 

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::Collector;
 use super::container::GAP_NOTICE;
+use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::observability::logging::NodeLogs;
 use crate::observability::logging::entry::Entry;
 use crate::observability::logging::options::LoggingOptions;
-use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::stdx::clock::{Clock, ManualClock};
 
 struct Fixture {

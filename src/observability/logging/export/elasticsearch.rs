@@ -10,8 +10,8 @@ use url::Url;
 
 use super::{ExportProtocol, RetryReason, entry_id};
 use crate::delivery::telemetry::{Outcome, Response};
-use crate::observability::logging::entry::Entry;
 use crate::object::{Value, meta};
+use crate::observability::logging::entry::Entry;
 
 pub(super) const DEFAULT_INDEX: &str = "clusterd-logs-%Y.%m.%d";
 /// The errors of a document that does not fit the mapping.

@@ -13,11 +13,13 @@ use super::protocol::{self, Listing, Samples, SelectRequest, StatusRequest};
 use super::queues::{Queues, tenant_with_id};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
+use crate::object::status::{Result, Status};
 use crate::observability::monitoring::compiler::Compiler;
 use crate::observability::monitoring::rules::{RuleStatus, test_receivers};
 use crate::observability::monitoring::scrape::Scraper;
-use crate::observability::monitoring::storage::{SelectError, SelectLimits, Selected, Selection, Storage};
-use crate::object::status::{Result, Status};
+use crate::observability::monitoring::storage::{
+    SelectError, SelectLimits, Selected, Selection, Storage,
+};
 use crate::stdx::budget::{Charge, MIB, Resource, Turns, spawn_for_request};
 
 /// The number of requests that are served at a time. One tenant gets all but one of a queue's threads.

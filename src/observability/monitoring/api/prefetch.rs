@@ -113,11 +113,11 @@ mod tests {
     use crate::interfaces::fan_out::NodeService;
     use crate::interfaces::fan_out::testing::local_fan_out;
     use crate::interfaces::node::{NodeBody, full_body};
+    use crate::object::Status;
     use crate::observability::monitoring::api::querier::tests::informers;
     use crate::observability::monitoring::promql;
     use crate::observability::monitoring::promql::Value;
     use crate::observability::monitoring::storage::{Sample, Series};
-    use crate::object::Status;
 
     /// Has one series of each metric, whose value is the length of the metric's name.
     struct MockNode {

@@ -21,6 +21,7 @@ use super::queues::{Queues, tenant_id};
 use crate::interfaces::fan_out::{
     FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
 };
+use crate::object::Status;
 use crate::observability::monitoring::promql::{self, Limits, Output, Query, Steps};
 use crate::observability::monitoring::query_error::QueryError;
 use crate::observability::monitoring::rules::{self, InstantResult};
@@ -28,7 +29,6 @@ use crate::observability::monitoring::scope::Scope;
 use crate::observability::monitoring::storage::{
     Restrictions, Selected, Selection, Series, Visibility, merge_series,
 };
-use crate::object::Status;
 use crate::reconcile::Informers;
 use crate::reconcile::informer::CacheSync;
 use crate::stdx::budget::{Turn, Turns, spawn_for_request};

@@ -16,12 +16,12 @@ use super::response::{self, Success};
 use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{Caller, HttpService, Parameters, Permission, ServiceRequest};
 use crate::model::alerting;
+use crate::object::Status;
 use crate::observability::monitoring::promql::Steps;
 use crate::observability::monitoring::query_error::QueryError;
 use crate::observability::monitoring::scope::Scope;
 use crate::observability::monitoring::scrape::{MetricMetadata, TargetStatus};
 use crate::observability::monitoring::storage::{Labels, Selected, Visibility};
-use crate::object::Status;
 use crate::stdx::budget::Tenant;
 use crate::stdx::clock::SharedClock;
 

@@ -1,9 +1,9 @@
 //! Translates the name and the selector of an autoscaler's metric into PromQL.
 
-use crate::observability::monitoring::storage::NAMESPACE;
 use crate::object::Value;
 use crate::object::selector::{Operator, Selector};
 use crate::object::status::{Result, Status};
+use crate::observability::monitoring::storage::NAMESPACE;
 
 /// The range of a counter's rate. It holds two samples at any scrape interval up to a minute.
 const RATE_RANGE: &str = "2m";

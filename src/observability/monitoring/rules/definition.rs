@@ -9,11 +9,11 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::template::{ParseError, Template};
+use crate::object::Value;
+use crate::object::schema::decode;
 use crate::observability::monitoring::compiler::{Compiler, shorten};
 use crate::observability::monitoring::promql::{self, Query, parse_duration};
 use crate::observability::monitoring::storage::{Labels, METRIC_NAME};
-use crate::object::Value;
-use crate::object::schema::decode;
 use crate::stdx::budget::{Charge, Exceeded, KIB};
 
 const DEFAULT_ALERTS: &[u8] = include_bytes!("../../../../embedded/alerts.yaml");

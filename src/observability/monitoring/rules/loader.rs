@@ -10,10 +10,10 @@ use super::definition::{
     FileError, GroupDefinition, Origin, count_rules, decode_file, default_alerts, invalid,
     parse_groups,
 };
+use crate::object::Value;
 use crate::observability::monitoring::compiler::{Compiler, shorten};
 use crate::observability::monitoring::refusal::{RETRY_PERIOD, Refusal};
 use crate::observability::monitoring::scrape::custom::PrometheusRule;
-use crate::object::Value;
 use crate::reconcile::Object;
 use crate::reconcile::change::reference_to;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Pool, Resource, Tenant};

@@ -12,9 +12,9 @@ use serde_json::json;
 use super::Shared;
 use super::alerts::Alert;
 use crate::client::{SharedClient, Target, WriteOptions};
-use crate::observability::monitoring::storage::Labels;
 use crate::object::status::Result;
 use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::observability::monitoring::storage::Labels;
 use crate::reconcile::Object;
 
 const NAME: &str = "clusterd-alert-state";

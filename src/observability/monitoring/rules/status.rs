@@ -13,10 +13,10 @@ use tokio::sync::watch;
 use super::alerts::Alert;
 use super::definition::{GroupDefinition, Rule};
 use super::{RuleOptions, Shared};
-use crate::observability::monitoring::promql::format_with_exponent;
-use crate::observability::monitoring::storage::NAMESPACE;
 use crate::object::Value;
 use crate::object::well_known::ZERO_TIME;
+use crate::observability::monitoring::promql::format_with_exponent;
+use crate::observability::monitoring::storage::NAMESPACE;
 use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 
 /// Go's zero time, which stands for "never".

@@ -9,7 +9,9 @@ use jiff::Timestamp;
 
 use crate::observability::monitoring::compiler::{Compiler, RegexError};
 use crate::observability::monitoring::deadline::{Deadline, TooSlow};
-use crate::observability::monitoring::promql::{self, InvalidDuration, format_value, parse_duration};
+use crate::observability::monitoring::promql::{
+    self, InvalidDuration, format_value, parse_duration,
+};
 use crate::observability::monitoring::query_error::QueryError;
 use crate::stdx::budget::{Charge, MIB, Resource};
 use crate::stdx::regex::Regex;

@@ -15,10 +15,10 @@ use super::duration::parse_duration;
 use super::fetch::BODY_BYTES_MAX;
 use super::ingest::IngestRules;
 use super::relabel::{Rule, RuleError};
-use crate::observability::monitoring::compiler::{Compiler, RegexError, shorten};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::{Map, Value};
+use crate::observability::monitoring::compiler::{Compiler, RegexError, shorten};
 use crate::reconcile::ObjectKey;
 use crate::stdx::budget::{Exceeded, KIB};
 

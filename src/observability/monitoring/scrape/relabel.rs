@@ -251,8 +251,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::observability::monitoring::compiler::tests::compiler;
     use crate::object::Value;
+    use crate::observability::monitoring::compiler::tests::compiler;
 
     fn run(rule: Value) -> Result<Option<String>, String> {
         let spec = serde_json::from_value(rule).map_err(|error| error.to_string())?;

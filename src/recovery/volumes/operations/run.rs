@@ -14,11 +14,11 @@ use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, Vol
 use crate::object::Status;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Object, ObjectKey};
-use crate::stdx::tasks::backoff::Backoff;
-use crate::stdx::tasks::retry::Retry;
 use crate::recovery::volumes::error::{Error, Result};
 use crate::recovery::volumes::planner::promote::Refusal;
 use crate::recovery::volumes::state::State;
+use crate::stdx::tasks::backoff::Backoff;
+use crate::stdx::tasks::retry::Retry;
 use crate::volume_worker::job::Progress;
 
 /// The least time between two writes of the progress.

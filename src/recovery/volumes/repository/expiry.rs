@@ -12,13 +12,13 @@ use crate::model::volume_copies::recorded_lineage;
 use crate::model::volume_operations::Ownership;
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::recovery::volumes::error::Result;
 use crate::recovery::volumes::planner::copy::DataCopy;
 use crate::recovery::volumes::planner::facts::ownership;
 use crate::recovery::volumes::planner::retention::Retention;
 use crate::recovery::volumes::state::State;
 use crate::recovery::volumes::{records, survey};
+use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::volume_worker::job::Backup;
 
 /// Returns the full IDs of the expired backups. `hidden` are those that have expired before, and so are in

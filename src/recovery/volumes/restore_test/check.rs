@@ -17,10 +17,10 @@ use crate::object::backup_hooks::{
     HOOK_CONTAINER, RESTORE_CHECK, RESTORE_CHECK_TIMEOUT, parse_command,
 };
 use crate::reconcile::{Object, ObjectKey};
-use crate::stdx::encoding::duration;
 use crate::recovery::volumes::error::Error;
 use crate::recovery::volumes::planner::copy::DataCopy;
 use crate::recovery::volumes::volume::{fetch_object, fetch_optional};
+use crate::stdx::encoding::duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A check occupies one of the node's two turns for tests.

@@ -20,9 +20,9 @@ use crate::model::volume_operations::{
 use crate::object::time;
 use crate::reconcile::definitions::Definition;
 use crate::reconcile::{Informers, Object};
+use crate::recovery::volumes::{Context, KINDS, start};
 use crate::stdx::clock::TokioClock;
 use crate::stdx::tasks::Tasks;
-use crate::recovery::volumes::{Context, KINDS, start};
 
 pub const SECOND: Duration = Duration::from_secs(1);
 

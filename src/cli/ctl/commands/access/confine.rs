@@ -10,10 +10,10 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::objects::{find, namespace_target};
-use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::prompt;
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::model::confinement::{ALLOW_ANNOTATION, Destination, LABEL, allowed_destinations};
 use crate::model::confinement_rules::{
     HostSupport, LEVEL_VERSION_LABEL, LIMITS_NAME, SUPPORT_PATH, forbids_privileged_pods,

@@ -10,11 +10,11 @@ use rustix::fs::{FileType, Mode};
 use serde_json::json;
 
 use super::addresses::{external_urls, is_local, is_private};
+use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::http::Http;
 use crate::client::kubeconfig::{Access, MASTERS};
 use crate::client::servers::Server;
-use crate::cli::ctl::output::{self, notice};
-use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::object::Value;
 use crate::object::schema::encode;
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 
-use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::object::selector::is_dns_subdomain;
 use crate::object::well_known::{RBAC_GROUP, RBAC_V1};
 use crate::object::{Gvr, Value, meta};

@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use url::Url;
 
-use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::prometheus::{self, printable};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::model::alerting::{
     NAMESPACE, RECEIVER_LABEL, RECEIVER_PREFIX, ReceiverKind, ReceiverSettings, TestResult,
     is_bare, receiver_name,

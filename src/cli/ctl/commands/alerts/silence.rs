@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
-use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::prometheus::{self, format_labels, printable};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::model::alerting::{
     NAMESPACE, SILENCE_BYTES_MAX, SILENCE_KEY, SILENCE_LABEL, SILENCES_MAX, Silence,
 };

@@ -12,9 +12,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{POLL_INTERVAL, secret_target};
-use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::view;
+use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE};
 use crate::object::status::Result;
 use crate::object::well_known::{RBAC_GROUP, annotation, secret_type};

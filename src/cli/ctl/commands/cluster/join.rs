@@ -11,15 +11,15 @@ use serde_json::json;
 
 use super::account::{self, apply, owned_by};
 use super::{POLL_INTERVAL, cluster_id, secret_target};
-use crate::client::kubeconfig::{Access, KubeconfigFiles};
-use crate::client::servers::Server;
-use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::clusters::{cluster_target, list_clusters};
 use crate::cli::ctl::output;
 use crate::cli::ctl::resource::pending_crds::{kinds_defined_by_crd, wait_until_served};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::cluster::Cluster;
 use crate::cli::ctl::view::{self, Condition};
+use crate::client::kubeconfig::{Access, KubeconfigFiles};
+use crate::client::servers::Server;
+use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::object::federation::{
     self, API_VERSION, SECRET_AUTHORITY, SECRET_OTHER_SERVERS, SECRET_SERVER,
     SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE,

@@ -9,10 +9,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::get::Get;
-use crate::client::Target;
 use crate::cli::ctl::output::custom::Output;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
+use crate::client::Target;
 use crate::object::Gvr;
 use crate::object::federation::{CLUSTERS, GROUP, SECRET_NAMESPACE};
 use crate::object::status::Result;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::json;
 
-use crate::client::kubeconfig::{ADMIN_PATH, KubeconfigFiles};
 use crate::cli::ctl::output::notice;
+use crate::client::kubeconfig::{ADMIN_PATH, KubeconfigFiles};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::os::files;

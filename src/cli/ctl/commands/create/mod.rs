@@ -15,13 +15,13 @@ mod workload;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::client::{Client, WriteOptions};
 use crate::cli::ctl::errors::ManifestError;
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, ValidateFlag, report_error};
 use crate::cli::ctl::resource::{self, pending_crds};
 use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::client::{Client, WriteOptions};
 use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 

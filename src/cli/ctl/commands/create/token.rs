@@ -6,9 +6,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::fields::{non_empty, remove_nulls};
-use crate::client::{Client, Target, WriteOptions};
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, Target, WriteOptions};
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::encoding::duration;
 

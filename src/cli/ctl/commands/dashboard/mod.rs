@@ -10,11 +10,11 @@ use http::Request;
 use http_body_util::Full;
 use serde::Deserialize;
 
-use crate::client::http::with_query;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::service::EndpointSlice;
+use crate::client::http::with_query;
 
 const MASTERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 

@@ -10,9 +10,9 @@ use clap::Args;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
+use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::model::published_dashboard::{self, NAME};
 use crate::object::selector::is_dns_subdomain;
 use crate::object::well_known::SYSTEM_NAMESPACE;

@@ -10,13 +10,13 @@ use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::commands::attach;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::ContainerState;
+use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, meta};
 use crate::reconcile::Object as _;
 use crate::stdx::ids;

@@ -2,11 +2,11 @@
 
 use super::pod;
 use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty};
-use crate::client::ListOptions;
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::workload::Workload;
 use crate::cli::ctl::view::{self, Condition, Metadata};
+use crate::client::ListOptions;
 use crate::object::Value;
 use crate::object::well_known::annotation::REVISION;
 

@@ -13,13 +13,13 @@ pub mod writer;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::client::ListOptions;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::event::Event;
 use crate::cli::ctl::view::{self, Metadata};
+use crate::client::ListOptions;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;

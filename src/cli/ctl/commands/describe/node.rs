@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty, or_if_empty, since};
-use crate::client::ListOptions;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::node::{Node, NodeStatus, Taint};
 use crate::cli::ctl::view::pod::{Container, Pod};
 use crate::cli::ctl::view::{self, Condition, Quantities};
+use crate::client::ListOptions;
 use crate::object::Value;
 use crate::object::quantity::Quantity;
 

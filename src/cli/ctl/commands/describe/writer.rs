@@ -147,7 +147,11 @@ mod tests {
     fn values_are_aligned() {
         let mut out = DescribeWriter::default();
         out.field(0, "Name", "a");
-        out.write_string_map("Labels", &crate::cli::ctl::view::read(&json!({"x": "1", "y": "2"})), "=");
+        out.write_string_map(
+            "Labels",
+            &crate::cli::ctl::view::read(&json!({"x": "1", "y": "2"})),
+            "=",
+        );
         out.write_string_map("Node-Selectors", &Strings::new(), "=");
         assert_eq!(
             out.finish(),

@@ -13,8 +13,6 @@ use http::{Request, header};
 use http_body_util::Full;
 use serde::Deserialize;
 
-use crate::client::http::{list_path, object_path};
-use crate::client::{ListOptions, Target};
 use crate::cli::ctl::errors;
 use crate::cli::ctl::output::custom::{self, Output, OutputFlag};
 use crate::cli::ctl::output::{
@@ -26,6 +24,8 @@ use crate::cli::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
 use crate::cli::ctl::resource::{self, ObjectSelectionArgs, ResourceRef};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
+use crate::client::http::{list_path, object_path};
+use crate::client::{ListOptions, Target};
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};

@@ -5,13 +5,13 @@
 
 use std::ops::ControlFlow;
 
-use crate::client::{Client, DeleteOptions};
 use crate::cli::ctl::commands::attach;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::Pod;
+use crate::client::{Client, DeleteOptions};
 
 /// Options for running a pod in the foreground.
 pub struct Foreground {

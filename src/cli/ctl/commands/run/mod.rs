@@ -7,11 +7,11 @@ mod foreground;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use crate::client::Client;
 use crate::cli::ctl::commands::expose;
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::cli::ctl::session::Session;
+use crate::client::Client;
 use crate::object::patch::merge;
 use crate::object::{Value, meta};
 use foreground::Foreground;

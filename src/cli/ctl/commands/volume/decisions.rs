@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 
 use super::request::parse_claim;
-use crate::client::{Client, PatchKind, WriteOptions};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::prompt;
 use crate::cli::ctl::volumes::objects;
+use crate::client::{Client, PatchKind, WriteOptions};
 use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};
 use crate::model::volume_operations::{BACKUPS_PRESENT, claim_condition};

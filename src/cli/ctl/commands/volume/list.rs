@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 
 use super::request::{format_list, parse_claim};
-use crate::client::Client;
 use crate::cli::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::cli::ctl::volumes::objects;
+use crate::client::Client;
 use crate::model::restore_testing::{LAST_RESTORE, LastRestore};
 use crate::model::volume_operations::{ORPHANS_NAMESPACE, Ownership, VolumeBackup};
 use crate::object::time;

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::Secret;
 
-use crate::client::Client;
 use crate::cli::ctl::volumes::objects;
+use crate::client::Client;
 use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::client::Client;
 use crate::cli::ctl::prompt::ask;
 use crate::cli::ctl::volumes::{claims, objects};
+use crate::client::Client;
 use crate::model::volume_operations::{
     BackupKind, OperationKind, OperationSpec, OperationStatus, VolumeBackup,
 };

@@ -3,11 +3,11 @@
 use clap::Args;
 
 use super::questions;
-use crate::client::WriteOptions;
 use crate::cli::ctl::output::{self, OutputFormat, notice};
 use crate::cli::ctl::prompt;
 use crate::cli::ctl::volumes::objects;
 use crate::cli::ctl::volumes::operations::{self, Operations};
+use crate::client::WriteOptions;
 use crate::model::volume_operations::{OperationSpec, VolumeOperation};
 use crate::reconcile::Object;
 

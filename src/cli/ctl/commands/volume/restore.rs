@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::Namespace;
 
 use super::questions;
 use super::request::{RequestFlags, conclude, format_list, parse_claim};
-use crate::client::{Client, Target, WriteOptions};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::prompt;
 use crate::cli::ctl::volumes::operations::{self, Operations};
 use crate::cli::ctl::volumes::{claims, objects};
+use crate::client::{Client, Target, WriteOptions};
 use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
 use crate::reconcile::Object;
 

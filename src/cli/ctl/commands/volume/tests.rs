@@ -5,10 +5,10 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Secret};
 use serde_json::json;
 
 use super::*;
-use crate::client::fake::FakeServer;
 use crate::cli::ctl::output::OutputFormat;
 use crate::cli::ctl::volumes::objects::Unsupported;
 use crate::cli::ctl::volumes::testing::{self, put_claim, status};
+use crate::client::fake::FakeServer;
 use crate::model::volume_operations::{OperationStatus, PASSWORD_SECRET, Phase, VolumeBackup};
 use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;

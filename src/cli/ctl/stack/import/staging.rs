@@ -10,11 +10,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::docker;
-use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::stack::objects::POLL_INTERVAL;
 use crate::cli::ctl::volumes::objects::{get, list};
+use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::model::new_volume::{self, IMPORT_NAMESPACE};
 use crate::model::predicates::is_terminal;
 use crate::model::storage::{claim_uid, volume_name};

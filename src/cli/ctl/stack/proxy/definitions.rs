@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde_json::json;
 
-use crate::client::{Client, WriteOptions};
 use crate::cli::ctl::output;
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::objects::{POLL_INTERVAL, TRAEFIK_ROUTES};
+use crate::client::{Client, WriteOptions};
 use crate::object::Value;
 
 /// The API version of IngressRoute and Middleware.

@@ -9,13 +9,13 @@ use anyhow::{Result, bail};
 use tokio::time::Instant;
 
 use super::Routes;
-use crate::client::http::with_query;
 use crate::cli::ctl::compose::model::Service;
 use crate::cli::ctl::stack::convert::label_value;
 use crate::cli::ctl::stack::objects::{POLL_INTERVAL, Stack};
 use crate::cli::ctl::stack::{SERVICE_LABEL, label};
 use crate::cli::ctl::view::pod::Pod;
 use crate::cli::ctl::{diagnosis, output, view};
+use crate::client::http::with_query;
 use crate::model::finding;
 use crate::object::{Value, meta};
 

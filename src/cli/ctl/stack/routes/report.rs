@@ -13,11 +13,11 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::client::{Client, PatchKind, WriteOptions};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::stack::objects::Stack;
 use crate::cli::ctl::stack::{items, kind};
 use crate::cli::ctl::{diagnosis, output};
+use crate::client::{Client, PatchKind, WriteOptions};
 use crate::model::finding::{
     CERTIFICATE_STEP, CERTIFICATES_OFF, ENABLE_CERTIFICATES, Explanation, Finding, Outcome,
     Severity, Step,

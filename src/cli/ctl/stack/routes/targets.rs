@@ -83,7 +83,10 @@ pub(in crate::cli::ctl::stack) fn changes_target(live: &Value, wanted: &Value) -
 }
 
 /// Returns the names of the Services that a route would stop using.
-pub(in crate::cli::ctl::stack) fn abandoned_services(live: &Value, wanted: &Value) -> BTreeSet<String> {
+pub(in crate::cli::ctl::stack) fn abandoned_services(
+    live: &Value,
+    wanted: &Value,
+) -> BTreeSet<String> {
     let services = |route| targets(route).into_iter().map(|target| target.service.to_owned());
     let kept = BTreeSet::from_iter(services(wanted));
     services(live).filter(|name| is_route(wanted) && !kept.contains(name)).collect()

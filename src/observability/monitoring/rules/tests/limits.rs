@@ -4,8 +4,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::observability::monitoring::rules::loader::{Loaded, Loader, MEMORY_SHARE, Settings};
 use crate::object::Gvr;
+use crate::observability::monitoring::rules::loader::{Loaded, Loader, MEMORY_SHARE, Settings};
 use crate::stdx::budget::Tenant;
 
 fn loader() -> Loader {

@@ -17,7 +17,9 @@ use crate::client::fake::FakeServer;
 use crate::client::{DeleteOptions, Target};
 use crate::observability::monitoring::promql::test_script::Dataset;
 use crate::observability::monitoring::promql::{Steps, parse_selector};
-use crate::observability::monitoring::storage::{SelectLimits, Selection, Series, StorageConfig, Visibility};
+use crate::observability::monitoring::storage::{
+    SelectLimits, Selection, Series, StorageConfig, Visibility,
+};
 use crate::reconcile::Object;
 use crate::stdx::clock::TokioClock;
 use crate::stdx::cluster_time::ClusterTime;

@@ -20,10 +20,10 @@ use super::monitor::{Monitor, MonitorKind};
 use super::target_list::TargetList;
 use super::*;
 use crate::client::fake::FakeServer;
+use crate::object::{Gvr, Value};
 use crate::observability::monitoring::compiler::tests::compiler;
 use crate::observability::monitoring::deadline::Deadline;
 use crate::observability::monitoring::storage::{SelectLimits, Selection, StorageConfig};
-use crate::object::{Gvr, Value};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::clock::{ManualClock, SystemClock};
 

@@ -10,12 +10,12 @@ use jiff::Timestamp;
 use crate::certificates::expiry::{Condition, ExpiryCheck};
 use crate::cli::commands::check::running;
 use crate::cli::commands::configuration::RoleOptions;
-use crate::config::ServerOptions;
 use crate::cluster::membership::agent;
+use crate::config::ServerOptions;
 use crate::model::risk::{Observation, Risk};
 use crate::object::time;
-use crate::runtime::volumes::{STORAGE, pool};
 use crate::recovery::snapshots;
+use crate::runtime::volumes::{STORAGE, pool};
 
 /// Three times the default eviction threshold.
 const DISK_FREE_PERCENT_MIN: u128 = 15;

@@ -16,9 +16,9 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::config::cluster_settings::backups::kit;
 use crate::cli::commands::check::running;
 use crate::cli::commands::configuration::RoleOptions;
+use crate::config::cluster_settings::backups::kit;
 use crate::interfaces::fan_out::{NodeService, NodeServices};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};
