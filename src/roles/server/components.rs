@@ -434,7 +434,7 @@ async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::
 async fn start_volume_data(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let directory = ClusterDirectory { store: deps.store.clone(), registry: deps.nodes.clone() };
     let store = deps.store.clone();
-    let context = volume_copies::Context {
+    let context = volumes::Context {
         identity: Arc::new(move || identity::read(&store).identity),
         client: deps.client(DATA_CONTROLLER),
         informers: deps.informers.clone(),
@@ -442,7 +442,7 @@ async fn start_volume_data(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         directory: Arc::new(directory),
         backups: deps.options.volume_backups.settings()?,
     };
-    volume_copies::start(context, tasks);
+    volumes::start(context, tasks);
     Ok(())
 }
 
