@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::autoscaler;
-use crate::e2e::http_get;
+use crate::runtime::e2e::http_get;
 use crate::support::cluster::Cluster;
 use crate::support::ingress::in_namespace;
 use crate::support::wait::eventually;

@@ -9,7 +9,7 @@ use clusterd::object::meta;
 use clusterd::object::schema::decode::yaml_documents;
 use serde_json::{Value, json};
 
-use crate::node::{sample_pod, with_server};
+use crate::runtime::node::{sample_pod, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::ingress::{in_namespace, wait_for_backend};
 use crate::support::process::{CLUSTERD, test_command};

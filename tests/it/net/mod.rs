@@ -9,6 +9,7 @@ mod dual_stack;
 mod firewall;
 mod full_stack;
 pub mod hosts;
+mod ipvs;
 pub mod lan;
 pub mod namespace;
 pub mod podnet;

@@ -1,6 +1,6 @@
 """Checks on any master that each kind and each route has a large input, and that the API accepts the inputs.
 
-Usage: coverage.py KUBECONFIG PKI-DIRECTORY. tests/it/tenants.rs runs it.
+Usage: coverage.py KUBECONFIG PKI-DIRECTORY. tests/it/api/tenants.rs runs it.
 """
 
 import json

@@ -1,6 +1,6 @@
 """An ACME server for one name and one order at a time. Pebble is a Go program, and would ignore the shifted clock.
 
-It validates the HTTP-01 challenge, but verifies no signature. tests/it/acme.rs checks the protocol against Pebble.
+It validates the HTTP-01 challenge, but verifies no signature. tests/it/ingress/acme.rs checks the protocol against Pebble.
 """
 
 import base64

@@ -9,7 +9,7 @@ use std::process::Output;
 use serde_json::{Value, json};
 
 use crate::net::namespace::{Namespace, command};
-use crate::node::sample_pod;
+use crate::runtime::node::sample_pod;
 use crate::support::cluster::{Cluster, NODE_IP};
 use crate::support::{installed, skipped};
 

@@ -3,7 +3,7 @@
 
 scenario() {
   CI=true CLUSTERD_TEST_PROXY_MODE=ipvs /opt/vm-test/it --include-ignored --test-threads=2 --skip fit_one_transaction \
-    ipvs:: net::proxy:: net::proxy_ipv6:: net::services:: net::ruleset:: net::full_stack:: \
+    net::ipvs:: net::proxy:: net::proxy_ipv6:: net::services:: net::ruleset:: net::full_stack:: \
     network_policy:: | tee tests.out
-  grep -q '^test ipvs::.* ok$' tests.out
+  grep -q '^test net::ipvs::.* ok$' tests.out
 }

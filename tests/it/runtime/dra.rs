@@ -1,6 +1,6 @@
 //! Dynamic resource allocation on a real server with Docker: from a template to a device in a container.
 
-#[path = "../../src/runtime/tests/node_features/claims/driver.rs"]
+#[path = "../../../src/runtime/tests/node_features/claims/driver.rs"]
 mod driver;
 
 use std::fs;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use self::driver::{Driver, NAME};
-use crate::node::{sample_pod, with_server};
+use crate::runtime::node::{sample_pod, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::wait::text;
 

@@ -3,6 +3,10 @@
 //! The scenarios cannot cover these: they run in virtual time on a fake server that neither validates nor
 //! charges quotas.
 
+mod device_claims;
+mod helm;
+mod queues;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 
 use serde_json::{Value, json};
 
-use crate::acme::{Pebble, acme_ingress, expire_certificate};
+use crate::ingress::acme::{Pebble, acme_ingress, expire_certificate};
 use crate::support::cluster::Cluster;
 use crate::support::ingress::in_namespace;
 use crate::support::installed;

@@ -1,5 +1,14 @@
 //! Ingress objects on a real server: routing, TLS, ports, serving nodes, and running without a master.
 
+mod acme;
+mod acme_dns;
+mod backend_tls;
+mod control;
+mod features;
+mod gateway;
+mod gateway_streams;
+mod traefik;
+
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -174,7 +183,7 @@ fn an_agent_serves_https_after_a_restart_without_a_master() {
 fn a_rolling_update_fails_no_request() {
     in_namespace(|| {
         let cluster = Cluster::start("ingress-rollout", &[]);
-        cluster.apply_yaml(include_str!("../../scripts/sample.yaml"));
+        cluster.apply_yaml(include_str!("../../../scripts/sample.yaml"));
         cluster.apply(&[ingress("sample", "sample.test", "/", "sample")]);
         cluster.ctl("rollout status deployment/sample --timeout=120s");
         wait_for_reply("http://sample.test/", &[], |reply| reply.status == 200);

@@ -1,5 +1,8 @@
 //! Multi-master clusters as processes: joining, failover, address changes, removal and recovery.
 
+mod host_identity;
+mod ip_families;
+
 use clusterd::object::{Value, meta};
 use rustix::process::Signal;
 

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::net::namespace::{Namespace, command};
-use super::support::wait::{PAUSE, TIMEOUT, eventually};
+use crate::net::namespace::{Namespace, command};
 use crate::support::cluster::{Cluster, NODE_IP, enter_host};
+use crate::support::wait::{PAUSE, TIMEOUT, eventually};
 
 impl Cluster {
     /// Runs a server that is expected to fail at startup. Returns its exit code and stderr.

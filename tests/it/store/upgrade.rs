@@ -9,8 +9,8 @@ use serde_json::json;
 use crate::snapshot::Host;
 use crate::support::wait::{eventually, text};
 
-const OBJECTS: &str = include_str!("../fixtures/upgrade/objects.yaml");
-const STORE: &[u8] = include_bytes!("../fixtures/upgrade/d591c38.tar.gz");
+const OBJECTS: &str = include_str!("../../fixtures/upgrade/objects.yaml");
+const STORE: &[u8] = include_bytes!("../../fixtures/upgrade/d591c38.tar.gz");
 
 fn host_with_old_data() -> Host {
     let host = Host::new();

@@ -11,7 +11,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::gateway::{
+use crate::ingress::gateway::{
     GROUP, backend, definition, gateway, install, install_gateway_api, object, route,
     wait_for_condition,
 };

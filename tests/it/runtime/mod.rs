@@ -1,5 +1,14 @@
 //! Tests of the kubelet against a real Docker engine and the fake API server.
 
+mod devices;
+mod dra;
+pub mod e2e;
+mod image_sharing;
+mod images;
+pub mod node;
+mod pod_resources;
+mod streams;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,5 +1,17 @@
 //! Tests of the API server's kind-independent behaviour, over HTTPS.
 
+mod changes;
+mod flow_control;
+mod layers;
+mod node_ports;
+mod policies;
+mod protobuf;
+mod quota;
+mod responses;
+mod schema_upstream;
+mod tenants;
+mod test_server;
+
 use clusterd::client::{Client, ListOptions, REVISION, Target, WriteOptions};
 use clusterd::object::{Gvr, Value};
 use futures::{SinkExt, StreamExt};

@@ -33,7 +33,7 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
-use super::support::api::Server;
+use crate::support::api::Server;
 
 const DOCKER: &str = "unix:///var/run/docker.sock";
 /// Timeout of each wait.
@@ -164,7 +164,7 @@ impl Fixture {
         let request = request.body(Vec::new()).unwrap();
         let response = self.server.send("admin", request).await;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let response = super::support::api::read(response).await;
+            let response = crate::support::api::read(response).await;
             return Err((response.code, response.text));
         }
         assert!(

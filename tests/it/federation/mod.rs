@@ -2,6 +2,8 @@
 //!
 //! `scripts/federation-test` also runs the slow tests: a partition, and a member that is a kube-apiserver.
 
+mod access;
+
 use std::fs::File;
 use std::process::Child;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::node::{sample_pod, with_server};
+use crate::runtime::node::{sample_pod, with_server};
 use crate::support::cluster::Cluster;
 use crate::support::wait::{eventually, text};
 

@@ -5,6 +5,9 @@
 //! directory and compares. A real process is used because the result depends on what was actually passed
 //! to RocksDB and the kernel.
 
+mod chaos;
+mod upgrade;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

@@ -77,7 +77,7 @@ fn monitors_work_on_an_agent_with_credentials_and_report_their_problems() {
     in_namespace(|| {
         let mut cluster = Cluster::start("monitors", &["--disable-agent"]);
         cluster.join_agent();
-        cluster.apply_yaml(include_str!("../../docs/monitoring-crds.yaml"));
+        cluster.apply_yaml(include_str!("../../../docs/monitoring-crds.yaml"));
         start_pod(&cluster, json!({}));
         let monitor = |kind: &str, name: &str, field: &str, mut endpoint: Value| {
             (endpoint["port"], endpoint["interval"]) = (json!("metrics"), json!("1s"));
