@@ -28,7 +28,7 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/clusterd/rocksdb
-          key: rocksdb-${{ hashFiles('Cargo.lock', 'scripts/build-rocksdb', 'scripts/build-rocksdb.d/*') }}
+          key: rocksdb-${{ hashFiles('Cargo.lock', 'scripts/build-rocksdb', 'scripts/lib/build-rocksdb/*') }}
           restore-keys: rocksdb-
       # The integration tests create network namespaces and mounts.
       - run: sudo --preserve-env env "PATH=$PATH" ./scripts/test

@@ -40,7 +40,7 @@ jobs:
           path: |
             ~/.cache/clusterd/rocksdb
             ~/.cache/clusterd/releases
-          key: verify-${{ matrix.suite }}-${{ hashFiles('Cargo.lock', 'scripts/build-rocksdb*', 'tests/harness/suite.sh') }}
+          key: verify-${{ matrix.suite }}-${{ hashFiles('Cargo.lock', 'scripts/build-rocksdb', 'scripts/lib/build-rocksdb/*', 'tests/harness/suite.sh') }}
       - uses: actions/download-artifact@v4
         with:
           name: release

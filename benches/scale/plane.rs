@@ -14,7 +14,7 @@ use crate::client::{Access, Client};
 use crate::pki::Authority;
 use crate::{Kind, Options, meter};
 
-/// The source of the clients that are not nodes. `scripts/bench.d/scale` makes 10.96.0.0/16 local.
+/// The source of the clients that are not nodes. `scripts/lib/bench/scale` makes 10.96.0.0/16 local.
 const CLIENT_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 2);
 const CLUSTER_CIDR: &str = "10.128.0.0/9";
 const SERVICE_CIDR: &str = "10.43.0.0/16";

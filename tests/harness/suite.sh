@@ -1,6 +1,6 @@
 # What the suites of tests/suites share: prerequisites, a cluster, and its removal. Sourced, never run.
-# shellcheck shell=bash source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
+# shellcheck shell=bash source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib/common.sh"
 PATH=$PATH:/usr/sbin:/sbin
 export DEV_CLUSTER_DIR=${DEV_CLUSTER_DIR:-/var/lib/clusterd-dev}
 

@@ -1,9 +1,9 @@
-# The cases of tests/it/scripts/mod.rs for scripts/lib.d, on a simulated machine with 16 cores and 32 GB.
+# The cases of tests/it/scripts/mod.rs for scripts/lib, on a simulated machine with 16 cores and 32 GB.
 # shellcheck shell=bash
 unset BUILD_ANYWAY CARGO_BUILD_JOBS CI INCREMENTAL RUSTC_WRAPPER
 export CARGO_TARGET_DIR=$PWD/target FAKE_MACHINE=$PWD CLUSTERD_COMMIT=1234567
-# shellcheck source=scripts/lib.sh
-. "$SCRIPTS/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$SCRIPTS/lib/common.sh"
 
 nproc() { echo 16; }
 df() { echo "${FREE_DISK:-100000}"; }

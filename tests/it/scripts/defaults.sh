@@ -7,7 +7,7 @@ decide() {
   printf '%s\n' "$@" >tests/upstream-defaults/kubelet.txt
 }
 
-check() { python3 -B "$SCRIPTS/schema.d/defaults.py" . 2>problems; }
+check() { python3 -B "$SCRIPTS/lib/schema/defaults.py" . 2>problems; }
 
 # is_refused MESSAGE LINE...
 is_refused() {
@@ -52,5 +52,5 @@ lists_the_new_gates_without_a_line() {
   decide 'gate Decided | does not apply | No.'
 
   local program='import defaults as d; print(*d.undecided_gates(d.Path("gates.yaml"), d.Path()))'
-  [ "$(PYTHONPATH=$SCRIPTS/schema.d python3 -B -c "$program")" = 'New OnAgain' ]
+  [ "$(PYTHONPATH=$SCRIPTS/lib/schema python3 -B -c "$program")" = 'New OnAgain' ]
 }

@@ -9,7 +9,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts");
 
 /// Simulates a host where only root may use Docker and the CLI is missing until it is installed.
 const NO_CLIENT: &str = r#"
-. "$0/lib.sh"
+. "$0/lib/common.sh"
 PATH=/nowhere
 id() { echo 1000; }
 sudo() { AS_ROOT=1 "$@"; }
@@ -112,7 +112,7 @@ features=$(cargo tree --locked --edges normal --invert tokio --depth 0 --format 
 const SLICES: &str = r#"
 set -eo pipefail
 cd "$0/.."
-. scripts/test.d/unit.sh
+. scripts/lib/test/unit.sh
 folders() { slice_root "$1" | sed -n 's/^pub mod \(.*\);/\1/p' | xargs; }
 [ "$(folders stdx)" = stdx ]
 [ "$(folders etcd)" = 'etcd stdx store' ]
@@ -246,7 +246,7 @@ fn the_tests_compile_nothing_again_that_up_has_compiled() {
 #[test]
 fn benchmarks_refuse_a_development_build() {
     let script = match env!("CLUSTERD_PROFILE") {
-        "release" => r#". "$0/lib.sh"; is_optimized "$1""#,
+        "release" => r#". "$0/lib/common.sh"; is_optimized "$1""#,
         _ => {
             r#"CLUSTERD_BIN=$1 "$0/bench" queues --help 2>&1 | grep '^error: .*development build'"#
         }
