@@ -10,8 +10,9 @@
 //!
 //! # Folders
 //!
-//! A folder imports only from those before it. Components never import each other: they communicate through
-//! API objects and [`interfaces`]. `tests/it/tidy/` has the exact layers and their few exceptions.
+//! Imports go down the layers only. Components never import each other, even if they share a folder: they
+//! communicate through API objects and [`interfaces`]. `tests/it/tidy/layers.rs` has the exact layers and their
+//! few exceptions. docs/glossary.md explains the terms.
 //!
 //! | layer | folder | contents |
 //! |---|---|---|
@@ -30,28 +31,28 @@
 //! | components | [`controllers`] | one file or folder per controller, also for manifests, Helm and queues |
 //! | | [`scheduler`] | scheduling queue, plugins, preemption, devices, gangs |
 //! | | [`runtime`] | the kubelet: pods on Docker, images, volumes, cgroups, eviction, exec |
-//! | | [`net`] | pod network, Service proxy, network policy, DNS, floating addresses |
+//! | | [`net`] | pod network, Service proxy, network policy, DNS, floating addresses, health checks |
+//! | | [`federation`] | member clusters, propagation of objects, aggregated status |
 //! | | [`ingress`] | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
+//! | | [`ingress::ownership`] | which namespace has reserved a host name, port or address |
+//! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
+//! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
+//! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
+//! | | [`recovery::snapshots`] | cluster snapshots: format, storage, schedule, restore |
+//! | | [`recovery::volumes`] | volumes' backups, standbys, restores, moves and failovers |
 //! | | [`observability::monitoring`] | scraping, sample storage, PromQL, rules and alerts, remote write |
 //! | | [`observability::logging`] | log collection, index, search and export |
 //! | | [`observability::diagnosis`] | the findings of `ctl status` and `ctl why` |
-//! | | [`observability::dashboard`] | the web dashboard: embedded files and sessions |
-//! | | [`federation`] | member clusters, propagation of objects, aggregated status |
-//! | | [`cluster::membership`] | joining, tokens, Raft transport, tunnels, finding dead hosts |
-//! | | [`recovery::snapshots`] | cluster snapshots: format, storage, schedule, restore |
-//! | | [`cli::ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
-//! | operations | [`recovery::volumes`] | volumes' backups, standby copies, restores, moves and failovers |
-//! | | [`cluster::upgrades`] | installing a release host by host, and rolling it back |
-//! | | [`cluster::ca_rotation`] | replacing the CAs of a running cluster |
-//! | | [`ingress::ownership`] | recording which namespace has a host name, port or address |
+//! | | [`observability::dashboard`] | the web dashboard's sessions; its source is in `embedded/dashboard/` |
 //! | program | [`config`] | flags, environment and `config.yaml` |
 //! | | [`config::cluster_settings`] | the settings that all hosts share, such as IP families |
-//! | | [`roles::networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
-//! | | [`cli::process`] | signals, limits, log output, exit codes |
-//! | | [`cli::commands`] | the command line: `install`, `check`, `snapshot`, `member` and the rest |
+//! | | [`cli::ctl`] | `clusterd ctl`, with Compose stacks and the migration from k3s |
+//! | | [`cli::commands`] | the other commands: `install`, `check`, `snapshot`, `member` and the rest |
 //! | | [`cli::reload`] | replacing the running process without a gap |
+//! | | [`cli::process`] | signals, limits, log output, exit codes |
+//! | | [`roles`] | wiring all of this into a master, an agent or a test server |
 //! | | [`roles::host_risks`] | what a host tells the diagnosis about its settings, disks and Docker |
-//! | | [`roles`] | wiring all of this into a server, an agent or a test server |
+//! | | [`roles::networking_warnings`] | warnings about an Ingress or NetworkPolicy that will not work |
 //!
 //! # Protocols and state machines
 //!
@@ -64,7 +65,8 @@
 //! | Ordering a site's certificate | [`ingress::acme`] |
 //! | A volume and its copies | [`recovery::volumes`] |
 //! | Restoring a cluster | [`recovery::snapshots::restore`] |
-//! | Replacing a process, a release or the CAs | [`cli::reload`], [`cluster::upgrades`], [`cluster::ca_rotation`] |
+//! | Replacing the running process | [`cli::reload`] |
+//! | Replacing the release, or the CAs | [`cluster::upgrades`], [`cluster::ca_rotation`] |
 //!
 //! # Where to add things
 //!
@@ -76,8 +78,9 @@
 //!   line in `embedded/schema-decisions.txt`.
 //! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`. If its kind
 //!   runs pods, implement `WorkloadController`, so that federation applies.
-//! - **A scheduler plugin**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line in `mod.rs`.
-//! - **A ctl command**: a file in `ctl/commands/` and its line in `commands!`.
+//! - **A scheduler plugin**: a file in `scheduler/plugins/` (see `node_name.rs`), its line in `mod.rs`,
+//!   and its name in `scheduler/config/plugin_sets.rs`.
+//! - **A ctl command**: a file in `cli/ctl/commands/` and its line in `commands!`.
 //! - **A flag**: a field in its component's options, or in `config/server.rs` or `config/agent.rs`.
 //! - **A component of a master**: its line in `roles/server/components.rs`.
 //! - **A stored format**: it must wait for the cluster version (docs/internals/formats.md).

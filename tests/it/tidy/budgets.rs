@@ -15,9 +15,9 @@ const BYPASSES: &[Bypass] = &[
     Bypass {
         signs: &["use regex::", "Regex::new", "RegexBuilder", "RegexSet", "regex::bytes"],
         allowed: &[
-            "monitoring/promql/test_script.rs",
+            "observability/monitoring/promql/test_script.rs",
             "object/fuzz.rs",
-            "commands/support_bundle/",
+            "cli/commands/support_bundle/",
             "runtime/images/registries.rs",
         ],
         instead: "stdx::regex",
@@ -34,7 +34,7 @@ const BYPASSES: &[Bypass] = &[
     },
     Bypass {
         signs: &["use gotmpl", "gotmpl::Template", "gotmpl::execute", "gotmpl::parse"],
-        allowed: &["monitoring/rules/template"],
+        allowed: &["observability/monitoring/rules/template"],
         instead: "the Template of monitoring::rules",
     },
     // Its released parser takes no budget. The tree is linear in the text.
@@ -60,7 +60,7 @@ fn bypasses(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
 
     // `ctl` runs in the user's own process.
-    let files = product_code(sources).into_iter().filter(|it| !it.path.starts_with("ctl/"));
+    let files = product_code(sources).into_iter().filter(|it| !it.path.starts_with("cli/ctl/"));
     for Source { path, text } in files {
         for Bypass { signs, allowed, instead } in BYPASSES {
             if allowed.iter().any(|place| path.starts_with(place)) {

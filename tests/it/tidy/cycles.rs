@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::imports::{self, Graph};
+use super::layers::unit_of;
 use super::rule::{Sample, Source, enforce};
 use super::{is_adapter, product_code};
 
@@ -34,10 +35,12 @@ fn cycles(graph: &Graph) -> BTreeSet<Vec<&str>> {
     cycles
 }
 
-/// Returns `api/admission` for anything below it, and `api` for the files directly in `api/`.
+/// Returns a file's unit, followed by the folder within it: `api/admission` for anything below that, and `api` for
+/// the files directly in `api/`.
 fn folder(file: &str) -> String {
-    let directory = file.rsplit_once('/').map_or(file.trim_end_matches(".rs"), |(it, _)| it);
-    directory.split('/').take(2).collect::<Vec<_>>().join("/")
+    let unit = unit_of(file);
+    let within = file[unit.len()..].strip_prefix('/').and_then(|rest| rest.split_once('/'));
+    within.map_or_else(|| unit.clone(), |(folder, _)| format!("{unit}/{folder}"))
 }
 
 fn cycle_errors(graph: &Graph) -> Vec<String> {
@@ -91,4 +94,5 @@ fn large_cycles_and_those_across_folders_are_found() {
     assert!(cycle_errors(&ring(&files(CYCLE_FILES_MAX))).is_empty());
     assert_eq!(cycle_errors(&ring(&files(CYCLE_FILES_MAX + 1))).len(), 1);
     assert_eq!(cycle_errors(&ring(&["api/a/x.rs".into(), "api/y.rs".into()])).len(), 1);
+    assert_eq!(cycle_errors(&ring(&["cli/ctl/a/x.rs".into(), "cli/ctl/y.rs".into()])).len(), 1);
 }

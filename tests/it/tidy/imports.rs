@@ -111,21 +111,25 @@ fn expand_use(tree: &[&str]) -> Vec<(String, ItemPath)> {
     found
 }
 
-/// Returns the names that follow `crate::`, also in groups and in the strings of attributes.
-pub fn top_level_modules(text: &str) -> BTreeSet<String> {
+/// Returns the first two segments of each path that starts with `crate::`, as in `cli/ctl`.
+///
+/// It also finds the paths in groups, and in the strings of attributes.
+pub fn crate_paths(text: &str) -> BTreeSet<String> {
     let lines = text.lines().filter_map(|line| line.split("//").next());
     let code = Vec::from_iter(lines).join("\n");
 
-    let mut names = BTreeSet::new();
+    let mut paths = BTreeSet::new();
     for rest in code.split("crate::").skip(1) {
-        if rest.starts_with('{') {
-            let group = tokens(rest.split(';').next().unwrap());
-            names.extend(expand_use(&group).into_iter().map(|(_, path)| path[0].clone()));
-        } else {
-            names.insert(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect());
+        let is_in_path = |next: char| next.is_alphanumeric() || next == '_' || next == ':';
+        let (start, after) = rest.split_at(rest.find(|next| !is_in_path(next)).unwrap_or(rest.len()));
+
+        let is_group = after.starts_with('{') && (start.is_empty() || start.ends_with("::"));
+        let tree = if is_group { rest.split(';').next().unwrap() } else { start };
+        for (_, path) in expand_use(&tokens(tree)) {
+            paths.insert(path[..path.len().min(2)].join("/"));
         }
     }
-    names
+    paths
 }
 
 fn parse(file: &str, code: &str) -> Module {

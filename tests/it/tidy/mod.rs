@@ -3,87 +3,23 @@
 mod budgets;
 mod cycles;
 mod imports;
+mod layers;
 mod one_of_each;
 mod rule;
 
 use self::rule::{Sample, Source, enforce};
 
-/// The layers, lowest first; a file may use its own folder and lower layers only.
-const LAYERS: &[&[&str]] = &[
-    &["stdx"],
-    &["object", "volume_worker"],
-    &["store", "client"],
-    &["interfaces", "delivery", "certificates"],
-    &["api", "etcd"],
-    &["reconcile"],
-    &["model"],
-    &[
-        "controllers",
-        "scheduler",
-        "runtime",
-        "net",
-        "ingress",
-        "monitoring",
-        "logging",
-        "dashboard",
-        "diagnosis",
-        "federation",
-        "ctl",
-        "membership",
-        "snapshots",
-    ],
-    &["volume_copies", "upgrades", "ca_rotation", "ownership"],
-    &["config"],
-    &["process", "cluster_settings", "networking_warnings"],
-    &["commands", "reload"],
-    &["host_risks"],
-    &["roles"],
-    &["main", "lib"],
-];
-
-/// Each operation, and the only components that it may import.
-const OPERATIONS: &[(&str, &[&str])] = &[
-    ("volume_copies", &["controllers"]),
-    ("upgrades", &["membership"]),
-    ("ca_rotation", &["membership"]),
-    ("ownership", &["controllers", "ingress", "net"]),
-];
-
-/// The only folders below `config` that may import `store`, `api` and `certificates`. Other components
-/// have a `Client`.
-const MASTER_FOLDERS: &[&str] =
-    &["api", "membership", "snapshots", "upgrades", "ca_rotation", "ownership"];
-
-/// The imports that are allowed despite the rules, as (file or folder, imported folder).
-const EXCEPTIONS: &[(&str, &str)] = &[
-    // It serves a keyspace of its own, and knows nothing of the API server.
-    ("etcd/", "store"),
-    // Released modules that have moved up.
-    ("client/compat", "interfaces"),
-    ("reconcile/compat", "model"),
-    // Their tests present certificates to the real authenticator.
-    ("certificates/member.rs", "api"),
-    ("certificates/replacement", "api"),
-    ("certificates/request.rs", "api"),
-    // A rotation does not start during an upgrade.
-    ("ca_rotation/endpoint.rs", "upgrades"),
-    // A reload parses the command line, and two commands ask for one.
-    ("reload/", "commands"),
-    ("commands/cli.rs", "reload"),
-    ("commands/install/", "reload"),
-];
-
 /// (text, the only files that may hold it, what to use instead)
 const OWNED: &[(&str, &[&str], &str)] = &[
     ("bollard", &["runtime/engine/docker"], "the Engine trait"),
     ("rocksdb::", &["store/disk"], "store::disk"),
-    ("tantivy::", &["logging/index/"], "logging::index"),
+    ("tantivy::", &["observability/logging/index/"], "observability::logging::index"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
-    ("warp::", &["api/", "dashboard/", "interfaces/service"], "the server that owns the route"),
+    ("warp::", &["api/", "observability/dashboard/", "interfaces/service"], "the server that owns the route"),
     (
         "serde_yaml::",
-        &["object/schema", "config.rs", "commands/", "ctl/"],
+        &["object/schema", "config.rs", "cli/commands/", "cli/ctl/"],
         "object::schema::decode::yaml",
     ),
     ("tokio::spawn(", &["stdx/tasks/mod.rs"], "stdx::tasks::Tasks::spawn"),
@@ -120,88 +56,6 @@ fn product_code(sources: &[Source]) -> Vec<Source> {
 /// Whether a file holds the adapters that keep a folder's released items working.
 fn is_adapter(path: &str) -> bool {
     path.split('/').any(|name| name.trim_end_matches(".rs") == "compat")
-}
-
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&module))
-}
-
-fn may_import(own: &str, used: &str) -> bool {
-    let is_barred = match used {
-        "store" => !MASTER_FOLDERS.contains(&own) && layer(own) <= layer("config"),
-        "api" | "certificates" => !MASTER_FOLDERS.contains(&own) && layer(own) < layer("config"),
-        _ if layer(used) == layer("controllers") => {
-            OPERATIONS.iter().any(|(name, components)| *name == own && !components.contains(&used))
-        }
-        _ => false,
-    };
-
-    own == used || (layer(used) < layer(own) && !is_barred)
-}
-
-fn forbidden_imports(sources: &[Source]) -> Vec<String> {
-    let mut errors = Vec::new();
-    for Source { path, text } in sources {
-        let own = path.split(['/', '.']).next().unwrap();
-        if layer(own).is_none() {
-            errors.push(format!("{path}: {own} is in no layer"));
-            continue;
-        }
-
-        for used in imports::top_level_modules(text) {
-            let is_exception =
-                EXCEPTIONS.iter().any(|(place, folder)| path.starts_with(place) && *folder == used);
-            if !may_import(own, &used) && !is_exception {
-                errors.push(format!("{path}: {own} may not use {used}"));
-            }
-        }
-    }
-    errors
-}
-
-#[test]
-fn imports_go_downward_only() {
-    let samples = [
-        Sample::of("is in no layer").file("new/a.rs", ""),
-        Sample::of("stdx may not use object").file("stdx/a.rs", "crate::object::f()"),
-        Sample::of("net may not use runtime").file("net/a.rs", "use crate::runtime::A;"),
-        Sample::of("ctl may not use net").file("ctl/a.rs", "use crate::{stdx::{a, b},\nnet};"),
-        Sample::of("net may not use store").file("net/a.rs", "use crate::store;"),
-        Sample::of("net may not use api").file("net/a.rs", "use crate::api;"),
-        Sample::of("net may not use certificates").file("net/a.rs", "use crate::certificates;"),
-        Sample::of("upgrades may not use net").file("upgrades/a.rs", "use crate::net;"),
-        Sample::of("commands may not use roles").file("commands/a.rs", "use crate::roles;"),
-    ];
-    enforce(forbidden_imports, samples);
-}
-
-/// A rule about a folder that has moved would silently check nothing.
-fn stale_places(sources: &[Source]) -> Vec<String> {
-    let mut places = LAYERS.concat();
-    places.extend(OPERATIONS.iter().map(|(name, _)| *name));
-    places.extend(EXCEPTIONS.iter().map(|(place, _)| *place));
-    places.extend(OWNED.iter().flat_map(|(_, owners, _)| owners.iter()));
-
-    places.retain(|place| !sources.iter().any(|it| it.path.starts_with(place)));
-    places.iter().map(|place| format!("{place} does not exist")).collect()
-}
-
-#[test]
-fn the_tables_name_existing_places() {
-    enforce(stale_places, [Sample::of("stdx does not exist").file("lib.rs", "")]);
-}
-
-fn folders_missing_from_the_map(sources: &[Source]) -> Vec<String> {
-    let map = &sources.iter().find(|it| it.path == "lib.rs").unwrap().text;
-
-    let mut folders = LAYERS.concat();
-    folders.retain(|it| layer(it) < layer("lib") && !map.contains(&format!("[`{it}`]")));
-    folders.iter().map(|folder| format!("lib.rs does not link to {folder}")).collect()
-}
-
-#[test]
-fn the_map_links_to_every_folder() {
-    enforce(folders_missing_from_the_map, [Sample::of("link to stdx").file("lib.rs", "")]);
 }
 
 fn missing_module_docs(sources: &[Source]) -> Vec<String> {
