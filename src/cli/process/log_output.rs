@@ -2,17 +2,21 @@
 //!
 //! A server or an agent never waits for standard error, because the thread that logs also serves traffic.
 
+use std::borrow::Cow;
 use std::io::{self, IsTerminal as _, Write};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tracing::Metadata;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::log_queue::LogQueue;
 use crate::config::LogFormat;
 use crate::observability::logging::own_log;
+use crate::stdx::log_targets;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +38,40 @@ impl Write for StandardError {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Writes log lines to standard error, with the target that [`log_targets::shown`] gives their module.
+#[derive(Default)]
+struct LogWriter {
+    /// The module path in the line, if the log shows another name for it.
+    moved_module: Option<String>,
+}
+
+impl Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let Some(module) = &self.moved_module else { return StandardError.write(line) };
+
+        let text = String::from_utf8_lossy(line).replacen(module, &log_targets::shown(module), 1);
+        StandardError.write_all(text.as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        Self::default()
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        let has_moved = matches!(log_targets::shown(event.target()), Cow::Owned(_));
+        Self { moved_module: has_moved.then(|| event.target().to_owned()) }
     }
 }
 
@@ -85,11 +123,15 @@ pub(crate) fn start_logging(format: LogFormat, verbose: u8) {
 }
 
 pub(crate) fn start_logging_at(format: LogFormat, level: &str) {
-    // rustls warns about handshakes that any client can send, such as one with an IP address as SNI.
-    let filter = EnvFilter::try_from_env("CLUSTERD_LOG_FILTER")
-        .unwrap_or_else(|_| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
+    let configured = std::env::var("CLUSTERD_LOG_FILTER").ok();
+    let configured =
+        configured.and_then(|text| EnvFilter::try_new(log_targets::with_module_paths(&text)).ok());
 
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| StandardError);
+    // rustls warns about handshakes that any client can send, such as one with an IP address as SNI.
+    let filter =
+        configured.unwrap_or_else(|| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
+
+    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter::default());
     match format {
         LogFormat::Text => {
             // ANSI colours break searches in log files and the journal.

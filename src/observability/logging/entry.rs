@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::stdx::encoding::json_size::json_size;
 
+/// The field of clusterd's own log lines that has their target.
+pub(super) const MODULE_FIELD: &str = "module";
 /// Maximum size of a message. A longer line is stored as several entries.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a field's value, in characters.

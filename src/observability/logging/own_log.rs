@@ -12,8 +12,9 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::entry::{Fields, Level, MESSAGE_BYTES_MAX, unix_nanos};
+use super::entry::{Fields, Level, MESSAGE_BYTES_MAX, MODULE_FIELD, unix_nanos};
 use super::inbox::{Inbox, NewEntry};
+use crate::stdx::log_targets;
 
 /// How much is kept from the start of the process until a collector runs, which may be never.
 const STARTUP_BYTES_MAX: usize = 64 * 1024;
@@ -80,7 +81,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for OwnLogLayer {
         INBOX.push(NewEntry {
             time: unix_nanos(Timestamp::now()),
             level: Level::parse(metadata.level().as_str()).unwrap_or_default(),
-            fields: Fields::new([("module", metadata.target())]),
+            fields: Fields::new([(MODULE_FIELD, &*log_targets::shown(metadata.target()))]),
             message,
             position: None,
         });

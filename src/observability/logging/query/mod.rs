@@ -20,7 +20,8 @@ use line::{MessageField, ValueTest};
 use pattern::Pattern;
 use text::Term;
 
-use crate::observability::logging::entry::{Fields, Level};
+use crate::observability::logging::entry::{Fields, Level, MODULE_FIELD};
+use crate::stdx::log_targets;
 
 /// Maximum number of alternative values that are looked up in the index.
 const INDEXED_VALUES_MAX: usize = 32;
@@ -129,6 +130,12 @@ impl Condition {
         let all =
             |terms: Vec<Term>| Expression::combine(true, terms.into_iter().map(Expression::Leaf));
         match self {
+            // The index has only the name under which a line was stored.
+            Self::Field(name, ValueTest::Pattern(pattern))
+                if name == MODULE_FIELD && pattern.literal().is_some_and(log_targets::is_former_name) =>
+            {
+                Expression::constant(true)
+            }
             Self::Field(name, ValueTest::Pattern(pattern)) => {
                 all(Vec::from_iter(pattern.literal().map(|value| text::field_term(name, value))))
             }
@@ -197,9 +204,7 @@ impl Query {
     pub(crate) fn for_stream(&self, fields: &Fields) -> StreamQuery<'_> {
         StreamQuery(self.0.map(
             &|condition| match condition {
-                Condition::Field(name, test) => Expression::constant(
-                    fields.get(name).is_some_and(|it| test.matches_whole(&text::lower_case(it))),
-                ),
+                Condition::Field(name, test) => Expression::constant(field_matches(fields, name, test)),
                 Condition::FieldIn(name, values) => {
                     Expression::constant(fields.get(name).is_some_and(|it| values.contains(it)))
                 }
@@ -224,6 +229,15 @@ impl Query {
         });
         texts
     }
+}
+
+/// Whether a stream has a field that passes a test. A module also passes under the name that it had earlier.
+fn field_matches(fields: &Fields, name: &str, test: &ValueTest) -> bool {
+    let Some(value) = fields.get(name) else { return false };
+
+    test.matches_whole(&text::lower_case(value))
+        || (name == MODULE_FIELD
+            && log_targets::former_name(value).is_some_and(|former| test.matches_whole(&former)))
 }
 
 /// A query for the entries of one stream.
