@@ -59,17 +59,17 @@ pub(crate) struct Inherited {
 
 /// Keeps a socket in the registry. Dropping it lets the port close.
 #[must_use]
-pub(crate) struct Claim {
+pub(crate) struct Registration {
     inode: u64,
 }
 
-impl Claim {
+impl Registration {
     fn of(socket: &Socket) -> io::Result<Self> {
         Ok(Self { inode: descriptors::inode(socket)? })
     }
 }
 
-impl Drop for Claim {
+impl Drop for Registration {
     fn drop(&mut self) {
         release_if(|entry| entry.inode == self.inode);
     }
@@ -79,7 +79,7 @@ impl Drop for Claim {
 pub(crate) struct Port {
     pub listener: TcpListener,
     kept_ipv4: Option<TcpListener>,
-    _claims: Vec<Claim>,
+    _registrations: Vec<Registration>,
 }
 
 impl Port {
@@ -139,7 +139,7 @@ impl Request {
 /// A UDP port that closes when this is dropped.
 pub(crate) struct UdpPort {
     pub socket: tokio::net::UdpSocket,
-    _claim: Claim,
+    _registration: Registration,
 }
 
 struct Entry {
@@ -325,7 +325,7 @@ pub(crate) fn listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io:
     let Bound { socket, kept_ipv4 } = request.claim_or_bind()?;
 
     Ok(Port {
-        _claims: kept_ipv4.iter().chain([&socket]).map(Claim::of).collect::<io::Result<_>>()?,
+        _registrations: kept_ipv4.iter().chain([&socket]).map(Registration::of).collect::<io::Result<_>>()?,
         listener: into_listener(socket)?,
         kept_ipv4: kept_ipv4.map(into_listener).transpose()?,
     })
@@ -375,9 +375,9 @@ pub(crate) fn bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<Vec<
 
     let mut ports = Vec::new();
     for socket in kept_ipv4.into_iter().chain([socket]) {
-        let claim = Claim::of(&socket)?;
+        let registration = Registration::of(&socket)?;
         let socket = tokio::net::UdpSocket::from_std(socket.into())?;
-        ports.push(UdpPort { socket, _claim: claim });
+        ports.push(UdpPort { socket, _registration: registration });
     }
     Ok(ports)
 }
