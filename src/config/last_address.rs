@@ -25,7 +25,7 @@ pub(crate) struct LastAddress {
 }
 
 impl LastAddress {
-    /// Returns `None` on a new host, and for users other than root. Blocks.
+    /// Reads the recorded address. Returns `None` on a new host, and for users other than root. Blocks.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         let path = data_dir.join(FILE);
         match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
@@ -58,7 +58,8 @@ impl LastAddress {
         files::replace(&data_dir.join(FILE), &serde_json::to_vec(self)?)
     }
 
-    /// Returns the address that the node waits for once it has `new` instead of this one.
+    /// Returns the address to which the node should later return, if any, after it has moved from `self` to
+    /// `new`.
     fn awaited_by(&self, new: &Self, is_still_local: bool) -> Option<IpAddr> {
         let awaited = if new.address == self.address {
             self.awaited

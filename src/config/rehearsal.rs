@@ -1,8 +1,9 @@
-//! Withdraws the flags through which a rehearsed restore would act outside itself.
+//! Turns off the flags through which a rehearsed restore would affect anything outside its own cluster.
 //!
-//! A rehearsal runs with its original's configuration. Every host learns that it is in one from the cluster
-//! settings, before it starts any component, and it stays one for life. What needs no flag is left out in
-//! `roles::server::components`, and `net::rehearsal` confines the pods.
+//! A rehearsal runs with the configuration of the original cluster. Before it starts any component, every
+//! host learns from the cluster settings whether the cluster is a rehearsal, and that never changes.
+//! Components that need no flag are left out in `roles::server::components`, and `net::rehearsal` confines
+//! the pods.
 
 use crate::config::ServerOptions;
 use crate::observability::logging::options::LoggingOptions;

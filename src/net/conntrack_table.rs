@@ -20,21 +20,25 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 const COUNT: &str = "net.netfilter.nf_conntrack_count";
 const LIMIT: &str = "net.netfilter.nf_conntrack_max";
-/// The module parameter `hashsize` is the same setting, but a container can write that one too.
+/// The sysctl for the size of the hash table. The module parameter `hashsize` is the same setting, but a
+/// container can write that one too.
 const HASH_SIZE: &str = "net.netfilter.nf_conntrack_buckets";
 
 const ENTRIES_PER_CORE: u32 = 32_768;
 const ENTRIES_MIN: u32 = 131_072;
-/// Further cores add no entries, so that a large host does not spend gigabytes on them.
+/// The most entries that the number of cores can call for, so that a large host does not spend gigabytes on
+/// them.
 const ENTRIES_BY_CORES_MAX: u64 = 1_048_576;
 const ENTRIES_PER_BUCKET: u64 = 4;
 
-/// The alert `NodeHighNumberConntrackEntriesUsed` has the same threshold.
+/// From this usage, the table counts as nearly full. The alert `NodeHighNumberConntrackEntriesUsed` has the
+/// same threshold.
 const NEARLY_FULL_PERCENT: u64 = 75;
-/// The count of a table that refuses connections wavers just below its limit.
+/// From this usage, the table counts as full. The count of a table that refuses connections wavers just below
+/// its limit.
 const FULL_PERCENT: u64 = 95;
 
-/// The kernel announces no change of these sysctls.
+/// How often the sysctls are checked. The kernel announces no change of them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The time for which the kernel remembers an idle TCP connection in one state, in seconds.
@@ -44,13 +48,15 @@ struct Timeout {
     of_kube_proxy: u64,
 }
 
-/// With the kernel's five days, the entries of peers that have vanished pile up.
+/// The timeout of established connections. With the kernel's five days, the entries of vanished peers pile
+/// up.
 const ESTABLISHED: Timeout = Timeout {
     sysctl: "net.netfilter.nf_conntrack_tcp_timeout_established",
     of_kernel: 432_000,
     of_kube_proxy: 86_400,
 };
-/// With the kernel's minute, a slow answer on a half-closed connection loses its address translation.
+/// The timeout of half-closed connections. With the kernel's minute, a slow answer loses its address
+/// translation.
 const CLOSE_WAIT: Timeout = Timeout {
     sysctl: "net.netfilter.nf_conntrack_tcp_timeout_close_wait",
     of_kernel: 60,
@@ -65,7 +71,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Returns `None` if the kernel tracks no connections, or has no limit.
+    /// Reads how full the table is. Returns `None` if the kernel tracks no connections, or has no limit.
     pub(crate) fn read(sysctls: Sysctls<'_>) -> Result<Option<Self>, SysctlError> {
         let Some(entries) = sysctls.get(COUNT)? else { return Ok(None) };
         let limit = sysctls.get(LIMIT)?.filter(|limit| *limit > 0);
@@ -138,7 +144,8 @@ async fn maintain(options: ConntrackOptions, repairs: Repairs) -> anyhow::Result
     }
 }
 
-/// Returns the sysctls that it has changed. One that cannot be written does not hold up the others.
+/// Applies the settings, and returns the sysctls that were changed. A sysctl that cannot be written does not
+/// hold up the others.
 fn apply(
     sysctls: Sysctls<'_>,
     options: ConntrackOptions,
@@ -168,7 +175,8 @@ fn raise(sysctls: Sysctls<'_>, name: &'static str, minimum: u64) -> Change {
 }
 
 impl Timeout {
-    /// Each network namespace has its own timeouts, so a guest sets them too.
+    /// Sets the timeout to the flag's value. Without a flag, it replaces the kernel's default by
+    /// kube-proxy's. Each network namespace has its own timeouts, so a node in a container sets them too.
     fn apply(&self, sysctls: Sysctls<'_>, flag: Option<Duration>) -> Change {
         let Some(current) = sysctls.get(self.sysctl)? else { return Ok(None) };
         let wanted = match flag.map(|timeout| timeout.as_secs()) {

@@ -113,7 +113,8 @@ impl Upkeep {
         }
     }
 
-    /// Finishes a check before it stops, so that none undoes the work of a successor or of `uninstall`.
+    /// Runs the checks until `stop`. It finishes a check before it returns, so that no check undoes the work
+    /// of the next process or of `uninstall`.
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         let job = BackgroundJob::new(JobKind::HOST_NETWORK);
         let mut subnets = self.desired.subnets.clone();
@@ -162,7 +163,7 @@ impl Upkeep {
         self.repairs.set_failure(outcome.host_error.as_ref().map(|error| format!("{error:#}")));
     }
 
-    /// Blocks.
+    /// Checks and repairs the host's network once. Blocks.
     fn check(&self) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.host_error = self.repair(&mut outcome).err();
@@ -171,7 +172,8 @@ impl Upkeep {
         outcome
     }
 
-    /// Goes on after a failure, so that everything else is restored.
+    /// Restores what differs from the desired state. It goes on after a failure, so that everything else is
+    /// restored.
     fn repair(&self, outcome: &mut Outcome) -> anyhow::Result<()> {
         let DesiredHost { config, subnets, added_ranges, pods } = &self.desired;
         let Outcome { restored, pod_error, .. } = outcome;
@@ -233,7 +235,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Returns the link's index.
+    /// Repairs `clusterd0`, and returns its index.
     fn repair_node_link(&mut self, stack: IpStack, gateway: Option<IpAddr>) -> anyhow::Result<u32> {
         let family = stack.family();
         let observed = self.observed;

@@ -17,7 +17,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::engine::{ContainerEngine, EngineError};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Looking up a name that no container has costs Docker next to nothing.
+/// A name that no container has. Looking it up shows whether Docker answers, and costs Docker next to
+/// nothing.
 const NO_CONTAINER: &str = "clusterd-check";
 const ID_CHARS: usize = 64;
 const ENDED_REASON: &str = "ContainerStatusUnknown";

@@ -1,6 +1,6 @@
-//! Lets only those change the backup hooks of an existing pod who may run commands in it.
+//! Refuses a change to an existing pod's backup hooks unless the user may run commands in that pod.
 //!
-//! Whoever creates a pod chooses its commands anyway.
+//! New pods are not checked, because whoever creates a pod chooses its commands anyway.
 
 use std::sync::Arc;
 

@@ -40,7 +40,8 @@ impl AdmissionFiles {
         Ok(Self { directories: directories.into(), objects })
     }
 
-    /// Puts the objects in force, and follows their files. Call it before the server accepts connections.
+    /// Starts to enforce the policies and webhooks, and watches their files for changes. Call it before the
+    /// server accepts connections.
     pub(crate) fn enforce(self, api: &Arc<Api>) {
         api.set_admission_from_files(&self.objects);
 

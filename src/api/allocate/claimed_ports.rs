@@ -1,7 +1,7 @@
-//! Finds the node ports that a Service has without an allocation: as a `port` at a node's address.
+//! Finds the ports in the node port range that Services use as a `port` at a node's address.
 //!
-//! That Service gets the traffic, so no other namespace may be given the number. The Services themselves
-//! are read, because no key records what an earlier release has written.
+//! Such a port has no allocation, but its Service gets the traffic, so no other namespace may be given the
+//! number. The Services themselves are read, because no key records what an earlier release has written.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,7 +35,8 @@ pub(super) fn of_others(view: &dyn Lookup, namespace: &str, range: PortRange) ->
     })
 }
 
-/// Most clusters have no Service with such a port, so this decodes none.
+/// Returns the JSON of the Services outside `namespace` that have a port in `range`. It searches their text
+/// without decoding them, because most clusters have no such Service.
 fn mentioning_range(view: &dyn Lookup, namespace: &str, range: PortRange) -> Vec<Bytes> {
     let own = storage::namespace_prefix("services", "", namespace);
     let finder = Finder::new(PORT_FIELD);

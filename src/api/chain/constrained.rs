@@ -31,7 +31,8 @@ pub(super) struct Account<'a> {
 }
 
 impl<'a> Account<'a> {
-    /// Returns `None` for every name that no service account can have. Such a name is an ordinary user's.
+    /// Parses the user name of a service account. Returns `None` if no service account can have the name,
+    /// which then belongs to an ordinary user.
     pub(super) fn of(user_name: &'a str) -> Option<Self> {
         let (namespace, name) = user_name.strip_prefix(USER_PREFIX)?.split_once(':')?;
         (is_dns_label(namespace) && is_dns_subdomain(name)).then_some(Self { namespace, name })

@@ -1,8 +1,9 @@
-//! Ends the long requests of a grantee whose grant has been revoked or replaced, or has expired.
+//! Ends the long requests, such as watches, of a user whose grant has been revoked or replaced, or has
+//! expired.
 //!
 //! Each such request is authenticated and authorized again every two seconds. If that is refused, the
 //! client's connection is cut below HTTP. That ends watches, terminals, port forwards, proxied connections
-//! and log streams alike, and no handler has to take part. The requests of other users go on, as in
+//! and log streams alike, and no handler has to take part. The requests of users without a grant go on, as in
 //! Kubernetes, whose clients keep a watch open for longer than their short-lived tokens last.
 
 use std::io;

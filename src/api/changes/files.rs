@@ -26,9 +26,10 @@ pub(super) const RETENTION: SignedDuration = SignedDuration::from_hours(7 * 24);
 const TOTAL_BYTES_MAX: usize = 64 * MIB;
 const AUTHOR_BYTES_MAX: usize = 8 * MIB;
 const SEGMENT_BYTES: usize = 256 * KIB;
-/// A segment expires as a whole, so a change stays on the disk for up to this much longer.
+/// The time that one segment covers. A segment expires as a whole, so a change stays on the disk for up to
+/// this much longer.
 const SEGMENT_SPAN: SignedDuration = SignedDuration::from_hours(24);
-/// What the smallest file takes. It bounds their number.
+/// The disk space that the smallest file takes. Counting it limits the number of files.
 const BLOCK_BYTES: usize = 4 * KIB;
 const FORMAT: &str = "v1";
 const KEY_FILE: &str = "key";
@@ -36,7 +37,7 @@ const PURPOSE: &str = "clusterd change history";
 
 pub(super) struct Segment {
     pub path: PathBuf,
-    /// No record is newer.
+    /// When the file was last written. None of its records is newer.
     pub modified: Timestamp,
     author_hash: String,
     bytes: usize,
@@ -157,8 +158,8 @@ impl Files {
         Some(())
     }
 
-    /// Removes expired segments, and then the oldest of whoever has the most, until the limits hold.
-    /// `evicted` gets the records of the latter.
+    /// Removes expired segments. Then, until the limits hold, removes the oldest segment of the author who
+    /// uses the most space, and passes its records to `evicted`.
     pub(super) fn prune(
         &mut self,
         clock: &dyn Clock,

@@ -81,7 +81,8 @@ pub(crate) struct History {
     pub(super) authorizers: Vec<Arc<dyn Authorizer>>,
     pub(super) clock: SharedClock,
     pub(super) queue: Mutex<Queue>,
-    /// Locked before a thread is taken, so that a disk that hangs holds only one.
+    /// The history's files. Callers take the lock before they take a blocking thread, so that a disk that
+    /// hangs holds only one thread.
     pub(super) files: Arc<tokio::sync::Mutex<Files>>,
     queued: Notify,
     job: BackgroundJob,
@@ -142,7 +143,7 @@ impl History {
         self.queued.notify_one();
     }
 
-    /// Returns `None` if only the server's own fields changed.
+    /// Describes a write as a change. Returns `None` if only the server's own fields changed.
     fn describe(&self, write: &Write<'_>, impersonator: Option<String>) -> Option<Change> {
         let kind = write.kind;
         let is_secret = kind.gvk.group.is_empty() && kind.resource == "secrets";
@@ -195,7 +196,7 @@ impl History {
         }
     }
 
-    /// Writes the queue to `files`. What cannot be written stays in it as a gap.
+    /// Writes the queue to `files`. Records that cannot be written stay in the queue as a gap.
     pub(super) fn flush(&self, files: &mut Files, mut should_prune: bool) {
         let batches = self.queue.lock().take(self.clock.monotonic());
         let now = self.clock.now();
@@ -219,7 +220,7 @@ impl History {
         self.job.record(&result.map_err(|error| format!("cannot write to {directory}: {error}")));
     }
 
-    /// Leaves the last space on the disk to the store.
+    /// Fails if the disk is nearly full, so that the remaining space is left to the store.
     fn check_disk(&self) -> io::Result<()> {
         if self.data.store().disk_room() < Room::Everything {
             return Err(ErrorKind::StorageFull.into());

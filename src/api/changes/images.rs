@@ -25,12 +25,12 @@ pub(super) fn is_about_image(change: &Change) -> bool {
 /// A request that pushes or removes an image, if it succeeds.
 pub(crate) struct ImageWrite {
     history: Arc<History>,
-    /// It has no time yet.
+    /// The change to record. Its time is not set yet.
     change: Change,
 }
 
 impl ImageWrite {
-    /// Returns `None` for any other request to the service at `prefix`.
+    /// Recognizes a push or a removal among the requests to the service at `prefix`.
     pub(crate) fn of(
         history: &Arc<History>,
         prefix: &str,

@@ -73,8 +73,9 @@ impl Gap {
     }
 }
 
-/// Returns whose share a user's changes count against. A tenant can create any number of service
-/// accounts, so those of a namespace have one together. Those of `ctl access grant` are people.
+/// Returns the author whose share of the history a user's changes count against. All service accounts of a
+/// namespace are one author, because a tenant can create any number of them. The accounts of
+/// `ctl access grant` stand for people, so each is an author of its own.
 pub(super) fn author_of(user: &str) -> &str {
     let Some((accounts, _)) = user.rsplit_once(':') else { return user };
     let namespace = accounts.strip_prefix("system:serviceaccount:");

@@ -1,7 +1,7 @@
 //! Finds changes in one master's files.
 //!
-//! A change is shown only to a user who may `get` its object now. A right that is tied to a name, that of
-//! a namespace or one in `resourceNames`, does not reach back to an earlier bearer of that name.
+//! A change is shown only to a user who may `get` its object now. A permission that is tied to a name, that
+//! of a namespace or one in `resourceNames`, does not cover an earlier object that had the same name.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -39,9 +39,9 @@ pub(super) struct Query {
     pub groups: Vec<String>,
     /// The namespaces about whose gaps the user is told.
     pub gap_namespaces: Namespaces,
-    /// Empty for all.
+    /// The namespace to search, or "" for all.
     pub namespace: String,
-    /// Each is `KIND[.GROUP][/NAME]`. Empty for all.
+    /// The objects to search for, each as `KIND[.GROUP][/NAME]`. An empty list selects all.
     pub objects: Vec<String>,
     pub since: Timestamp,
     pub until: Timestamp,
@@ -106,7 +106,7 @@ fn size_of_difference(difference: &Difference) -> usize {
     size_of::<Difference>() + texts.map(|it| size_of::<String>() + it.len()).sum::<usize>()
 }
 
-/// Blocks the thread.
+/// Returns the changes in this master's files that match `query`. Blocks the thread.
 pub(super) fn search(history: &History, files: &Files, mut query: Query) -> io::Result<ChangeList> {
     query.since = query.since.max(history.clock.now() - RETENTION);
     let user = User { name: query.user.clone(), groups: query.groups.clone(), ..User::default() };

@@ -32,7 +32,8 @@ const ROUTES: &[(&str, &[&str])] = &[
 ];
 const ANY_OTHER: &str = "/**";
 
-/// A service without an entry gets all its paths, as one route for which the suite has no input.
+/// Returns the routes of the service at `prefix`, without that prefix. A service that [`ROUTES`] does not
+/// list has one route for all its paths, for which the `tenants` suite has no input.
 fn below(prefix: &str) -> &'static [&'static str] {
     ROUTES.iter().find(|(own, _)| *own == prefix).map_or(&[ANY_OTHER], |(_, routes)| routes)
 }

@@ -140,7 +140,8 @@ fn advise_on_kit(file: &Path) {
     );
 }
 
-/// A kit must also be verifiable after its cluster is lost, so that is no error.
+/// Opens the backups with the kit in `file`, and tells the cluster that the kit works. An unreachable cluster
+/// causes only a warning, because a kit must also be verifiable after its cluster is lost.
 async fn verify(client: anyhow::Result<Http>, file: &Path) -> anyhow::Result<()> {
     let kit = recovery_kit::read(file)?;
     print!("{}", recovery_kit::open_backups(&kit).await?);

@@ -68,7 +68,7 @@ Example:
 /// A heading of `--help`. A flag belongs to the subject that has the longest prefix of its name.
 struct Subject {
     heading: &'static str,
-    /// Separated by spaces.
+    /// The prefixes of the names of the subject's flags, separated by spaces.
     prefixes: &'static str,
 }
 
@@ -133,7 +133,8 @@ pub(crate) fn arrange(command: Command, arguments: &[OsString]) -> Command {
     }
 }
 
-/// clap prints headings in the order of their first flags, and `mut_arg` moves a flag to the end.
+/// Puts each flag under the heading of its subject. The order of the calls matters: clap prints headings in
+/// the order of their first flags, and `mut_arg` moves a flag to the end.
 fn group_by_subject(mut command: Command) -> Command {
     for subject in SUBJECTS {
         let flags = command.get_arguments().filter(|it| heading_of(it) == Some(subject.heading));

@@ -22,7 +22,7 @@ use crate::store::View;
 
 /// In the place of a file, this means standard input or output.
 pub(super) const STANDARD_STREAM: &str = "-";
-/// Far more than a kit with two whole CA bundles.
+/// The size limit of a kit's file. It is far more than a kit with two whole CA bundles needs.
 const BYTES_MAX: u64 = 4 << 20;
 
 pub(super) fn read(path: &Path) -> anyhow::Result<Kit> {

@@ -23,7 +23,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The time that a network manager gets to put an address back, or to add the routes of a new one.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
-/// The interval of the check behind the kernel's notifications.
+/// How often the addresses are checked even without a notification from the kernel.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RELOAD_RETRY_DELAY: Duration = Duration::from_secs(15);
 
@@ -45,7 +45,7 @@ pub(crate) struct NodeAddresses {
     choice: Choice,
     /// The address for which the first of `ips` is only a fallback.
     awaited: Option<IpAddr>,
-    /// The host's addresses when none of the node's was last missing.
+    /// The host's addresses at the last time when it had all of the node's addresses.
     before: LinksByAddress,
 }
 
@@ -61,7 +61,8 @@ impl NodeAddresses {
         host_addresses().await.is_ok_and(|now| !self.missing_from(&now).is_empty())
     }
 
-    /// A flag's address that the host never had is a NAT gateway's.
+    /// Returns the node's addresses that the host no longer has. An address from a flag that the host never
+    /// had is left out, because it belongs to a NAT gateway.
     fn missing_from(&self, now: &LinksByAddress) -> Vec<IpAddr> {
         let missing = self.ips.iter().filter(|ip| !now.contains_key(ip) && !ip.is_loopback());
         missing
@@ -176,8 +177,8 @@ impl Move {
         if self.leaves_fallback { "was only a fallback" } else { "is gone" }
     }
 
-    /// An address that another link had all along, such as a public one or a VPN's, replaces nothing. The
-    /// node would stay there when its own network is back.
+    /// Whether the new address replaces the old one. An address that another link had all along, such as a
+    /// public address or a VPN's, does not: the node would stay there after its own network is back.
     fn is_replacement(&self, before: &LinksByAddress, now: &LinksByAddress) -> bool {
         let Some(link) = now.get(&self.to) else { return false };
         !before.contains_key(&self.to) || before.get(&self.from).is_none_or(|old| old == link)

@@ -51,7 +51,8 @@ impl Shareable for AcmeSettings {
         files.replace_drop_in::<Self>(id, &keys)
     }
 
-    /// Settings without a server leave each master to its own configuration.
+    /// Whether a master with the `running` settings uses these settings. That is always true of settings
+    /// without a server, which leave each master to its own configuration.
     fn is_in_effect(&self, running: &Self) -> bool {
         let has_server =
             self.server == running.server && self.ca_certificates == running.ca_certificates;
@@ -64,11 +65,11 @@ impl Shareable for AcmeSettings {
 #[derive(Deserialize, Serialize)]
 #[serde(tag = "action", rename_all = "camelCase")]
 pub(crate) enum Command {
-    /// The response has the [`AcmeSettings`] with which this master runs.
+    /// Asks for the [`AcmeSettings`] with which this master runs.
     Running,
     /// Tests and shares new settings. The response is the URL of the server's terms of service, or null.
     Share { settings: AcmeSettings },
-    /// The response has a [`MasterState`](super::sharing::MasterState) for each master.
+    /// Asks for the [`MasterState`](super::sharing::MasterState) of each master.
     Progress,
 }
 

@@ -11,7 +11,8 @@ const LABELS_MAX: usize = 10;
 const LABEL_BYTES_MAX: usize = 63;
 /// The domains that RFC 2606 reserves for documentation.
 const EXAMPLE_DOMAINS: [&str; 3] = [".example.com", ".example.net", ".example.org"];
-/// The usual ones. The server refuses the rest by the Public Suffix List, which keeps changing.
+/// The usual private top-level domains. The server refuses the rest by the Public Suffix List, which keeps
+/// changing.
 const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 11] = [
     "arpa",
     "corp",

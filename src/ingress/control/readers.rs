@@ -1,4 +1,4 @@
-//! Limits the readers of routes and Middlewares, whose headers may hold tokens, to the nodes that serve them.
+//! Lets only the nodes that serve routes read routes and Middlewares, whose headers may hold tokens.
 //!
 //! Masters create the two ClusterRoleBindings when they start. Only the subjects are set here.
 
@@ -44,7 +44,7 @@ impl ReaderController {
     }
 }
 
-/// One pass covers both bindings.
+/// Returns the controller's only key. One pass covers both bindings.
 fn key() -> ObjectKey {
     ObjectKey::new("", ROUTES)
 }

@@ -36,9 +36,10 @@ use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 const MANAGER: &str = "ingress.clusterd.io";
 const PORTS: [(&str, u16); 2] = [("http", HTTP_PORT), ("https", HTTPS_PORT)];
-/// The API's limit.
+/// The most endpoints that the API accepts in one EndpointSlice.
 const SLICE_ENDPOINTS_MAX: usize = 1000;
-/// A `hostPort` that takes a node's port is rare, so pods are not watched for it.
+/// How often the Service is checked without a change. A `hostPort` that takes a node's port is rare, so pods
+/// are not watched for it.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct ServiceController {
@@ -81,7 +82,8 @@ fn create_service() -> Change {
     Change::Create { target: Target::all(&Service::gvr(), SYSTEM_NAMESPACE), object }
 }
 
-/// On its way to any other address of another node, a pod gets the address of its own node.
+/// Sets the Service's `internalTrafficPolicy` to `Local`, unless the ingress of every node listens on the pod
+/// network. At any other address of another node, the ingress would see the pod's node as the client.
 fn plan_traffic_policy(service: &Service, members: &[Member]) -> Option<Change> {
     let wanted = if members.iter().all(|it| it.is_on_pod_network) { "Cluster" } else { "Local" };
     let current = service.spec.as_ref()?.internal_traffic_policy.as_deref();

@@ -1,7 +1,7 @@
-//! The keys under which a Gateway's addresses and ports are in the record of ownership.
+//! The keys under which the record of ownership lists a Gateway's addresses and ports.
 //!
-//! A route has been at an address and port no longer than its Gateway. Gateways of release 0.2.0 have no such
-//! entries, so only their routes' own times count, as they did then.
+//! A route's reservation of an address and port cannot be older than its Gateway's. Gateways of release 0.2.0
+//! have no such entries, so only their routes' own times count, as they did then.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ pub(super) fn listener_key(gateway: &Gateway, listener: &ListenerSpec) -> ClaimK
     ClaimKey::new(&["listener", class, &listener.hostname, &listener.port.to_string()])
 }
 
-/// Ports 80 and 443 are one place, as for an Ingress.
+/// Returns the key of a listener's port. Ports 80 and 443 share one key, as for an Ingress.
 pub(super) fn port_key(port: u16, scheme: Scheme) -> ClaimKey {
     let socket = Listener { address: None, port, scheme: scheme.of_socket() };
     let socket = if socket == Listener::HTTPS { Listener::HTTP } else { socket };

@@ -1,7 +1,8 @@
 //! Tells whether another namespace may have named a host, without reading all routes for each write.
 //!
-//! The index errs only towards yes: it has every word that looks like a host, and keeps those of deleted
-//! objects until it is rebuilt. It follows the store when it is asked, so it needs no task.
+//! The index can answer yes wrongly, but never no: it has every word that looks like a host, and keeps those
+//! of deleted objects until it is rebuilt. It reads the store's changes when it is asked, so it needs no
+//! task.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -9,12 +10,12 @@ use std::hash::{BuildHasher, RandomState};
 use super::stored::{Scope, Stored, route_resources};
 use crate::store::{Entry, Watcher};
 
-/// So many words take about 2 MB.
+/// The most words in the index. They take about 2 MB.
 const WORDS_MAX: usize = 100_000;
 
 #[derive(Default)]
 pub(super) struct Mentions {
-    /// Empty until the first question.
+    /// The watches of the route kinds. They are opened for the first question.
     watchers: Vec<Watcher>,
     words: Words,
 }
@@ -22,12 +23,13 @@ pub(super) struct Mentions {
 #[derive(Default)]
 struct Words {
     hasher: RandomState,
-    /// The hash of the namespace for the hash of each word, or 0 if several have it.
+    /// Maps the hash of each word to the hash of its namespace, or to 0 if several namespaces have the word.
     namespaces: HashMap<u64, u64>,
 }
 
 impl Mentions {
-    /// Blocks while it reads what has changed.
+    /// Whether a namespace other than `namespace` may have named one of `hosts`. Blocks while it reads what
+    /// has changed.
     pub(super) fn may_be_contested(
         &mut self,
         stored: &Stored,
@@ -42,7 +44,7 @@ impl Mentions {
         hosts.iter().any(|host| self.words.may_occur_outside(namespace, host))
     }
 
-    /// Returns whether the index is complete.
+    /// Adds the changes since the last call. Returns whether the index is complete.
     fn catch_up(&mut self) -> bool {
         for watcher in &mut self.watchers {
             loop {
@@ -57,7 +59,7 @@ impl Mentions {
         !self.watchers.is_empty()
     }
 
-    /// Returns whether the index is complete.
+    /// Builds the index anew from the stored routes. Returns whether the index is complete.
     fn rebuild(&mut self, stored: &Stored) -> bool {
         *self = Self::default();
         route_resources().all(|resource| {
@@ -71,7 +73,7 @@ impl Mentions {
 }
 
 impl Words {
-    /// Returns false if there is no room.
+    /// Adds the words of a stored route. Returns false if the index is full.
     fn add(&mut self, entry: &Entry) -> bool {
         let namespace = entry.key.split(|byte| *byte == b'/').nth(1).unwrap_or_default();
         let namespace = self.hasher.hash_one(namespace);

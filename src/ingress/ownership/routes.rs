@@ -1,4 +1,5 @@
-//! Computes the next record of an Ingress, an IngressRoute, a Gateway or one of its routes.
+//! Computes the record of ownership for a write of an Ingress, an IngressRoute, a Gateway or one of its
+//! routes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -30,21 +31,23 @@ const GRANT: [&str; 3] = ["metadata", "annotations", GATEWAY_ANNOTATION];
 const STATUS_ADDRESSES: [&str; 2] = ["status", "addresses"];
 /// The maximum number of hosts that [`RecentClaims`] holds.
 const RECENT_HOSTS_MAX: usize = 50_000;
-/// The limits of the search for times to inherit. What it misses counts from the write.
+/// The limits of the search for older reservations that an object can inherit. A reservation that the search
+/// misses counts from the time of the write.
 const SEARCHED_HOSTS_MAX: usize = 32;
 const SIBLINGS_MAX: usize = 32;
 const SIBLING_BYTES_MAX: usize = 512 * KIB;
 
-/// The hosts that were claimed in the current second. Creation times cannot order those claims.
+/// The hosts that were reserved in the current second. Creation times cannot order those reservations.
 #[derive(Default)]
 struct RecentClaims {
     second: i64,
-    /// `None` if several namespaces have claimed the host.
+    /// The namespace that has reserved each host, or `None` if several namespaces have.
     namespaces: HashMap<String, Option<Arc<str>>>,
 }
 
 impl RecentClaims {
-    /// Records new claims, and returns whether another namespace has made one of them in the same second.
+    /// Records new reservations, and returns whether another namespace has made one of them in the same
+    /// second.
     fn record(&mut self, second: i64, namespace: &str, hosts: &BTreeSet<String>) -> bool {
         if second > self.second || self.namespaces.len() > RECENT_HOSTS_MAX {
             *self = Self { second, namespaces: HashMap::new() };
@@ -74,7 +77,7 @@ impl RouteRecords {
         Self { objects, recent: Mutex::default(), mentions: Arc::default() }
     }
 
-    /// Returns `None` if the record stays as it is.
+    /// Returns the object's new record of ownership, or `None` if the record stays as it is.
     pub(super) async fn next_record(
         &self,
         reader: &Reader,
@@ -146,7 +149,7 @@ impl RouteRecords {
         Holding::new(self.claims(resource, object).await, record)
     }
 
-    /// An object has no claims if it is malformed or for another controller.
+    /// Returns what an object asks to reserve. That is nothing if it is malformed or for another controller.
     pub(super) async fn claims(&self, resource: Resource, object: &Value) -> Claims {
         match resource {
             INGRESSES => self.ingress_claims(object).await,
@@ -172,7 +175,7 @@ impl RouteRecords {
         claims::with_named_hosts(served.unwrap_or_default(), &ingress)
     }
 
-    /// Returns the objects of the namespace whose times the new claims may take over.
+    /// Returns the objects of the same namespace from which the new reservations may inherit their times.
     async fn siblings(
         &self,
         reader: &Reader,
@@ -226,8 +229,8 @@ pub(super) fn has_same_routes(old: &Value, new: &Value) -> bool {
     old["spec"] == new["spec"] && meta::annotations(old) == meta::annotations(new)
 }
 
-/// Returns the objects of a namespace that mention one of `hosts`, if another namespace does so too. While
-/// none does, a new claim is early enough.
+/// Returns the objects of a namespace that mention one of `hosts`. They matter only if another namespace
+/// mentions the host too. Otherwise a new reservation is early enough.
 fn naming_contested_hosts(
     stored: &Stored,
     namespace: &str,

@@ -1,4 +1,5 @@
-//! Computes the next record of a Service. One without addresses outside the cluster is not even decoded.
+//! Computes the record of ownership for a write of a Service. A Service without addresses outside the cluster
+//! is not even decoded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ const LOAD_BALANCER: &str = "LoadBalancer";
 const WARNINGS_MAX: usize = 5;
 const SIBLINGS_MAX: usize = 32;
 
-/// Returns `None` if the record stays as it is.
+/// Returns the Service's new record of ownership, or `None` if the record stays as it is.
 pub(super) async fn next_record(
     reader: &Reader,
     request: &mut Request,
@@ -126,7 +127,8 @@ impl Write {
             || (after.published != before.published && !is_checked)
     }
 
-    /// Whether the Service is served despite a conflict, because it was before or has been assigned there.
+    /// Whether the Service keeps an address despite a conflict, because it was already served there or has
+    /// just been assigned the address.
     fn keeps(&self, conflict: &Conflict, before: &Frontends, after: &Frontends) -> bool {
         let address = conflict.address;
         let was_served = before.has(address, conflict.port.as_ref());

@@ -31,7 +31,7 @@ pub(super) const GATEWAYS: Resource = Resource { name: "gateways", group: gatewa
 pub(super) const GATEWAY_CLASSES: Resource =
     Resource { name: "gatewayclasses", group: gateway::GROUP };
 
-/// Returns the resources whose objects claim hosts.
+/// Returns the resources whose objects reserve hosts.
 pub(super) fn route_resources() -> impl Iterator<Item = Resource> {
     let routes = gateway::ROUTE_RESOURCES.map(|name| Resource { name, group: gateway::GROUP });
     [INGRESSES, INGRESS_ROUTES, GATEWAYS].into_iter().chain(routes)
@@ -54,8 +54,8 @@ impl Reader {
         Self { stored: Stored(store), turns: Turns::new(2) }
     }
 
-    /// Waits until this master has every acknowledged claim. One with a full disk stops replicating, but
-    /// its writes still reach the leader.
+    /// Waits until this master's store has every acknowledged reservation. A master with a full disk stops
+    /// replicating, but its writes still reach the leader.
     pub(super) async fn catch_up(&self) -> Result<()> {
         let view = self.stored.0.linearizable_view(Keyspace::Kubernetes).await;
         view.map(drop).map_err(object_store::failure)
@@ -127,7 +127,7 @@ impl Stored {
         !self.scan_while(resource, scope, &mut |_| false)
     }
 
-    /// Shows `visit` the JSON of each object.
+    /// Calls `visit` with the JSON of each object.
     pub(super) fn scan(&self, resource: Resource, scope: Scope<'_>, visit: &mut dyn FnMut(&str)) {
         self.scan_while(resource, scope, &mut |entry| {
             visit(json_of(entry));
@@ -135,7 +135,7 @@ impl Stored {
         });
     }
 
-    /// Returns false as soon as `visit` does.
+    /// Calls `visit` with each object. Stops and returns false as soon as `visit` returns false.
     pub(super) fn scan_while(
         &self,
         resource: Resource,

@@ -1,7 +1,8 @@
-//! Applies the guards of a route to a request that Traefik's order has given to another.
+//! Applies a route's access control and redirects to a request that matches the route, but that Traefik's
+//! priorities have given to another route.
 //!
-//! What the displaced route would refuse or redirect reaches no backend, and neither does a client's header
-//! that its guards would replace. Nothing else of that route takes effect.
+//! A request that the displaced route would refuse or redirect reaches no backend. Neither does a client's
+//! header that its access control would replace. Nothing else of that route takes effect.
 
 use std::sync::Arc;
 

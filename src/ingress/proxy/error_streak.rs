@@ -1,6 +1,7 @@
 //! Tells a route that keeps failing from one that lost a few requests, as in a rollout.
 //!
-//! Only failed requests update a streak. It learns of the others from the route's request count.
+//! Only failed requests update a streak. The number of successful requests follows from the route's request
+//! count.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,11 +14,12 @@ const ERRORS_MIN: u64 = 4;
 const PERCENT_MIN: u64 = 5;
 /// A streak ends after this time without an error.
 const QUIET_PERIOD: Duration = Duration::from_secs(90);
-/// If every request has failed and no other has come since, the streak lasts as long as the alert `SiteFailing`.
+/// How long a streak lasts if every request has failed and no other has come since. The alert `SiteFailing`
+/// lasts equally long.
 const UNVISITED_PERIOD: Duration = Duration::from_secs(15 * 60);
-/// A route seems to have recovered once so many errors that its rate predicts have not occurred.
+/// A route seems to have recovered once it has had this many fewer errors than its error rate predicts.
 const SPARED_FOR_RECOVERY: u64 = 5;
-/// Ending a streak takes more, or chance would keep ending that of a busy route.
+/// The same number for ending a streak. It is higher, or chance would keep ending the streak of a busy route.
 const SPARED_FOR_END: u64 = 20;
 /// The counts are halved at this number of errors, so that the share follows recent requests.
 const ERRORS_MAX: u64 = 64;

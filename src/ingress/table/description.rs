@@ -68,7 +68,8 @@ impl RouteTable {
         Table { objects: objects.collect(), matched: url.and_then(|it| self.follow(it, warnings)) }
     }
 
-    /// Returns `None` for a host that asks for the default certificate.
+    /// Describes the certificate that a route offers for a host. Returns `None` for a host that asks for the
+    /// default certificate.
     fn describe_offer(&self, offer: &HostCertificate, url: Option<&Url>) -> Option<Offer> {
         let secret = Some(offer.secret.name.name.to_string()).filter(|name| !name.is_empty())?;
         let exact_host = match &offer.host {
@@ -106,7 +107,8 @@ impl RouteTable {
         Some(Matched { served, has_valid_certificate })
     }
 
-    /// The host is not resolved, so of a port's listeners the one with the most specific host wins.
+    /// Finds the route of a URL. The host is not resolved, so among a port's listeners, the one with the most
+    /// specific host wins.
     fn find_url(&self, url: &Url) -> Option<Found<'_>> {
         let scheme = if url.is_https { Scheme::Https } else { Scheme::Http };
         let headers = HeaderMap::new();

@@ -1,8 +1,8 @@
-//! Names the routes that other objects make behave differently than in Traefik, for events and the
-//! migration check.
+//! Finds the routes that behave differently than in Traefik because of other objects. Events and the
+//! migration check report them.
 //!
-//! Routes are compared in pairs, by host, path and entry point. Their other conditions are taken to hold, so
-//! a message may name a pair that no request meets.
+//! Routes are compared in pairs, by host, path and entry point. Their other conditions are assumed to hold,
+//! so a message may name a pair that no request meets.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,8 @@ impl<'a> Report<'a> {
         *count <= COMPARISONS_MAX
     }
 
-    /// `wider` are the routes of the same host, or of a wildcard that covers it.
+    /// Compares `routes` with `wider`, which are the routes of the same host, or of a wildcard that covers
+    /// it.
     fn compare_hosts(&mut self, routes: &'a HostRoutes, wider: &'a HostRoutes) {
         if routes.for_traefik.is_empty() && wider.for_traefik.is_empty() {
             return;
@@ -118,7 +119,8 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Traefik would use the certificate of any namespace.
+    /// Reports a host that has no certificate here, although another namespace has a valid one. Traefik would
+    /// use the certificate of any namespace.
     fn check_certificate(&mut self, host: &HostMatch, routes: &'a HostRoutes) {
         let HostMatch::Exact(host) = host else { return };
         let mut all = routes.for_traefik.iter();
@@ -172,7 +174,7 @@ fn stem(route: &Route) -> &str {
     Some(literal_start(text)).filter(|start| !start.is_empty()).unwrap_or("/")
 }
 
-/// An expression is not run, but taken for a prefix.
+/// Whether `expected` may match `path`. A regular expression is not run, but treated as a prefix.
 fn may_match(expected: &PathMatch, path: &str) -> bool {
     match expected {
         PathMatch::Regex(_) => path.starts_with(literal_start(expected.as_str())),
@@ -199,7 +201,7 @@ fn is_contested(winner: &Route, usual: &Route, listener: Listener, path: &str) -
         && (!matches_usually(winner, listener, path) || precedes_usually(usual, winner))
 }
 
-/// The order of `paths`, for two routes that both match.
+/// Whether `route` comes before `other` in the usual order (see `paths`), if both match a request.
 fn precedes_usually(route: &Route, other: &Route) -> bool {
     fn path_rank(route: &Route) -> (bool, usize, bool) {
         (is_exact(route), route.path.as_str().len(), !matches!(route.path, PathMatch::Fallback))

@@ -1,10 +1,11 @@
 //! Gives a request to the route that Traefik would choose, within the namespace that has its host and path.
 //!
-//! The usual search comes first, and selects the namespace, so no priority takes anything from another one.
-//! Only a recorded claim does, for the paths that an Ingress matches as a `PathRegexp` or by characters.
-//! Between that namespace's routes, the greatest priority wins, whatever their hosts. If this displaces a
-//! route with a guard or a redirect, the request must pass those too: release 0.2.0 had only the usual
-//! search, and an upgrade must open nothing.
+//! The usual search comes first and selects the namespace, so a priority cannot take a request from another
+//! namespace. Only a recorded reservation can, for the paths that an Ingress matches as a `PathRegexp` or by
+//! characters. Among the selected namespace's routes, the greatest priority wins, whatever their hosts.
+//!
+//! If the winner displaces a route with access control or a redirect, the request must pass those too.
+//! Release 0.2.0 had only the usual search, and an upgrade must not expose what was protected.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -143,7 +144,8 @@ impl<'a, 's> TraefikSearch<'a, 's> {
             && route.rule.as_ref().is_none_or(|rule| rule.matches(route, self.search, path))
     }
 
-    /// Whether a route may have a request that Traefik answers with 404, because no backend gets it.
+    /// Whether the route only redirects this request to HTTPS. No backend then gets the request, so the route
+    /// may have it although Traefik would answer 404.
     fn only_redirects(&self, route: &Route) -> bool {
         !self.search.request.origin.is_https && keeps_redirect(route)
     }
@@ -157,7 +159,8 @@ fn claimed_at(route: &Route) -> Option<i64> {
     route.traefik.as_ref()?.claimed_at
 }
 
-/// An Ingress that release 0.2.0 has written takes no more from another namespace than it did there.
+/// Whether `route` may take a request from `usual`. An Ingress that release 0.2.0 has written takes no more
+/// from another namespace than it did in that release.
 fn may_take_from(route: &Route, usual: &Route) -> bool {
     route.source.namespace == usual.source.namespace
         || route.rule.is_some()
@@ -172,7 +175,7 @@ fn keeps_redirect(route: &Route) -> bool {
     route.filters.settings.https_redirect == HttpsRedirect::Always && !is_strict(route)
 }
 
-/// Whether the guards and redirects of `displaced` apply to the requests that `winner` takes from it.
+/// Whether the access control and redirects of `displaced` apply to the requests that `winner` takes from it.
 pub(super) fn keeps_guards(displaced: &Route, winner: &Route) -> bool {
     // The paths of an Ingress have the same annotations, and the alternatives of a rule the same filters.
     let is_ingress_path = displaced.rule.is_none() && displaced.traefik.is_some();

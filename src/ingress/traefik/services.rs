@@ -1,7 +1,7 @@
 //! What Traefik does between a route and one Service: its scheme, Middlewares, cookie and Host header.
 //!
 //! An IngressRoute has these settings itself, and an Ingress takes them from the annotations of the Service.
-//! A setting that cannot be applied may be a guard, so the backend then refuses all requests.
+//! A setting that cannot be applied may be access control, so the backend then refuses all requests.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ fn annotations_of(service: &Service) -> impl Iterator<Item = (String, &str)> {
 }
 
 impl BackendBuilder<'_> {
-    /// An Ingress that is not `for_traefik` gets filters only if its Service is annotated for Traefik.
+    /// Builds the filters of an Ingress's backend from the annotations of its Service. An Ingress that is not
+    /// `for_traefik` gets filters only if its Service is annotated for Traefik.
     pub(crate) fn for_ingress(
         mut self,
         for_traefik: bool,
@@ -147,7 +148,8 @@ impl BackendBuilder<'_> {
         Ok(has_effect.then(|| self.references.share_filters(Arc::new(filters))))
     }
 
-    /// Without a scheme, Traefik uses TLS for port 443 and for a port whose name starts with `https`.
+    /// Returns the protocol of the backend's port. Without a scheme, Traefik uses TLS for port 443 and for a
+    /// port whose name starts with `https`.
     fn protocol_of_port(&mut self) -> Result<Option<BackendProtocol>, Exceeded> {
         let service = self.lookups.service(&self.backend.service);
         let ports = service.as_deref().map(ports_of).unwrap_or_default();
@@ -170,7 +172,7 @@ impl BackendBuilder<'_> {
 }
 
 impl<'a> ServiceSettings<'a> {
-    /// `None` for an annotation for which Traefik skips the Service.
+    /// Applies one annotation of the Service. Returns `None` if Traefik would skip the Service because of it.
     fn apply(&mut self, key: &str, value: &'a str) -> Option<()> {
         match key {
             "middlewares" => self.middlewares = value,

@@ -20,7 +20,7 @@ pub(super) fn path(attachment_id: &str) -> PathBuf {
     Path::new(DIRECTORY).join(format!("clusterd-{attachment_id}"))
 }
 
-/// Blocks.
+/// Creates the pin of an attachment's network namespace. Blocks.
 pub(super) fn create(attachment_id: &str, namespace: &Path) -> anyhow::Result<()> {
     let pin = path(attachment_id);
 
@@ -45,7 +45,7 @@ fn share_directory() -> io::Result<()> {
     Ok(rustix::mount::mount_change(DIRECTORY, MountPropagationFlags::SHARED)?)
 }
 
-/// Only logs a failure, which must not keep a pod from being deleted. Blocks.
+/// Removes an attachment's pin. A failure is only logged, so that the pod can still be deleted. Blocks.
 pub(super) fn remove(attachment_id: &str) {
     let pin = path(attachment_id);
 

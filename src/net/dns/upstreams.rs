@@ -29,7 +29,7 @@ pub(super) struct HostServers {
     path: PathBuf,
     own_addresses: DualStack<IpAddr>,
     list: Mutex<Vec<SocketAddr>>,
-    /// `None` during a read, so that a hung disk blocks only one thread.
+    /// When resolv.conf is read next. It is `None` during a read, so that a hung disk blocks only one thread.
     next_read: Mutex<Option<Duration>>,
 }
 

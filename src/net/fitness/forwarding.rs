@@ -1,5 +1,6 @@
-//! Checks that this host forwards the packets of its pods. One pod is enough while its probes return. After
-//! a loss, others are tried, so that a pod with a broken link cannot make its host unfit.
+//! The health check for forwarding the packets of this host's pods. One pod is probed while its probes
+//! return. After a loss, other pods are tried, so that one pod with a broken link cannot make its host fail
+//! the check.
 
 use std::sync::Arc;
 
@@ -21,10 +22,10 @@ const ROUNDS_BETWEEN_SEARCHES: u32 = 30;
 
 #[derive(Default)]
 pub(super) struct ForwardingCheck {
-    /// Each has sent a probe in the last round.
+    /// The pods' probe sockets that have sent a datagram in the last round.
     hairpins: Vec<Hairpin>,
-    /// A firewall may pass real traffic and no probe. So losses count only once a probe has returned, or
-    /// the rules are known to block pods.
+    /// Whether lost probes count. A firewall may pass real traffic and no probe, so losses count only once a
+    /// probe has returned, or the rules are known to block pods.
     counts_losses: bool,
     losses: u32,
     /// Whether the connection tracking table was full at one of these losses.
@@ -115,7 +116,7 @@ async fn firewall_blocks_pods(config: &NetworkConfig) -> bool {
     matches!(findings, Ok(Ok(findings)) if findings.iter().any(|finding| finding.blocks_pods))
 }
 
-/// Blocks.
+/// Sends a probe from each of a few random pods, and returns their sockets. Blocks.
 fn probe_some(pods: &AttachedPods) -> Vec<Hairpin> {
     let mut all = pods.list();
     all.shuffle(&mut rand::rng());

@@ -1,9 +1,10 @@
-//! Checks that this host forwards packets, and that the pod network reaches other nodes.
+//! The health checks of the network: that this host forwards packets, and that the pod network reaches other
+//! nodes.
 //!
-//! At rest, a node sends one full-size echo request to each of three neighbours (`ring`). After a loss,
+//! Normally a node sends one full-size echo request to each of three neighbours (`ring`). After a loss,
 //! further `probes` find the cause (`survey`). The node then names the neighbour on its own Node, and all
-//! others probe that one too. A node avoids pods only on the evidence of its own probes, or if their
-//! host says that it does not forward to them (`forwarding`).
+//! other nodes probe that neighbour too. A node avoids another node's pods only on the evidence of its own
+//! probes, or if that node reports that it does not forward to them (`forwarding`).
 
 mod forwarding;
 mod probes;

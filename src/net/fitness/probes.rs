@@ -1,4 +1,5 @@
-//! The probes of one peer. Its kernel answers them, whatever its release and however busy it is.
+//! The probes that are sent to one peer. The peer's kernel answers them, whatever release of clusterd the
+//! peer runs and however busy it is.
 //!
 //! Nothing waits for an answer. Answers stay in their sockets until the next round reads them, so a round
 //! wakes the process once, and a starved process loses none.
@@ -13,7 +14,7 @@ use crate::stdx::net::checksum::internet_checksum;
 use crate::stdx::net::ip::{Family, HasFamily};
 
 const ECHO_HEADER_BYTES: usize = 8;
-/// A reply that fills this is a full-size one. The rest of it is not read.
+/// How much of a reply is read. A reply of at least this length counts as a full-size one.
 const READ_BYTES: usize = 128;
 const READS_MAX: usize = 256;
 /// Room for a round of jumbo frames.
@@ -31,7 +32,7 @@ pub(super) type Replies = BTreeMap<IpAddr, Size>;
 /// Sends ICMP and ICMPv6 echo requests.
 pub(super) struct Echoes {
     identifier: u16,
-    /// Raw sockets have the calls of a UDP socket. Each is opened on first use.
+    /// A raw socket for each IP family, opened on first use. `UdpSocket` has all the calls that they need.
     sockets: [Option<UdpSocket>; Family::ALL.len()],
 }
 
@@ -91,7 +92,7 @@ fn request(family: Family, identifier: u16, mtu: Option<u32>) -> Vec<u8> {
     packet
 }
 
-/// The socket receives only our own replies, so that other ICMP traffic cannot crowd them out.
+/// Opens a raw ICMP socket that receives only our own replies, so that other traffic cannot crowd them out.
 fn open_echo_socket(family: Family, identifier: u16) -> io::Result<UdpSocket> {
     use libc::{BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET};
 
@@ -128,7 +129,7 @@ impl Handshake {
         Ok(Self(socket))
     }
 
-    /// A refusal is an answer too, so nothing has to listen.
+    /// Whether the peer has answered the handshake. A refusal is an answer too, so nothing has to listen.
     pub(super) fn was_answered(self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset};
 

@@ -50,7 +50,8 @@ impl Peer {
     }
 }
 
-/// The hash separates nodes with similar names, which are likely to fail together.
+/// A node's place in the ring. The hash separates nodes with similar names, which are likely to fail
+/// together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     hash: u32,

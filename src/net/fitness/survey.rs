@@ -15,11 +15,13 @@ const NEIGHBOURS: usize = 3;
 const NEIGHBOURS_MAX: usize = 8;
 /// The most peers of a round, with those that other nodes suspect.
 const PEERS_MAX: usize = 24;
-/// So many equal outcomes in a row are a verdict.
+/// The number of equal outcomes in a row that make a verdict.
 const ROUNDS: u32 = 3;
-/// A booting host answers for a while before it has its pod network.
+/// The longer wait for a verdict on a peer that was silent. A booting host answers for a while before it has
+/// its pod network.
 const ROUNDS_AFTER_SILENCE: u32 = 40;
-/// These take two minutes, by which the masters have long noticed the missing heartbeats of a dead host.
+/// The number of silent rounds after which a peer is reported as out of reach. They take two minutes, by
+/// which the masters have long noticed the missing heartbeats of a dead host.
 const ROUNDS_UNTIL_OUT_OF_REACH: u32 = 60;
 
 /// What one round of probes says about a peer.
@@ -80,7 +82,8 @@ impl Path {
         matches!(self.verdict, Outcome::Blocked | Outcome::LosesLargePackets)
     }
 
-    /// One lost probe does not change this, if there has been an answer before.
+    /// Whether the peer has answered before, and the verdict is that the path works. One lost probe does not
+    /// change this.
     fn is_working(&self) -> bool {
         self.has_answered && self.verdict.works()
     }
@@ -138,7 +141,8 @@ impl Survey {
         self.paths.iter().filter(|path| path.is_broken())
     }
 
-    /// Only its neighbours report a node, so that one fault does not make every node write.
+    /// Returns the broken paths that this node reports. Only its neighbours report a node, so that one fault
+    /// does not make every node write.
     fn reported(&self) -> impl Iterator<Item = &Path> {
         self.broken().filter(|path| path.is_neighbour).take(NAMES_MAX)
     }

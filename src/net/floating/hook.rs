@@ -1,10 +1,10 @@
-//! Runs `--floating-address-hook`, which asks a provider to route an address to this host.
+//! Runs `--floating-address-hook`, which asks a provider to route a floating address to this host.
 //!
-//! The program runs only while this host owns the address, and once at a time for each address.
-//! It is repeated after a success too, at growing intervals: a host that this one never hears
-//! may have drawn the address away, or a former owner's request may arrive late.
+//! The program runs only while this host owns the address, and once at a time for each address. It is
+//! repeated after a success too, at growing intervals: a host that this one never hears may have drawn the
+//! address away, or a former owner's request may arrive late.
 //!
-//! It gets nothing of our environment, and its output goes nowhere. Either may hold a token.
+//! The program inherits no environment variables, and its output is discarded. Either may hold a token.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -27,14 +27,15 @@ use crate::stdx::tasks::retry::Retry;
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 const AFTER_FAILURE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 const AFTER_SUCCESS: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(300));
-/// Providers limit the rate of requests, and a bad network can contest an address at every step.
+/// The shortest pause between two runs of the hook. Providers limit the rate of requests, and on a bad
+/// network, hosts can keep competing for an address.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 /// A new owner lets another host try after this many failures.
 const ATTEMPTS: u32 = 3;
 /// How long a failure counts after the address has left. That is long enough for the alert.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 
-/// A host can gain hundreds of addresses at once.
+/// Limits how many hooks run at once. A host can gain hundreds of floating addresses at the same moment.
 static RUNNING: Semaphore = Semaphore::const_new(4);
 
 #[derive(Clone)]
@@ -76,7 +77,8 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// `is_adopted` tells that the previous process owned the address.
+    /// Starts the task that runs the hook for `address`. `is_adopted` says that the previous process owned
+    /// the address.
     pub(super) fn start(hook: &Hook, address: IpAddr, is_adopted: bool, tasks: &Tasks) -> Self {
         let (is_owner, ownership) = watch::channel(is_adopted);
         let keeper = Arc::new(Keeper {
@@ -143,8 +145,8 @@ impl Keeper {
         self.job.clear_failure();
     }
 
-    /// Never returns. An address that has been routed here stays, however the program fails
-    /// later: during an outage of the provider's API, no other host could get it.
+    /// Runs the hook again and again, and never returns. Once the address has been routed here, this host
+    /// keeps it even if later runs fail: during an outage of the provider's API, no other host could get it.
     async fn keep_routed(&self, mut was_routed: bool) {
         let mut retry = Retry::new(AFTER_FAILURE);
         let mut repetition = Retry::new(AFTER_SUCCESS);

@@ -1,8 +1,9 @@
-//! Carries hellos in UDP, for candidates that share no link. Only hosts with a hook use it.
+//! Carries the hellos of a floating address's election in UDP, for candidates that share no link. Only hosts
+//! with a hook use it.
 //!
-//! Unlike ARP, a datagram can come from anywhere, so it is signed. Whoever sends a valid one gets
-//! this host's hellos too. So two hosts hear each other if either knows of the other, as when one
-//! has missed a change of the candidates.
+//! Unlike ARP, a datagram can come from anywhere, so it is signed. Whoever sends a valid one gets this host's
+//! hellos too. So two hosts hear each other if either knows of the other, as when one has missed a change of
+//! the candidates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -27,14 +27,15 @@ pub(in crate::net) struct AttachedPod {
     /// The index of the host's end.
     pub(super) link: u32,
     pub(super) lease: PodLease,
-    /// A path, because an open file would keep the namespace of a dead sandbox alive.
+    /// The path of the pod's network namespace. An open file would keep the namespace of a dead sandbox
+    /// alive.
     pub(super) netns: PathBuf,
     pub(super) addresses: DualStack<IpAddr>,
     pub(super) subnets: PodSubnets,
 }
 
 impl AttachedPod {
-    /// Returns `None` if the sandbox has ended.
+    /// Opens the pod's network namespace. Returns `None` if the sandbox has ended.
     pub(super) fn open_namespace(&self) -> Option<File> {
         let file = File::open(&self.netns).ok()?;
         (file.metadata().ok()?.ino() == self.lease.netns).then_some(file)

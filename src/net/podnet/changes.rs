@@ -15,9 +15,10 @@ use crate::reconcile::Informer;
 use crate::stdx::net::ip::{IpCidr, from_octets};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The interval of the check behind the notifications. Most sysctls and WireGuard's peers have none.
+/// How often the host is checked even without a notification. Most sysctls and WireGuard's peers send none.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// That check reads the routes to all nodes. Beyond 300 nodes, its interval grows with its cost.
+/// The slow check reads the routes to all nodes, so beyond 300 nodes, its interval is this long for each
+/// node.
 const SLOW_CHECK_SECONDS_PER_NODE: u64 = 1;
 
 const INTERFACE_GROUPS: [u32; 3] =
@@ -151,7 +152,7 @@ fn listen_to_all() -> Result<Notifications> {
     Ok(notifications)
 }
 
-/// `opened` is `None` after a restart of the task.
+/// Passes the kernel's notifications to `on_change`. `opened` is `None` after a restart of the task.
 async fn pass_on(
     opened: Option<Notifications>,
     nodes: Informer<Node>,

@@ -23,7 +23,8 @@ const UDP_HEADER_BYTES: u8 = 8;
 const HOP_LIMIT: u8 = 64;
 const READS_MAX: usize = 16;
 
-/// Keeps the pod's namespace alive. Dropping it blocks for some milliseconds.
+/// The socket with which one pod's forwarding is probed. It keeps the pod's network namespace alive, and
+/// dropping it blocks for some milliseconds.
 pub(in crate::net) struct Hairpin {
     /// The index of the host's end of the pod's link.
     pub(in crate::net) link: u32,
@@ -32,7 +33,7 @@ pub(in crate::net) struct Hairpin {
 }
 
 impl Hairpin {
-    /// Returns `None` if the pod is not suitable. Blocks.
+    /// Opens a socket in the pod's network namespace. Returns `None` if the pod is not suitable. Blocks.
     pub(in crate::net) fn open(pod: &AttachedPod) -> io::Result<Option<Self>> {
         let Some(netns) = pod.open_namespace() else { return Ok(None) };
 

@@ -51,7 +51,7 @@ impl Observed {
         self.addresses.get(&address).is_some_and(|links| links.contains(&link))
     }
 
-    /// Without a `source`, any is accepted.
+    /// Whether the host has a route to `to` on `link`. If `source` is `None`, any source address is accepted.
     pub(in crate::net) fn has_route(&self, to: IpCidr, link: u32, source: Option<IpAddr>) -> bool {
         let route = self.routes.get(&to).filter(|route| route.link == link);
         route.is_some_and(|route| source.is_none() || route.source == source)

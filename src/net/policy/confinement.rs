@@ -250,8 +250,9 @@ impl Planner<'_> {
         self.add_set(HOSTS_SET.to_owned(), SetKind::Addresses, keys)
     }
 
-    /// A pod's connection to another host is masqueraded, and would pass an allow list that has the node's
-    /// address. Its hop limit tells the ingress there that the client is a pod.
+    /// Adds the chain that marks pods' packets by their hop limit. A pod's connection to another host is
+    /// masqueraded, and would pass an allow list that has the node's address. The hop limit tells the ingress
+    /// there that the client is a pod.
     fn add_hop_limit_chain(&mut self, confined: &BTreeSet<IpAddr>) {
         let pods = if self.inputs.has_slice(RECOGNIZE_PODS_SLICE) {
             None

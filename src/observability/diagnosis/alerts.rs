@@ -1,4 +1,4 @@
-//! Reports the firing alerts that no finding explains, so that a status never contradicts a page.
+//! Reports the firing alerts that no finding explains, so that `ctl status` never contradicts an alert.
 
 use std::collections::HashSet;
 
@@ -26,7 +26,8 @@ const LABELLED_KINDS: &[Kind] = &[
     Kind::POD,
 ];
 
-/// `alerts` is the data of the Prometheus API's `/alerts`.
+/// Returns findings for the firing alerts that `known` does not explain. `alerts` is the data of the
+/// Prometheus API's `/alerts`.
 pub(super) fn unexplained(inventory: &Inventory, alerts: &Data, known: &[Finding]) -> Vec<Finding> {
     let failures = known.iter().filter(|it| it.severity != Severity::Risk);
     let explained: HashSet<&Subject> = failures.filter_map(|it| it.subject.as_ref()).collect();

@@ -20,7 +20,8 @@ const RELATED_MAX: usize = 60;
 /// How far the analysis looks beyond the objects that were asked about.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Reach {
-    /// Someone who asks about one pod of a Deployment, or about a PVC, means that object.
+    /// Only the object itself. Someone who asks about one pod of a Deployment, or about a PVC, means that
+    /// object.
     Object,
     Application,
 }

@@ -156,7 +156,8 @@ fn selected_workloads<'a>(
     rarest.iter().copied().filter(is_selected).take(SELECTED_WORKLOADS_MAX)
 }
 
-/// A Service with a mistyped selector, or a route with a mistyped backend, still belongs to what it names.
+/// Returns `owners`, or if there are none, the application that the object itself names. So a Service with a
+/// mistyped selector, or a route with a mistyped backend, still belongs to an application.
 fn or_own(owners: BTreeSet<Identity>, item: &Item) -> BTreeSet<Identity> {
     if owners.is_empty() { [Identity::of(item)].into() } else { owners }
 }
@@ -196,7 +197,7 @@ pub(super) struct Listing {
     pub omitted: usize,
 }
 
-/// Lists the applications of all visible namespaces, which take turns for the places.
+/// Lists the applications of all visible namespaces. Each namespace gets a fair share of the limited list.
 pub(super) fn list(inventory: &Inventory, table: Option<&Table>, findings: &[Finding]) -> Listing {
     let failing: HashSet<&Subject> = findings
         .iter()

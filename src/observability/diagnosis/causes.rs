@@ -17,7 +17,7 @@ use crate::model::finding::{ContainerLog, Finding, Severity, Subject};
 use crate::object::status::Result;
 use crate::object::time;
 
-/// `status` examines so many failing pods, and at most [`hints::PODS_MAX`] of one namespace.
+/// The most failing pods that `status` examines. At most [`hints::PODS_MAX`] of them are from one namespace.
 const STATUS_PODS_MAX: usize = 8;
 /// The failures without a log whose message from the node can confirm a suspicion, and those of a program that
 /// runs but does not listen.
@@ -28,7 +28,7 @@ const EXAMINED_REASONS: &[&str] = &[
     "ContainerCannotStart",
     "NothingListens",
 ];
-/// Their cause is a measurement already. What the container has logged before that does not explain them.
+/// The failures whose cause is already known. What the container has logged before does not explain them.
 const MEASURED_REASONS: &[&str] = &["OutOfMemory", "ShellWithoutFlag", "PostStartHookFails"];
 const LOOPBACK: &str = "ListensOnLoopback";
 const BLOCKED_DNS: &str = "PolicyBlocksDns";
@@ -159,7 +159,7 @@ pub(super) fn apply(
     findings
 }
 
-/// Renews what a route whose backend is down quotes of the backend's finding.
+/// Updates the findings of routes whose backend is down, so that they quote the backend's cause.
 fn explain_routes(findings: &mut [Finding], symptoms: &[Finding]) {
     let causes = findings.to_vec();
 
@@ -181,7 +181,8 @@ fn is_about(finding: &Finding, examination: &Examination) -> bool {
         && finding.log.as_ref().is_none_or(|log| log.error_age.is_some() || log.container == examination.container)
 }
 
-/// Puts the cause into a step's `text` that ends in one of the `symptoms`. `findings` starts with their causes.
+/// Replaces a symptom at the end of a step's `text` by its cause. The first entries of `findings` are the
+/// causes of the `symptoms`.
 pub(super) fn reword(text: &mut String, symptoms: &[Finding], findings: &[Finding]) {
     let mut changed =
         symptoms.iter().zip(findings).filter(|(symptom, _)| text.ends_with(&symptom.summary));
@@ -277,7 +278,8 @@ fn hidden_failure(examination: &Examination) -> Option<Finding> {
     Some(finding.about(examination.owner.clone()))
 }
 
-/// A probe cannot reach a program that listens only on loopback.
+/// Explains a failing probe by the finding that the pod's program listens only on loopback, where no probe
+/// can reach it.
 fn explain_probes(findings: &mut [Finding]) {
     let sockets: Vec<Finding> =
         findings.iter().filter(|finding| finding.reason == LOOPBACK).cloned().collect();
@@ -324,7 +326,8 @@ fn explain_clients(findings: &mut [Finding], examinations: &[Examination]) {
     }
 }
 
-/// Scripts may look for a hint by its reason, so one that has become a cause stays, and names that cause.
+/// Returns a container's hints. A hint that has become a cause stays in the list and names that cause,
+/// because scripts may look for the hint by its reason.
 fn marked_hints(examination: Examination, findings: &[Finding]) -> Vec<Finding> {
     let Examination { pod, mut hints, cause, .. } = examination;
     let mut explained = findings.iter().filter(|finding| finding.pods.first() == Some(&pod.name));

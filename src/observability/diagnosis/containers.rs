@@ -22,7 +22,8 @@ const BACKOFF_SECONDS_MAX: i64 = 5 * 60;
 const BACKOFF_DOUBLINGS: i64 = 5;
 /// How long an init container may run before it is reported.
 const INIT_SECONDS: i64 = 3 * 60;
-/// This may be a long migration, so it is never more than degraded.
+/// The reason for an init container that is still running. It may be a long migration, so the finding is
+/// never more than degraded.
 pub(super) const INIT_RUNNING: &str = "InitContainerRunning";
 /// The exit codes of a program that was told to stop: its own success, SIGKILL and SIGTERM.
 const STOPPED_CODES: [i64; 3] = [0, 137, 143];
@@ -253,7 +254,8 @@ impl Container<'_> {
             .find_map(|(title, probe)| self.kill_by_probe(title, probe.as_deref()?, exit))
     }
 
-    /// Probes also fail while a program starts or crashes, so the times must fit too.
+    /// Returns a finding if a failing probe has caused the container's exit. Probes also fail while a program
+    /// starts or crashes, so the times must fit too.
     fn kill_by_probe(&self, title: &str, probe: &Probe, exit: &Exit) -> Option<Finding> {
         let kind = title.to_lowercase();
         let event = self.warning("Unhealthy", title)?;

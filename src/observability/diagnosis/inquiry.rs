@@ -28,14 +28,16 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::IpCidr;
 
 const PAGE_ITEMS: u64 = 500;
-/// Pays like a namespace for answers that may be about several. No namespace can have this name.
+/// The name under which memory is counted for answers that may be about several namespaces. No namespace can
+/// have this name.
 const ANSWERS_ACCOUNT: &str = "*";
-/// A diagnosis is needed most when hosts do not answer, so it does not wait long.
+/// The time limit for a request to monitoring. It is short, because a diagnosis is needed most when hosts do
+/// not answer.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the diagnosis needs from its master.
 pub(crate) struct Context {
-    /// May read everything, so check the caller's permissions before using it.
+    /// A client that may read everything. Check the caller's permissions before using it.
     pub client: SharedClient,
     pub fan_out: FanOut,
     pub clock: SharedClock,
@@ -289,7 +291,8 @@ pub(super) fn sees_cluster(caller: &Caller) -> bool {
     caller.namespaces(Permission::LIST_PODS).is_all()
 }
 
-/// Runs `work` off the async threads. If the request ends, objects look empty to it, so that it ends too.
+/// Runs `work` off the async threads. If the request ends first, all objects look empty to `work`, so that it
+/// ends soon too.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {

@@ -1,4 +1,4 @@
-//! The rules for objects that run no pods: nodes, claims, autoscalers, webhooks and custom kinds.
+//! The rules for objects that run no pods: nodes, PVCs, autoscalers, webhooks and custom kinds.
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
@@ -237,7 +237,7 @@ fn unbound_claim(inventory: &Inventory, claim: &Item) -> Option<Finding> {
     (inventory.age(claim.metadata.creation_timestamp) > GRACE_SECONDS).then_some(finding)
 }
 
-/// Returns the volume that a claim names, or else the hand-made volumes of its class.
+/// Returns the volume that a PVC names, or else the hand-made volumes of its class.
 fn candidate_volumes<'a>(inventory: &'a Inventory, claim: &Item) -> Vec<&'a Item> {
     let wanted = &claim.claim().spec;
     let volumes =
@@ -277,7 +277,7 @@ fn no_matching_volume<'a>(
     Some(differences.into_iter().take(COMPARED_VOLUMES_MAX).fold(finding, Finding::evidence))
 }
 
-/// Names the first field in which a volume does not fit a claim.
+/// Names the first field in which a volume does not fit a PVC.
 pub(super) fn volume_difference(claim: &Item, volume: &Item) -> Option<String> {
     let name = &volume.metadata.name;
     if volume.status.phase == "Released" {

@@ -190,8 +190,8 @@ fn ranked(mut report: Report) -> Report {
     report
 }
 
-/// Limits sorted findings. Namespaces take turns for the places, and so do the objects of a namespace. The
-/// findings about the cluster and its risks take their turn like one more namespace.
+/// Shortens sorted findings to the limit. Each namespace gets a fair share of the list, and so does each
+/// object within a namespace. The findings about the cluster and its risks count as one more namespace.
 fn keep_fair_share(findings: &mut Vec<Finding>) {
     let mut order: Vec<usize> = (0..findings.len()).collect();
     take_turns(&mut order, |index| &findings[index].subject);

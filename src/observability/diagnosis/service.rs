@@ -34,7 +34,8 @@ pub(crate) struct Diagnosis {
     /// The caller on behalf of alerts.
     system: Caller,
     user_turns: Turns,
-    /// For callers who see only some namespaces. Each runs one diagnosis at a time, to bound its memory.
+    /// The turns of callers who see only some namespaces. Each runs one diagnosis at a time, to bound its
+    /// memory.
     tenant_turns: Turns,
     alert_turns: Turns,
 }

@@ -117,7 +117,8 @@ pub(super) fn is_superseded(inventory: &Inventory, pod: &Item) -> bool {
         .is_some_and(|deployment| deployment.annotation(REVISION) != set.annotation(REVISION))
 }
 
-/// Returns the pods that are worth decoding: first the unready, of the newest revision, by age.
+/// Returns the pods that are worth decoding. Unready pods come first, then those of the newest revision, and
+/// otherwise they are in the order of their age.
 pub(super) fn suspects<'a>(inventory: &Inventory, pods: &[&'a Item]) -> Vec<&'a Item> {
     // In a rollout, a new pod may wait for the room of one that is ending.
     let is_making_room = pods.iter().any(|it| {
@@ -193,7 +194,8 @@ fn replica_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
     Some(finding)
 }
 
-/// A StatefulSet does not replace an unready pod, even after its template is repaired.
+/// Whether a StatefulSet's pod still has an earlier template. A StatefulSet does not replace an unready pod,
+/// even after its template is repaired.
 fn is_outdated(inventory: &Inventory, pod: &Item) -> bool {
     let Some(set) = parent(inventory, pod).filter(|set| set.kind == Kind::STATEFUL_SET) else {
         return false;

@@ -17,10 +17,11 @@ use crate::object::time;
 use crate::recovery::snapshots;
 use crate::runtime::volumes::{STORAGE, pool};
 
-/// Three times the default eviction threshold.
+/// The free share of a disk below which it is a risk: three times the default eviction threshold.
 const DISK_FREE_PERCENT_MIN: u128 = 15;
 const MEMORY_FREE_PERCENT_MIN: u128 = 10;
-/// Renewal begins 121 days before expiry, so it has failed for a month by then.
+/// A certificate that expires within this time is a risk. Renewal begins 121 days before expiry, so it has
+/// failed for a month by then.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(90 * 86_400);
 /// The major device number of SD cards and eMMC.
 const MMC_MAJOR: u32 = 179;
@@ -94,7 +95,8 @@ fn filling(path: &Path) -> anyhow::Result<Vec<Observation>> {
     Ok(seen)
 }
 
-/// A file system without a limit reports a total of 0.
+/// Returns the free share in percent. A file system without a limit reports a total of 0, and counts as
+/// empty.
 fn percent(free: u64, total: u64) -> u128 {
     (u128::from(free) * 100).checked_div(total.into()).unwrap_or(100)
 }
@@ -142,7 +144,7 @@ struct Mount<'a> {
     options: &'a str,
 }
 
-/// Of several mounts on one directory, the last is in effect.
+/// Returns the mount that contains `path`. Of several mounts on one directory, the last is in effect.
 fn mount_of<'a>(path: &Path, mounts: &'a str) -> Option<Mount<'a>> {
     let all = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);

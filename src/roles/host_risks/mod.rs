@@ -28,9 +28,9 @@ use crate::stdx::tasks::background_job::{JobKind, Registry};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::Store;
 
-/// Shorter than the time for which a master waits.
+/// The time limit for an examination. It is shorter than the time for which a master waits.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Leaves room for a weekly schedule.
+/// The age from which the last cluster snapshot is a risk. It leaves room for a weekly schedule.
 const SNAPSHOT_AGE_MAX: SignedDuration = SignedDuration::from_hours(8 * 24);
 
 struct HostRisks {
@@ -42,7 +42,7 @@ struct HostRisks {
     containers_turn: Arc<Mutex<()>>,
 }
 
-/// `store` is that of a master.
+/// Registers the service that reports this host's risks. Only a master has a `store`.
 pub(crate) fn serve(services: &NodeServices, role: RoleOptions, store: Option<Store>) {
     let service = HostRisks {
         role: Arc::new(role),

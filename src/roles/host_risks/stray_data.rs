@@ -1,4 +1,4 @@
-//! Finds running containers that keep data where it ends with the container or its pod.
+//! Finds running containers that keep data in a place that is deleted with the container or its pod.
 //!
 //! It reads `/proc` and lists Docker's anonymous volumes. It opens no file of a container, and touches no
 //! PVC, whose server may hang. Everything here blocks.
@@ -17,12 +17,13 @@ const ENTRIES_MAX: usize = 128;
 
 /// The files by which the directories of PostgreSQL, MySQL, MariaDB and MongoDB are known.
 const SERVER_FILES: [&str; 3] = ["PG_VERSION", "ibdata1", "WiredTiger.wt"];
-/// Those of SQLite and similar libraries, and of Redis where it is told to keep every write.
+/// The file extensions of SQLite and similar libraries, and of Redis where it is told to keep every write.
 const EXTENSIONS: [&str; 4] = ["db", "sqlite", "sqlite3", "aof"];
-/// Programs keep files with those extensions here that are meant to be lost.
+/// The directories in which database files are meant to be temporary.
 const THROWAWAY_DIRECTORIES: [&str; 5] = ["tmp", "run", "cache", ".cache", "nssdb"];
 
-/// Each detail is a container's ID, a space and a directory. The diagnosis finds the pod.
+/// Returns the directories whose data would be lost. Each detail is a container's ID, a space and a
+/// directory. The diagnosis finds the pod.
 pub(super) fn examine() -> Vec<Observation> {
     let mut containers = BTreeMap::<String, Vec<PathBuf>>::new();
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -50,7 +51,8 @@ fn is_docker_id(word: &str) -> bool {
     word.len() == 64 && word.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// `processes` are the directories in `/proc` of one container. The results are paths in that container.
+/// Returns the paths in one container at which data would be lost. `processes` are the directories in `/proc`
+/// of its processes.
 fn stray_directories(processes: &[PathBuf]) -> BTreeSet<PathBuf> {
     let mounts = mounts::of_process(&processes[0]).unwrap_or_default();
     let mut found = BTreeSet::new();

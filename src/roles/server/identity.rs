@@ -1,4 +1,4 @@
-//! Keeps a master the same member when its address changes, and its copies out of the cluster.
+//! Keeps a master the same member when its address changes, and keeps its cloned hosts out of the cluster.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use crate::cluster::membership::tunnel::node::Credentials;
 use crate::reconcile::Recorder;
 use crate::stdx::tasks::Tasks;
 
-/// Fails if this member runs on another machine. Call it before the peers start, or the two would both vote.
+/// Fails if this member already runs on another host. Call it before the peers start, or both hosts would
+/// vote.
 pub(super) async fn check(
     master: &Master,
     state: &MemberState,
@@ -43,8 +44,9 @@ pub(super) async fn check(
     Ok(claimant)
 }
 
-/// A master that has reached its quorum has votes and entries that its copies lack, so it no longer yields
-/// to the machine that it came from.
+/// Makes this host the rightful holder of its member's identity, and starts to fence its clones. A master
+/// that has reached its quorum has votes and entries that its clones lack, so it no longer gives way to the
+/// host from which it was cloned.
 pub(super) fn defend(claimant: &Arc<Claimant>, name: &str, deps: &Dependencies, tasks: &Tasks) {
     let client = (deps.clients)(&apiserver_user().name, None);
     let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", name);
@@ -53,8 +55,8 @@ pub(super) fn defend(claimant: &Arc<Claimant>, name: &str, deps: &Dependencies, 
     claimant.defend(name, &deps.telemetry.node_services, recorder);
 }
 
-/// Returns the error that ends a start whose address has changed. Such a master would wait for its quorum
-/// for ever, and cannot be reloaded yet.
+/// Waits until the host's address changes during the start, and returns the error that ends the start. Such a
+/// master would wait for its quorum for ever, and cannot be reloaded yet.
 pub(super) async fn until_moved(chosen: oneshot::Receiver<NodeAddresses>) -> anyhow::Error {
     // A start that ends before it has chosen them has its own error.
     let Ok(mut addresses) = chosen.await else { return std::future::pending().await };

@@ -33,7 +33,7 @@ const ALWAYS_ON: &[&str] = &[
     "ValidatingAdmissionPolicy",
     "ValidatingAdmissionWebhook",
 ];
-/// A master always has it, but kube-apiserver only on request.
+/// The admission plug-in that a master always has, but kube-apiserver only on request.
 const OFF_BY_DEFAULT: &str = "NodeRestriction";
 
 /// What the API server and the controllers are built on.
@@ -92,7 +92,8 @@ pub(super) fn build(base: &Base, url: &str, tasks: &Tasks) -> anyhow::Result<Arc
     Ok(api)
 }
 
-/// `tasks` must be shut down, not aborted, or the last events are lost.
+/// Starts the audit log, if the flags ask for one. `tasks` must be shut down, not aborted, or the last events
+/// are lost.
 pub(super) fn start_audit(base: &Base, api: &Api, tasks: &Tasks) -> anyhow::Result<()> {
     if let Some(config) = base.flags.audit.open()? {
         api.enable_audit_log(AuditLog::start(config, base.clock.clone(), tasks));

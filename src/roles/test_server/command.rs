@@ -82,7 +82,8 @@ pub(super) async fn run(mut command: Command, mut signals: Signals) -> io::Resul
     Ok(status.code().unwrap_or(SIGNAL_BASE + status.signal().unwrap_or_default()))
 }
 
-/// A terminal signals the command too, and a second Ctrl-C makes test runners skip their cleanup.
+/// Whether a signal probably came from the terminal, and so must not be passed on. A terminal signals the
+/// command too, and a second Ctrl-C makes test runners skip their cleanup.
 fn is_from_terminal(signal: Signal) -> bool {
     [Signal::INT, Signal::QUIT].contains(&signal)
         && File::open("/dev/tty").is_ok_and(|tty| rustix::termios::tcgetpgrp(tty) == Ok(getpgrp()))

@@ -15,12 +15,13 @@ use crate::stdx::ids;
 
 const PREFIX: &str = "clusterd-test-server-";
 const MARK: &str = "disposable";
-/// In memory, the store's syncs cost nothing.
+/// The preferred parent directory. It is in memory, where the store's syncs cost nothing.
 const MEMORY: &str = "/dev/shm";
-/// More than a container has by default, which a few busy servers would fill.
+/// The free space that [`MEMORY`] must have. It is more than a container has by default, which a few busy
+/// servers would fill.
 const MEMORY_FREE_BYTES_MIN: u64 = 512 * 1024 * 1024;
 
-/// Removed on drop.
+/// A test server's directory, which is removed when this is dropped.
 pub(super) struct Directory {
     pub path: PathBuf,
     lock: File,

@@ -35,7 +35,8 @@ use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 use crate::{certificates, scheduler};
 
-/// A master's reserves of disk space protect data that is worth keeping.
+/// The disk space that the store leaves free. It is small, because a test server has no data worth
+/// protecting.
 const DISK_FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// A server that answers requests.

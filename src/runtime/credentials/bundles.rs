@@ -20,7 +20,7 @@ use crate::runtime::volumes::{Tokens, VolumeError};
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 use crate::stdx::crypto::keys::certificate_blocks;
 
-/// The limit of the bundles that one pod selects. It can name a large one thousands of times.
+/// The size limit of all bundles that one pod selects. A pod could name a large bundle thousands of times.
 const POD_BYTES_MAX: usize = 4 * MIB;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

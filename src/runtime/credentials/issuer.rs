@@ -32,19 +32,22 @@ use crate::stdx::tasks::retry::Retry;
 
 const SIGNER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
 const API_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// A request is mostly answered at once, so reading it costs less than a watch.
+/// The pauses between reads of a pending request. Most are answered at once, so reading costs less than a
+/// watch.
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 const EARLY_READS: u32 = 6;
 /// Keeps a node whose clock is ahead from renewing without a pause.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// Timers notice neither a corrected clock nor a suspended machine.
+/// The longest sleep before the clock is read again. Timers notice neither a corrected clock nor a suspended
+/// host.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Held while an RSA key is generated, so that pods can occupy only one core with that.
 /// Namespaces take turns, so that one cannot delay the keys of the others.
 static RSA_TURNS: LazyLock<Turns> = LazyLock::new(|| Turns::new(1));
 
-/// The messages name no request, so that the events of repeated attempts are counted as one.
+/// Why a request has brought no certificate. The messages name no request, so that the events of repeated
+/// attempts are counted as one.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
     #[error("the request was denied: {0}")]
@@ -247,7 +250,8 @@ impl Issuer {
     }
 }
 
-/// Returns `None` while the signer has not answered. The API admits only one condition, which is true.
+/// Reads the signer's answer from a request's status. Returns `None` while there is none. The API admits only
+/// one condition, which is true.
 fn read_answer(status: &Value, key: &NewKey) -> Option<Result<Credential, RequestError>> {
     let condition = &status["conditions"][0];
     let cause =

@@ -38,7 +38,8 @@ use crate::stdx::tasks::RESTART;
 
 /// Where a pod's certificates are kept for the next process. It is removed with the pod's volumes.
 const STATE_DIR: &str = "volumes/clusterd.io~pod-certificates";
-/// Each costs the node a key and a task, and the cluster a request that no quota counts.
+/// The most certificates of one pod. Each costs the node a key and a task, and the cluster a request that no
+/// quota counts.
 const CERTIFICATES_PER_POD_MAX: usize = 32;
 /// How long a pod's setup waits before it reports what is missing.
 const SETUP_WAIT: Duration = Duration::from_secs(5);

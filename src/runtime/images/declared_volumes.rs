@@ -103,7 +103,8 @@ async fn fill(kubelet: &Kubelet, model: &PodModel, image: &str, mount: &Mount) -
     tree::apply_fs_group(model, &directory).await
 }
 
-/// The name is the same for the pod that replaces this one.
+/// Returns a hash of the pod's namespace, its PVCs and the container's name. It is the same for the pod that
+/// replaces this one.
 fn mark_name(model: &PodModel, unit: &PodContainer) -> String {
     let volumes = model.spec().volumes.iter().flatten();
     let claims: BTreeSet<_> = volumes

@@ -21,15 +21,16 @@ use crate::runtime::worker::status;
 use crate::runtime::{Kubelet, SharedKubelet, static_pods};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// Only a Docker that hangs waits for this. One that stops is noticed by its events.
+/// How often Docker is checked while it works. Only a Docker that hangs is noticed this late. One that stops
+/// is noticed by its events.
 const INTERVAL_AT_REST: Duration = Duration::from_secs(15);
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// A busy Docker may miss fewer checks in a row than this.
+/// The number of missed checks in a row that count as a fault. A busy Docker may miss a few.
 const MISSES_FOR_FAULT: u32 = 4;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_WRITES_MAX: usize = 16;
 
-/// `health` is the state of the engine watcher.
+/// Runs the health check of Docker in a loop. `health` is the state of the engine watcher.
 pub(super) async fn run(
     kubelet: SharedKubelet,
     health: watch::Receiver<Result<(), String>>,
@@ -80,7 +81,8 @@ fn running_ids(kubelet: &Kubelet) -> BTreeSet<String> {
     statuses.flat_map(engine_outage::running_ids).map(str::to_owned).collect()
 }
 
-/// Returns the reason for the Node's conditions.
+/// Finds the containers that have ended while Docker does not answer. Returns the reason for the Node's
+/// conditions.
 async fn find_ended_containers(kubelet: &Kubelet) -> anyhow::Result<&'static str> {
     // First, so that a container that starts during the search is not taken for an ended one.
     let expected = running_ids(kubelet);
@@ -95,8 +97,8 @@ async fn find_ended_containers(kubelet: &Kubelet) -> anyhow::Result<&'static str
     Ok(if expected.is_disjoint(&alive) { CONTAINERS_ENDED } else { RUNTIME_DOWN })
 }
 
-/// A container stays marked until its worker has heard of its end, or else its pod would be ready again
-/// for a moment.
+/// Forgets the ended containers whose workers have heard of their end. If they were forgotten earlier, their
+/// pods would be ready again for a moment.
 async fn forget_settled_containers(kubelet: &Kubelet) {
     let known = kubelet.ended_containers.lock().clone();
     if known.is_empty() {
@@ -120,7 +122,8 @@ fn set_ended(kubelet: &Kubelet, ended: BTreeSet<String>) {
     }
 }
 
-/// The workers write the same status, but they may be waiting for Docker, and none starts without it.
+/// Marks the ended containers in the status of each pod. The workers write the same status, but they may be
+/// waiting for Docker, and no worker starts without Docker.
 async fn mark_pods(kubelet: &Kubelet) {
     let writes = futures::stream::iter(kubelet.pods.list(""));
     let mark = |pod: Arc<Pod>| async move { mark_pod(kubelet, &pod).await };

@@ -1,4 +1,4 @@
-//! Shows the host's failing checks on its Node. A Node whose checks pass has no trace of them.
+//! Shows the host's failing health checks on its Node. A Node whose health checks pass has no trace of them.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

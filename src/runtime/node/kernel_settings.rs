@@ -48,8 +48,8 @@ fn reconcile(sysctls: Sysctls<'_>, etc: &Path) -> Vec<SysctlError> {
     limits.into_iter().chain([allow_overcommit(sysctls, etc).err()]).flatten().collect()
 }
 
-/// Replaces only the kernel's default. The strict mode is always somebody's choice, usually to protect a
-/// database on the host from the OOM killer.
+/// Allows memory overcommit, if the setting still has the kernel's default. The strict mode is always
+/// somebody's choice, usually to protect a database on the host from the OOM killer.
 fn allow_overcommit(sysctls: Sysctls<'_>, etc: &Path) -> Result<(), SysctlError> {
     if sysctls.owns_machine()
         && sysctls.get(OVERCOMMIT)? == Some(OVERCOMMIT_HEURISTIC)

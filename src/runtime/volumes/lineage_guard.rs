@@ -23,7 +23,7 @@ use crate::runtime::Kubelet;
 use crate::runtime::pod::model::PodModel;
 use crate::volume_worker::job::Origin;
 
-/// For how long silent masters delay a container. It is enough to try three of them.
+/// How long a container's start waits for masters that do not answer. It is enough to try three of them.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks a volume that the pod has mounted.
@@ -47,7 +47,8 @@ pub(super) async fn check_mounted(
     }
 }
 
-/// A node may no longer read a volume once a failover has deleted its pod.
+/// Whether the API has answered 403 or 404. A node may no longer read a volume once a failover has deleted
+/// its pod.
 fn is_withdrawn(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| matches!(status.code, 403 | 404))
 }

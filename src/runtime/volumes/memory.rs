@@ -27,7 +27,7 @@ pub(super) fn mount(path: &Path, contents: Contents) -> Result<()> {
     })
 }
 
-/// `mount` takes a file system's type and its options.
+/// Mounts a tmpfs or a ramfs that suits `contents`. `mount` takes a file system's type and its options.
 fn mount_with(contents: Contents, mount: &mut dyn FnMut(&str, &str) -> Result<()>) -> Result<()> {
     let options = match contents {
         Contents::Scratch { bytes_max: Some(bytes) } => format!("mode=1777,size={bytes}"),

@@ -1,4 +1,4 @@
-//! Shows a node-local claim in its pod's directory, where backup tools look for it.
+//! Shows a node-local PVC in its pod's directory, where backup tools look for it.
 //!
 //! The view is a bind mount that only other programs use. Containers, copies and measurements use the data's
 //! own path, so a view can come and go under a running pod. It exposes no data to deletion, because every

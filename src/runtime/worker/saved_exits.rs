@@ -45,7 +45,7 @@ pub(super) async fn save(file: PathBuf, container: Container) {
     spawn_blocking(move || or_log(write(&file, &exit), &file)).await.ok();
 }
 
-/// Does not sync the file, because the pod's status waits for this write.
+/// Writes an exit to its file. It does not sync the file, because the pod's status waits for this write.
 fn write(file: &Path, exit: &SavedExit) -> io::Result<()> {
     let bytes = serde_json::to_vec(exit)?;
     // Each start of clusterd sees all exits again.

@@ -30,7 +30,8 @@ pub(super) fn is_trial(kind: ProbeKind, probe: &core::Probe) -> bool {
     kind == ProbeKind::Readiness && *probe == core::Probe::default()
 }
 
-/// Returns when the container has passed. The caller drops the future if the container ends before that.
+/// Waits until the container has passed its trial. The caller drops the future if the container ends before
+/// that.
 pub(super) async fn wait_until_passed(host: &Host, subject: &ProbeTarget) {
     let pod = &subject.model.pod;
     if pod.status.as_ref().is_some_and(|status| is_true(status, PASSED)) {

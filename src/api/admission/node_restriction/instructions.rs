@@ -1,10 +1,11 @@
-//! Limits beyond upstream's: a node cannot change what it has been told to do, or what others have reported.
+//! Keeps a node from changing its own instructions, or what others have reported. Upstream has no such
+//! limits.
 
 use crate::api::admission::Request;
 use crate::object::node_identity::FLOATING_ADDRESSES;
 use crate::object::{Value, meta};
 
-/// Describes what the request changes that is not the node's to change.
+/// Describes a change in the request that the node is not allowed to make, if there is one.
 pub(super) fn forbidden_change(node: &str, request: &Request) -> Option<String> {
     let gvr = request.attributes.gvr.as_ref()?;
     let new = request.object.as_ref()?;

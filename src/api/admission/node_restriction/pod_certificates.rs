@@ -1,5 +1,6 @@
-//! A node may request a certificate only for a pod that is bound to it, under that pod's true identity, and
-//! from a signer that the pod names. Signers copy the identity into certificates without checking it.
+//! Checks the PodCertificateRequests that nodes create. A node may request a certificate only for a pod that
+//! is bound to it, under that pod's true identity, and from a signer that the pod names. Signers copy the
+//! identity into certificates without checking it.
 
 use std::sync::Arc;
 

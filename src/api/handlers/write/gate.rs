@@ -1,14 +1,15 @@
-//! Keeps out of the store what upstream has off by default, and what waits for the cluster version.
+//! Refuses or drops what must not be stored: features that upstream has off by default, and features that
+//! need a higher cluster version.
 //!
-//! Only writes are checked. Lists and watches of a waiting kind work and find nothing, so its informers
-//! report no errors, and need no restart when the version is raised.
+//! Only writes are checked. Lists and watches of a kind that needs a higher version work and find nothing, so
+//! its informers report no errors, and need no restart when the version is raised.
 
 use crate::api::state::Call;
 use crate::object::schema::decisions::{self, Decision, HeldBack, Rule, version_advice};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
-/// Refuses to create an object of a kind that waits for the cluster version.
+/// Refuses to create an object whose kind needs a higher cluster version.
 pub(super) fn check_kind(call: &Call, object: &Value) -> Result<()> {
     let kind = &call.kind.gvk;
     match decisions::awaited_version(kind, call.api.data.store().cluster_version()) {

@@ -44,7 +44,8 @@ pub(in crate::api::resources) const DEVICE_TAINT_RULE: DeclarativeStrategy = Dec
     ..DeclarativeStrategy::DEFAULT
 };
 
-/// `tolerationSeconds` must not have run out while the rule had no effect.
+/// Removes a taint's `timeAdded` if an update changes its effect but not that time. Otherwise
+/// `tolerationSeconds` could have run out while the rule had no effect.
 fn restart_time_of_new_effect(new: &mut Value, old: &Value) {
     if meta::at(new, EFFECT) != meta::at(old, EFFECT)
         && meta::at(new, TIME_ADDED) == meta::at(old, TIME_ADDED)

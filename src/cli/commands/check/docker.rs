@@ -15,7 +15,8 @@ pub(super) const IMAGE_DISK: &str = "image disk";
 pub(super) const RESTARTS_IN_SWARM: &str = "a restart or upgrade of Docker restarts all pods. Do not set \
     \"live-restore\" until this host has left its swarm: Docker does not start with both";
 
-/// It brought API 1.41, with cgroup v2, a container's cgroup namespace and one-shot statistics.
+/// The oldest supported Docker. It brought API 1.41, with cgroup v2, a container's cgroup namespace and
+/// one-shot statistics.
 const VERSION_MIN: &str = "20.10";
 /// The free share of Docker's disk, in percent, below which `check` warns: twice the default eviction
 /// threshold.
@@ -75,7 +76,8 @@ fn check_engine(host: &str, info: &EngineInfo, kernel: &Kernel<'_>) -> Outcome {
     Met(format!("Docker {version} is running at {host}, cgroup v{cgroup_version}"))
 }
 
-/// The proxy's address is not printed, because it may include a password.
+/// Checks that Docker pulls images through a proxy. The proxy's address is not printed, because it may
+/// include a password.
 fn check_proxy(features: &EngineFeatures) -> Outcome {
     if features.has_proxy {
         return Met("Docker pulls images through a proxy".to_owned());

@@ -10,9 +10,11 @@ use super::report::Outcome::{self, Met, Unmet};
 use super::report::{CheckResult, recommendation, requirement};
 use crate::stdx::net::ip::Family;
 
-/// Before it, NAT in nftables does not work beside Docker's in iptables.
+/// The oldest kernel that works. In older ones, NAT in nftables does not work beside Docker's NAT in
+/// iptables.
 const VERSION_MIN: &str = "4.18";
-/// From it, a rule can look up a map that rules fill, which session affinity does.
+/// The oldest supported kernel. Session affinity needs it, because only from this version on can a rule look
+/// up a map that rules fill.
 const VERSION_SUPPORTED: &str = "5.4";
 const VERSION_WITH_NOSWAP: &str = "6.4";
 /// The cgroup controllers that container limits need.
@@ -20,7 +22,8 @@ const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// Where a Raspberry Pi has its boot files. Newer systems leave a note in the older place, which is last.
 const PI_BOOT_DIRECTORIES: [&str; 3] = ["boot/firmware/current", "boot/firmware", "boot"];
 
-/// Compares the first two numbers of versions such as "5.4.0-216-generic". One without them is not older.
+/// Whether `version` is older than `other`, by the first two numbers of a text such as "5.4.0-216-generic". A
+/// version without such numbers is not older.
 pub(super) fn is_older(version: &str, other: &str) -> bool {
     major_and_minor(version).is_some_and(|numbers| Some(numbers) < major_and_minor(other))
 }
@@ -96,7 +99,8 @@ impl Kernel<'_> {
         }
     }
 
-    /// Returns `None` for the usual size. On arm64, clusterd's own allocator works with every size.
+    /// Checks the size of memory pages. Returns `None` for the usual size. On arm64, clusterd's own allocator
+    /// works with every size.
     pub(super) fn check_page_size(&self) -> Option<Outcome> {
         let mappings = self.read("proc/self/smaps");
         let size = mappings.lines().find_map(|line| line.strip_prefix("KernelPageSize:"))?;
@@ -112,7 +116,7 @@ impl Kernel<'_> {
         )))
     }
 
-    /// Returns `None` without swap on a disk.
+    /// Checks the host's swap. Returns `None` if there is no swap on a disk.
     pub(super) fn check_swap(&self) -> Option<Outcome> {
         if self.read("proc/swaps").lines().skip(1).all(|line| line.starts_with("/dev/zram")) {
             return None;
@@ -127,7 +131,8 @@ impl Kernel<'_> {
         )))
     }
 
-    /// For a Docker that confines its containers. Returns `None` unless the policy is enforced.
+    /// Checks the SELinux settings, for a Docker that uses SELinux. Returns `None` unless the policy is
+    /// enforced.
     pub(super) fn check_selinux(&self) -> Option<Outcome> {
         if self.read("sys/fs/selinux/enforce") != "1" {
             return None;
@@ -182,7 +187,7 @@ impl Kernel<'_> {
         self.read("proc/sys/kernel/osrelease")
     }
 
-    /// A file that this host lacks is empty.
+    /// Reads a file of the host. Returns "" if the file is missing.
     fn read(&self, path: &str) -> String {
         std::fs::read_to_string(self.root.join(path)).unwrap_or_default().trim().to_owned()
     }

@@ -25,7 +25,7 @@ pub(crate) async fn examine_docker(role: &RoleOptions) -> Vec<Observation> {
     observations(&docker::check(host, &Kernel { root: Path::new("/") }).await)
 }
 
-/// Does blocking I/O.
+/// Checks this host's kernel, limits, default route and firewall. Does blocking I/O.
 pub(crate) fn examine_kernel(role: &RoleOptions) -> anyhow::Result<Vec<Observation>> {
     let options = check_options(role)?;
     let open_files = check_open_files(getrlimit(Resource::Nofile).maximum);

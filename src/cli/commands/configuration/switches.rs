@@ -20,7 +20,8 @@ enum Word {
 }
 
 impl Line {
-    /// `arguments` starts with the program's name.
+    /// Reads a command line, and takes the values off its switches. `arguments` starts with the program's
+    /// name.
     pub(super) fn read(root: &Command, arguments: &[OsString]) -> Self {
         let mut line = Self::default();
         let mut command = root;

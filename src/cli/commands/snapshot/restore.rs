@@ -117,8 +117,9 @@ impl Restore {
         Ok(last)
     }
 
-    /// The settings are written after the snapshot has been verified, but before it is restored. So a failure
-    /// leaves no cluster that would start without its backups.
+    /// Restores a snapshot with a recovery kit. The kit's settings are written after the snapshot has been
+    /// verified, but before it is restored. So a failure leaves no cluster that would start without its
+    /// backups.
     async fn with_kit(
         &self,
         storage: &Storage,

@@ -1,5 +1,5 @@
-//! `clusterd snapshot take-over`: declares the original cluster gone, and names the writes that only it has
-//! made.
+//! `clusterd snapshot take-over`: declares that the original cluster is gone, and warns of the data that the
+//! original has and the restored cluster lacks.
 
 use anyhow::ensure;
 use http::Request;

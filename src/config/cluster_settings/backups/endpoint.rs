@@ -32,7 +32,7 @@ use crate::store::Store;
 
 pub(crate) const PATH: &str = "/clusterd/v1/backup";
 
-/// Shorter than the timeout of a request.
+/// The time limit for testing new settings. It is shorter than the timeout of a request.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(45);
 /// A week of hourly cluster snapshots, for a master without a schedule of its own.
 const SNAPSHOT_SCHEDULE: &str = "1h";
@@ -41,11 +41,11 @@ const SNAPSHOT_RETENTION: usize = 168;
 #[derive(Deserialize, Serialize)]
 #[serde(tag = "action", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(crate) enum Command {
-    /// The response is the [`Kit`] of the settings with which this master runs.
+    /// Asks for the [`Kit`] of the settings with which this master runs.
     Kit,
     /// Tests and shares new settings. The response is their [`Kit`].
     Enable { destination: Destination, may_relocate: bool },
-    /// The response has a [`MasterState`] for each master.
+    /// Asks for the [`MasterState`] of each master.
     Progress,
     /// Records that the kit with this fingerprint has opened the backups.
     Verified { fingerprint: String },
@@ -174,7 +174,8 @@ impl BackupEndpoint {
         Ok(())
     }
 
-    /// Returns the snapshots' passphrase and the volumes' password. Only one that the cluster lacks is new.
+    /// Returns the snapshots' passphrase and the volumes' password. A new one is generated only if the
+    /// cluster has none.
     fn passwords(&self, running: &Settings, shared: &Settings) -> anyhow::Result<[String; 2]> {
         let unused = [
             read_password(self.options.snapshot_passphrase_file.as_deref())?,

@@ -47,7 +47,8 @@ impl Shareable for Settings {
         files.replace_drop_in::<Self>(id, &keys)
     }
 
-    /// The schedules are only defaults, so the locations and the passwords decide.
+    /// Whether `running` has the same locations and passwords. The schedules are only defaults, so they are
+    /// not compared.
     fn is_in_effect(&self, running: &Self) -> bool {
         let locations = |settings: &Self| {
             [&settings.snapshots, &settings.volumes]

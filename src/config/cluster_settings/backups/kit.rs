@@ -74,7 +74,8 @@ impl Kit {
         })
     }
 
-    /// Errors give only a position, because the parser's own message could quote a password.
+    /// Parses a kit's text. Errors give only a position, because the parser's own message could quote a
+    /// password.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let invalid = |error: serde_json::Error| {
             anyhow::anyhow!("it is no recovery kit, or is damaged in line {}", error.line())
@@ -120,7 +121,7 @@ pub(crate) fn unverified(options: &ServerOptions, store: &Store) -> Option<Obser
     }
 }
 
-/// Does blocking I/O.
+/// Returns the backup settings with which this master runs. Does blocking I/O.
 pub(super) fn running_settings(options: &ServerOptions, store: &Store) -> anyhow::Result<Settings> {
     let mut settings = Settings::default();
 

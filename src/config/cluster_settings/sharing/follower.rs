@@ -26,7 +26,8 @@ use crate::store::{KeyRange, Keyspace, Store};
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a master waits for each master before it, which may be down.
 const TURN: Duration = Duration::from_secs(30);
-/// It also lets the request or the join that has brought the settings end before the reload.
+/// How often a master checks whether it is its turn to reload. The wait also lets the request or the join
+/// that has brought the settings end before the reload.
 const TURN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Held during a reload. A master that joins gets all kinds of settings at once, and a second reload would
@@ -41,7 +42,8 @@ struct Follower<S> {
     settings: PhantomData<S>,
 }
 
-/// Call it when everything else runs, since a process cannot be reloaded before that.
+/// Starts the task that applies the shared settings. Call it when everything else runs, since a process
+/// cannot be reloaded before that.
 pub(crate) fn start<S: Shareable>(options: &ServerOptions, store: &Store, tasks: &Tasks) {
     if options.is_rehearsal {
         return;
@@ -125,7 +127,8 @@ impl<S: Shareable> Follower<S> {
         Ok(result?)
     }
 
-    /// The masters reload in the order of their IDs, so that the others keep the quorum.
+    /// Waits until it is this master's turn to reload. The masters reload in the order of their IDs, so that
+    /// the others keep the quorum.
     async fn wait_for_turn(&self, id: &str) {
         let own = self.store.member_id();
         let mut since = Instant::now();

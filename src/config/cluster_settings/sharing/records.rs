@@ -13,7 +13,7 @@ use crate::store::{Compare, Keyspace, Op, Store, Txn};
 
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Shared<S> {
-    /// Random, and new for each change. It names the directory with the secrets on each master.
+    /// A random ID, which is new for each change. It names the directory with the secrets on each master.
     pub id: String,
     pub settings: S,
 }
@@ -86,7 +86,8 @@ pub(crate) async fn revision<S: Shareable>(store: &Store) -> anyhow::Result<u64>
     Ok(view.get(shared_key::<S>().as_bytes()).map_or(0, |entry| entry.mod_revision))
 }
 
-/// Replaces the shared settings of this revision. Two commands at once must not each bring new passwords.
+/// Replaces the shared settings, if they still have the given revision. Otherwise two commands at once could
+/// each bring new passwords.
 pub(crate) async fn share<S: Shareable>(
     store: &Store,
     shared: &Shared<S>,

@@ -47,7 +47,7 @@ pub(super) struct CorsHeaders {
 }
 
 impl CorsHeaders {
-    /// `None` if no field is set.
+    /// Builds the CORS settings of a Middleware. Returns `None` if no field is set.
     pub(super) fn new(
         spec: CorsSpec,
         budget: &mut HeaderBudget,
@@ -71,13 +71,13 @@ impl CorsHeaders {
         }))
     }
 
-    /// Traefik 3.7.9 then names each origin, so that any site can act as the user. Like 3.7.1, we answer
-    /// `*`, with which browsers refuse credentials.
+    /// Whether credentials are allowed together with the origin `*`. Traefik 3.7.9 then names each origin, so
+    /// that any site can act as the user. Like 3.7.1, we answer `*`, with which browsers refuse credentials.
     pub(super) fn offers_credentials_to_all(&self) -> bool {
         self.credentials.is_some() && self.origins.iter().any(|origin| origin == "*")
     }
 
-    /// `None` unless the request is a preflight request.
+    /// Answers a preflight request. Returns `None` for any other request.
     pub(super) fn answer_preflight(
         &self,
         request: &Parts,
@@ -107,7 +107,7 @@ impl CorsHeaders {
         Some(response)
     }
 
-    /// The changes to the response of any other request.
+    /// Returns the changes to the response of a request that is not a preflight request.
     pub(super) fn edits(&self, request: &Parts, budget: &mut SearchBudget) -> Vec<ResponseEdit> {
         let edits = [
             (ACCESS_CONTROL_ALLOW_ORIGIN, self.allowed_origin(request, budget), EditKind::Set),
@@ -120,7 +120,8 @@ impl CorsHeaders {
         edits.filter(|edit| edit.value.is_some()).collect()
     }
 
-    /// With credentials, browsers take `*` for a name, so they are told what they asked for instead.
+    /// Returns the methods or headers to allow. With credentials, browsers take `*` for a literal name, so
+    /// `*` is replaced by what the request has asked for.
     fn allowed(
         &self,
         list: Option<&HeaderValue>,
@@ -134,7 +135,8 @@ impl CorsHeaders {
         list.cloned()
     }
 
-    /// An origin that is too long for the expressions is not allowed.
+    /// Returns the value of Access-Control-Allow-Origin, if the request's origin is allowed. An origin that
+    /// is too long to be searched by the regular expressions is not allowed.
     fn allowed_origin(&self, request: &Parts, budget: &mut SearchBudget) -> Option<HeaderValue> {
         let value = request.headers.get(ORIGIN);
         let origin = value.and_then(|value| value.to_str().ok()).unwrap_or_default();

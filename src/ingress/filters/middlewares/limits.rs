@@ -24,7 +24,7 @@ use crate::stdx::encoding::duration;
 const DEFAULT_PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 const BURST_MAX: u32 = 100_000;
-/// It has no random key, so that counts survive a change of the route.
+/// The hasher for the keys of limits. It has no random seed, so that counts survive a change of the route.
 const HASHER: BuildHasherDefault<DefaultHasher> = BuildHasherDefault::new();
 
 /// The settings of both middlewares.
@@ -58,7 +58,8 @@ enum Criterion {
     Header(HeaderName),
 }
 
-/// The limits that have counted a request. It can meet one again, in a chain or at its Service.
+/// The limits that have already counted a request. The request can meet the same limit again, in a chain or
+/// at its Service.
 #[derive(Clone, Default)]
 struct PassedLimits(Vec<LimitId>);
 
@@ -69,7 +70,8 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// `user` is the Ingress or IngressRoute that names the Middleware.
+    /// Parses the settings of rateLimit or inFlightReq. `user` is the Ingress or IngressRoute that names the
+    /// Middleware.
     pub(super) fn parse(
         kind: &str,
         settings: &Value,

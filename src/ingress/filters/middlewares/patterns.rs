@@ -1,13 +1,14 @@
-//! The regular expressions of Middlewares.
+//! Compiles and runs the regular expressions of Middlewares, within limits on their cost.
 //!
-//! Compiling is charged to the route's object. Each search is charged to the request before it starts.
+//! Compiling counts against the limit of the route's object. Each search counts against the limit of the
+//! request, before the search starts.
 
 use super::error::MiddlewareError;
 use crate::ingress::filters::variables::TooLong;
 use crate::stdx::budget::{Charge, Resource};
 use crate::stdx::regex::{Error, Options, Regex};
 
-/// For all Middlewares of one request, in bytes of expression times bytes of text.
+/// The limit on the searches of all Middlewares of one request, in bytes of expression times bytes of text.
 const SEARCH_COST_MAX: usize = 512 << 20;
 
 /// What is left for the searches of one request.
@@ -20,7 +21,7 @@ impl Default for SearchBudget {
 }
 
 impl SearchBudget {
-    /// Pays for one search, which may read the whole text.
+    /// Subtracts the cost of one search, which may read the whole text. Fails if too little is left.
     pub(super) fn pay(&mut self, regex: &Regex, text: &str) -> Result<(), TooLong> {
         self.0.add_each(text.len() + 1, regex.size()).map_err(|_| TooLong)
     }

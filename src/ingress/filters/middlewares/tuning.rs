@@ -63,7 +63,7 @@ fn check_compress(settings: Compress) -> Result<(), MiddlewareError> {
     Ok(())
 }
 
-/// As in Go, the subtype may be missing, and a semicolon may end the text.
+/// Whether the text is a media type. As in Go, the subtype may be missing, and a semicolon may end the text.
 fn is_media_type(text: &str) -> bool {
     let mut parts = text.trim().split_terminator(';').map(str::trim);
     parts.next().is_some_and(|name| name.splitn(2, '/').all(is_token)) && parts.all(is_parameter)

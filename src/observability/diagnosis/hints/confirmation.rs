@@ -16,7 +16,8 @@ struct Prediction {
     errors: &'static [&'static str],
 }
 
-/// The first that matches is taken. The hints about mounts are given only for an error within the mount.
+/// Which errors confirm which hints. The first entry that matches is taken. The hints about mounts are given
+/// only for an error within the mount.
 const PREDICTIONS: &[Prediction] = &[
     Prediction { hints: &["SecretEndsInNewline", "ConfigurationNewer"], errors: &["LoginRefused"] },
     Prediction { hints: &["SecretEndsInNewline"], errors: &["ControlCharacter"] },
@@ -146,7 +147,8 @@ fn is_within(hint: &Finding, container: &Container<'_>, line: &str) -> bool {
     })
 }
 
-/// Confirms a hint about a text that a failing program has got unchanged, if its log ends with that text.
+/// Confirms a hint about a text that was passed to a failing program unchanged, if the log ends with that
+/// text.
 fn quoted_setting(
     container: &Container<'_>,
     hints: &[Finding],

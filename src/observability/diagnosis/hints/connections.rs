@@ -13,7 +13,7 @@ use crate::observability::diagnosis::workloads;
 
 /// Only the first words of a line are searched.
 const WORDS_MAX: usize = 100;
-/// A word such as `main.go:17` names a place in the program.
+/// The endings of source files. A word such as `main.go:17` names a place in the program, and not a host.
 const SOURCE_FILES: &[&str] = &[".go", ".py", ".js", ".ts", ".rb", ".rs", ".php", ".java", ".c"];
 
 /// Why a connection to a Service fails.
@@ -80,7 +80,8 @@ fn service_of<'a>(scene: &'a Scene, client: &Item, host: &str) -> Option<&'a Ite
     scene.cluster.get(Kind::SERVICE, namespace, name).found()
 }
 
-/// Returns `None` if the line names no Service that the caller may list.
+/// Explains why the container cannot connect to the Service in a log line. Returns `None` if the line names
+/// no Service that the caller may list.
 pub(super) fn explain(scene: &Scene, container: &Container<'_>, line: &str) -> Option<Obstacle> {
     let mut named = mentions(line);
     named.sort_by_key(|mention| mention.host.parse::<IpAddr>().is_err());

@@ -15,7 +15,7 @@ pub(super) const WORDS_MAX: usize = 500;
 const MOUNTS_MAX: usize = 50;
 /// A CPU limit up to this slows most programs down.
 const TINY_CPU_MILLIS: i64 = 50;
-/// One up to this can keep a program from starting in time.
+/// A CPU limit up to this can keep a program from starting in time.
 const SMALL_CPU_MILLIS: i64 = 200;
 const SHELL_OPERATORS: &[&str] = &["&&", "||", "|", ">", ">>", "<", "2>&1"];
 const SHELLS: &[&str] = &["sh", "bash", "ash", "dash", "ksh", "zsh", "fish", "pwsh", "su"];
@@ -71,7 +71,8 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// A container gets variables only for the Services that exist when it starts.
+    /// Returns a hint if the container uses the variable of a Service that is newer than the container. A
+    /// container gets variables only for the Services that exist when it starts.
     pub(super) fn late_service(&self, cluster: &Inventory) -> Option<Finding> {
         let started = match &self.status()?.state.running {
             Some(running) => running.started_at?,
@@ -141,7 +142,8 @@ impl<'a> Container<'a> {
         None
     }
 
-    /// Nodes set `NAME_PORT` to a URL for each Service, where many programs expect a number.
+    /// Returns a hint if a Service's variable may have made the container fail. Nodes set `NAME_PORT` to a
+    /// URL for each Service, where many programs expect a number.
     pub(super) fn service_link(&self, cluster: &Inventory, log: &str) -> Option<Finding> {
         if self.failed_exit().is_none() || self.pod.pod().spec.enable_service_links == Some(false) {
             return None;
@@ -213,7 +215,8 @@ impl<'a> Container<'a> {
         self.status().is_some_and(|status| status.ready)
     }
 
-    /// Without a readiness probe, a container is ready during each attempt of a crash loop.
+    /// Whether the container is unready, or a finding blames its previous run. Without a readiness probe, a
+    /// container is ready during each attempt of a crash loop.
     pub(super) fn is_failing(&self) -> bool {
         !self.is_ready() || self.blames_previous_run == Some(true)
     }

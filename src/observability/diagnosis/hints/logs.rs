@@ -17,13 +17,13 @@ use crate::object::time;
 use crate::observability::diagnosis::inquiry::Inquiry;
 use crate::observability::diagnosis::inventory::{Inventory, Item};
 
-/// So many logs of one namespace are read for hints.
+/// The most logs of one namespace that are read for hints.
 const LOGS_MAX: usize = 8;
-/// So many logs of each pod are read if only causes are wanted.
+/// The most logs of one pod that are read if only causes are wanted.
 const LOGS_PER_FAILURE: usize = 2;
-/// A node cuts off the end of a longer answer, and the end matters most.
+/// The size limit of a log request. A node cuts off the end of a longer answer, and the end matters most.
 const BYTES_MAX: usize = 128 * 1024;
-/// The rules see no more lines of a log.
+/// The most lines of a log that the rules see.
 const LINES_MAX: usize = 300;
 /// A program logs an error shortly before it answers the request.
 const LEAD_SECONDS: u64 = 3;

@@ -40,7 +40,7 @@ use crate::object::status::Result;
 
 /// The cause of a failure that follows from that of a server.
 pub(super) const DEPENDENCY_DOWN: &str = "DependencyDown";
-/// So many pods of one namespace are examined.
+/// The most pods of one namespace that are examined.
 pub(super) const PODS_MAX: usize = 4;
 const CONTAINERS_MAX: usize = 20;
 const HINTS_MAX: usize = 10;
@@ -74,7 +74,7 @@ impl Request {
         self.logs.iter().find(|log| log.pod == pod.metadata.name)?.error_age
     }
 
-    /// Returns the containers of a pod, which know the run that has failed.
+    /// Returns the containers of a pod, each with a note of which of its runs has failed.
     fn containers<'a>(&self, pod: &'a Item) -> Vec<Container<'a>> {
         let mut containers = Container::all(pod);
         for container in &mut containers {
@@ -149,7 +149,8 @@ struct Scene {
 }
 
 impl Scene {
-    /// Returns a pod of each workload: an unready one, of the newest revision, the oldest.
+    /// Returns one pod of each workload. It prefers an unready pod, then the newest revision, then the oldest
+    /// pod.
     fn pods(&self) -> Vec<&Item> {
         let pods = self.request.related.iter().filter_map(|subject| {
             let kind = workloads::kind_of(subject)?;

@@ -129,7 +129,8 @@ pub(super) fn binding(cluster: &Inventory, pod: &Item) -> Option<Finding> {
     })
 }
 
-/// An absent selector, or candidates that the caller may not list, prove nothing.
+/// Whether `selector` certainly matches none of the candidates. An absent selector, or candidates that the
+/// caller may not list, prove nothing.
 fn matches_none(selector: &Value, candidates: Option<&[Item]>) -> bool {
     let Ok(parsed) = Selector::from_label_selector(selector) else { return false };
     let Some(candidates) = candidates else { return false };

@@ -22,7 +22,7 @@ use crate::observability::diagnosis::inventory::views::reader;
 use crate::observability::diagnosis::inventory::{Item, Kind};
 
 const SOURCES_MAX: usize = 20;
-/// What a key of a source takes, without its text.
+/// The memory that one key of a ConfigMap or Secret takes, without its text.
 const KEY_BYTES: usize = 64;
 
 pub(super) type Sources = BTreeMap<Id, Source>;

@@ -198,7 +198,8 @@ pub(super) fn explain_host(
     }
 }
 
-/// `expose` takes the ports that the containers declare. Otherwise the user must name one.
+/// Returns the `--port` flag for a suggested `expose` command, or "" if a container declares a port. `expose`
+/// then takes the declared ports.
 fn port_flag(workload: &Item) -> &'static str {
     let containers = &workload.workload().spec.template.spec.containers;
     if containers.iter().all(|container| container.ports.is_empty()) { " --port PORT" } else { "" }

@@ -53,7 +53,7 @@ const ROUTINE: &[&str] = &[
 ];
 /// After more lines of other work, an error no longer explains why a program has ended.
 const LATER_LINES_MAX: usize = 6;
-/// So many lines from the time of a site's error are shown, of which some precede the error itself.
+/// How many lines from the time of a site's error are shown. Some of them precede the error itself.
 const SHOWN_LINES: usize = 12;
 const SHOWN_LINES_BEFORE: usize = 7;
 const SYMPTOMS: &str = include_str!("symptoms.txt");
@@ -175,7 +175,7 @@ impl<'a> Symptom<'a> {
         }
     }
 
-    /// Returns the line as `log`, which has its own case, has it. The line is cut, and safe to print.
+    /// Returns the error's line in its original case, from `log`. The line is shortened, and safe to print.
     pub(super) fn original(&self, log: &str) -> Option<String> {
         original(log, self.line)
     }
@@ -254,7 +254,8 @@ fn has_any(line: &str, signs: &[&str]) -> bool {
     signs.iter().any(|sign| line.contains(sign))
 }
 
-/// A status code counts only as a whole word, because times and IDs have the same digits.
+/// Whether a line contains `phrase`. A status code counts only as a whole word, because times and IDs have
+/// the same digits.
 fn has_phrase(line: &str, phrase: &str) -> bool {
     if phrase.parse::<u16>().is_err() {
         return line.contains(phrase);

@@ -1,7 +1,7 @@
 //! The methods with which rules read an item through its [`views`](super::views).
 //!
-//! The first call decodes the view, at the expense of the object's namespace. A view is empty if the
-//! allowance is used up.
+//! The first call decodes the view, and counts its memory against the object's namespace. A view is empty if
+//! the namespace's allowance is used up.
 
 use std::sync::LazyLock;
 

@@ -1,9 +1,9 @@
-//! What one diagnosis may spend on each namespace, and what it has left out for lack of that.
+//! Limits the memory and time that one diagnosis spends on each namespace, and records what was left out.
 //!
-//! Rules need not know about it. An object pays for its memory before it is decoded, to the namespace that
-//! has it. An object that cannot pay looks empty, and so does everything after a rule's time is up. What a
-//! rule concludes from that may be false, so [`Allowance::examine_each`] drops the rule's result and lists
-//! the object's kind and namespace as not checked.
+//! Rules need not know about the limits. Before an object is decoded, its memory is charged to its namespace;
+//! the code calls this paying. An object that does not fit looks empty, and so does every object after a
+//! rule's time is up. What a rule concludes from that may be false, so [`Allowance::examine_each`] drops the
+//! rule's result and lists the object's kind and namespace as not checked.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -44,7 +44,7 @@ enum Shortage {
     Time,
 }
 
-/// The rules of one object, while a thread runs them.
+/// The state of the rules that a thread is running for one object.
 #[derive(Clone, Copy)]
 struct Examination {
     deadline: Instant,
@@ -89,7 +89,7 @@ fn examine<T>(time: Duration, rule: impl FnOnce() -> T) -> Result<T, Shortage> {
     EXAMINATION.get().and_then(|it| it.shortage).map_or(Ok(result), Err)
 }
 
-/// Memory that a namespace has paid for. Dropping it returns the memory.
+/// Memory that is charged to a namespace until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Payment {
     _charge: Charge,
@@ -114,7 +114,8 @@ pub(crate) struct Allowance {
     gaps: Mutex<Gaps>,
     /// The payments that last until the diagnosis ends.
     kept: Mutex<Vec<Payment>>,
-    /// Threads hold the allowance through its objects, so the turn lasts until the last thread has stopped.
+    /// This diagnosis's turn to run. Threads hold the allowance through its objects, so the turn lasts until
+    /// the last thread has stopped.
     _turn: Option<Turn>,
 }
 
@@ -174,7 +175,8 @@ impl Allowance {
         gaps.resources.entry((namespace.to_owned(), shortage)).or_default().insert(resource);
     }
 
-    /// Applies `rule` to each object, and returns the sound results in the order of the objects.
+    /// Applies `rule` to each object, and returns the results in the order of the objects. A result is
+    /// dropped if the rule has not seen all that it asked for.
     ///
     /// The namespace that has used the least time goes next. Half of the time that is left stays for the
     /// later steps of the diagnosis.

@@ -43,7 +43,7 @@ pub(crate) struct Item {
     account: Option<Account>,
 }
 
-/// What an object has paid for.
+/// The memory that has been charged to a namespace for one object.
 #[derive(Debug)]
 struct Account {
     allowance: Arc<Allowance>,
@@ -147,7 +147,7 @@ impl Item {
         Self { kind, metadata, spec, status, json, views: Cache::default(), account: None }
     }
 
-    /// Like [`Self::new`], at the expense of the object's namespace.
+    /// Like [`Self::new`], but charges the memory to the object's namespace.
     pub(crate) fn charged(
         kind: Kind,
         json: Bytes,
@@ -193,7 +193,8 @@ impl Item {
         size_of::<Self>() + self.json.len() + entries * OUTLINE_ENTRY_BYTES + texts
     }
 
-    /// Pays for keeping a decoded copy of the object, once. Returns whether its namespace had the memory.
+    /// Charges the namespace, once, for keeping the decoded object. Returns whether the namespace had the
+    /// memory.
     pub(crate) fn reserve(&self) -> bool {
         let Some(account) = &self.account else { return true };
 
@@ -228,10 +229,10 @@ impl Item {
         Some(&paid.as_ref()?.view)
     }
 
-    /// Decodes a view within the memory that it has paid for beforehand.
+    /// Decodes a view within an amount of memory that is charged to the namespace beforehand.
     ///
-    /// Most views are smaller than their object's JSON. One that is larger pays twice as much and starts
-    /// again, until it fits or its namespace has no memory left.
+    /// Most views are smaller than their object's JSON. For a larger one, the charge is doubled and decoding
+    /// starts again, until the view fits or the namespace has no memory left.
     fn pay_and_read<V: DeserializeOwned + Default>(&self) -> Option<Box<Paid<V>>> {
         let Some(account) = &self.account else {
             return Some(Box::new(Paid { view: read(&self.json), _payment: None }));
@@ -264,7 +265,7 @@ impl Item {
         self.while_paid(|| Some(check(&serde_json::from_slice(&self.json).ok()?)))
     }
 
-    /// Pays for a decoded copy of the object for as long as `decode` runs.
+    /// Charges the namespace for the decoded object for as long as `decode` runs.
     fn while_paid<T>(&self, decode: impl FnOnce() -> Option<T>) -> Option<T> {
         if must_stop() {
             return None;
@@ -347,7 +348,8 @@ fn outline_of_unusual(json: &[u8]) -> Outline {
     }
 }
 
-/// No rule can leak what it never sees. `kubectl apply` copies the values into an annotation.
+/// Returns a Secret's JSON without its values, except `tls.crt`, so that no rule can leak them. The
+/// annotations are removed too, because `kubectl apply` copies the values into one.
 fn without_secret_values(json: &[u8]) -> Bytes {
     let mut secret: Value = serde_json::from_slice(json).unwrap_or_default();
     meta::remove(&mut secret, &["metadata", "annotations"]);

@@ -16,12 +16,12 @@ impl Kind {
     pub(crate) const POD: Self = Self::namespaced("v1", "Pod", "pods");
     pub(crate) const NODE: Self = Self::cluster("v1", "Node", "nodes");
     pub(crate) const NAMESPACE: Self = Self::cluster("v1", "Namespace", "namespaces");
-    /// An inventory has only the warnings.
+    /// Events. An inventory has only the warnings.
     pub(crate) const EVENT: Self = Self::namespaced("v1", "Event", "events");
     pub(crate) const SERVICE: Self = Self::namespaced("v1", "Service", "services");
     pub(crate) const ENDPOINT_SLICE: Self =
         Self::namespaced("discovery.k8s.io/v1", "EndpointSlice", "endpointslices");
-    /// An inventory lacks Helm's releases, all annotations, and all values other than `tls.crt`.
+    /// Secrets. An inventory lacks Helm's releases, all annotations, and all values other than `tls.crt`.
     pub(crate) const SECRET: Self = Self::namespaced("v1", "Secret", "secrets");
     pub(crate) const CONFIG_MAP: Self = Self::namespaced("v1", "ConfigMap", "configmaps");
     pub(crate) const CLAIM: Self =

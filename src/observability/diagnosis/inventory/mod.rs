@@ -26,7 +26,7 @@ pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
 use crate::stdx::sort::StableSort;
 
-/// How long a failure must last that also occurs while related objects are being created.
+/// How long a failure must last to be reported, if it also occurs while related objects are being created.
 pub(super) const SETTLE_SECONDS: i64 = 15;
 /// How long something may take to start or to end.
 pub(super) const GRACE_SECONDS: i64 = 60;
@@ -64,7 +64,8 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
-    /// Adds objects. If one was refused, all of its namespace are left out, and return their memory.
+    /// Adds objects. If one does not fit, all objects of its namespace are left out, and their memory is
+    /// released.
     pub(crate) fn add(&mut self, objects: impl IntoIterator<Item = Result<Item, Refused>>) {
         for object in objects {
             match object {

@@ -145,14 +145,15 @@ fn check_conditions(facts: &Facts, item: &Item, conditions: &[RouteCondition]) -
     Some(finding)
 }
 
-/// A route that still leads somewhere works in part.
+/// Returns the severity of a problem with a route. A route that still leads somewhere is only degraded.
 fn severity(facts: &Facts, route: &Item) -> Severity {
     let has_backends = facts.served(route).is_some_and(|it| !it.backends.is_empty());
     let is_programmed = route.condition_with("Programmed", "True").is_some();
     if has_backends || is_programmed { Severity::Degraded } else { Severity::Broken }
 }
 
-/// No event says that a problem is over, so one counts only while the table lacks the route.
+/// Returns a finding if the ingress has refused a whole route, with the reason from the route's event. No
+/// event says that a problem is over, so the event counts only while the table lacks the route.
 fn check_refusal(facts: &Facts, route: &Item) -> Option<Finding> {
     if facts.table.is_none() || facts.served(route).is_some() {
         return None;

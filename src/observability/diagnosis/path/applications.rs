@@ -13,7 +13,7 @@ use crate::observability::diagnosis::{objects, settings, workloads};
 
 /// A route can lead to many applications. Only the first few are examined.
 const APPLICATIONS_MAX: usize = 4;
-/// So many workloads, Services and routes of one application are examined, each.
+/// The most workloads of one application that are examined, and likewise the most Services and routes.
 const MEMBERS_MAX: usize = 40;
 
 /// The applications that a question is about.

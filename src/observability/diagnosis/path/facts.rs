@@ -45,9 +45,9 @@ pub(in crate::observability::diagnosis) const KINDS: &[Kind] = &[
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
     Status,
-    /// Someone wonders about another part of the same application. Its sites are checked as for `Why`.
+    /// The user has asked about another part of the same application. Its sites are checked as for `Why`.
     Application,
-    /// Someone wonders about this path, so a state that may be intended is a finding too.
+    /// The user has asked about this path, so a state that may be intended is a finding too.
     Why,
 }
 
@@ -55,9 +55,9 @@ pub(super) struct Facts {
     pub inventory: Arc<Inventory>,
     pub network: Network,
     pub purpose: Purpose,
-    /// `None` if no node that serves routes has answered.
+    /// A node's route table, or `None` if no node that serves routes has answered.
     pub table: Option<Table>,
-    /// Of each node that serves routes.
+    /// The traffic of each node that serves routes.
     pub traffic: BTreeMap<String, Traffic>,
     pub sockets: PodSockets,
     /// Why a node did not list its pods' sockets.

@@ -40,7 +40,8 @@ use crate::model::finding::{Explanation, Report, Step, Subject};
 use crate::model::request_path::{Table, Url};
 use crate::object::status::Result;
 
-/// In `status`, what a newer object refers to may still be on its way from the same manifest.
+/// How long `status` waits before it judges a new object. What the object refers to may still be on its way
+/// from the same manifest.
 const CREATION_GRACE_SECONDS: i64 = 15;
 
 enum Question {
@@ -100,7 +101,7 @@ pub(super) async fn explain_url(inquiry: &Inquiry, text: &str) -> Result<Explana
     Ok(answer(inquiry, facts, Question::Url(url)).await?.trace.into_explanation())
 }
 
-/// Returns `None` for a kind that is not on the path of requests.
+/// Explains an object on the path of requests. Returns `None` for any other kind.
 pub(super) async fn explain(inquiry: &Inquiry, subject: &Subject) -> Result<Option<Explanation>> {
     let policy = (subject.kind == POLICY.name).then_some(POLICY);
     let Some(kind) = facts::kind_of(subject).or(policy) else { return Ok(None) };
@@ -130,7 +131,8 @@ async fn read_objects(inquiry: &Inquiry, namespace: &str) -> Result<Facts> {
     Ok(Facts::new(inventory, &inquiry.context.network, Purpose::Why))
 }
 
-/// The first run of the rules tells whose sockets they need, so that each node is called once.
+/// Runs the rules, and runs them again if they need the sockets of pods. The first run collects all such
+/// pods, so that each node is called only once.
 async fn answer(inquiry: &Inquiry, facts: Facts, question: Question) -> Result<Answer> {
     let first_run = compute(move || (follow(&facts, &question), facts, question));
     let (trace, mut facts, question) = first_run.await?;

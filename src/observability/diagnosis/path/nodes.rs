@@ -17,10 +17,10 @@ use crate::observability::diagnosis::inquiry::{Inquiry, compute};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::stdx::budget::MIB;
 
-/// For each of the three rounds: traffic, table and sockets.
+/// The time limit for each of the three rounds of requests to nodes: traffic, table and sockets.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTE_BYTES_MAX: usize = 32 * MIB;
-/// A table is decoded to structs, which are much smaller than maps.
+/// The memory that a decoded table takes for each byte of its JSON. Structs are much smaller than maps.
 const TABLE_BYTES_PER_JSON_BYTE: usize = 3;
 const SOCKET_BYTES_MAX: usize = 4 * MIB;
 const CONCURRENT_CALLS_MAX: usize = 32;

@@ -1,4 +1,5 @@
-//! Reports what a Service does not get because another has it, and who else serves paths on a route's host.
+//! Reports the addresses that a Service does not get because another Service has them, and the other
+//! namespaces that serve paths on a route's host.
 
 use k8s_openapi::api::core::v1::Service;
 

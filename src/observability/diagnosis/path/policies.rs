@@ -34,7 +34,8 @@ impl Components for Facts {
         self.network.cluster_cidr
     }
 
-    /// A caller who cannot read the labels gets the benefit of the doubt.
+    /// Whether a policy's peer selects `kube-system`. If the caller cannot read that namespace's labels, the
+    /// answer is yes.
     fn selects_system_labels(&self, peer: &PodPeer) -> bool {
         let system = self.inventory.get(Kind::NAMESPACE, "", SYSTEM_NAMESPACE).found();
         system.is_none_or(|it| peer.selects_namespace(SYSTEM_NAMESPACE, Some(&it.metadata.labels)))
@@ -90,7 +91,8 @@ fn incoming<'a>(facts: &'a Facts, pod: &Item, trace: &mut Trace) -> Option<Isola
     isolation
 }
 
-/// `port` is an entry of the Service's `spec.ports`.
+/// Checks that the policies admit the ingress to a Service's pods. `port` is an entry of the Service's
+/// `spec.ports`.
 pub(super) fn check_ingress(
     facts: &Facts,
     route: &Item,
@@ -131,7 +133,8 @@ fn admits_ingress(facts: &Facts, rule: &Rule) -> bool {
     })
 }
 
-/// The client is not known, so only a port that is closed to all of them fails.
+/// Checks that the policies admit clients to a Service's pod. The client is not known, so the check fails
+/// only if the port is closed to all clients.
 pub(super) fn check_clients(
     facts: &Facts,
     service: &Item,

@@ -37,7 +37,8 @@ enum Endpoint<'a> {
     Gone,
 }
 
-/// Counts only the responses of `rule`, if one is given. A finding is at most as severe as `worst`.
+/// Checks the responses that a route has given, or only those of `rule` if one is given. A finding is at most
+/// as severe as `worst`.
 pub(super) fn check(
     facts: &Facts,
     route: &Item,
@@ -248,7 +249,8 @@ fn redirect_loop(route: &Item, rule: &str) -> Finding {
         .command(route.subject().command("describe"))
 }
 
-/// Scanners alone can cause this on an idle site, so `status` leaves it out.
+/// Returns a finding if a rule of the route answers nothing but 404. Scanners alone can cause this on an idle
+/// site, so `status` leaves it out.
 fn only_not_found(
     facts: &Facts,
     route: &Item,

@@ -119,7 +119,7 @@ pub(super) fn check_conflict(facts: &Facts, served: &Served) -> Option<Finding> 
     Some(finding.advice("Use another host or path, or have it removed from the other route."))
 }
 
-/// Counts only the responses of `rule`, if one is given.
+/// Follows a route to its backends. If `rule` is given, only the responses of that rule count.
 pub(super) fn follow_backends(
     facts: &Facts,
     route: &Item,

@@ -1,4 +1,5 @@
-//! Follows a Service to its pods. A port that nobody is known to use fails only if all others do.
+//! Follows a Service to its pods. A port that nobody is known to use counts as failing only if all the
+//! Service's other ports fail too.
 
 use std::collections::BTreeSet;
 
@@ -302,7 +303,7 @@ fn makes_pods_with(workload: &Item, selector: &Strings) -> bool {
     selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-/// The selector is right, but its workload has no pods at present.
+/// Explains a Service whose selector is right, but whose workload has no pods at present.
 fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     let subject = workload.subject();
     let finding = if let Some(failure) = workload.condition_with("ReplicaFailure", "True") {

@@ -18,8 +18,8 @@ use crate::stdx::net::DOCKER_RESOLVER;
 
 const STEP: &str = "Listening socket";
 const NAME_NOT_FOUND: &str = "TargetPortNameNotFound";
-/// Without a readiness probe, a pod is ready before its program has opened its ports. It has this
-/// long if it listens on some, and longer if on none.
+/// How long a pod may take to open a port if it already listens on others. A pod that listens on none gets
+/// longer. Without a readiness probe, a pod is ready before its program has opened its ports.
 const SOME_PORTS_GRACE_SECONDS: i64 = 30;
 const NO_PORTS_GRACE_SECONDS: i64 = 120;
 const SAMPLED_OWNERS_MAX: usize = 4;
@@ -117,7 +117,8 @@ fn sample<'a>(facts: &Facts, pods: &[&'a Item]) -> Vec<&'a Item> {
     oldest.take(SAMPLED_OWNERS_MAX).chain(newest).collect()
 }
 
-/// If another workload serves the port, a new targetPort would send its requests to the wrong one.
+/// Blames the Service's selector for a closed port, if another selected workload serves that port. Changing
+/// `targetPort` would then send that workload's requests to the wrong port.
 fn blame_selector(facts: &Facts, finding: Finding, failing: &Item, serving: &Item) -> Finding {
     let stranger = workloads::owner_of(&facts.inventory, failing);
     let server = workloads::owner_of(&facts.inventory, serving);
@@ -183,7 +184,8 @@ pub(super) fn target_number(port: &ServicePort, pod: &Item) -> Option<u16> {
     NamedPort { name: name.to_owned(), protocol }.numbers_in(&pod).first().copied()
 }
 
-/// `addressee` is the Service that requests are sent to, or the pod itself.
+/// Decides whether `pod` listens on the target of `port`. `addressee` is the Service that requests are sent
+/// to, or the pod itself.
 fn judge(facts: &Facts, addressee: &Item, port: &ServicePort, pod: &Item) -> Verdict {
     let Some(number) = target_number(port, pod) else {
         return Verdict::Fails(Box::new(name_not_found(addressee, port, pod)));
@@ -258,7 +260,8 @@ fn protocol_of(socket: &Socket) -> &'static str {
     if socket.is_udp { "UDP" } else { "TCP" }
 }
 
-/// A sandboxed runtime has its own network stack, and a pod with NET_ADMIN can redirect packets.
+/// Whether a pod may serve a port without a socket that its node can see. A sandboxed runtime has its own
+/// network stack, and a pod with NET_ADMIN can redirect packets.
 fn may_serve_unseen(pod: &Item) -> bool {
     let spec = &pod.pod().spec;
     !spec.runtime_class_name.is_empty()
@@ -268,7 +271,8 @@ fn may_serve_unseen(pod: &Item) -> bool {
         })
 }
 
-/// Returns `None` if the pod has no socket that the Service could have meant.
+/// Returns the finding for a port on which the pod does not listen, or `None` if the pod has no socket that
+/// the Service could have meant.
 fn closed_port(
     service: &Item,
     protocol: &str,

@@ -6,7 +6,7 @@ use crate::model::finding::{Explanation, Finding, Outcome, Step, Subject};
 use crate::observability::diagnosis::inventory::Item;
 use crate::stdx::sort::StableSort;
 
-/// A longer explanation has only its failed steps, and no more of those.
+/// The most steps in an explanation. A longer one keeps only its failed steps, up to this number.
 const STEPS_MAX: usize = 40;
 const LISTED_MAX: usize = 6;
 

@@ -51,7 +51,7 @@ pub(super) async fn examine(inquiry: &Inquiry, inventory: &Inventory) -> HostRep
     all
 }
 
-/// Puts the masters first, and leaves out the hosts for which everyone would wait in vain.
+/// Chooses the hosts to ask, with the masters first. It leaves out the hosts that would not answer anyway.
 fn select(names: Vec<String>, inventory: &Inventory, not_checked: &mut Vec<String>) -> Vec<String> {
     let total = names.len();
     let mut selected = Vec::new();

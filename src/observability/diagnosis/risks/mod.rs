@@ -58,7 +58,8 @@ pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Res
     compute(move || report(&inventory, seen, &system_namespace["metadata"]["annotations"])).await
 }
 
-/// Only a value tells a master's token from a node's, and an inventory has no values of Secrets.
+/// Finds the tokens with which a master can join. It reads the Secrets itself, because only a value tells a
+/// master's token from a node's, and an inventory has no values of Secrets.
 async fn master_tokens(inquiry: &Inquiry) -> Result<Vec<Observation>> {
     if !inquiry.may("list", Kind::SECRET, SYSTEM_NAMESPACE) {
         return Ok(Vec::new());

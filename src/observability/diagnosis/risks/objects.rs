@@ -66,14 +66,15 @@ pub(super) fn is_confined(namespace: &Item) -> bool {
     namespace.metadata.labels.get(confinement::LABEL).is_some_and(|value| value == "true")
 }
 
-/// A claim with a local-path volume.
+/// A PVC with a local-path volume.
 struct LocalClaim<'a> {
     claim: &'a Item,
     volume: Origin,
 }
 
 impl LocalClaim<'_> {
-    /// An ephemeral claim, or one that opts out of backups, holds nothing worth a copy.
+    /// Whether the PVC's data is worth protecting. An ephemeral PVC without a backup schedule is not, and
+    /// neither is a PVC that opts out of backups.
     fn is_valuable(&self) -> bool {
         let schedule = self.claim.annotation(BACKUP_SCHEDULE).unwrap_or("");
         if schedule.is_empty() {
@@ -204,7 +205,8 @@ fn has_public_address(node: &Item) -> bool {
     }
 }
 
-/// An expired certificate is no risk: either a route is broken by it, or nothing uses it.
+/// Reports a Secret whose certificate expires soon. An expired certificate is no risk: either a route is
+/// broken by it, or nothing uses it.
 fn expiring(secret: &Item, inventory: &Inventory) -> Option<Observation> {
     let chain = STANDARD.decode(&secret.secret().data.certificate).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&chain).ok()?;

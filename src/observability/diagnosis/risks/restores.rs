@@ -36,7 +36,7 @@ pub(super) fn list(inventory: &Inventory) -> Vec<RestoredClaim> {
     restored
 }
 
-/// `annotations` are those of `kube-system`.
+/// Reports the backups that have not been shown to be restorable. `annotations` are those of `kube-system`.
 pub(super) fn assess(inventory: &Inventory, annotations: &Value) -> Vec<Observation> {
     let interval = Settings::read(|key| annotations[key].as_str()).unwrap_or_default().interval;
     let claims = inventory.all(Kind::CLAIM);

@@ -55,7 +55,8 @@ pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
     }
 }
 
-/// The pause makes the archive one point in time, and Docker needs no program in the image.
+/// Returns the shell command that saves a container's directories as tar archives. It pauses the container,
+/// so that the archives show one point in time, and it needs no program in the image.
 fn rescue_command(id: &str, directories: &[&str], pod: &str) -> String {
     let container = shell_word(id);
     let unpause = shell_word(&format!("sudo docker unpause {container}"));

@@ -64,7 +64,7 @@ pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
     seen
 }
 
-/// A tenant's namespace is one in which somebody has been given a role that may write.
+/// Whether a namespace has a tenant, which is a person who has been given a role there that may write.
 fn has_tenant(namespace: &str, inventory: &Inventory) -> bool {
     let mut bindings = inventory.list(BINDING, namespace).unwrap_or_default().iter();
 

@@ -28,13 +28,13 @@ pub(super) const MINOR: &[Risk] = &[
 
 pub(super) struct Wording {
     pub risk: Risk,
-    /// Short enough to share a line with the risk's name and a few hosts.
+    /// The risk in a few words, short enough to share a line with the risk's name and a few hosts.
     pub summary: &'static str,
     pub advice: &'static str,
     pub command: &'static str,
 }
 
-/// The most urgent comes first.
+/// The wording of every risk, with the most urgent first.
 pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::VolumePoolNotMounted,

@@ -60,7 +60,8 @@ impl Answer {
     }
 }
 
-/// Slack and Discord name the seconds in a header, and Telegram in the body.
+/// Returns how long the receiver asks us to wait. Slack and Discord name the seconds in a header, and
+/// Telegram in the body.
 fn retry_after(headers: &http::HeaderMap, body: &[u8]) -> Option<Duration> {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
     let header = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());

@@ -18,7 +18,8 @@ pub(super) async fn inspect(client: &Docker, name: &str) -> Result<ImageInspect>
     require_configuration(client.inspect_image(name).await)
 }
 
-/// Every configuration has the type of its root filesystem, while all other fields may be empty.
+/// Returns the inspected image, or fails if Docker has left out its configuration. Every configuration has
+/// the type of its root filesystem, while all other fields may be empty.
 fn require_configuration(answer: std::result::Result<ImageInspect, Error>) -> Result<ImageInspect> {
     let refusal = || EngineError::Failed(NO_CONFIGURATION.to_owned());
 

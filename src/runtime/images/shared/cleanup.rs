@@ -13,7 +13,8 @@ use crate::object::status::Result;
 use crate::reconcile::{Informers, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// A check lists pods and revisions, and only frees disk space, so it is rare.
+/// How often unused earlier builds are removed. That lists pods and revisions and only frees disk space, so
+/// it is rare.
 const EARLIER_BUILDS_INTERVAL: Duration = Duration::from_secs(1800);
 
 pub(crate) fn start_cleanup(informers: &Informers, tasks: &Tasks) {

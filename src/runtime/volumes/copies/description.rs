@@ -1,7 +1,8 @@
-//! The record of what a volume's live data is: its claim and its lineage, as the leader has described them.
+//! Records what a volume's live data is: its PVC and its lineage, as the leader has described them.
 //!
-//! The record cannot be in the data, which belongs to pods. It names the data instead, and counts as absent
-//! once anything else is in that place. So whoever replaces the data need not know of the record.
+//! The record cannot be stored inside the data, which belongs to pods. It identifies the data instead, and
+//! counts as absent once other data is in that place. So code that replaces the data need not know of the
+//! record.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -25,17 +26,19 @@ struct Record {
     data: Identity,
 }
 
-/// It has no device number and no node name, which can change while the data stays.
+/// Identifies the directory or image that holds a volume's data. It has no device number and no node name,
+/// which can change while the data stays.
 #[derive(PartialEq, Deserialize, Serialize)]
 struct Identity {
-    /// A kept copy that is promoted again still has its inode.
+    /// The token of the last promotion. The inode is not enough, because retained data that is promoted again
+    /// still has its inode.
     token: Option<String>,
     inode: u64,
-    /// A new directory often gets the inode of the one that was just removed.
+    /// When the inode was created. A new directory often gets the inode of the one that was just removed.
     born: Option<Timestamp>,
 }
 
-/// Returns `None` if the data is missing.
+/// Returns the identity of the data that is now in the place of `volume`, or `None` if the data is missing.
 fn identify(store: &Store, volume: &Origin) -> Result<Option<Identity>> {
     let path = store.live_path(volume);
     if !presence::is_intact(&path)? {

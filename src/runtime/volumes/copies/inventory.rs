@@ -31,7 +31,7 @@ pub(super) fn report(store: &Store) -> Result<Inventory> {
     Ok(Inventory { knows_lineage: true, ..inventory })
 }
 
-/// Returns `None` if the node has no data.
+/// Returns a short hash of the node's inventory, or `None` if the node has no data.
 pub(super) fn digest(store: &Store) -> Result<Option<String>> {
     let mut inventory = list(store)?;
     if inventory == Inventory::default() {

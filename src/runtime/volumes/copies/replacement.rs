@@ -1,4 +1,4 @@
-//! Makes copies the live data of a set of volumes.
+//! Replaces the live data of a set of volumes by other copies of them.
 //!
 //! Whatever is slow or likely to fail comes first, and changes no live data. Then [`promotion`] renames the
 //! copies while no pod can mount any of the volumes.

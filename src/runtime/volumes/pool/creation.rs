@@ -20,10 +20,11 @@ use crate::runtime::volumes::copies::store::Store;
 use crate::runtime::volumes::system::{host_command, remove_file, run};
 use crate::runtime::volumes::{STORAGE, host, tree};
 
-/// A smaller Btrfs has too little room for its metadata.
+/// The smallest pool. A smaller Btrfs has too little room for its metadata.
 const BYTES_MIN: u64 = 1 << 30;
 
-/// `ensure_stopped` fails if clusterd is running. Returns whether [`FORMER_STORAGE`] is left with data.
+/// Creates the pool, and copies the node's volumes into it. `ensure_stopped` fails if clusterd is running.
+/// Returns whether [`FORMER_STORAGE`] is left with data.
 ///
 /// It blocks its thread, so it is only for a command.
 pub(crate) async fn create(
@@ -97,7 +98,8 @@ fn check(storage: &Path, size: Size) -> Result<()> {
     Ok(())
 }
 
-/// Containers outlive clusterd, and would go on writing to the former directory.
+/// Fails if any process has one of the volumes mounted. Containers outlive clusterd, and would go on writing
+/// to the former directory.
 fn ensure_unused(storage: &Path) -> Result<()> {
     let mut volumes = Vec::new();
     for entry in fs::read_dir(storage)? {

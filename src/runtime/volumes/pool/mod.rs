@@ -38,8 +38,8 @@ pub(crate) struct Size {
     pub keep_free_percent: u8,
 }
 
-/// Mounts the node's pool, if it has one. Only its volumes depend on it, so the node starts even if that
-/// fails, but not while they are being copied into a new pool.
+/// Mounts the node's pool, if it has one. If the mount fails, the node still starts, because only its volumes
+/// depend on the pool. The node does not start while the volumes are being copied into a new pool.
 pub(crate) async fn start(data_dir: &Path) -> Result<()> {
     let storage = data_dir.join(STORAGE);
     let Ok(directory) = File::open(&storage) else { return Ok(()) };
@@ -173,7 +173,7 @@ async fn allocate(image: PathBuf, size: Size) -> Result<()> {
     .await
 }
 
-/// Pods may be running. Repeating it completes an interrupted attempt.
+/// Enlarges the pool, also while pods are running. Repeating the call completes an interrupted attempt.
 pub(crate) async fn grow(data_dir: &Path, size: Size) -> Result<()> {
     let storage = data_dir.join(STORAGE);
     let uncovered = Uncovered::open(data_dir)?;

@@ -1,4 +1,4 @@
-//! Tells the diagnosis of a pool that is not mounted, and of volumes that need one. It blocks.
+//! Reports to the diagnosis a pool that is not mounted, and volumes that need a pool. It blocks.
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +13,12 @@ use crate::model::risk::{Observation, Risk};
 use crate::runtime::volumes::local_path::MOUNT_POINTS;
 use crate::runtime::volumes::{STORAGE, tree};
 
-/// Comparing this much takes over a second, and a backup fails after ten.
+/// A volume with more recently changed data than this needs a pool. Comparing this much during a backup's
+/// pause takes over a second, and the backup fails after ten.
 const CHANGING_BYTES_MAX: u64 = 2 << 30;
-/// A database may write to its tables only at checkpoints.
+/// How long a file counts as recently changed. A database may write to its tables only at checkpoints.
 const RECENT_SECONDS: i64 = 3600;
-/// For all volumes together. Databases have few files, so they need little of it.
+/// The time limit for measuring all volumes together. Databases have few files, so they need little of it.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 pub(crate) fn examine(data_dir: &Path) -> Vec<Observation> {
@@ -52,7 +53,8 @@ fn has_reflinks(path: &Path) -> bool {
     is_btrfs(path) || rustix::fs::statfs(path).is_ok_and(|it| it.f_type == libc::XFS_SUPER_MAGIC)
 }
 
-/// A walk that fails or takes too long still gives a lower bound.
+/// Returns the size of a volume's recently changed files. A walk that fails or takes too long still gives a
+/// lower bound.
 fn changing_bytes(volume: &Path, patience: Duration) -> u64 {
     let start = Instant::now();
     let since = Timestamp::now().as_second() - RECENT_SECONDS;

@@ -17,7 +17,7 @@ use super::{Links, Mounts, PATH_BYTES_MAX};
 
 /// Refers to an inode without opening it, so that a FIFO cannot block and a device is not touched.
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// The kernel's limit for one path.
+/// The most symbolic links that are followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
 pub(super) fn open(
@@ -157,7 +157,7 @@ impl Walk {
 #[derive(PartialEq, Eq)]
 struct Identity {
     mount: u64,
-    /// The subvolumes of one Btrfs mount repeat inode numbers.
+    /// The device number. It is needed because the subvolumes of one Btrfs mount repeat inode numbers.
     device: u64,
     inode: u64,
 }
@@ -169,7 +169,8 @@ impl Identity {
     }
 }
 
-/// A device number would not reveal a bind mount, and `statx` has this ID only from Linux 5.8.
+/// Returns the ID of a handle's mount, from `/proc`. A device number would not reveal a bind mount, and
+/// `statx` has this ID only from Linux 5.8.
 fn mount_id(handle: &OwnedFd) -> Result<u64> {
     let path = format!("/proc/self/fdinfo/{}", handle.as_raw_fd());
     let text = match std::fs::read_to_string(path).map_err(to_errno) {

@@ -37,7 +37,7 @@ pub(crate) struct RoleView {
     pub rules: Vec<RoleRule>,
 }
 
-/// It has all fields of the API's type, because a hint quotes it as JSON.
+/// A rule of a role. It has all fields of the API's type, because a hint quotes it as JSON.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RoleRule {

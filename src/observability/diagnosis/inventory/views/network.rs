@@ -86,7 +86,7 @@ pub(crate) struct Endpoint {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct EndpointConditions {
-    /// An endpoint without it counts as ready.
+    /// Whether the endpoint is ready. An endpoint without this field counts as ready.
     pub ready: Option<bool>,
 }
 

@@ -6,7 +6,8 @@ use serde::Deserialize;
 use super::common::{Named, NumberOrName, Present, Strings, timestamp};
 use super::nodes::NodeSelector;
 
-/// The node's name, `hostNetwork`, `dnsPolicy`, the phase and the conditions are fields of the item itself.
+/// The view of a pod. The node's name, `hostNetwork`, `dnsPolicy`, the phase and the conditions are fields of
+/// the item itself.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodView {

@@ -102,7 +102,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         visitor.visit_string(self.scalar())
     }
 
-    /// Lists and maps have already left out their nulls.
+    /// Reads an optional value. Lists and maps have already left out their nulls.
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         visitor.visit_some(self)
     }

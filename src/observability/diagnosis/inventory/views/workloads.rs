@@ -65,7 +65,7 @@ pub(crate) struct JobTemplateSpec {
     pub template: PodTemplate,
 }
 
-/// It has all fields of the API's type, because a finding quotes it as JSON.
+/// A workload's update strategy. It has all fields of the API's type, because a finding quotes it as JSON.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct UpdateStrategy {

@@ -16,7 +16,8 @@ const REMIND_AFTER: i64 = 12 * 60 * MINUTE;
 
 const CLUSTER: Allowance = Allowance { burst: 30, period: 2 * MINUTE };
 const TENANT: Allowance = Allowance { burst: 20, period: 20 * MINUTE };
-/// This leaves the cluster some of the 250 messages that ntfy.sh accepts in a day.
+/// The allowance of all tenants together. It leaves the cluster some of the 250 messages that ntfy.sh accepts
+/// in a day.
 const ALL_TENANTS: Allowance = Allowance { burst: 60, period: 10 * MINUTE };
 
 /// Permits `burst` messages at once, and then one in each `period`.
@@ -26,7 +27,8 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Half of the burst is kept for new topics, so that one that grows or flaps does not delay them.
+    /// Whether a message may be sent now. Half of the burst is only for new topics, so that a topic that
+    /// grows or flaps does not delay them.
     fn permits(&self, refilled_at: i64, now: i64, is_new: bool) -> bool {
         let burst = if is_new { self.burst } else { self.burst / 2 };
         refilled_at - now <= (burst - 1) * self.period
@@ -40,7 +42,7 @@ pub(super) enum Rank {
     Cluster,
     /// A built-in or trusted rule has found something in a namespace that is not trusted.
     AboutTenant,
-    /// The rule is such a namespace's own.
+    /// A rule of a namespace that is not trusted has raised the alert.
     ByTenant,
 }
 
@@ -70,7 +72,7 @@ pub(super) struct Firing {
     /// Identifies the set of alerts.
     pub(super) digest: u32,
     pub(super) is_critical: bool,
-    /// The newest few.
+    /// The newest few alerts.
     pub(super) examples: Vec<Example>,
 }
 
@@ -120,7 +122,8 @@ impl News {
 #[derive(Default)]
 pub(super) struct Ledger {
     told: BTreeMap<Topic, Told>,
-    /// Until then only new topics are sent, because a new leader may not have found all the old ones.
+    /// The time until which only new topics are sent, because a new leader may not have found all the old
+    /// ones.
     settled_at: i64,
     /// When each source, and all tenants together, will have their whole burst again.
     refilled_at: BTreeMap<Source, i64>,

@@ -19,13 +19,14 @@ use crate::observability::monitoring::rules::{RuleOptions, Shared};
 use crate::observability::monitoring::storage::{Labels, NAMESPACE};
 use crate::stdx::encoding::excerpt;
 
-/// With the title and the last line, this stays below Discord's 2,000 characters. One topic always fits.
+/// The size limit of the topics in one message. With the title and the last line, it stays below Discord's
+/// 2,000 characters. One topic always fits.
 const TOPICS_BYTES_MAX: usize = 1700;
 const TITLE_BYTES_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 64;
 const DESCRIPTION_BYTES_MAX: usize = 300;
 const CAUSE_BYTES_MAX: usize = 240;
-/// Only the first example has a line of its log, so that one topic still fits.
+/// The size limit of a quoted log line. Only the first example has one, so that one topic still fits.
 const LOG_BYTES_MAX: usize = 120;
 const COMMAND_BYTES_MAX: usize = 200;
 const EXAMPLES_MAX: usize = 2;
@@ -43,19 +44,21 @@ const WORKLOAD_LABELS: [(&str, &str); 6] = [
 ];
 /// The values of the label `kind` that are believed. A tenant's pods can write any.
 const ROUTE_KINDS: [&str; 4] = ["Ingress", "HTTPRoute", "GRPCRoute", "IngressRoute"];
-/// In other alerts, `node` only says where something else has failed.
+/// The alerts that are about a node itself. In other alerts, `node` only says where something else has
+/// failed.
 const NODE_ALERTS: [&str; 3] = ["KubeNodeNotReady", "KubeNodePressure", "NodeCheckFailing"];
 
 #[derive(Default)]
 pub(super) struct Message {
-    /// Has only characters that mean nothing in a header.
+    /// The title, which has no characters that are special in a header.
     pub(super) title: String,
     pub(super) body: String,
     pub(super) is_critical: bool,
 }
 
 impl Message {
-    /// The title starts with the external labels, which tell the clusters of one chat apart.
+    /// Creates a message. The title starts with the external labels, which tell the clusters of one chat
+    /// apart.
     pub(super) fn new(options: &RuleOptions, title: &str, body: String) -> Self {
         let values: Vec<_> = options.alert_external_labels.iter().map(|it| it.1.as_str()).collect();
         let cluster = if values.is_empty() { "clusterd".to_owned() } else { values.join(" ") };
@@ -241,7 +244,8 @@ async fn describe(
     lines.join("\n")
 }
 
-/// The alert must leave even if its diagnosis hangs or panics.
+/// Asks the diagnosis for the cause of an alert. Returns `None` if the diagnosis hangs or panics, because the
+/// alert must be sent anyway.
 async fn find_cause(
     example: &Example,
     diagnose: &dyn Diagnose,

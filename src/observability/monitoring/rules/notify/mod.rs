@@ -43,12 +43,12 @@ const LEDGERS_BYTES_MAX: usize = 512 << 10;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(3), Duration::from_secs(120));
 /// The wait for further alerts, unless rules are evaluated more often.
 const GROUP_WAIT: Duration = Duration::from_secs(10);
-/// Telegram has the lowest rate: 20 messages a minute in a group.
+/// The shortest time between two messages. Telegram has the lowest rate: 20 messages a minute in a group.
 const MESSAGE_GAP: Duration = Duration::from_secs(3);
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(60);
 /// A group that has not been evaluated for this many intervals stops the heartbeat.
 const STALE_INTERVALS: i64 = 3;
-/// Another master waits 15 seconds for the leader's results.
+/// The time limit for test messages. Another master waits 15 seconds for the leader's results.
 const TEST_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Serves the receivers, and starts again when one of them changes. Never returns.
@@ -200,7 +200,8 @@ impl Notifier<'_> {
         }
     }
 
-    /// Returns whether it worked. Messages go on without it, since a full or slow store is worth an alert.
+    /// Saves the ledger, and returns whether that worked. Messages are sent even if it fails, since a full or
+    /// slow store is worth an alert.
     async fn save(&self, ledger: &Ledger) -> bool {
         let text = ledger.save(LEDGERS_BYTES_MAX / self.shared.receivers.len().max(1));
         let write = save_ledger(self.shared, self.secret.uid(), Some(&text));
@@ -215,7 +216,8 @@ impl Notifier<'_> {
         matches!(result, Ok(Ok(())))
     }
 
-    /// Returns whether the message was accepted. If not, it first waits until the next attempt is due.
+    /// Sends a message, and returns whether it was accepted. After a failure, it waits until the next attempt
+    /// is due before it returns.
     async fn deliver(&mut self, message: &Message) -> bool {
         let receiver = self.secret.name();
         let result = transport::send(&self.settings, message, &self.shared.context.informers).await;
@@ -238,7 +240,8 @@ impl Notifier<'_> {
     }
 }
 
-/// Returns why an alert would reach nobody now, which only a missing heartbeat can tell them.
+/// Returns why an alert would reach nobody now. The heartbeat then stops, which is the only way to tell
+/// anyone.
 pub(super) fn heartbeat_obstacle(shared: &Shared) -> Option<&'static str> {
     if !are_rules_evaluated(shared) {
         return Some("no rules have been evaluated recently");

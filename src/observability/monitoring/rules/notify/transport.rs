@@ -27,7 +27,8 @@ use crate::stdx::net::connector;
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// Some mail servers delay their greeting on purpose.
+/// The time limit for sending a message. It is long, because some mail servers delay their greeting on
+/// purpose.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for connecting to one address of a mail server, which may have several.
 const MAIL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -139,7 +140,8 @@ pub(super) fn letter(mail: &Mail, message: &Message) -> anyhow::Result<lettre::M
     Ok(builder.singlepart(SinglePart::plain(message.body.clone()))?)
 }
 
-/// Only the last address's error is known. On a host without IPv6, that is often an unreachable network.
+/// Whether the mail server could not be reached. Only the last address's error is known, and on a host
+/// without IPv6, that is often an unreachable network.
 fn is_unanswered(error: &lettre::transport::smtp::Error) -> bool {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref());
     let kind = cause.map(std::io::Error::kind);
