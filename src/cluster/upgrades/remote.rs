@@ -32,6 +32,9 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(45);
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 /// The length at which a host's explanation is cut, because it is stored.
 const REASON_CHARS_MAX: usize = 2000;
+/// The start of the error with which a host answers a call to a node service that it lacks. Released hosts
+/// send this text and no code of its own, so it has to be matched as text and must not change.
+const UNKNOWN_SERVICE_PREFIX: &str = "it does not serve";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
@@ -44,21 +47,23 @@ pub(super) enum CallError {
 
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
-        let is_too_old = status.message == Status::no_such_path().message
-            || status.message.starts_with("it does not serve");
-
         if status.code == protocol::REFUSED {
             Self::Refused(shorten(&status.message))
-        } else if is_too_old {
+        } else if lacks_upgrade_service(&status) {
             Self::Unavailable(
                 "its release has no `clusterd upgrade`; upgrade it by hand".to_owned(),
             )
-        } else if status.message.ends_with("is not connected") {
-            Self::Unavailable("it is not connected".to_owned())
         } else {
             Self::Unavailable(shorten(&status.message))
         }
     }
+}
+
+/// Whether a host has answered that it does not know the upgrade service or the requested path. Both answers
+/// can come from earlier releases, so they are recognized by their texts.
+fn lacks_upgrade_service(status: &Status) -> bool {
+    status.message == Status::no_such_path().message
+        || status.message.starts_with(UNKNOWN_SERVICE_PREFIX)
 }
 
 pub(super) fn shorten(reason: &str) -> String {
@@ -177,16 +182,18 @@ impl Hosts {
         Ok(serde_json::from_slice(&response).map_err(Status::internal)?)
     }
 
-    async fn exchange(&self, host: &Host, path: &str, body: Bytes) -> Result<Bytes, Status> {
+    async fn exchange(&self, host: &Host, path: &str, body: Bytes) -> Result<Bytes, CallError> {
         let uri = format!("{NODE_SERVICE_PREFIX}{}{path}", protocol::NODE_SERVICE);
         let request = Request::post(uri).body(full_body(body)).map_err(Status::internal)?;
 
         // A master without a node is registered under its user name.
         let name = host.member.map_or_else(|| host.name.clone(), member::user);
         let aliases = std::slice::from_ref(&host.name);
-        let response = self.tunnels.call_with_aliases(&name, aliases, request).await?;
+        let Some(response) = self.tunnels.call_if_connected(&name, aliases, request).await? else {
+            return Err(CallError::Unavailable("it is not connected".to_owned()));
+        };
         if !response.status().is_success() {
-            return Err(Status::no_such_path());
+            return Err(Status::no_such_path().into());
         }
 
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;

@@ -142,11 +142,21 @@ impl NodeRegistry {
         aliases: &[String],
         request: Request<NodeBody>,
     ) -> Result<Response<NodeBody>> {
-        let streams =
-            self.wait_for(node, aliases).await.ok_or_else(|| not_connected_error(node))?;
+        let response = self.call_if_connected(node, aliases, request).await?;
+        response.ok_or_else(|| not_connected_error(node))
+    }
+
+    /// Like [`Self::call_with_aliases`], but returns `None` if the node has no tunnel to this master.
+    pub(crate) async fn call_if_connected(
+        &self,
+        node: &str,
+        aliases: &[String],
+        request: Request<NodeBody>,
+    ) -> Result<Option<Response<NodeBody>>> {
+        let Some(streams) = self.wait_for(node, aliases).await else { return Ok(None) };
         tokio::select! {
             biased;
-            response = streams.call(node, request) => response,
+            response = streams.call(node, request) => response.map(Some),
             () = self.until_unreachable(node) => {
                 Err(Status::unavailable(format!("node {node:?} is unreachable")))
             }
