@@ -9,7 +9,7 @@
 //! | [`addresses`], [`peers`] | the masters' addresses, and the Raft transport between them |
 //! | [`lifecycle`], [`leader`] | promotion to voter, leadership transfer, leader-only components |
 //! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
-//! | [`node_name`], [`clones`] | the name in a data directory, and refusing a copy of that directory |
+//! | [`node_name`], [`clones`] | the name in a data directory, and the fencing of cloned hosts |
 //! | [`outage`] | log levels for reconnect loops |
 //! | [`restart_safety`], [`self_reload`] | when a master may restart, and how a component reloads its host |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |

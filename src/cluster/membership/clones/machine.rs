@@ -1,5 +1,5 @@
-//! Records on which machine a directory is used. That only tells which of two running machines is the copy,
-//! so no failure here prevents a start.
+//! Records on which hardware a data directory is used. The record only helps to tell which of two running
+//! hosts is the clone, so no failure here prevents a start.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -18,7 +18,8 @@ const SOURCES: [&str; 3] = [
     "/etc/machine-id",
 ];
 
-/// Returns whether `directory` is recorded as another machine's. Without a record, it becomes this one's.
+/// Returns whether `directory` was last used on other hardware, or has been copied. If the directory has no
+/// record yet, this function writes one.
 pub(super) fn has_changed(directory: &Path) -> bool {
     let Ok(recorded) = std::fs::read_to_string(directory.join(FILE)) else {
         record(directory);

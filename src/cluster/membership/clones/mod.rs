@@ -1,12 +1,13 @@
-//! Keeps two machines from running on copies of one data directory.
+//! Fences cloned hosts: when two hosts run with the same data directory's identity, one of them stops.
 //!
-//! A process is refused only when another one with its identity answers at that moment. No stored state and
-//! no timeout decides it, so a machine without a running copy is never locked out. The masters only pass the
-//! processes' [`Claim`]s on (`tunnel::claims`): when one starts, and when a node opens a second tunnel. Both
-//! processes then compare the same two claims. Nothing is sent or written at rest.
+//! A process is fenced only when another process with its identity answers at that moment. No timeout decides
+//! it, so a host without a running clone is never locked out. Each process describes itself in a
+//! [`Contender`]. The masters only pass these on (`tunnel::claims`), when a process starts and when a node
+//! opens a second tunnel. Both processes then compare the same two values, and so agree on which one stops.
+//! Nothing is sent or written at other times.
 //!
-//! A refusal is kept in the data directory. Otherwise the copy, which systemd restarts for ever, would take
-//! over at the original's next reboot.
+//! The fenced host records the refusal in its data directory. Otherwise the clone, which systemd restarts for
+//! ever, would take over at the original's next reboot.
 
 mod machine;
 #[cfg(test)]
@@ -40,23 +41,24 @@ use crate::stdx::tasks::retry::Retry;
 
 /// Holds the refused identity in its first line, and then the reason.
 const REFUSAL_FILE: &str = "refused-as-copy";
-/// How long a start waits for masters that do not answer. Traffic waits too, so it is short unless the
-/// directory has come from another machine.
+/// How long a start waits for masters that do not answer. Traffic waits too, so the wait is short unless the
+/// data directory has come from another host.
 const PATIENCE: Duration = Duration::from_secs(1);
 const NEWCOMER_PATIENCE: Duration = Duration::from_secs(6);
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
-/// An agent on new hardware yields to the old hardware for this long, since a machine is usually turned off
-/// to be cloned. Later it has the newer data, and the old machine is the one that was started by mistake.
+/// For how long an agent on new hardware is the one to be fenced if the old host appears. A host is usually
+/// turned off to be cloned, so the clone may start first. After this time the new host has the newer data,
+/// and the old host is the one that was started by mistake.
 const NEWCOMER_PERIOD: Duration = Duration::from_secs(600);
 
-/// What only one machine may be.
+/// An identity that only one host may use at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Subject {
     Agent {
         node: String,
     },
-    /// A restore or a recovery makes a new cluster, and so no copy.
+    /// A member of one cluster. A restore or a recovery makes a new cluster, so its master is no clone.
     Master {
         member: String,
         cluster: String,
@@ -72,37 +74,38 @@ impl fmt::Display for Subject {
     }
 }
 
-/// A process's case for being its subject. The lesser claim wins, so the order of the fields is part of the
-/// protocol.
+/// Describes a process that uses an identity. Of two contenders for one identity, the one that sorts first
+/// keeps running, so the order of the fields is part of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Claim {
+struct Contender {
     subject: Subject,
-    /// Whether the data directory has recently come from another machine.
+    /// Whether the data directory has recently come from another host.
     is_newcomer: bool,
     is_starting: bool,
     started_millisecond: i64,
     process: String,
-    /// For messages.
+    /// The host's IP address, which messages show.
     address: String,
 }
 
-impl Claim {
+impl Contender {
     fn competes_with(&self, other: &Self) -> bool {
         self.subject == other.subject && self.process != other.process
     }
 }
 
-/// This process, as one that may have a copy or be one.
+/// Finds other processes with this process's identity, and stops this process if it is the clone.
 pub(crate) struct Claimant {
-    claim: Mutex<Claim>,
+    own: Mutex<Contender>,
     directory: PathBuf,
-    /// They fail when this process is refused.
+    /// The process's tasks. Fencing makes them fail, which ends the process.
     tasks: Tasks,
 }
 
 impl Claimant {
-    /// Fails if `directory`, whose lock the caller holds, has been refused before.
+    /// Prepares the fencing for `directory`, whose lock the caller holds. Fails if an earlier process with
+    /// the same identity was fenced there.
     pub(crate) fn open(
         subject: Subject,
         address: std::net::IpAddr,
@@ -114,7 +117,7 @@ impl Claimant {
             anyhow::bail!("{}", reason.trim_end());
         }
 
-        let claim = Claim {
+        let own = Contender {
             subject,
             is_newcomer: machine::has_changed(directory),
             is_starting: true,
@@ -123,25 +126,25 @@ impl Claimant {
             address: address.to_string(),
         };
         let directory = directory.to_owned();
-        Ok(Arc::new(Self { claim: Mutex::new(claim), directory, tasks: tasks.clone() }))
+        Ok(Arc::new(Self { own: Mutex::new(own), directory, tasks: tasks.clone() }))
     }
 
     pub(crate) fn is_newcomer(&self) -> bool {
-        self.claim.lock().is_newcomer
+        self.own.lock().is_newcomer
     }
 
     fn is_starting(&self) -> bool {
-        self.claim.lock().is_starting
+        self.own.lock().is_starting
     }
 
-    /// Fails if one of `masters` reaches a process with a better claim. They are asked again for as long as
-    /// this process is starting.
+    /// Asks `masters` for other processes with this identity, and fails if one of those has precedence. The
+    /// masters are asked again in the background for as long as this process is starting.
     pub(crate) async fn check(
         self: &Arc<Self>,
         mut masters: Vec<String>,
         credentials: Credentials,
     ) -> anyhow::Result<()> {
-        // The process that a reload replaces has been through this.
+        // During a reload, the old process has already passed this check.
         if sockets::are_shared_with_predecessor() {
             return Ok(());
         }
@@ -172,8 +175,9 @@ impl Claimant {
         self.tasks.failure().map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
     }
 
+    /// Presents this process to each master once, and fences it if a rival has precedence.
     async fn ask(&self, masters: &[String], credentials: &Credentials) {
-        let own = self.claim.lock().clone();
+        let own = self.own.lock().clone();
         let encoded = serde_json::json!(own);
         let mut answers = FuturesUnordered::new();
         for url in masters {
@@ -181,15 +185,16 @@ impl Claimant {
         }
 
         while let Some(rivals) = answers.next().await {
-            let mut rivals = rivals.iter().filter_map(|it| Claim::deserialize(it).ok());
+            let mut rivals = rivals.iter().filter_map(|json| Contender::deserialize(json).ok());
             if let Some(winner) = rivals.find(|rival| own.competes_with(rival) && *rival < own) {
-                return self.yield_to(&winner);
+                return self.fence_self(&winner);
             }
         }
     }
 
-    fn yield_to(&self, winner: &Claim) {
-        let Claim { subject, address, .. } = winner;
+    /// Records in the data directory that this host has lost to `winner`, and makes the process exit.
+    fn fence_self(&self, winner: &Contender) {
+        let Contender { subject, address, .. } = winner;
         let file = self.directory.join(REFUSAL_FILE);
         let reason = format!(
             "this machine is a copy of {subject}, which was found running at {address}. Run \
@@ -204,27 +209,28 @@ impl Claimant {
         self.tasks.fail(reason);
     }
 
-    /// Ends the start, and answers the claims of other processes from now on.
+    /// Marks this process as started, and from now on answers other processes that use its identity.
     pub(crate) fn defend(
         self: &Arc<Self>,
         node: &str,
         services: &NodeServices,
         recorder: Recorder,
     ) {
-        self.claim.lock().is_starting = false;
+        self.own.lock().is_starting = false;
 
-        let defender = Defender { claimant: self.clone(), node: node.to_owned(), recorder };
-        services.insert(claims::SERVICE, Arc::new(defender));
+        let service = FencingService { claimant: self.clone(), node: node.to_owned(), recorder };
+        services.insert(claims::SERVICE, Arc::new(service));
     }
 
-    /// Makes this machine the data directory's own.
+    /// Records this host as the data directory's owner, so that the host no longer counts as a newcomer.
     pub(crate) fn settle(&self) {
-        if std::mem::take(&mut self.claim.lock().is_newcomer) {
+        if std::mem::take(&mut self.own.lock().is_newcomer) {
             machine::record(&self.directory);
         }
     }
 
-    /// Settles after [`NEWCOMER_PERIOD`], but not without a master: the original may be running unseen.
+    /// Calls [`Self::settle`] after [`NEWCOMER_PERIOD`], provided that a master answers. Without a master,
+    /// the original host could be running unnoticed.
     pub(crate) fn settle_later(self: Arc<Self>, node: &str, client: SharedClient) {
         let node = Target::object(&Gvr::new("", "v1", "nodes"), "", node);
         let tasks = self.tasks.clone();
@@ -241,19 +247,21 @@ impl Claimant {
     }
 }
 
-/// Takes another process's claim, or null, and answers with this one's.
-struct Defender {
+/// The node service that receives another process's [`Contender`], or null, and answers with this process's.
+/// It fences this process if the other one has precedence.
+struct FencingService {
     claimant: Arc<Claimant>,
     node: String,
     recorder: Recorder,
 }
 
-impl Defender {
-    fn report(&self, copy: &Claim) {
+impl FencingService {
+    /// Logs that a clone of this host was fenced, and records an event for the Node.
+    fn report(&self, clone: &Contender) {
         let message = format!(
             "The machine at {} is a copy of node {}, and was refused. Run `clusterd uninstall` \
              there, and join it under another name",
-            copy.address, self.node
+            clone.address, self.node
         );
         tracing::warn!("{message}");
 
@@ -263,14 +271,14 @@ impl Defender {
 }
 
 #[async_trait]
-impl NodeService for Defender {
+impl NodeService for FencingService {
     async fn handle(&self, _path: &str, body: Bytes) -> Result<NodeBody, Status> {
-        let rival: Option<Claim> = serde_json::from_slice(&body)
+        let rival: Option<Contender> = serde_json::from_slice(&body)
             .map_err(|error| Status::bad_request(format!("invalid claim: {error}")))?;
-        let own = self.claimant.claim.lock().clone();
+        let own = self.claimant.own.lock().clone();
 
         match rival.filter(|rival| own.competes_with(rival)) {
-            Some(rival) if rival < own => self.claimant.yield_to(&rival),
+            Some(rival) if rival < own => self.claimant.fence_self(&rival),
             Some(rival) => self.report(&rival),
             None => {}
         }

@@ -1,4 +1,4 @@
-//! Which of two running processes yields when a master introduces them.
+//! Which of two running processes is fenced when a master introduces them.
 
 use super::*;
 use crate::client::fake::FakeServer;
@@ -26,7 +26,7 @@ async fn a_copy_that_started_first_yields_until_it_has_settled() {
         std::fs::copy(home.path().join(machine::FILE), away.path().join(machine::FILE)).unwrap();
 
         let copy = open("a", away.path()).unwrap();
-        copy.claim.lock().started_millisecond = 0;
+        copy.own.lock().started_millisecond = 0;
         if has_settled {
             copy.settle();
         }

@@ -1,5 +1,6 @@
-//! Passes claims between the processes that use one node's certificate. They judge them themselves
-//! (`membership::clones`).
+//! Passes fencing messages between the processes that use one node's certificate. Such a message, called a
+//! claim in the protocol, describes one process. The processes compare the claims themselves, to decide
+//! which of them stops (`membership::clones`).
 //!
 //! A process that is starting has no tunnel yet. It sends its claim on a connection of its own, as a line of
 //! JSON, and gets a line with the claims of those that have one. That needs no quorum. An earlier release
@@ -74,7 +75,8 @@ async fn exchange_with_all(
     join_all(exchanges).await.into_iter().flatten().collect()
 }
 
-/// A failure is the usual result: the tunnel is left from before a reboot or a change of address.
+/// Sends `claim` through a tunnel, and returns the claim of the process behind it. `None` is the usual
+/// result, because most such tunnels are left over from before a reboot or a change of address.
 async fn exchange(tunnel: &SharedNodeStreams, claim: &Value, patience: Duration) -> Option<Value> {
     let request = Request::post(format!("{NODE_SERVICE_PREFIX}{SERVICE}"));
     let request = request.body(full_body(claim.to_string())).ok()?;
@@ -91,7 +93,8 @@ async fn exchange(tunnel: &SharedNodeStreams, claim: &Value, patience: Duration)
 pub(crate) struct ClaimAcceptor(pub(crate) ClusterDirectory);
 
 impl ClaimAcceptor {
-    /// Only the certificate selects the tunnels, so no node can make a claim against another.
+    /// Returns the tunnels of the host that `user` identifies. Only the certificate selects them, so no node
+    /// can have another node fenced.
     fn tunnels_of(&self, user: &User) -> Vec<SharedNodeStreams> {
         let ClusterDirectory { store, registry } = &self.0;
         let Some(id) = member::of_user(user) else {
