@@ -1,4 +1,4 @@
-//! Which cluster this is, and which clusters it is a copy of.
+//! Records which cluster this is, and from which clusters' snapshots it was restored.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Identity {
-    /// Every restore of a snapshot gives a new one.
+    /// The cluster's ID. Every restore of a cluster snapshot gives a new one.
     pub id: String,
     /// The IDs of the clusters from whose snapshots this one descends. It is empty unless it was restored.
     pub ancestors: Vec<String>,
     /// Whether an administrator has declared, since the last restore, that the ancestors are gone.
     pub has_taken_over: bool,
-    /// A rehearsal changes nothing outside itself.
+    /// Whether the cluster was restored as a rehearsal, which changes nothing outside itself.
     pub is_rehearsal: bool,
 }
 
 impl Identity {
-    /// Whether it was restored, and its original may still exist.
+    /// Whether this is a restored cluster whose original may still exist.
     pub(crate) fn is_copy(&self) -> bool {
         !self.ancestors.is_empty() && !self.has_taken_over
     }
@@ -29,16 +29,16 @@ impl Identity {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Addresses {
-    /// None, until it has looked for its original.
+    /// No address, until the restored cluster has looked for its original.
     Undecided,
     #[default]
     All,
-    /// Those that it had when it saw a master of its original without a leader.
+    /// Only the addresses that the cluster had when it saw a master of its original without a leader.
     Only(BTreeSet<IpAddr>),
     None,
 }
 
-/// What a copy has found of its original, from least to most.
+/// What a restored cluster has found of its original, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sighting {
     Nothing,
@@ -55,7 +55,8 @@ impl Addresses {
         }
     }
 
-    /// An original that falls silent gives nothing back: its masters may only be restarting.
+    /// Returns the addresses that the cluster may have after `sighting`. It regains none when its original
+    /// stops answering, because the original's masters may only be restarting.
     pub(crate) fn after(&self, sighting: Sighting, in_use: BTreeSet<IpAddr>) -> Self {
         match (self, sighting) {
             (Self::Undecided, Sighting::Nothing) => Self::All,
@@ -77,7 +78,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Returns the record of a copy of this cluster.
+    /// Returns the record of a cluster that is restored from this one's snapshot.
     pub(crate) fn restored_as(mut self, id: &str) -> Self {
         let parent = std::mem::replace(&mut self.identity.id, id.to_owned());
         self.identity.ancestors.push(parent);
@@ -85,8 +86,8 @@ impl Record {
         self
     }
 
-    /// Whether this copy leaves its addresses to another cluster with the same CA. That may be another copy,
-    /// which has replaced their original.
+    /// Whether this restored cluster leaves its addresses to another cluster with the same CA. That may be a
+    /// second restored cluster, which has replaced their common original.
     pub(crate) fn yields_to(&self, other: &Self) -> bool {
         let own = &self.identity.id;
         let has_addresses = matches!(other.addresses, Addresses::All | Addresses::Only(_));

@@ -1,4 +1,4 @@
-//! A new local-path volume, as the provisioner, a namespace's restore and an import make it.
+//! Builds a new local-path volume for the provisioner, for a namespace's restore and for an import.
 
 use std::path::PathBuf;
 
@@ -37,12 +37,12 @@ pub(crate) struct StorageDisk {
     pub reserve: Reserve,
 }
 
-/// Returns the name of the volume that is provisioned for a claim, which is also its handle.
+/// Returns the name of the volume that is provisioned for a PVC, which is also its handle.
 pub(crate) fn name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.uid())
 }
 
-/// Returns the patch that tells a claim's users, who may not read volumes, that it is local-path, and where.
+/// Returns the patch that shows a PVC's provisioner and node on the PVC, whose users may not read volumes.
 pub(crate) fn claim_patch(node: &str) -> Value {
     json!({"metadata": {"annotations": {SELECTED_NODE: node, BETA_STORAGE_PROVISIONER: DRIVER}}})
 }
@@ -52,7 +52,7 @@ pub(crate) fn enforces_size(class: &StorageClass) -> bool {
     class.provisioner == DRIVER && value.is_some_and(|value| value == "true")
 }
 
-/// Returns the VolumeBackup that a claim names as its data source.
+/// Returns the VolumeBackup that a PVC names as its data source.
 pub(crate) fn backup_source(claim: &PersistentVolumeClaim) -> Option<&str> {
     let source = claim.spec.as_ref()?.data_source_ref.as_ref()?;
     let is_backup = source.api_group.as_deref() == Some(VolumeBackup::GROUP)

@@ -5,12 +5,13 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// Followed by a [`Risk`], the annotation of `kube-system` that accepts it, whatever its value.
+/// The prefix of the annotation of `kube-system` that accepts a [`Risk`]. The risk's name completes the key,
+/// and the value does not matter.
 pub(crate) const ACCEPTED_PREFIX: &str = "accepted-risks.clusterd.io/";
 /// The service with which each host examines itself.
 pub(crate) const NODE_SERVICE: &str = "risks";
 
-/// docs/guides/production.md says when each applies.
+/// A risk that the diagnosis can report. docs/guides/production.md says when each applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[value(rename_all = "verbatim")]
 pub(crate) enum Risk {

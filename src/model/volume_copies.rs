@@ -1,8 +1,8 @@
-//! What the leader asks of nodes about the data of local-path volumes.
+//! Defines the requests that the leader sends to nodes about the data of local-path volumes.
 //!
-//! Besides a volume's live data, a node may have a staged copy that can replace it ([`Slot`]), and data that
-//! is no longer in use ([`KeptCopy`]). No request erases live data: it becomes a kept copy. Requests and
-//! responses are streams of [`crate::volume_worker::frames`].
+//! Besides a volume's live data, a node may have a staged copy that can replace it ([`Slot`]), and retained
+//! data ([`KeptCopy`]). No request erases live data: it becomes retained data. Requests and responses are
+//! streams of [`crate::volume_worker::frames`].
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -60,8 +60,9 @@ pub(crate) fn recorded_lineage(volume: &PersistentVolume) -> Option<Lineage> {
     serde_json::from_str(volume.annotation(LINEAGE)?).ok()
 }
 
-/// In every request, `volume` describes the claim and names its volume's handle. A request that reads live
-/// data fails if `volume` has a lineage and the data is not of that generation.
+/// A request from the leader to a node. In every request, `volume` describes the PVC and names its volume's
+/// handle. A request that reads live data fails if `volume` has a lineage and the data is not of that
+/// generation.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Request {
@@ -83,7 +84,7 @@ pub(crate) enum Request {
     /// Sends the live data to a `Receive`, and results in a `Copied`. Fails if the data is missing. With
     /// `is_final`, it first waits a little until no pod has the volume mounted, and fails if one still has.
     Send { volume: Origin, is_final: bool },
-    /// Sends a kept copy to a `Receive`, which may be on the same node.
+    /// Sends retained data to a `Receive`, which may be on the same node.
     SendKept { id: String },
     /// Updates a slot, and results in a `Copied`.
     Receive {
@@ -95,9 +96,9 @@ pub(crate) enum Request {
     /// Makes a complete copy the live data of `volume`, and keeps any earlier live data as `displaced` says.
     /// If there is live data, it waits for pods as a final `Send` does. Repeating a `token` changes nothing.
     Promote { volume: Origin, from: Candidate, token: String, displaced: Keep },
-    /// Turns the live data, if there is any, into a kept copy. Fails while a pod has it mounted.
+    /// Turns the live data, if there is any, into retained data. Fails while a pod has it mounted.
     Retire(Keep),
-    /// Turns a complete [`Slot::Replica`] into a kept copy, and removes an incomplete one.
+    /// Turns a complete [`Slot::Replica`] into retained data, and removes an incomplete one.
     RetireReplica(Keep),
 
     // Nodes of release 0.2.0 do not know the following requests.
@@ -124,11 +125,11 @@ pub(crate) enum Request {
     /// or if its generation's ID is neither `former` nor the new one. With `former_sequence`, it also
     /// fails if the stored sequence number is another, so that a number never goes back.
     Describe { volume: Origin, former: Option<String>, former_sequence: Option<u64> },
-    /// Removes the time limit of a kept copy.
+    /// Removes the time limit of retained data.
     Preserve { id: String },
     /// Results in the bytes that a copy of the data would need: of `copy`, or else of the live data.
     Measure { volume: Origin, copy: Option<Candidate> },
-    /// Results in the bytes that copies may still take without evicting a pod or pushing out a kept copy.
+    /// Results in the bytes that copies may still take without evicting a pod or pushing out retained data.
     Room,
 
     // Nodes of release 0.3.0 do not know the following requests.
@@ -150,45 +151,47 @@ pub(crate) struct Promotion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Slot {
-    /// The standby copy, or the destination of a move. It stays until the leader retires it.
+    /// The standby, or the destination of a move. It stays until the leader retires it.
     Replica,
     /// The data of a restore. The node removes it if filling it fails, or if it is not promoted in a day.
     Incoming,
 }
 
-/// A copy that can become live data, by which it is used up.
+/// A copy that can be promoted to live data. The promotion consumes it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Candidate {
     Slot(Slot),
-    /// A kept copy, by its ID. It may come from another volume with the same `enforce_size`.
+    /// Retained data, by its ID. It may come from another volume with the same `enforce_size`.
     Kept(String),
 }
 
-/// Why and for how long data is kept.
+/// Why and for how long data is retained.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Keep {
     pub origin: Origin,
     pub reason: KeepReason,
-    /// Only an operator removes a copy without a limit.
+    /// The time limit. Without one, the data stays until an operator removes it.
     pub seconds: Option<u64>,
 }
 
+/// Why data went out of use and became retained data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum KeepReason {
-    /// Its claim was deleted.
+    /// Its PVC was deleted.
     Deleted,
     /// A restore replaced it.
     Replaced,
     /// The volume moved to another node.
     Moved,
-    /// It was a standby copy.
+    /// It was a standby.
     Standby,
     /// The volume went on without this node, so the copy may have writes that exist nowhere else.
     SetAside,
 }
 
+/// Retained data: replaced or deleted data that a node keeps for a while.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KeptCopy {
@@ -200,7 +203,7 @@ pub(crate) struct KeptCopy {
     /// When it went out of use.
     pub time: Timestamp,
     pub expires: Option<Timestamp>,
-    /// The point in time of a former standby copy. Other kept copies were live data.
+    /// The point in time of a former standby. All other retained data was live data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copied: Option<Timestamp>,
 }
@@ -227,7 +230,8 @@ pub(crate) struct Directory {
     /// What [`Request::Describe`] stored. Without that, it has only the handle, `enforce_size` and an image's
     /// capacity.
     pub origin: Origin,
-    /// A recent change that is cheap to find, for people. Deeper files may have changed later.
+    /// The time of a recent change that is cheap to find, to show to people.
+    /// Deeper files may have changed later.
     pub modified: Timestamp,
     /// The lineage that was stored for earlier files in this place, if the data has no description. For
     /// example, the data directory was put back from a file-level backup.
@@ -242,7 +246,8 @@ pub(crate) struct Inventory {
     pub kept: Vec<KeptCopy>,
     /// The volumes that have a [`Slot::Replica`], complete or not.
     pub replicas: Vec<Origin>,
-    /// The digest leaves out the times and sequence numbers in these two lists, since they keep changing.
+    /// The complete standbys. The digest leaves out the times and sequence numbers in this list and the
+    /// next, since they keep changing.
     pub standbys: Vec<StandbyCopy>,
     pub directories: Vec<Directory>,
     /// False on a node of release 0.2.0, which has neither list.

@@ -1,4 +1,4 @@
-//! Bounds the time of a job that reads or restores volumes by their real size.
+//! Limits the time of a job that reads or restores volumes, in proportion to their real size.
 //!
 //! The worker ends itself when the time is up, whatever the job is waiting for. The rates are far below those
 //! of working hardware, because a slow copy is better than none.
@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::tree::Size;
 
 const BASE_SECONDS: u64 = 3600;
-/// A link of one megabit.
+/// The slowest data rate that a job is allowed, which is one megabit per second.
 const DATA_BYTES_PER_SECOND: u64 = 128 << 10;
 const HOLE_BYTES_PER_SECOND: u64 = 32 << 20;
 const ENTRIES_PER_SECOND: u64 = 20;
 
-/// Zero stands for no limit. A worker process runs one job.
+/// The time limit of this process's only job. Zero stands for no limit.
 static ALLOWED_SECONDS: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, thiserror::Error)]

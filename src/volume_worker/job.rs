@@ -12,9 +12,10 @@ use super::lineage::Lineage;
 /// The Btrfs snapshot that a job may leave in the scratch directory of a [`Source`].
 pub(crate) const SNAPSHOT: &str = "snapshot";
 
-/// How the error of a job begins that has met damage in the repository. Nodes send their errors only as text.
+/// The start of the error of a job that has met damage in the repository. Nodes send their errors only as
+/// text.
 pub(crate) const DAMAGE_FOUND: &str = "the backup repository is damaged";
-/// How an error begins that says nothing about the backups, because the repository did not serve them.
+/// The start of the error of a job that could not reach the repository. It says nothing about the backups.
 pub(crate) const UNREACHABLE: &str = "cannot reach the backup repository";
 
 /// The work of one child process.
@@ -60,7 +61,8 @@ pub(crate) enum Job {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct BackupOptions {
     pub is_manual: bool,
-    /// If every volume is provably as its backup in this list has it, those backups are the result.
+    /// The volumes' previous backups. If no volume has changed since, the job returns these and stores
+    /// nothing.
     pub previous: Vec<Backup>,
     /// Read every file again, and accept the backup only if all of it can be read from the repository.
     #[serde(default)]
@@ -94,7 +96,7 @@ pub(crate) struct Member {
 pub(crate) struct Destination {
     /// The copy is `data` in this directory, and the job keeps its own state beside it.
     pub directory: PathBuf,
-    /// It is committed together with the data.
+    /// The lineage to store. It is committed together with the data.
     pub lineage: Option<Lineage>,
     pub comparison: Comparison,
 }
@@ -177,13 +179,13 @@ pub(crate) struct Seed {
     pub key: String,
 }
 
-/// The claim that data came from, with all that is needed to create the claim again.
+/// The PVC that data came from, with all that is needed to create the PVC again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Origin {
     pub namespace: String,
     pub claim: String,
-    /// The volume handle, which tells claims of the same name apart.
+    /// The volume handle, which tells PVCs of the same name apart.
     pub handle: String,
     pub node: String,
     pub storage_class: String,

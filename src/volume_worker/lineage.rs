@@ -19,8 +19,8 @@ pub(crate) struct Lineage {
     /// The ID of the cluster whose pods wrote the data.
     pub cluster: String,
     pub generation: Generation,
-    /// The other claims that were copied in the same pause, whose copies have exactly the same time. For data
-    /// that is or was live, the other claims of its pods.
+    /// The other PVCs that were copied in the same pause, whose copies have exactly the same time. For data
+    /// that is or was live, the other PVCs of its pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<String>,
     /// The copy's sequence number. For data that is or was live, the number of the last copy that was begun.
@@ -35,7 +35,8 @@ pub(crate) struct Lineage {
     pub branches: Vec<Branch>,
 }
 
-/// The copies of one generation that a volume has lost touch with, as by the rollback of a virtual machine.
+/// The copies of one generation that the volume's live data does not descend from, for example because a
+/// virtual machine was rolled back to before they were made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Branch {
@@ -73,7 +74,7 @@ impl Lineage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Generation {
-    /// Random, because the two sides of a fork can have the same number.
+    /// The generation's ID. It is random, because the two sides of a fork can have the same number.
     pub id: String,
     /// Counted from 1, and higher than that of every generation that this one supersedes.
     pub number: u64,
@@ -81,12 +82,13 @@ pub(crate) struct Generation {
     /// The numbers of the latest generations that this one supersedes, by their IDs.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub superseded: BTreeMap<String, u64>,
-    /// It also supersedes all generations up to this number, for which the map has no room.
+    /// The number up to which this generation supersedes all others. It covers those that the map has no room
+    /// for.
     pub superseded_up_to: u64,
     /// The data with which it began, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub base: Option<Base>,
-    /// The handles of earlier volumes under the claim's name, between which a restore has decided.
+    /// The handles of earlier volumes under the PVC's name, between which a restore has decided.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub earlier_volumes: Vec<String>,
 }

@@ -24,8 +24,8 @@ use crate::stdx::cluster_time::{ClusterTime, PRECISION, Reading, SKEW_MAX};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const SERVICE: &str = "clock";
-/// The request is a correction in milliseconds, usually 0, and the response is a [`Reading`]. A request of
-/// null only asks for a master's vote.
+/// The path of a measurement. The request is a correction in milliseconds, usually 0, and the response is a
+/// [`Reading`]. A request of null only asks for a master's vote.
 const PATH: &str = "/v1/measure";
 const RESPONSE_BYTES_MAX: usize = 1024;
 

@@ -68,7 +68,8 @@ impl RenewalAcceptor {
         })
     }
 
-    /// Fails with a `Status` if the API does, and with another error if the agent is refused.
+    /// Checks an agent's request, and returns its new certificate. Fails with a `Status` if the API does, and
+    /// with another error if the agent is refused.
     async fn issue(&self, user: User, request: &str, from: SocketAddr) -> anyhow::Result<String> {
         let name = node_of(&user).context(
             "the masters do not accept this certificate: the CAs have been rotated, or this \
@@ -139,7 +140,8 @@ impl Protocol for RenewalAcceptor {
         ALPN
     }
 
-    /// Every other client becomes a user without a name, who is only told why it is refused.
+    /// Returns the user of an expired certificate. Every other client becomes a user without a name, who is
+    /// only told why it is refused.
     fn identify(&self, chain: &[CertificateDer<'_>]) -> Option<User> {
         Some(expired_user(&self.certificates, chain).unwrap_or_default())
     }

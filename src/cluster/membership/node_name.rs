@@ -15,8 +15,9 @@ pub(crate) fn of_agent(data_dir: &Path) -> Option<String> {
     in_certificate(&data_dir.join(agent::DIRECTORY).join("node.crt"))
 }
 
-/// The member record comes first, because a certificate is also issued for a name that the cluster then
-/// refuses. After a restore or a recovery, only the certificate is left.
+/// Returns the name under which a master last used `data_dir`. The member record comes first, because a
+/// certificate is also issued for a name that the cluster then refuses. After a restore or a recovery, only
+/// the certificate is left.
 pub(crate) fn of_master(data_dir: &Path) -> Option<String> {
     let certificate = data_dir.join("pki").join(Leaf::Node.stem()).with_extension("crt");
     in_member_record(data_dir).or_else(|| in_certificate(&certificate))

@@ -1,7 +1,8 @@
-//! What a host has found out by trying each of its jobs.
+//! Holds the results of a host's health checks, such as those of Docker, packet forwarding and the disk.
 //!
-//! The checks report here, and traffic reads the results in the same process, so it needs no quorum. The
-//! kubelet copies them to the Node. Those that a rollback leaves there keep no traffic from a pod.
+//! The checks report here, and the code that routes traffic reads the results in the same process, so it
+//! needs no quorum. The kubelet copies the results to the Node's conditions. Conditions that a rollback
+//! leaves there keep no traffic from a pod.
 
 mod unreachable_pods;
 
@@ -18,7 +19,7 @@ use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// The reason of a false Ready condition while Docker is down, and containers may still run.
 pub(crate) const RUNTIME_DOWN: &str = "ContainerRuntimeDown";
-/// Replaces [`RUNTIME_DOWN`] once all containers are known to have ended.
+/// The reason that replaces [`RUNTIME_DOWN`] once all containers are known to have ended.
 pub(crate) const CONTAINERS_ENDED: &str = "ContainersEnded";
 /// The reason of an address fault that the node cannot get out of, and that makes it not ready.
 pub(crate) const FIXED_ADDRESS_GONE: &str = "FixedAddressGone";

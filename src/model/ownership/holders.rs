@@ -1,7 +1,8 @@
 //! Finds who else has the addresses and ports at which a Service asks to be served.
 //!
 //! The kernel translates a Service's traffic before anything else sees it, so a Service would win every such
-//! conflict. The masters therefore mark what it adds and another has as withheld, and nodes leave that out.
+//! conflict. So when a Service adds an address or a port that has another owner, the masters mark it as
+//! withheld, and nodes do not serve the Service there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -74,7 +75,7 @@ impl HostServices<'_> {
     }
 }
 
-/// An address, or one port of it, that is not the Service's to take.
+/// An address, or one port of it, that the Service asks for and that has another owner.
 pub(crate) struct Conflict {
     pub(crate) address: IpAddr,
     pub(crate) port: Option<Port>,
@@ -101,7 +102,7 @@ impl Conflict {
 )]
 pub(crate) struct TooManyConflicts;
 
-/// Collects the conflicts of one Service, as it is shown the rest of the cluster.
+/// Collects the conflicts of one Service. The caller adds the cluster's other Services, pods and ranges.
 pub(crate) struct Holders<'a> {
     wanted: &'a Frontends,
     /// The stored version of the Service.
@@ -221,8 +222,8 @@ impl<'a> Holders<'a> {
             });
         }
 
-        // One refused port costs a load balancer its addresses, but not its claims. They count against
-        // `externalIPs` here, and against other load balancers by their rank.
+        // A load balancer with one refused port loses its addresses, but keeps its reservations. They count
+        // against `externalIPs` here, and against other load balancers by their rank.
         if is_managed(service) && other.published.is_empty() && !self.has_pool {
             let wanted = self.wanted;
             let before = self.before;
@@ -238,12 +239,13 @@ impl<'a> Holders<'a> {
         self.host_addresses = nodes;
     }
 
-    /// Whether any pod can have what the Service asks for.
+    /// Whether a pod's host port could conflict with the Service, so that the caller must add the pods.
     pub(crate) fn needs_pods(&self) -> bool {
         !self.wanted_nodes.is_empty()
     }
 
-    /// A pod has its host ports from when it gets a node until it ends.
+    /// Adds the conflicts with a pod's host ports. A pod has those ports from when it gets a node until it
+    /// ends.
     pub(crate) fn add_pod(&mut self, pod: &Pod) {
         if is_terminal(pod) || pod.namespace() == self.wanted.service.namespace {
             return;
@@ -265,8 +267,8 @@ impl<'a> Holders<'a> {
         }
     }
 
-    /// Adds node ports or host ports. Admission never withholds those, so their holder may have been
-    /// `created` after the claim of a load balancer that is now getting its addresses.
+    /// Adds the conflicts with node ports or host ports. Admission never withholds those, so their holder may
+    /// have been `created` after the reservation of a load balancer that is now getting its addresses.
     fn add_unrecorded(
         &mut self,
         addresses: &BTreeSet<IpAddr>,

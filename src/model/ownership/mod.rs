@@ -1,11 +1,11 @@
-//! The record of ownership: since when an object has claimed each host, path, port and address.
+//! Records since when an object has reserved each host name, path, port and address.
 //!
-//! Between namespaces, the earliest claim wins, and no edit makes a claim earlier than its namespace had it.
-//! Admission is the only writer (`ownership`). Each object has its part of the record in an
-//! annotation, so a claim and its time are stored in one write, and a node decides without a master.
+//! Between namespaces, the earliest reservation wins, and no edit can date a reservation back to before its
+//! namespace had it. Admission is the only writer (`ownership`). Each object has its part of the record in an
+//! annotation, so a reservation and its time are stored in one write, and a node decides without a master.
 //!
-//! A claim that the record does not list counts from the object's creation. That keeps the owners of objects
-//! which an earlier release has written, and spares most objects the annotation.
+//! A reservation that the record does not list counts from the object's creation. So objects that an earlier
+//! release has written keep what they own, and most objects need no annotation.
 
 pub(crate) mod holders;
 pub(crate) mod naming;
@@ -22,11 +22,11 @@ use crate::object::well_known::annotation;
 
 /// The annotation with a JSON object that maps each [`ClaimKey`] to milliseconds since the epoch.
 pub(crate) const RECORD_ANNOTATION: &str = annotation::CLAIMED_AT;
-/// So many times take a quarter of the room for an object's annotations.
+/// The most entries in one record. That many take a quarter of the room for an object's annotations.
 pub(crate) const ENTRIES_MAX: usize = 2000;
 
 const KEY_CHARACTERS: usize = 16;
-/// The entry with the time of all claims that have none, if they did not all fit.
+/// The entry with the common time of all reservations that did not fit into the record.
 const UNLISTED: &str = "unlisted";
 /// The entry with the earliest time that an object has inherited from before its creation.
 const INHERITED: &str = "inherited";
@@ -65,7 +65,7 @@ impl From<Standing> for i64 {
     }
 }
 
-/// The digest of something that an object claims. It must be the same in all releases.
+/// The digest of something that an object reserves. It must be the same in all releases.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClaimKey(String);
 
@@ -77,14 +77,14 @@ impl ClaimKey {
     }
 }
 
-/// Everything that one version of an object claims.
+/// Everything that one version of an object reserves.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claims {
-    /// Each with a wider claim that includes it, if there is one.
+    /// The reservations, each with a wider reservation that includes it, if there is one.
     keys: BTreeMap<ClaimKey, Option<ClaimKey>>,
-    /// Those that count only if the record lists them.
+    /// The reservations that count only if the record lists them.
     dated: BTreeSet<ClaimKey>,
-    /// The hosts that the claims are about, with `*` for all.
+    /// The host names that the reservations are about, with `*` for all.
     pub(crate) hosts: BTreeSet<String>,
 }
 
@@ -93,12 +93,13 @@ impl Claims {
         self.keys.entry(key).or_default();
     }
 
-    /// Adds a claim that whoever had `wider` has had just as long.
+    /// Adds a reservation that is a part of `wider`. An object that had `wider` keeps that time for the part.
     pub(crate) fn add_within(&mut self, key: ClaimKey, wider: ClaimKey) {
         self.keys.insert(key, Some(wider));
     }
 
-    /// Adds a claim that had no effect in an earlier release, and so must not count from the creation.
+    /// Adds a reservation that had no effect in an earlier release, and so must not count from the object's
+    /// creation.
     pub(crate) fn add_dated(&mut self, key: ClaimKey) {
         self.dated.insert(key.clone());
         self.add(key);
@@ -108,7 +109,7 @@ impl Claims {
         !self.dated.is_empty()
     }
 
-    /// Forgets the claims that `other` does not make.
+    /// Forgets the reservations that `other` does not make.
     pub(crate) fn retain_common(&mut self, other: &Self) {
         self.keys.retain(|key, _| other.keys.contains_key(key));
         self.hosts.clear();
@@ -119,7 +120,7 @@ impl Claims {
     }
 }
 
-/// What a stored object claims, and since when.
+/// What a stored object reserves, and since when.
 #[derive(Default)]
 pub(crate) struct Holding {
     pub(crate) claims: Claims,
@@ -139,8 +140,9 @@ impl Holding {
 
     /// Returns the record of the object's next version, or of a new object if `self` is the default.
     ///
-    /// A new claim counts from `now`, or else from the object's creation. But what the namespace has through
-    /// one of `siblings` keeps its time, so that an object can be replaced under another name.
+    /// A new reservation counts from `now`, or else from the object's creation. But a reservation that the
+    /// namespace already has through one of `siblings` keeps its time, so that an object can be replaced
+    /// under another name.
     pub(crate) fn next(&self, claims: &Claims, siblings: &[Self], now: Option<i64>) -> Record {
         let mut entries = Vec::new();
         for (key, wider) in &claims.keys {
@@ -158,7 +160,7 @@ impl Holding {
 
         let mut record = Record { created: self.record.created, times: BTreeMap::new() };
         if entries.len() > ENTRIES_MAX {
-            // The latest claims share one time, so the earliest ones must all be listed.
+            // The latest reservations share one time, so the earliest ones must all be listed.
             let listed: BTreeSet<_> = entries.iter().map(|(_, key)| *key).collect();
             let original = self.claims.keys.keys().filter(|key| claims.keys.contains_key(key));
             let original = original.filter(|key| !listed.contains(key));
@@ -185,7 +187,7 @@ impl Holding {
     }
 }
 
-/// The times of a stored object's claims, in milliseconds since the epoch.
+/// The times of a stored object's reservations, in milliseconds since the epoch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Record {
     created: i64,
@@ -203,7 +205,7 @@ impl Record {
         }
     }
 
-    /// Whether all claims count from the object's creation.
+    /// Whether all reservations count from the object's creation.
     pub(crate) fn is_empty(&self) -> bool {
         self.times.is_empty()
     }
@@ -212,7 +214,7 @@ impl Record {
         self.listed(key).unwrap_or(self.created)
     }
 
-    /// Returns the time of a claim, unless that is only implied by the object's creation.
+    /// Returns the time of a reservation, unless that is only implied by the object's creation.
     pub(crate) fn listed(&self, key: &ClaimKey) -> Option<i64> {
         let time = self.times.get(&key.0).or(self.times.get(UNLISTED))?.time()?;
 

@@ -1,4 +1,4 @@
-//! What a Service claims, and at which addresses outside the Service range it is served.
+//! Works out what a Service reserves, and at which addresses outside the Service range it is served.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use crate::model::floating::{ADDRESS_REQUESTS, SHARING_KEYS};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::net::ip::{Family, HasFamily};
 
-/// So many pairs of an address and a port are tried to name one that is withheld. Each costs a digest.
+/// The most pairs of an address and a port that are tried to name a withheld one. Each costs a digest.
 const WITHHELD_SEARCH_MAX: usize = 1000;
 
 /// Protocol and port number.
@@ -53,8 +53,9 @@ fn port_key((protocol, number): &Port) -> ClaimKey {
     ClaimKey::new(&["port", protocol, &number.to_string()])
 }
 
-/// Covers all that decides whether two Services can share an address of the pool. So if they no longer can,
-/// the one that has changed has the later claim.
+/// Returns the key of a Service's reservation in the address pool. The key covers all that decides whether
+/// two Services can share an address. So if they no longer can, the Service that changed has the later
+/// reservation.
 pub(crate) fn pool_key(service: &Service) -> ClaimKey {
     let names = SHARING_KEYS.iter().chain(&ADDRESS_REQUESTS);
     let annotations: Vec<_> = names.map(|name| service.annotation(name)).collect();

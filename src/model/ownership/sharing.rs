@@ -55,7 +55,7 @@ struct FirstUser {
     since: i64,
 }
 
-/// Checks the host names of a confined namespace, as it is shown the routes of the whole cluster.
+/// Checks the host names of a confined namespace. The caller adds the routes of the whole cluster.
 pub(crate) struct HostCheck {
     namespace: String,
     wanted: BTreeSet<String>,

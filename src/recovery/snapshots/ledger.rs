@@ -75,7 +75,8 @@ impl Ledger {
         String::from_utf8_lossy(&entry.value).split(' ').filter_map(Name::parse).collect()
     }
 
-    /// Only logs a failure, because snapshots must be taken and pruned even when the store's disk is full.
+    /// Stores `names` under `key`. A failure is only logged, because snapshots must be taken and pruned even
+    /// when the store's disk is full.
     async fn write(&self, key: &str, names: &BTreeSet<Name>) {
         if self.read(key) == *names {
             return;

@@ -1,7 +1,6 @@
 //! The leader's list of the backups in the repository and the copies on the nodes.
 //!
-//! Every restore looks its source up here, by namespace. That is what keeps a namespace from the data of
-//! others.
+//! Every restore looks its source up here, by namespace. So one namespace cannot restore another's data.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -29,10 +28,10 @@ pub(super) struct NodeCopies {
 
 #[derive(Default)]
 pub(super) struct Catalog {
-    /// Whoever needs both locks takes this one first.
+    /// The copies on each node. Code that needs both locks must take this one first.
     nodes: Mutex<HashMap<String, NodeCopies>>,
     repository: Mutex<Listing>,
-    /// Gets the namespaces whose copies change.
+    /// The queue that is told of each namespace whose copies change.
     pub observer: Mutex<Option<Queue<ObjectKey>>>,
 }
 
@@ -67,7 +66,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the full IDs of the backups that are known so far.
+    /// Notes that a listing of the repository begins, and returns the full IDs of the backups known so far.
     pub fn begin_listing(&self) -> HashSet<String> {
         let mut listing = self.repository.lock();
         listing.recent.clear();

@@ -1,7 +1,8 @@
 //! Points held volumes at their promoted data and releases them, all or none.
 //!
-//! Each volume takes a write of its own. So the decision is first written to one of them, which is committed
-//! last. Whoever finds it there completes the work, even if the operation has been cancelled.
+//! Each volume needs an API write of its own. So the decision is first written to one volume, which is
+//! committed last. Any task that finds the decision there completes the work, even if the operation has been
+//! cancelled.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ pub(super) struct Decision {
     /// The uid of the operation that holds the volumes.
     pub holder: String,
     pub node: String,
-    /// What the data on the former node becomes.
+    /// The reason under which the data on the former node is retained.
     pub reason: KeepReason,
     /// Whether the former node's pods are deleted without its confirmation, even if it is up.
     pub is_forced: bool,
@@ -43,7 +44,8 @@ impl Decision {
             .find(|it| it.holder == holder)
     }
 
-    /// `volumes` are in the order of their claims' names.
+    /// Switches the held volumes to the chosen node, and releases them. `volumes` must be in the order of
+    /// their PVCs' names.
     pub async fn commit(&self, state: &State, volumes: &[LocalVolume]) -> Result<()> {
         let mut held = Vec::new();
         for volume in volumes {
@@ -119,7 +121,7 @@ impl Decision {
     }
 }
 
-/// Lists the claim's unfinished pods on the volume's node, past the cache.
+/// Lists the PVC's unfinished pods on the volume's node, from the API instead of the cache.
 pub(super) async fn scheduled_pods(state: &State, volume: &LocalVolume) -> Result<Vec<CachedPod>> {
     let target = Target::all(&Pod::gvr(), &volume.origin.namespace);
     let field_selector = format!("spec.nodeName={}", volume.node());
@@ -135,8 +137,8 @@ pub(super) async fn scheduled_pods(state: &State, volume: &LocalVolume) -> Resul
     Ok(pods)
 }
 
-/// A lost node never confirms a deletion, and a StatefulSet would wait for that unless the pod
-/// `is_abandoned`.
+/// Deletes a pod, without a grace period if it `is_abandoned`. A lost node never confirms a deletion, and a
+/// StatefulSet would otherwise wait for that confirmation.
 pub(super) async fn delete_pod(state: &State, pod: &CachedPod, is_abandoned: bool) -> Result<()> {
     let options = DeleteOptions {
         uid: Some(pod.uid().to_owned()),

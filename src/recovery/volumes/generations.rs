@@ -33,7 +33,7 @@ pub(super) fn new_id() -> String {
     ids::suffix(ID_LENGTH)
 }
 
-/// Returns what should be stored with the live data.
+/// Returns the description that the node should store with the live data.
 fn description(state: &State, volume: &LocalVolume, lineage: Lineage) -> Origin {
     let companions = names_except(&Unit::of(state, volume).members, &volume.origin.claim);
     Origin {
@@ -42,7 +42,7 @@ fn description(state: &State, volume: &LocalVolume, lineage: Lineage) -> Origin 
     }
 }
 
-/// Whether both records of current data are up to date.
+/// Whether the node and the PersistentVolume both have the up-to-date description of the live data.
 pub(super) fn is_described(state: &State, planner: &Planner, volume: &LocalVolume) -> bool {
     let facts = survey::facts(state, volume);
     let Some((live, recorded)) = planner.live_data(&facts).zip(facts.recorded.as_ref()) else {
@@ -54,7 +54,7 @@ pub(super) fn is_described(state: &State, planner: &Planner, volume: &LocalVolum
         && stored == description(state, volume, recorded.clone())
 }
 
-/// Like [`begin_copy`], for the volumes of one job in `lane`. It takes their lineage lanes.
+/// Calls [`begin_copy`] for each volume of one job in `lane`, while it holds that volume's lineage lane.
 pub(super) async fn begin_copies(
     state: &State,
     volumes: &[LocalVolume],
@@ -93,8 +93,8 @@ pub(super) async fn begin_copy(state: &State, volume: &LocalVolume) -> Result<Or
     settle(state, &survey::cached(state, volumes), &volume).await
 }
 
-/// Lets the volume go on with the data on its node, if the planner allows that. The data gets the next
-/// sequence number.
+/// Confirms the data on the volume's node as the live data, and gives it the next sequence number. It begins
+/// a generation if one is needed, and fails if the data is missing or outdated.
 pub(super) async fn settle(
     state: &State,
     planner: &Planner,
@@ -144,7 +144,7 @@ pub(super) async fn begin(state: &State, volume: &LocalVolume, arrival: Arrival<
     let volumes = std::slice::from_ref(&volume);
     survey::ask(state, volume.node(), volumes).await?;
 
-    // The promotion may have used the source up.
+    // The promotion may have consumed the source, so the catalog may no longer list it.
     let mut planner = survey::cached(state, volumes);
     if let Arrival::Relocated(source) | Arrival::Restored(source) = arrival {
         planner.copies.push(source.clone());
@@ -189,7 +189,7 @@ async fn store(
     Ok(origin)
 }
 
-/// Writes the PersistentVolume's lineage, which then no longer comes from a snapshot.
+/// Writes the lineage to the PersistentVolume, and removes the mark that the volume is unverified.
 pub(super) async fn record(
     state: &State,
     volume: &LocalVolume,

@@ -1,4 +1,8 @@
-//! The recovery of local-path volumes: backups, standby copies, restores, moves and failovers.
+//! The recovery of local-path volumes: backups, standbys, restores, moves and failovers.
+//!
+//! A volume's *live data* is the directory that its pods use. A *backup* is its files at one time in the
+//! repository, and a *standby* is its asynchronous replica on another node. *Retained data* is replaced or
+//! deleted data that a node keeps for a while. *Copy* is only the general word for any of these four.
 //!
 //! Every copy of a volume carries its [lineage](crate::volume_worker::lineage). The [`planner`] sees all
 //! copies and makes every decision to promote, overwrite or erase one. The rest of this folder, which runs on
@@ -8,7 +12,7 @@
 //!
 //! - A volume's newest data is not destroyed, and no pod starts on older data, unless a person or a class has
 //!   accepted that.
-//! - The claims of a pod are copied at one point in time, and change nodes together.
+//! - The PVCs of a pod are copied at one point in time, and change nodes together.
 //! - A new leader can repeat an operation from its start, wherever it was interrupted.
 //! - Data between two nodes passes through the leader, so nodes need no access to each other, and a node that
 //!   has lost a volume cannot send anything for it.
@@ -16,7 +20,7 @@
 //! # Assumptions
 //!
 //! - The application recovers from a crash, since a copy is taken while its pod is paused.
-//! - Copies are asynchronous: a failover goes on without the writes since the last one.
+//! - Standbys are asynchronous: a failover loses the writes since the standby's last update.
 //! - Copies on a node that does not answer may be unknown. `planner/simulation/oracle.rs` lists such limits.
 //!
 //! # The states of a copy
@@ -28,7 +32,7 @@
 //!      |                    +--> expired          | promotion             |
 //!      | +----------------------------------------+                       |
 //!      | v          replaced, moved, deleted or set aside                 |
-//!     LIVE ------------------------------------------------------------> kept --> erased
+//!     LIVE ----------------------------------------------------------> retained --> erased
 //!      | ^  <---------------------- undelete ---------------------------- ^
 //!      | +-- failover, move --+                                           |
 //!      +------ copy ------> standby ---- not needed, or not redundant ----+
@@ -53,7 +57,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`claims`] | background work and automatic failover, with the claims' conditions |
+//! | [`claims`] | background work and automatic failover, with the PVCs' conditions |
 //! | [`operations`] | carries out VolumeOperations |
 //! | [`repository`] | makes, lists, verifies and prunes backups |
 //! | [`erasure`] | checks the planner's conditions again, and has a node erase unused data |
@@ -61,7 +65,7 @@
 //! | [`damage`] | knows which volumes have a sound backup in a damaged repository |
 //! | [`inventory`], [`survey`], [`records`] | learn the nodes' copies, and whose they are |
 //! | [`catalog`], [`mirror`] | hold all copies, and show them as VolumeBackups |
-//! | [`mod@unit`], [`placement`], [`space`] | which claims go together, to which node, and whether they fit |
+//! | [`mod@unit`], [`placement`], [`space`] | which PVCs go together, to which node, and whether they fit |
 //! | [`replicas`], [`commit`], [`generations`] | the steps that background work and operations share |
 //!
 //! Copying takes too long for a reconcile, so it runs in tasks, which [`lanes`] keeps apart. What a new

@@ -1,4 +1,4 @@
-//! Chooses the node for a copy of a volume. The claim's pods must be able to follow it there.
+//! Chooses the node for a standby, a move or a restore. The PVC's pods must be able to run on that node.
 
 use std::sync::Arc;
 
@@ -62,8 +62,9 @@ impl<'a> Placement<'a> {
         Self { former_nodes, ..Self::new(state, &origins) }
     }
 
-    /// Judges a node that has a standby copy. No other pod follows a failover, as it may follow a drain. And
-    /// while the claims have no pod, the node is not given up for a taint that the last one tolerated.
+    /// Switches to the rules for a node with a standby. Other pods do not follow a failover, as they may
+    /// follow a drain. And while the PVCs have no pod, a taint that the last pod tolerated does not rule the
+    /// node out.
     pub fn for_standby(self) -> Self {
         Self { is_for_standby: true, ..self }
     }
@@ -239,7 +240,7 @@ fn selects(term: &PodAffinityTerm, namespace: &str, pod: &impl Object) -> bool {
             .is_ok_and(|selector| selector.matches_by(|key| pod.label(key)))
 }
 
-/// Returns a resource of which the pod requests more than was free.
+/// Subtracts the pod's requests from `free`. Returns a resource of which the pod requests more than was free.
 fn subtract_requests(free: &mut Amounts, pod: &Pod) -> Option<String> {
     let mut lacking = None;
     for (resource, requested) in predicates::pod_requests(pod) {

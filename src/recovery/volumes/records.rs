@@ -1,5 +1,5 @@
-//! What the leader remembers of volumes beyond their deletion, in ConfigMaps that no node or tenant can
-//! write.
+//! Stores what the leader must remember about volumes after their deletion, in ConfigMaps that no node or
+//! tenant can write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,15 +28,16 @@ const DOWNLOADS: &str = "volume-test-downloads";
 /// The annotation with the ID of the cluster that has kept a record. After a restore, the record has a gap.
 const CLUSTER: &str = "volume.clusterd.io/cluster";
 
-/// Stands for the namespaces of the next inventory, on a node whose copies are older than the record.
+/// The entry of a node whose copies are older than the record. The namespaces in that node's next inventory
+/// replace the entry.
 const ANY: &str = "*";
-/// A longer list loses the namespaces that have nothing on the node any more.
+/// The length above which a node's list loses the namespaces that no longer have data on the node.
 const NAMESPACES_BEFORE_PRUNING: usize = 100;
 
 type Entries = BTreeMap<String, String>;
 
-/// Returns the namespaces for which a node may list copies, and adds those of its `current` volumes. `stated`
-/// are those for which it does list some.
+/// Returns the namespaces for which a node is trusted to list copies, after adding those of its `current`
+/// volumes to the record. `stated` are the namespaces that the node's inventory names.
 pub(super) async fn namespaces_on(
     state: &State,
     node: &str,
@@ -136,7 +137,8 @@ pub(super) async fn count_downloads(
     patch(state, DOWNLOADS, json!({"data": changes})).await
 }
 
-/// Reads a record. One that this cluster has not kept from its start gets the `initial` entries.
+/// Reads a record. If the record is missing or was written before a restore of the cluster, it is first reset
+/// to the `initial` entries.
 async fn read(
     state: &State,
     name: &str,

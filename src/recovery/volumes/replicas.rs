@@ -1,4 +1,5 @@
-//! Fills the slots of standbys and moves, without overwriting a write that exists only there.
+//! Copies live data to another node for a standby or a move. It never overwrites a write that exists only in
+//! an earlier standby there.
 
 use super::calls::{CopyEnd, OnProgress};
 use super::erasure::DataOnNode;
@@ -11,7 +12,8 @@ use crate::model::volume_copies::{Request, Slot};
 use crate::model::volume_names::NodeName;
 use crate::volume_worker::job::{Comparison, Origin};
 
-/// Sets aside the standby copies on `node` that must not be overwritten with these volumes' live data.
+/// Turns those standbys on `node` into retained data that must not be overwritten with these volumes' live
+/// data.
 pub(super) async fn protect(state: &State, volumes: &[LocalVolume], node: &str) -> Result<()> {
     survey::ask(state, node, volumes).await?;
     let planner = survey::cached(state, volumes);

@@ -1,5 +1,5 @@
-//! Reserves disk space on nodes before a restore or a move writes, so that two of them cannot count on the
-//! same.
+//! Reserves disk space on nodes before a restore or a move writes, so that two operations cannot count on the
+//! same free space.
 
 use std::collections::HashMap;
 
@@ -21,7 +21,8 @@ pub(super) struct Reservation<'a> {
 }
 
 impl Space {
-    /// Fails if the bytes cannot fit, and waits if that depends on other operations.
+    /// Reserves `bytes` on a node. Waits if other operations' reservations are in the way, and fails if the
+    /// bytes cannot fit.
     pub async fn reserve(&self, nodes: &Nodes, node: &str, bytes: u64) -> Result<Reservation<'_>> {
         let mut changes = self.0.subscribe();
         loop {
@@ -57,7 +58,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Returns the size of the image that is built from a copy, beside it.
+/// Returns the size of the disk image that a volume with an enforced size needs beside its copied files.
 pub(super) fn image_bytes(volume: &Origin) -> u64 {
     if volume.enforce_size { volume.capacity_bytes.unsigned_abs() } else { 0 }
 }

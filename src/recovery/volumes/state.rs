@@ -55,7 +55,8 @@ pub(super) struct State {
     pub damage: Damage,
     pub lanes: Arc<Lanes>,
     pub backups: Option<BackupSettings>,
-    /// Backups and restores share the repository. Removing backups needs it alone.
+    /// The lock on the repository. Backups and restores share it, and the removal of backups takes it
+    /// exclusively.
     pub repository_use: RwLock<()>,
     /// Held while a record that several tasks write is read and changed.
     pub record_updates: Mutex<()>,
@@ -103,7 +104,7 @@ impl State {
         pods
     }
 
-    /// Returns the lasting local-path volumes of a claim's pods, which must be on one node.
+    /// Returns the local-path volumes of a PVC's pods, except ephemeral ones. They must all be on one node.
     pub fn companions(&self, claim: &ObjectKey) -> Vec<LocalVolume> {
         let pods = self.pods_of(claim);
         let claims = pods.iter().flat_map(|pod| pod.claim_keys());
@@ -175,7 +176,8 @@ pub(super) fn is_up(node: &Node) -> bool {
     conditions.any(|it| it.type_ == "Ready" && it.status == "True") && !is_unreachable(node)
 }
 
-/// As in Kubernetes, the taint counts only on a node that is down.
+/// Whether a node has the out-of-service taint. As in Kubernetes, the taint counts only while the node is
+/// down.
 pub(super) fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.any(|it| it.key == taint::OUT_OF_SERVICE) && !is_up(node)

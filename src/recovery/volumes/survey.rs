@@ -26,7 +26,7 @@ use crate::volume_worker::job::Origin;
 
 /// For how long a restored cluster waits for a node that its snapshot shows as ready.
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
-/// The capacity of a claim for data of which nothing is known.
+/// The capacity that a restored PVC gets if the original's is unknown.
 const UNKNOWN_CAPACITY: i64 = 1 << 30;
 
 pub(super) fn facts(state: &State, volume: &LocalVolume) -> Volume {
@@ -102,14 +102,14 @@ pub(super) fn expected_backups(state: &State, volume: &LocalVolume) -> Option<Ex
     Some(planner.expected(&facts(state, volume), stored, retention))
 }
 
-/// Asks every node that is up and may have data of these volumes.
+/// Returns a planner with current facts, after asking every node that is up and may have these volumes' data.
 pub(super) async fn fresh(state: &State, volumes: &[LocalVolume]) -> Result<Planner> {
     let mut required: BTreeSet<_> = volumes.iter().map(|it| it.node().to_owned()).collect();
     let standbys: Vec<_> = volumes.iter().filter_map(|it| Some(it.standby()?.node)).collect();
     let known = cached(state, volumes).copies.into_iter().filter(|it| it.place == Place::Directory);
     let mut nodes: BTreeSet<_> = known.map(|copy| copy.node).chain(standbys.clone()).collect();
 
-    // Since a snapshot, a volume may have gone anywhere.
+    // A volume from a cluster snapshot may have moved to any node since.
     if volumes.iter().any(LocalVolume::is_unverified) {
         nodes.extend(state.caches.nodes.keys().into_iter().map(|key| key.name));
         required.extend(standbys);
@@ -184,8 +184,9 @@ pub(super) fn update(state: &State, node: &str, change: &dyn Fn(&mut NodeCopies)
     });
 }
 
-/// A node's word counts only for namespaces that have had data on it. Otherwise the volume's handle decides,
-/// and what belongs to no known volume is left to administrators.
+/// Decides which namespace and PVC a node's copy belongs to. The node's own statement is trusted only for
+/// namespaces that have had data on that node. Otherwise the volume's handle decides, and a copy that belongs
+/// to no known volume is left to administrators.
 fn attribute(state: &State, copy: &mut DataCopy, namespaces: &BTreeSet<String>) {
     let volume = state.volume_with_handle(&copy.origin.handle).and_then(|it| origin_of(&it));
 

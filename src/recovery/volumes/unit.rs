@@ -1,7 +1,7 @@
-//! The local-path claims that pods use together. They are copied in one pause, and change nodes together.
+//! Groups the local-path PVCs that pods use together into a *unit*. A unit's PVCs are copied in one pause,
+//! and change nodes together.
 //!
-//! Claims that no pod uses stay together as they last were, so that scaling a database to zero splits
-//! nothing.
+//! PVCs that no pod uses stay in their last unit, so that scaling a database to zero splits nothing.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use crate::model::storage::is_ephemeral;
 use crate::model::volume_copies::recorded_lineage;
 use crate::reconcile::{Object, ObjectKey};
 
-/// Pods that share a claim join their units, and one pause stops all of them.
+/// The most PVCs in a unit. Pods that share a PVC have one unit, and each pause stops all of those pods.
 const CLAIMS_MAX: usize = 32;
 
 pub(super) struct Unit {
-    /// In the order of their claims' names, as the cache has them.
+    /// The unit's volumes as the cache has them, in the order of their PVCs' names.
     pub members: Vec<LocalVolume>,
-    /// If so, the claim is its only member.
+    /// Whether the unit would exceed [`CLAIMS_MAX`]. The PVC is then its only member.
     is_too_large: bool,
 }
 

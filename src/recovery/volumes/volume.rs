@@ -1,4 +1,4 @@
-//! A local-path claim with its PersistentVolume, and the annotations that record the volume's copies.
+//! Reads a local-path PVC with its PersistentVolume, and the annotations that record the volume's copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ const TRANSIENT_PREFIXES: [&str; 5] = [
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Standby {
     pub node: String,
-    /// The copy has all writes from before this time, by the leader's clock. `None` until it is complete.
+    /// The standby has all writes from before this time, by the leader's clock. `None` until it is complete.
     pub time: Option<Timestamp>,
-    /// The copy's sequence number.
+    /// The standby's sequence number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
-    /// When the period began at whose end all of the copy's data is compared with the volume.
+    /// The time from which the wait for the next full comparison of the standby with the volume is counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compared: Option<Timestamp>,
 }
@@ -124,13 +124,13 @@ impl LocalVolume {
         self.object.annotation(HAS_HELD_DATA).map(Usage::parse) != Some(Usage::Unused)
     }
 
-    /// Whether it has had data, and does not wait for its first from a restore or an import.
+    /// Whether the volume has held data, and is not waiting for a restore or an import to fill it.
     pub fn is_filled(&self) -> bool {
         self.has_held_data()
             && (!is_held(&self.object) || self.object.annotation(HELD_BY).is_some())
     }
 
-    /// Returns the time of the data that the claim has got without the other claims of its pods.
+    /// Returns the time of the data to which the PVC was restored without the other PVCs of its pods.
     pub fn restored_alone(&self) -> Option<Timestamp> {
         self.claim.annotation(RESTORED_ALONE)?.parse().ok()
     }
@@ -221,7 +221,8 @@ pub(super) fn nodes_of(volume: &PersistentVolume) -> Vec<String> {
     nodes
 }
 
-/// If there are too many, the longest are left out. Those by which Helm knows its objects are short.
+/// Returns the labels or annotations to store with a copy, without the transient ones. If they are too large,
+/// the longest are left out. Those by which Helm recognizes its objects are short.
 fn lasting_entries(entries: Option<&BTreeMap<String, String>>) -> BTreeMap<String, String> {
     let mut lasting: Vec<_> = entries.into_iter().flatten().collect();
     lasting.retain(|(key, _)| TRANSIENT_PREFIXES.iter().all(|prefix| !key.starts_with(prefix)));

@@ -7,12 +7,12 @@ use sha2::{Digest, Sha256};
 
 use crate::stdx::ids;
 
-/// Tells clusterd's locks from an operator's, also in release 0.2.0.
+/// The prefix that tells clusterd's locks from an operator's, also in release 0.2.0.
 pub(super) const WORKER_PREFIX: &str = "clusterd-worker.";
 const NAME_BYTES_MAX: usize = 64;
 
 pub(super) struct Holder {
-    /// No other job has it.
+    /// The host name, which is unique to the job.
     pub name: String,
     /// The start of the names of this cluster's jobs.
     pub cluster_prefix: String,

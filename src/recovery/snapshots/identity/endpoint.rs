@@ -1,4 +1,5 @@
-//! GET tells which cluster this is, also without a quorum. POST is `clusterd snapshot take-over`.
+//! Serves the cluster's identity. GET returns it, also without a quorum. POST carries out `clusterd snapshot
+//! take-over`.
 
 use async_trait::async_trait;
 use http::Method;

@@ -20,8 +20,9 @@ use crate::model::volume_copies::UNVERIFIED;
 use crate::object::{Value, meta};
 use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
 
-/// Does nothing if it has succeeded since the last restore. Only the leader may call it. `old_names` are
-/// those of the masters before a restore into `data`.
+/// Records the cluster's identity, and removes what a restored cluster must not inherit. It does nothing if
+/// it has succeeded since the last restore. Only the leader may call it. `old_names` are the masters' names
+/// from before a restore into `data`.
 pub(crate) async fn settle(
     lookout: &Lookout,
     data: &Path,
@@ -96,7 +97,8 @@ fn withdraw_candidacy(node: &mut Value) {
     }
 }
 
-/// Leaves no route to the original's pods. A host that joins this cluster reports its addresses again.
+/// Removes a Node's addresses, so that no route leads to the original's pods. A host that joins this cluster
+/// reports its addresses again.
 fn forget_host(node: &mut Value) {
     meta::remove(node, &["status", "addresses"]);
 }

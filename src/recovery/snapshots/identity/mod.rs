@@ -28,8 +28,8 @@ use crate::store::{self, Compare, KeyRange, Keyspace, Op, Store, Txn, View};
 
 /// The key of the [`Record`] in the internal keyspace.
 pub(super) const KEY: &str = "identity";
-/// Exists once [`settle`] is done. The restore of every release drops this prefix, and a quorum recovery
-/// keeps it. Nothing else tells the two apart.
+/// The key that exists once [`settle`] is done. The restore of every release drops this prefix, and a quorum
+/// recovery keeps it. Nothing else tells the two apart.
 const SETTLED: &str = "members/identity-settled";
 
 /// Returns the cluster's record, without blocking.
@@ -86,7 +86,8 @@ pub(crate) fn follow(store: &Store, tasks: &Tasks) -> watch::Receiver<Record> {
     records
 }
 
-/// A master that is joining does not know yet whether its cluster is a copy.
+/// Reads the record, but leaves the addresses undecided until this master is a voter. A master that is
+/// joining does not know yet whether its cluster was restored.
 fn read_as_member(store: &Store) -> Record {
     let is_voter = store.members().voters.contains(&store.member_id());
     let record = read(store);

@@ -61,7 +61,8 @@ pub(super) fn plan(plan: &mut Plan) {
     }
 }
 
-/// Returns the node to which a volume from a snapshot may have failed over, while that cannot be asked.
+/// Returns the standby's node if it is down and the volume comes from a cluster snapshot. The volume may have
+/// failed over to that node since, so the leader has to wait for it.
 fn awaited_node(state: &State, volume: &LocalVolume) -> Option<String> {
     let node = volume.standby().filter(|_| volume.is_unverified())?.node;
     (!state.is_node_up(&node) && !state.is_node_given_up(&node)).then_some(node)

@@ -1,4 +1,4 @@
-//! What one reconcile of a claim decides: jobs to start, writes, and when to look again.
+//! Collects what one reconcile of a PVC decides: jobs to start, writes, and when to look again.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use crate::recovery::volumes::volume::LocalVolume;
 
 /// The time after which an automatic operation that has not helped is requested again.
 pub(super) const OPERATION_RETRY: Duration = Duration::from_secs(30);
-/// A repository that hangs delays the other work of a new leader at most this long.
+/// The longest time for which a repository that hangs delays the other work of a new leader.
 const LISTING_PATIENCE: Duration = Duration::from_secs(20);
 
-/// The state of a claim's backups, its standby copy or its data.
+/// The state of a PVC's backups, its standby or its data.
 pub(super) enum Health {
     Good(String),
-    /// The first one is still to come.
+    /// The first backup or standby is still to come.
     Waiting(&'static str),
     Bad {
         reason: &'static str,
@@ -38,7 +38,7 @@ pub(super) struct Plan<'a> {
     pub state: &'a State,
     pub volume: &'a LocalVolume,
     pub unit: &'a Unit,
-    /// It has the unit's copies as the catalog knows them.
+    /// A planner with the unit's copies, as the catalog knows them.
     pub planner: &'a Planner,
     pub now: Timestamp,
     pub jobs: Vec<LaneJob>,
@@ -104,7 +104,7 @@ impl<'a> Plan<'a> {
         self.changes.extend(set_condition(&self.volume.claim, kind, health, data_time, self.now));
     }
 
-    /// Returns whether the claim had the condition.
+    /// Removes a condition from the PVC, and returns whether the PVC had it.
     pub fn remove_condition(&mut self, kind: &str) -> bool {
         let change = remove_condition(&self.volume.claim, kind);
         let exists = change.is_some();
@@ -112,7 +112,8 @@ impl<'a> Plan<'a> {
         exists
     }
 
-    /// Has an operation run for the claim. Its fixed name keeps it from running twice at once.
+    /// Requests a VolumeOperation for the PVC. The operation has a fixed name, so it cannot run twice at
+    /// once.
     pub fn request(&mut self, spec: OperationSpec) {
         self.request_after(OPERATION_RETRY, spec);
     }

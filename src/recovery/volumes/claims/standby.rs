@@ -1,4 +1,4 @@
-//! Keeps the standby copies of a pod's claims up to date, and decides when they fail over.
+//! Keeps the standbys of a pod's PVCs up to date, and decides when they fail over.
 
 use std::time::Duration;
 
@@ -22,12 +22,12 @@ use crate::recovery::volumes::state::{State, is_out_of_service};
 use crate::recovery::volumes::volume::{LocalVolume, STANDBY, Standby};
 use crate::recovery::volumes::{generations, replicas, survey};
 
-/// A copy should be complete this long before the previous one is an interval old.
+/// How early an update should be complete, before the standby's data becomes older than its interval.
 const MARGIN: Duration = Duration::from_secs(10);
-/// A host's loss is recorded this much later at most, even if the host was the leader.
+/// The longest delay until a host's loss is recorded, even if the host was the leader.
 const DETECTION_TIME: Duration = Duration::from_secs(20);
-/// A standby's node that is down is replaced once its copy is this much overdue, so a reboot costs no full
-/// copy.
+/// How overdue a standby must be before its node, which is down, is replaced. The wait keeps a reboot from
+/// costing a full transfer.
 const REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// How often a standby's node is checked against the pods, and replaced if they could not start there.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(20);
@@ -89,7 +89,7 @@ fn plan_without_standby(plan: &mut Plan) {
     }
 }
 
-/// Fails unless all claims of the pods have standby copies on a node on which those could start now.
+/// Fails unless all PVCs of the pods have standbys on a node on which the pods could start now.
 fn check_pods_can_follow(plan: &Plan) -> Result<()> {
     let members = &plan.unit.members;
     plan.unit.check_size()?;
@@ -178,7 +178,7 @@ fn plan_failover(plan: &mut Plan, outages: &Failover) -> &'static str {
     AUTOMATIC
 }
 
-/// The operation of the first claim takes the others along.
+/// Requests a failover if this is the unit's first PVC. That one operation fails over the whole unit.
 fn request_failover(plan: &mut Plan) {
     if plan.unit.members.first().is_some_and(|first| first.origin == plan.volume.origin) {
         plan.request(OperationSpec { kind: OperationKind::Failover, ..OperationSpec::default() });
@@ -243,7 +243,7 @@ fn choose_node(state: &State, volumes: &[LocalVolume]) -> Result<String> {
     };
 
     if state.is_node_up(&node) {
-        // A copy that the pods cannot follow is still better than none.
+        // A standby on a node where the pods cannot run is still better than none.
         return match Placement::of(state, volumes).for_standby().check(&node) {
             Ok(()) => Ok(node),
             Err(_) => placement.choose(first.node(), None).or(Ok(node)),

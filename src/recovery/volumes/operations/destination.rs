@@ -1,4 +1,4 @@
-//! Finds or creates the claims that a restore fills, and chooses their node.
+//! Finds or creates the PVCs that a restore fills, and chooses their node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::volume_worker::job::Origin;
 
 const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A claim and the copy that it gets.
+/// A PVC to restore, and the copy that it gets.
 pub(super) struct Fill<'a> {
     pub source: &'a DataCopy,
     pub volume: Option<LocalVolume>,
@@ -45,7 +45,7 @@ impl Fill<'_> {
     }
 }
 
-/// Returns the volume of a claim to fill, if that has one.
+/// Returns the volume of a PVC to restore, if the PVC has one.
 pub(super) async fn find_volume(run: &Run, key: &ObjectKey) -> Result<Option<LocalVolume>> {
     let client = &run.state.client;
     let claim: Option<PersistentVolumeClaim> = fetch_optional(client, key).await?;
@@ -147,7 +147,8 @@ pub(super) fn choose_node(run: &Run, plan: &RestorePlan<'_>, fills: &[Fill<'_>])
     }
 }
 
-/// Prefers the node of the other volumes of the pods that wait, and then the node that the data came from.
+/// Returns the best node for a restored volume: that of its pods' other volumes, or else the node that the
+/// data came from.
 fn preferred_node(run: &Run, source: &DataCopy) -> String {
     let mut nodes = run.state.companions(&run.claim()).into_iter().map(|volume| volume.origin.node);
     nodes.find(|node| run.state.is_node_up(node)).unwrap_or_else(|| source.node.clone())
@@ -208,7 +209,8 @@ async fn provision_one(run: &Run, fill: &Fill<'_>, node: &str) -> Result<LocalVo
     Ok(volume)
 }
 
-/// The claim has no `dataSourceRef`, which is immutable, so that its original manifest still applies to it.
+/// Returns the manifest of a restored PVC. It has no `dataSourceRef`, which is immutable, so that the PVC's
+/// original manifest can still be applied to it.
 fn new_claim(fill: &Fill<'_>, mut annotations: BTreeMap<String, String>) -> Value {
     let origin = &fill.origin;
     let storage = Quantity::from_bytes(origin.capacity_bytes).to_string();
@@ -232,8 +234,9 @@ fn new_claim(fill: &Fill<'_>, mut annotations: BTreeMap<String, String>) -> Valu
     })
 }
 
-/// A claim's class is immutable, and may come back only with the chart that is to own the claim. So the claim
-/// keeps the name, and its volume gets the reclaim policy that cannot lose data.
+/// Creates the volume of a PVC whose StorageClass does not exist. A PVC's class is immutable, and may come
+/// back only with the chart that is to own the PVC. So the PVC keeps the class's name, and its volume gets
+/// the reclaim policy that cannot lose data.
 async fn provision_without_class(
     run: &Run,
     key: &ObjectKey,

@@ -1,4 +1,5 @@
-//! Moves a pod's volumes to another node, with their own node's help or without it.
+//! Moves a pod's volumes to another node. A move copies the live data from the current node. A failover
+//! promotes the standbys, and needs no help from the current node.
 
 use super::run::Run;
 use super::switch::Switch;
@@ -20,6 +21,7 @@ use crate::recovery::volumes::volume::{LocalVolume, Standby};
 use crate::recovery::volumes::{generations, replicas, survey};
 use crate::volume_worker::job::Origin;
 
+/// Carries out a move, or resumes an interrupted one. Returns the message for the operation's status.
 pub(super) async fn move_volumes(run: &Run) -> Result<String> {
     let state = &run.state;
     let mut switch = match Switch::chosen(run).await? {
@@ -43,6 +45,7 @@ pub(super) async fn move_volumes(run: &Run) -> Result<String> {
     Ok(format!("the data of {} is on node {}", claims.join(", "), switch.target))
 }
 
+/// Chooses the volumes that move together, and their target node.
 async fn plan_move(run: &Run) -> Result<Switch<'_>> {
     let state = &run.state;
     let volume = LocalVolume::fetch(&state.client, &run.claim()).await?;
@@ -62,6 +65,7 @@ async fn plan_move(run: &Run) -> Result<Switch<'_>> {
     Ok(Switch { run, volumes, target })
 }
 
+/// Switches the volumes to the target node. Their data is copied there unless the target has it already.
 async fn adopt_or_copy(switch: &Switch<'_>) -> Result<()> {
     let Switch { run, volumes, target } = switch;
     let state = &run.state;
@@ -94,6 +98,8 @@ async fn adopt_or_copy(switch: &Switch<'_>) -> Result<()> {
     switch.begin_generations(sources.collect()).await
 }
 
+/// Copies the data while the pods run, stops the pods, copies the last changes, and makes the result the
+/// target's live data.
 async fn copy_and_promote(switch: &Switch<'_>, origins: &[Origin]) -> Result<()> {
     let Switch { run, volumes, target } = switch;
     let state = &run.state;
@@ -115,6 +121,7 @@ async fn copy_and_promote(switch: &Switch<'_>, origins: &[Origin]) -> Result<()>
     switch.promote(candidates, KeepReason::SetAside, run.uid()).await
 }
 
+/// Reserves disk space on the target node for the data that the node does not have yet.
 async fn reserve_space<'a>(switch: &Switch<'a>) -> Result<Option<Reservation<'a>>> {
     let state = &*switch.run.state;
     let target = &switch.target;
@@ -153,6 +160,7 @@ async fn copy(switch: &Switch<'_>, origins: &[Origin], step: &str, round: Round)
     Ok(())
 }
 
+/// Fails a pod's volumes over to their standbys. Returns the message for the operation's status.
 pub(super) async fn fail_over(run: &Run) -> Result<String> {
     let state = &run.state;
     let volume = LocalVolume::fetch(&state.client, &run.claim()).await?;
@@ -186,14 +194,14 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
         return Err(explain_missing_standby(run, &volumes[0]).into());
     };
 
-    // The token is the copy's, so that a later operation can finish what this one began.
+    // The token depends only on the standby, so that a later operation can finish what this one began.
     let switch = Switch { run, volumes, target: node };
     promote_standbys(&switch, &format!("standby-{}", copied.as_nanosecond())).await?;
     Ok(format!("{}, with its data of {}", done(&switch.target), time::seconds(copied)))
 }
 
-/// Right after a restore, `volume ls` still shows a standby, which has the data that the restore has
-/// replaced.
+/// Returns the reason why a volume has no standby to fail over to. Right after a restore, `volume ls` still
+/// shows a standby, but that standby has the data that the restore has replaced.
 fn explain_missing_standby(run: &Run, volume: &LocalVolume) -> Refusal {
     let planner = survey::cached(&run.state, std::slice::from_ref(volume));
     let claim = volume.origin.claim.clone();
@@ -221,12 +229,14 @@ async fn has_failed_over_as_set(run: &Run, volumes: &[LocalVolume]) -> Result<bo
     Ok(planner.has_all_data(&survey::facts_of_all(state, volumes)))
 }
 
+/// Makes the standbys the live data, and points the volumes at their node. Unless the operation is forced, it
+/// fails if the current node still has the data, or if the pods could not run on the standbys' node.
 async fn promote_standbys(switch: &Switch<'_>, token: &str) -> Result<()> {
     let Switch { run, volumes, target } = switch;
     let state = &run.state;
     let facts = survey::facts_of_all(state, volumes);
 
-    // A node whose disk hangs would never answer.
+    // A forced failover skips these checks, because a node whose disk hangs would never answer.
     if !run.spec().force {
         survey::fresh(state, volumes).await?.check_failover_needed(&facts)?;
         Placement::of(state, volumes).for_standby().check(target)?;
@@ -236,8 +246,8 @@ async fn promote_standbys(switch: &Switch<'_>, token: &str) -> Result<()> {
     let planner = survey::cached(state, volumes);
     let standbys = if is_promoted { Vec::new() } else { planner.standby_set(&facts)? };
 
-    // The pods go only once the copies are known to be usable, because a host that is merely cut off runs
-    // them still.
+    // The pods are deleted only once the standbys are known to be usable, because a host that is merely cut
+    // off still runs them.
     switch.save().await?;
     switch.hold().await?;
     let candidates = vec![Candidate::Slot(Slot::Replica); volumes.len()];

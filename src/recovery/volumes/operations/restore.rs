@@ -1,4 +1,4 @@
-//! Restores a claim, or all claims of a pod, from the copies that the planner chooses.
+//! Restores a PVC, or all PVCs of a pod, from the copies that the planner chooses.
 //!
 //! Nothing is created or written before the copies are known to fit, and pods run until all are complete.
 
@@ -41,7 +41,7 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
     let claims = claims_in_question(run, &companions);
     let _lanes = state.lanes.take_over(&run.keys(&claims)).await;
 
-    // This comes before the source is looked up, since a promotion uses a kept copy up.
+    // This comes before the source is looked up, since a promotion consumes retained data.
     if let Some(switch) = Switch::chosen(run).await?
         && switch.is_promoted(run.uid()).await?
     {
@@ -73,7 +73,7 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
     carry_out(run, &planner, &plan, &volumes).await
 }
 
-/// Returns the other claims of the pods of the claim to fill.
+/// Returns the other PVCs of the pods that use the PVC to restore.
 fn companions(run: &Run) -> Vec<String> {
     let claim = run.claim();
     let volumes = match run.state.cached_volume(&claim) {
@@ -157,7 +157,8 @@ fn decide<'a>(
     Ok(planned?)
 }
 
-/// Asks before a restore takes a backup only because the one that a person would expect has disappeared.
+/// Fails if a restore would take an older backup only because a recent one has disappeared from the
+/// repository. A person must then name the backup.
 fn check_no_recent_loss(
     state: &State,
     planner: &Planner,
@@ -185,7 +186,7 @@ fn check_no_recent_loss(
     .into())
 }
 
-/// Just after a deletion, the claim's last data is not a kept copy yet.
+/// Fails while a PVC's deletion is too recent for its last data to be listed as retained data.
 fn check_deletion_known(run: &Run, is_required: bool) -> Result<()> {
     let state = &run.state;
     let claim = ObjectKey::new(run.claim().namespace, &run.spec().claim);
@@ -278,7 +279,7 @@ async fn carry_out(
     Ok(format!("{} from {} of {time}", describe(&switch), plan.source.id))
 }
 
-/// Shows a real restore of a sound backup where the last restore test would be shown.
+/// Records a real restore of a sound backup as the PVC's latest restore test.
 async fn note_restore(
     run: &Run,
     source: &DataCopy,
@@ -295,7 +296,8 @@ async fn note_restore(
         .await
 }
 
-/// The next standby copy begins at once. Until it is complete, a failover would silently undo the restore.
+/// Warns that the standby still has the replaced data. Its next update begins at once, but until that is
+/// complete, a failover would silently undo the restore.
 fn warn_of_outdated_standby(switch: &Switch<'_>) {
     let run = switch.run;
     if switch.volumes.iter().any(|volume| volume.standby().is_some()) {
@@ -344,7 +346,8 @@ async fn mark_restored_alone(switch: &Switch<'_>, plan: &RestorePlan<'_>) -> Res
     Ok(())
 }
 
-/// A copy from after the mark's time may be of the very state that the mark warns of.
+/// Removes the mark that a PVC was restored without its pod's other PVCs. It warns if the restored data is
+/// later than the mark, because that data may be of the mixed state that the mark warns of.
 async fn clear_mark(run: &Run, volume: &LocalVolume, restored: Timestamp) -> Result<()> {
     let Some(marked) = volume.restored_alone().filter(|marked| *marked < restored) else {
         return set_mark(&run.state, volume, None).await;

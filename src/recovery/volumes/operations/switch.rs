@@ -30,7 +30,7 @@ const STOP_MARGIN: Duration = Duration::from_secs(60);
 
 pub(super) struct Switch<'a> {
     pub run: &'a Run,
-    /// In the order of their claims' names.
+    /// The volumes to switch, in the order of their PVCs' names.
     pub volumes: Vec<LocalVolume>,
     /// The node that has the copies.
     pub target: String,
@@ -52,7 +52,7 @@ impl<'a> Switch<'a> {
         &self.run.state
     }
 
-    /// Notes the choices in the status, before anything is done about them.
+    /// Records the target node and the PVCs in the operation's status, so that a later attempt uses the same.
     pub async fn save(&self) -> Result<()> {
         self.run.update(|status| {
             status.node = Some(self.target.clone());
@@ -71,7 +71,7 @@ impl<'a> Switch<'a> {
         Ok(answers.iter().all(|live| live.token.as_deref() == Some(token)))
     }
 
-    /// Refuses what would be refused only after a long copy.
+    /// Fails early for problems that would otherwise end the operation only after the data has been copied.
     pub async fn check(&self) -> Result<()> {
         for volume in &self.volumes {
             if volume.claim.is_deleting() {
@@ -158,7 +158,8 @@ impl<'a> Switch<'a> {
         Ok(pods)
     }
 
-    /// The node checks again that the volume is not mounted, so a cache is enough here.
+    /// Waits until a pod has stopped. The cache is enough here, because the node checks again that the volume
+    /// is not mounted.
     async fn wait_until_stopped(&self, pod: &CachedPod) -> Result<()> {
         let pods = &self.state().caches.pods;
         let mut changes = pods.changes();
@@ -175,7 +176,8 @@ impl<'a> Switch<'a> {
         timeout(patience, stopped).await.map_err(|_| Error::PodNotStopped(pod.name().to_owned()))
     }
 
-    /// Promotes a candidate for each volume. `replaced` says what their live data on the target becomes.
+    /// Makes a candidate the live data of each volume. Any earlier live data on the target is retained under
+    /// the reason `replaced`.
     pub async fn promote(
         &self,
         candidates: Vec<Candidate>,
@@ -208,7 +210,8 @@ impl<'a> Switch<'a> {
         Ok(())
     }
 
-    /// `reason` says what the data on the former node becomes.
+    /// Points the volumes at the target node, and ends their hold. The data on the former node is retained
+    /// under `reason`.
     pub async fn commit(&self, reason: KeepReason) -> Result<()> {
         let spec = self.run.spec();
         let decision = Decision::find(&self.volumes, self.run.uid()).unwrap_or_else(|| Decision {
@@ -221,7 +224,8 @@ impl<'a> Switch<'a> {
         decision.commit(self.state(), &self.volumes).await
     }
 
-    /// If this is left out, the claims' controller begins generations that do not know their base.
+    /// Begins a generation for each volume, which records where its data came from. If this step is missed,
+    /// the PVC controller begins generations that lack that information.
     pub async fn begin_generations(&self, arrivals: Vec<Arrival<'_>>) -> Result<()> {
         survey::read_inventory(self.state(), &self.target).await?;
         for (volume, arrival) in self.volumes.iter().zip(arrivals) {

@@ -26,6 +26,7 @@ pub enum Side {
     Discarded,
 }
 
+/// Returns on which side of the forks in `branches` a copy is.
 pub fn side_of(branches: &[Branch], copy: &DataCopy) -> Side {
     let contains =
         |branch: &&Branch| copy.lineage().is_some_and(|lineage| branch.contains(lineage));
@@ -82,7 +83,8 @@ impl Planner {
         std::iter::once(backup).chain(partners).collect()
     }
 
-    /// Returns the retained data of discarded branches. It stays while the volume may need it after all.
+    /// Returns the retained data of discarded branches, which may be erased. Returns nothing unless the
+    /// volume's live data is verified and current, because the volume may otherwise need that data after all.
     pub fn to_discard(&self, volume: &Volume) -> Vec<&DataCopy> {
         if volume.is_unverified || self.judge(volume) != Verdict::Current {
             return Vec::new();
@@ -93,7 +95,7 @@ impl Planner {
         copies
     }
 
-    /// Returns a number above those of all known copies, also in other generations.
+    /// Returns a sequence number above those of all known copies, also in other generations.
     pub fn next_sequence(&self, volume: &Volume) -> u64 {
         let numbers = self.copies_of(volume).into_iter().filter_map(|copy| copy.origin.sequence());
         numbers.chain(volume.standby_sequence).max().unwrap_or(0).saturating_add(1)
@@ -158,7 +160,7 @@ fn is_in_use(volume: &Volume, live: &Lineage) -> bool {
     !volume.generation().is_some_and(|recorded| recorded.supersedes(&live.generation))
 }
 
-/// Whether data of this lineage continues `branch`. Whoever restores such data has chosen that branch.
+/// Whether data of this lineage continues `branch`. A restore of such data chooses that branch.
 fn descends_from(lineage: &Lineage, branch: &Branch) -> bool {
     let has_left_it = lineage.branches.iter().any(|own| own.generation == branch.generation);
     let is_later = lineage.generation.superseded.contains_key(&branch.generation);

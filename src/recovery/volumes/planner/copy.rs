@@ -1,4 +1,4 @@
-//! One copy of a volume's data, wherever it is, and the order of copies.
+//! Describes a volume's live data, standbys, retained data and backups in one type, and orders them by age.
 
 use std::fmt;
 
@@ -12,21 +12,24 @@ use crate::volume_worker::job::{Backup, Origin};
 use crate::volume_worker::lineage::{Generation, Lineage};
 
 const ID_LENGTH: usize = 8;
-/// Leaves room for the ID in an object's name.
+/// The longest part of a PVC's name in a VolumeBackup's name. It leaves room for the ID.
 const CLAIM_NAME_LENGTH_MAX: usize = 240;
-/// The claims of a pod that has stopped are deleted one by one, within this time.
+/// The longest time between the deletions of one pod's PVCs for which their retained data still counts as
+/// simultaneous.
 const DELETION_SPREAD: SignedDuration = SignedDuration::from_mins(10);
-/// The same for the leader, which retires their data on a node that they have left.
+/// The same limit for the data that a pod's volumes have left on a former node, which the leader retires one
+/// volume at a time.
 const RETIREMENT_SPREAD: SignedDuration = SignedDuration::from_mins(1);
 
+/// One copy of a volume: live data, a standby, retained data or a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataCopy {
     pub id: String,
     pub origin: Origin,
     pub place: Place,
-    /// The node that has it, or that made the backup.
+    /// The node that has the data, or that made the backup.
     pub node: String,
-    /// Its point in time. For data that was live, this only says when it was last seen so.
+    /// The data's point in time. For data that was live, this only says when it was last seen live.
     pub time: Timestamp,
     pub is_reachable: bool,
     /// See [`Directory::stale_lineage`].
@@ -153,12 +156,12 @@ impl DataCopy {
         self.lineage().map_or(&[], |lineage| &lineage.companions)
     }
 
-    /// Whether pods wrote to this very data, so that it has all writes of its generation.
+    /// Whether this is or was the directory to which pods wrote, so that it has all writes of its generation.
     pub fn was_live(&self) -> bool {
         matches!(self.place, Place::Directory | Place::Kept { is_point_in_time: false, .. })
     }
 
-    /// Returns a time before which it lacks no write.
+    /// Returns a lower bound for the age of the data: the copy has every write from before this time.
     fn earliest(&self) -> Timestamp {
         if !self.was_live() || self.keep_reason() == Some(Deleted) {
             return self.time;
@@ -167,12 +170,13 @@ impl DataCopy {
         self.generation().map_or(Timestamp::MIN, |generation| generation.since)
     }
 
-    /// Returns a time after which it has no write.
+    /// Returns an upper bound for the age of the data: the copy has no write from after this time.
     pub fn latest(&self) -> Timestamp {
         if self.place == Place::Directory { Timestamp::MAX } else { self.time }
     }
 
-    /// Whether a copy without a lineage shows that the volume has left this live data for another node.
+    /// Whether `other`, a copy without a lineage, shows that the volume has left this live data for another
+    /// node.
     pub fn was_left_before(&self, other: &Self) -> bool {
         let shows_node = matches!(
             other.place,
@@ -209,7 +213,7 @@ impl DataCopy {
         ours.generation.supersedes(&theirs.generation) && !has_gone_on
     }
 
-    /// Whether this and a copy of another claim together are a state that their pod could have left.
+    /// Whether this copy and a copy of another PVC are from the same moment, so that their pod can use both.
     pub fn is_simultaneous(&self, other: &Self) -> bool {
         if !self.was_live() {
             return !other.was_live() && self.time == other.time;
@@ -245,12 +249,12 @@ fn are_ordered_by_number(one: &Lineage, other: &Lineage) -> bool {
     first != second && one.overlaps != Some(second) && other.overlaps != Some(first)
 }
 
-/// Returns those copies of one volume than which none is newer. Several are a fork.
+/// Returns the newest of one volume's copies. It returns several if they cannot be ordered, as after a fork.
 pub fn newest<'a>(copies: &[&'a DataCopy]) -> Vec<&'a DataCopy> {
     let mut found = copies.to_vec();
     found.retain(|copy| !copies.iter().any(|other| other.is_newer_than(copy)));
 
-    // Wrong clocks can make a circle of copies with and without a lineage.
+    // With wrong clocks, copies with and without a lineage can each seem newer than the next, in a cycle.
     if found.is_empty() { copies.to_vec() } else { found }
 }
 

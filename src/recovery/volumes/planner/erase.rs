@@ -15,11 +15,12 @@ use crate::model::volume_operations::Ownership;
 use crate::object::storage_class::KEEP_DEFAULT;
 use crate::volume_worker::lineage::Generation;
 
-/// While a volume's node is only down, its last copy is preserved this long before it would expire, so that a
-/// reboot seldom leaves one behind. Claims are reconciled more often than that.
+/// How long before its expiry a volume's newest retained data loses its time limit, if the volume's node is
+/// only down. Waiting until then means that a reboot seldom leaves data behind for good. PVCs are reconciled
+/// more often than this.
 const EXPIRY_MARGIN: SignedDuration = SignedDuration::from_hours(1);
 
-/// Returns for how long a kept copy stays on its node, unless that is until an operator removes it.
+/// Returns for how long retained data stays on its node. `None` means until an operator removes it.
 pub fn lifetime(reason: KeepReason, keep_deleted: Duration) -> Option<Duration> {
     match reason {
         KeepReason::SetAside => None,
@@ -29,7 +30,7 @@ pub fn lifetime(reason: KeepReason, keep_deleted: Duration) -> Option<Duration> 
     }
 }
 
-/// Whether the live data of a generation has all writes of a standby copy.
+/// Whether the live data of a generation has all writes of a standby.
 pub(super) fn continues(generation: &Generation, standby: &DataCopy) -> bool {
     let Some(its) = standby.generation() else {
         // Release 0.2.0 made it: from the data that was there at the upgrade, or during this generation.
@@ -43,7 +44,8 @@ pub(super) fn continues(generation: &Generation, standby: &DataCopy) -> bool {
 }
 
 impl Planner {
-    /// Whether another copy has all writes of a standby copy. If not, it is set aside to free its slot.
+    /// Whether a standby may be overwritten, because another copy has all its writes. If not, the caller
+    /// turns the standby into retained data to free its slot.
     pub fn may_overwrite(&self, standby: &DataCopy) -> bool {
         let others = || self.copies.iter().filter(|it| it.origin.handle == standby.origin.handle);
 
@@ -68,13 +70,13 @@ impl Planner {
                     standby.generation().is_some() && other.generation() == standby.generation();
                 is_same_generation && other.is_newer_than(standby)
             }
-            // These can go at any time.
+            // These may be erased or overwritten at any time, so they cannot stand in for the standby.
             Place::Kept { .. } | Place::Standby => false,
         })
     }
 
-    /// Returns what an unneeded standby copy becomes. `is_deleted` says that the cluster has no
-    /// volume for it, or only one that is to be deleted.
+    /// Returns the reason under which an unneeded standby is retained, which decides for how long.
+    /// `is_deleted` says that the cluster has no volume for the standby, or only one that is to be deleted.
     pub fn reason_to_keep_standby(&self, standby: &DataCopy, is_deleted: bool) -> KeepReason {
         // A restored cluster may lack the volume only because its snapshot is older.
         let is_accepted = is_deleted && self.ownership(standby) == Ownership::Own;
@@ -85,7 +87,7 @@ impl Planner {
         }
     }
 
-    /// Returns what the data on the volume's node becomes when a restore takes its place.
+    /// Returns the reason under which the data on the volume's node is retained when a restore replaces it.
     pub fn reason_to_keep_replaced(&self, volume: &Volume) -> KeepReason {
         match self.judge(volume) {
             Verdict::Current | Verdict::NeedsGeneration => KeepReason::Replaced,
@@ -93,7 +95,9 @@ impl Planner {
         }
     }
 
-    /// Returns what the data becomes that a volume has left on `node`, where the operation `planned` that.
+    /// Returns the reason under which the data that a volume has left on `node` is retained. That is the
+    /// reason that the operation `planned`, unless the data may still be needed and so must get no time
+    /// limit.
     pub fn reason_to_keep_former(
         &self,
         volume: &Volume,
@@ -119,8 +123,8 @@ impl Planner {
         }
     }
 
-    /// Returns the kept copies that must lose their time limit, because they are on another branch, or
-    /// because a loss has made them the newest.
+    /// Returns the retained data that must lose its time limit, because it is on another branch, or because a
+    /// loss has made it the volume's newest data.
     pub fn to_preserve(&self, volume: &Volume) -> Vec<&DataCopy> {
         let mut on_other_branch = self.copies_on(Side::Other, volume);
         on_other_branch.retain(|copy| {
@@ -179,8 +183,8 @@ impl Planner {
                 }
                 Some(_) => {}
                 None => {
-                    // Only backups are asked, so a discarded branch goes once the running one has a new
-                    // backup.
+                    // Only the backups' lineages are read here, so a discarded branch expires once the
+                    // running branch has a new backup.
                     let branches = listed_by_latest(&backups);
                     let on = |side| -> Vec<_> {
                         backups
@@ -196,7 +200,7 @@ impl Planner {
             }
         }
 
-        // The backups of one pause are of use only together.
+        // The backups from one pause of a pod are useful only together, so they expire together.
         let going: BTreeSet<_> = thinned.iter().chain(&abandoned).map(|it| it.id.clone()).collect();
         thinned.retain(|backup| {
             let mut partners = backup.companions().iter().filter_map(|it| self.partner(backup, it));
@@ -217,7 +221,8 @@ impl Planner {
         copy.is_backup() && is_ours && !self.identity.is_rehearsal
     }
 
-    /// Applies the retention rules. The newest backup and the newest complete set stay whatever they say.
+    /// Returns the backups that the retention rules remove. The newest backup and the newest complete set
+    /// always stay.
     fn thin_out<'a>(&self, retention: &Retention, backups: &[&'a DataCopy]) -> Vec<&'a DataCopy> {
         let mut expired = retention.expired(backups.to_vec(), self.now);
         if expired.is_empty() {

@@ -17,7 +17,7 @@ use crate::model::volume_operations::Ownership;
 use crate::volume_worker::job::Backup;
 use crate::volume_worker::lineage::Branch;
 
-/// The list is an annotation, so only the latest backups are in it. The default retention keeps 79 at most.
+/// The most backups in the list, which must fit into an annotation. The default retention keeps 79 at most.
 const ENTRIES_MAX: usize = 1000;
 const MANUAL: &str = "/manual";
 const OTHER_BRANCH: &str = "/other";
@@ -29,7 +29,7 @@ pub struct Entry {
     pub id: String,
     pub time: Timestamp,
     is_manual: bool,
-    /// No retention rule removes such a backup.
+    /// Whether the backup is on another branch, where no retention rule removes it.
     is_on_other_branch: bool,
     pub is_missing: bool,
 }
@@ -78,9 +78,9 @@ impl Expected {
         self.0.iter().filter(|entry| entry.is_missing)
     }
 
-    /// Returns the last backups that are left, with the newest first, if one of the last two is missing. The
-    /// very last may have been made only because of that loss, and after the mistake that a restore is to
-    /// undo.
+    /// Returns the latest remaining backups, with the newest first, if one of the last two backups is
+    /// missing. The last but one counts too, because the last may have been made only to replace it, and
+    /// after the mistake that a restore is to undo.
     pub fn around_recent_loss(&self) -> Vec<&Entry> {
         let newest_first = || self.0.iter().rev();
         if !newest_first().take(2).any(|entry| entry.is_missing) {

@@ -1,4 +1,4 @@
-//! What the planner is told, and whose copies those are.
+//! Defines the planner's input, and finds out which cluster and which volume each copy belongs to.
 
 use jiff::Timestamp;
 
@@ -24,18 +24,18 @@ pub struct Volume {
     pub node: String,
     pub node_state: NodeState,
     pub recorded: Option<Lineage>,
-    /// The objects come from a snapshot, and may know nothing of later generations.
+    /// Whether the objects come from a cluster snapshot, and so may know nothing of later generations.
     pub is_unverified: bool,
     pub has_held_data: bool,
-    /// It was created to be filled from this copy.
+    /// The name of the copy from which the volume is to be filled, if it was created for a restore.
     pub awaits: Option<String>,
     pub is_opted_out: bool,
     pub has_pods: bool,
-    /// The node on which a standby copy has been completed.
+    /// The node that has a complete standby.
     pub standby_node: Option<String>,
     /// That standby's sequence number. It reveals a rewound disk even while the standby's node is down.
     pub standby_sequence: Option<u64>,
-    /// The nodes that it has left, whose data is still to be retired.
+    /// The nodes that the volume has left, and on which its old data has not become retained data yet.
     pub former_nodes: Vec<String>,
 }
 
@@ -64,6 +64,7 @@ pub fn is_in_history(generation: Option<&Generation>, other: &Generation) -> boo
     generation.is_some_and(|it| it.id == other.id || it.supersedes(other))
 }
 
+/// Returns whether the data was written by this cluster, by one that it was restored from, or by another.
 pub fn ownership(identity: &Identity, origin: &Origin) -> Ownership {
     match &origin.lineage {
         Some(lineage) if lineage.cluster == identity.id => Ownership::Own,
@@ -107,11 +108,11 @@ impl Planner {
         self.find(&volume.handle, &Place::Directory, &volume.node).filter(|copy| copy.is_reachable)
     }
 
-    /// Returns the copy of `claim` that belongs with `copy`.
+    /// Returns the copy of the PVC `claim` that is from the same moment as `copy`.
     pub(super) fn partner(&self, copy: &DataCopy, claim: &str) -> Option<&DataCopy> {
         let found = self.nearest(copy, claim)?;
 
-        // If the true partner is gone, the nearest copy is that of another.
+        // If the true partner is gone, the nearest copy belongs with some other copy of our PVC.
         let is_taken = copy.was_live() && self.nearest(found, &copy.origin.claim) != Some(copy);
         (!is_taken).then_some(found)
     }
@@ -122,7 +123,7 @@ impl Planner {
         matching.min_by_key(|other| copy.time.duration_since(other.time).abs())
     }
 
-    /// Whether the other copies of its pause exist. An interrupted backup may have stored only some.
+    /// Whether all other copies from the same pause exist. An interrupted backup may have stored only some.
     pub(super) fn is_complete(&self, copy: &DataCopy) -> bool {
         copy.companions().iter().all(|claim| self.partner(copy, claim).is_some())
     }

@@ -1,10 +1,10 @@
-//! Judges the data on a volume's node, and begins generations.
+//! Decides whether pods may use the data on a volume's node, and builds the lineage of each new generation.
 
 use super::copy::{DataCopy, Place, newest};
 use super::facts::{NodeState, Planner, Volume, is_in_history};
 use crate::volume_worker::lineage::{Base, Generation, Lineage};
 
-/// Every copy carries its lineage, so both of its lists are bounded.
+/// The limits of a generation's two lists. They are bounded because every copy carries its lineage.
 const SUPERSEDED_MAX: usize = 16;
 const EARLIER_VOLUMES_MAX: usize = 16;
 
@@ -22,14 +22,15 @@ pub enum Verdict {
 /// How the data of a new generation got into its place.
 #[derive(Clone, Copy)]
 pub enum Arrival<'a> {
-    /// It was found there.
+    /// The data was already on the node.
     Found,
-    /// By a move or a failover.
+    /// A move or a failover brought the data from this copy.
     Relocated(&'a DataCopy),
     Restored(&'a DataCopy),
 }
 
 impl Planner {
+    /// Decides whether pods may use the data on the volume's node.
     pub fn judge(&self, volume: &Volume) -> Verdict {
         let Some(live) = self.live_data(volume) else { return Verdict::Missing };
 
@@ -77,7 +78,8 @@ impl Planner {
         newest(&rivals)
     }
 
-    /// Returns the directory to which a volume from a snapshot has gone since, if there is no doubt about it.
+    /// Returns the directory on another node to which a volume has moved since the cluster snapshot was
+    /// taken. Returns `None` if there is any doubt.
     pub fn successor(&self, volume: &Volume) -> Option<&DataCopy> {
         let [copy] = newest(&self.copies_of(volume))[..] else { return None };
         let generation = copy.generation()?;
@@ -104,8 +106,8 @@ impl Planner {
         found
     }
 
-    /// Returns what to record for a volume whose node has lost its data, so that older data is recognized if
-    /// it turns up, and so that new data does not pass for the first.
+    /// Returns the lineage to record for a volume whose node has lost its data. With that record, older data
+    /// is recognized if it turns up, and new data is not mistaken for the volume's first generation.
     pub fn lineage_of_missing(&self, volume: &Volume, new_id: String) -> Option<Lineage> {
         if volume.node_state != NodeState::Up || !self.lacks_data(volume) {
             return volume.recorded.clone();
@@ -137,7 +139,7 @@ impl Planner {
             supersede(&mut next, known);
         }
 
-        // A volume that only follows its own directory has decided nothing.
+        // Only a restore from another copy chooses between the volumes that have had the PVC's name.
         let is_own =
             |it: &DataCopy| it.place == Place::Directory && it.origin.handle == volume.handle;
         let before = source.and_then(DataCopy::generation).or(volume.generation());
@@ -155,7 +157,7 @@ impl Planner {
         }
     }
 
-    /// Returns the copies of other volumes that have had the claim's name, the latest first.
+    /// Returns the copies of other volumes that have had the PVC's name, the latest first.
     pub fn namesakes(&self, volume: &Volume) -> Vec<&DataCopy> {
         let mut found: Vec<_> = self.copies.iter().collect();
         found.retain(|it| it.origin.claim == volume.claim && it.origin.handle != volume.handle);

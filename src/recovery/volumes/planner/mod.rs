@@ -1,10 +1,11 @@
 //! Makes every decision to promote, overwrite or erase a copy of a volume. It does no I/O.
 //!
-//! A [`Planner`] sees all copies of some claims: live, standby, kept and backed up. It guarantees that
+//! A [`Planner`] sees all copies of some PVCs: live data, standbys, retained data and backups. It guarantees
+//! that
 //!
 //! - a volume's newest data is not overwritten or erased, and no pod starts on older data, unless a person or
 //!   a class has accepted that;
-//! - the claims of a pod get data of one point in time, unless a person asks for a single claim;
+//! - the PVCs of a pod get data of one point in time, unless a person asks for a single PVC;
 //! - a cluster erases only its own backups, and prefers them to those of unrelated clusters;
 //! - where it cannot tell which copy is newer, a person chooses.
 //!

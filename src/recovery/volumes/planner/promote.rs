@@ -11,7 +11,7 @@ use crate::model::volume_operations::{OperationKind, OperationSpec, Ownership};
 
 const CHOICES_MAX: usize = 5;
 
-/// Why the planner promotes nothing. The messages are for the owner of the claim.
+/// Why the planner promotes nothing. The messages are for the owner of the PVC.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     #[error("this namespace has no backup {0:?}: see `clusterd ctl volume ls`")]
@@ -95,9 +95,9 @@ type Result<T> = std::result::Result<T, Refusal>;
 
 pub struct RestoreRequest<'a> {
     pub spec: &'a OperationSpec,
-    /// The other claims of its pods.
+    /// The other PVCs of the pods that use the PVC.
     pub companions: &'a [String],
-    /// The volumes that exist, of the claim and of all that may go with it.
+    /// The existing volumes of the PVC, and of all PVCs that may be restored with it.
     pub volumes: &'a [Volume],
 }
 
@@ -106,7 +106,8 @@ impl RestoreRequest<'_> {
         self.volumes.iter().find(|volume| volume.claim == claim)
     }
 
-    /// A passing pod, such as a file browser, may have joined the claims of two applications in one copy.
+    /// Fails if pods use the PVC `claim`, but not together with the PVC to restore. A short-lived pod, such
+    /// as a file browser, may have caused the PVCs of two applications to be copied together.
     fn check_same_pods(&self, claim: &String) -> Result<()> {
         if self.volume(claim).is_some_and(|it| it.has_pods) && !self.companions.contains(claim) {
             return Err(Refusal::UsedElsewhere(claim.clone()));
@@ -123,13 +124,15 @@ pub struct RestorePlan<'a> {
     pub partners: Vec<&'a DataCopy>,
     /// The claims of its pods that will differ from it in time.
     pub left_behind: Vec<String>,
-    /// The claims that were deleted together with it, and would start empty beside it.
+    /// The PVCs that were deleted together with the restored one, and would start empty beside it.
     pub left_deleted: Vec<String>,
-    /// Whether the volume should go to the source, which is a directory of its own, instead of the reverse.
+    /// Whether the source is the volume's own directory on another node. The volume then switches to that
+    /// node, and nothing is copied.
     pub adopts: bool,
 }
 
-/// A copy is made beside what it replaces, and must not push anything out.
+/// Fails if a node has less `room` than `needed`. A restore writes its data beside the data that it replaces,
+/// and must not cause evictions.
 pub fn check_room(node: &str, needed: u64, room: u64) -> Result<()> {
     if needed > room {
         return Err(Refusal::NoRoom { node: node.to_owned(), needed, room });
@@ -139,7 +142,7 @@ pub fn check_room(node: &str, needed: u64, room: u64) -> Result<()> {
 }
 
 impl Planner {
-    /// Returns `None` if the claim is to be left as it is.
+    /// Chooses the copies that a restore takes. Returns `None` if the PVC is to be left as it is.
     pub fn plan_restore(&self, request: &RestoreRequest<'_>) -> Result<Option<RestorePlan<'_>>> {
         let spec = request.spec;
         let volume = request.volume(&spec.claim);
@@ -202,9 +205,10 @@ impl Planner {
             return found.ok_or_else(|| Refusal::NothingToUndelete(spec.claim.clone()));
         }
 
-        // Beside present data, a standby may hold the very mistake that is to be undone.
+        // While the volume has its data, only backups count. A standby may hold the mistake that is to be
+        // undone.
         candidates.retain(|copy| is_lacking || copy.is_backup());
-        // Whoever restores a volume whose node is down does without that node.
+        // If the volume's node is down, the copies on that node are not considered.
         candidates.retain(|copy| copy.is_reachable || volume.is_none_or(|it| it.node != copy.node));
         self.drop_unrelated(&mut candidates, volume)?;
 
@@ -219,7 +223,8 @@ impl Planner {
         found.ok_or_else(|| Refusal::NoBackup(spec.claim.clone()))
     }
 
-    /// Returns the newest candidate, and asks if that candidate's volume has copies on another branch.
+    /// Returns the newest candidate. Fails with a list of choices if that candidate's volume has copies on
+    /// another branch.
     fn newest_unless_forked<'a>(
         &'a self,
         mut candidates: Vec<&'a DataCopy>,
@@ -255,7 +260,8 @@ impl Planner {
         Err(Refusal::Ambiguous { cause, choices: choices.take(CHOICES_MAX).cloned().collect() })
     }
 
-    /// A snapshot may show a volume as waiting that has been filled and used since.
+    /// Whether a volume that was created for a restore is still empty. A cluster snapshot may show a volume
+    /// as waiting although it has been filled and used since.
     fn awaits_first_data(&self, volume: &Volume) -> bool {
         let shows_use = |copy: &&DataCopy| volume.is_unverified || copy.lineage().is_some();
         volume.awaits.is_some() && !self.copies_of(volume).iter().any(shows_use)
@@ -314,12 +320,12 @@ impl Planner {
                 .iter()
                 .try_for_each(|it| request.check_same_pods(&it.origin.claim));
         }
-        // Whoever has created a claim for a copy knows what it goes with.
+        // A user who created this PVC from a named copy has already decided which data goes with it.
         if spec.only_if_missing && volume.is_some_and(|volume| self.awaits_first_data(volume)) {
             return Ok(());
         }
 
-        // A claim that is opted out is in no later backup of its pod, and must not set the others back.
+        // A PVC that is opted out is in no later backup of its pod, and must not set the other PVCs back.
         let is_opted_out = volume.is_some_and(|volume| volume.is_opted_out);
         if spec.only_if_missing
             && is_opted_out
@@ -328,7 +334,7 @@ impl Planner {
             return Ok(());
         }
 
-        // Copies by release 0.2.0 never share a time, so each claim can only be restored alone.
+        // Copies by release 0.2.0 never share a time, so each PVC can only be restored alone.
         let mut own = self.copies.iter().filter(|copy| copy.origin.handle == source.origin.handle);
         let has_set = (plan.adopts && source.lineage().is_some())
             || own.any(|copy| self.partners(request, copy).is_ok());
@@ -349,14 +355,15 @@ impl Planner {
         Ok(())
     }
 
-    /// Whether another claim of the pod has been backed up since `source`.
+    /// Whether another PVC of the pod has been backed up since `source`.
     fn has_later_backup(&self, request: &RestoreRequest<'_>, source: &DataCopy) -> bool {
         let others = request.companions.iter().filter_map(|claim| request.volume(claim));
         let mut copies = others.filter(|it| !it.is_opted_out).flat_map(|it| self.copies_of(it));
         copies.any(|copy| copy.is_backup() && copy.time > source.latest())
     }
 
-    /// With a later volume under the claim's name, the pod has gone on since the deletion.
+    /// Whether `source` is the retained data of a deleted PVC, and no later volume under that name has held
+    /// data. If one has, the pod has kept running since the deletion.
     fn is_last_deleted(&self, source: &DataCopy, volume: Option<&Volume>) -> bool {
         let is_of_later_volume = |copy: &DataCopy| {
             copy.origin.claim == source.origin.claim
@@ -371,7 +378,7 @@ impl Planner {
             && !self.copies.iter().any(is_of_later_volume)
     }
 
-    /// Fails if a restore of missing data would take newer data from another claim of the pod.
+    /// Fails if a restore of missing data would replace newer data in another PVC of the pod.
     fn check_not_set_back(&self, request: &RestoreRequest<'_>, partner: &DataCopy) -> Result<()> {
         let Some(volume) = request.volume(&partner.origin.claim) else { return Ok(()) };
         let is_unverified = request.volume(&request.spec.claim).is_some_and(|it| it.is_unverified);
@@ -395,6 +402,8 @@ impl Planner {
         })
     }
 
+    /// Returns the copies of the pod's other PVCs that are from the same moment as `source`. Fails if one is
+    /// missing, unless its PVC is opted out.
     fn partners(&self, request: &RestoreRequest<'_>, source: &DataCopy) -> Result<Vec<&DataCopy>> {
         // Directories have no time, and one that a deleted claim has left does not go with those in use.
         let is_orphan = |copy: &DataCopy| {
@@ -433,7 +442,7 @@ impl Planner {
         }
     }
 
-    /// Returns a standby copy for each volume of a pod, all on one node and of one point in time.
+    /// Returns a standby for each volume of a pod, all on one node and of one point in time.
     pub fn standby_set(&self, unit: &[Volume]) -> Result<Vec<&DataCopy>> {
         // A change of the standby's node is recorded in the first volume first.
         let node = unit.first().and_then(|volume| volume.standby_node.as_deref());
@@ -465,7 +474,7 @@ impl Planner {
     }
 }
 
-/// Returns the claims whose data belongs with that of `source`.
+/// Returns the PVCs whose data belongs with that of `source`.
 fn claims_with(request: &RestoreRequest<'_>, source: &DataCopy) -> Vec<String> {
     let spec = request.spec;
     let mut claims = request.companions.to_vec();
@@ -485,7 +494,8 @@ fn claims_with(request: &RestoreRequest<'_>, source: &DataCopy) -> Vec<String> {
     claims
 }
 
-/// A volume that has lost its data gets that back, whatever had the claim's name before.
+/// Leaves out the copies of earlier volumes under the PVC's name, unless they are later than all of this
+/// volume's. A volume that has lost its data should get its own data back.
 fn drop_earlier_volumes(candidates: &mut Vec<&DataCopy>, volume: &Volume) {
     let own = candidates.iter().filter(|copy| copy.origin.handle == volume.handle);
     let last = own.map(|copy| copy.time).max();
@@ -493,7 +503,7 @@ fn drop_earlier_volumes(candidates: &mut Vec<&DataCopy>, volume: &Volume) {
     candidates.retain(|copy| copy.origin.handle == volume.handle || Some(copy.time) > last);
 }
 
-/// Returns the newest of the copies under one claim's name, and fails if that is a matter of opinion.
+/// Returns the newest of the copies under one PVC's name. Fails if a person has to choose between several.
 fn only_newest<'a>(
     copies: &[&'a DataCopy],
     volume: Option<&Volume>,

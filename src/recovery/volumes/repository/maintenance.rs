@@ -65,8 +65,8 @@ struct NeverIdle;
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Record {
-    /// A repository has existed here. If it is missing later, as on a disk that is not mounted, it must not
-    /// be replaced by an empty one.
+    /// The location at which a repository has existed. If the repository is missing later, as on a disk that
+    /// is not mounted, it must not be replaced by an empty one.
     location: String,
     /// The repository's first files, until they are all stored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -79,7 +79,7 @@ struct Record {
     damaged_at: Option<Timestamp>,
     pruned_at: Timestamp,
     repaired: Repaired,
-    /// Every save replaces them by the current ones.
+    /// The damage that restores have met. Every save writes the current suspicions here.
     suspicions: Suspicions,
 }
 
@@ -94,7 +94,7 @@ struct Maintenance {
     expired: HashSet<String>,
     /// Those backups, as of the last listing.
     hidden: Vec<Backup>,
-    /// When no expired backup was last waiting for its removal.
+    /// The last time at which no expired backup was waiting for its removal.
     tidy_at: Instant,
     /// `None` until the record has been read.
     repaired: Option<Repaired>,
@@ -143,7 +143,7 @@ impl Maintenance {
         }
     }
 
-    /// Returns the time of the next round.
+    /// Runs one round of maintenance, and returns the time of the next.
     async fn round(&mut self) -> Result<Instant> {
         let period = self.settings.schedule.period(self.state.clock.now());
         let pause = period.unwrap_or(Duration::MAX).min(ROUND_INTERVAL_MAX);
@@ -220,7 +220,8 @@ impl Maintenance {
         Ok(record)
     }
 
-    /// The seed is saved before it is used, so the next leader can complete a creation.
+    /// Starts the record for a repository location. A new repository's seed is saved before it is used, so
+    /// that the next leader can complete the creation.
     async fn begin_record(&self, repository: &Repository, location: String) -> Result<Record> {
         let now = self.state.clock.now();
         let mut record = Record { location, verified_at: now, pruned_at: now, ..Record::default() };

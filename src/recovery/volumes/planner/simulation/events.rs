@@ -1,4 +1,4 @@
-//! What happens to a cluster without the planner being asked.
+//! Simulates the events that happen without the planner: writes, accidents, and administrators' actions.
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -69,7 +69,7 @@ impl World {
         self.accept(&volume.claim, 0, true);
     }
 
-    /// A node that is down keeps its directories.
+    /// Deletes the pod's PVCs. A node that is down keeps its directories.
     pub fn delete_claims(&mut self) -> Option<()> {
         for volume in self.volumes() {
             self.give_up(
@@ -89,7 +89,7 @@ impl World {
         Some(())
     }
 
-    /// Accidents prefer the node of the pod.
+    /// Chooses the node for an accident, with a preference for the pod's node.
     fn victim(&mut self) -> Option<String> {
         let used = self.volumes().pop().map(|volume| volume.node);
         used.filter(|node| self.is_up(node) && self.one_in(2)).or_else(|| self.any_node_except(""))
@@ -104,7 +104,7 @@ impl World {
         Some(())
     }
 
-    /// Even a node that was given up can return with its data.
+    /// Brings back a node that is down or full. Even a node that was given up can return with its data.
     pub fn start_node(&mut self) -> Option<()> {
         let nodes = self.cluster.nodes.iter();
         let ailing = nodes.filter(|(_, node)| node.state != NodeState::Up || node.is_full);
@@ -115,7 +115,7 @@ impl World {
         Some(())
     }
 
-    /// Takes a whole disk, or one directory.
+    /// Destroys a node's whole disk, or one volume's directory.
     pub fn lose_data(&mut self) -> Option<()> {
         let node = self.victim()?;
         self.trace(format_args!("{node} loses data"));
@@ -129,7 +129,7 @@ impl World {
         Some(())
     }
 
-    /// Hours pass, or a disk fills up.
+    /// Lets hours pass or a disk fill up, and erases the retained data that a node would then erase.
     pub fn erase_kept(&mut self) -> Option<()> {
         self.volumes().iter().for_each(|volume| self.preserve(volume));
         let node = self.victim()?;
@@ -212,7 +212,7 @@ impl World {
         Some(())
     }
 
-    /// Release 0.2.0 runs for a while. It treats each claim alone, and neither writes nor updates a lineage.
+    /// Runs release 0.2.0 for a while. It treats each PVC alone, and neither writes nor updates a lineage.
     pub fn roll_back(&mut self) -> Option<()> {
         self.mounted().filter(|_| self.cluster.identity.ancestors.is_empty())?;
         self.note("rollback");

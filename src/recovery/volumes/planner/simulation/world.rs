@@ -39,23 +39,24 @@ pub struct Truth {
     pub cluster: String,
     pub site: Timestamp,
 
-    /// An interrupted move has left it, at a time when it was redundant.
+    /// Whether an interrupted move has left the copy behind, at a time when it was redundant.
     pub is_leftover: bool,
 }
 
+/// A PVC and its volume, as a simulated cluster's objects record them.
 #[derive(Clone, Default)]
-pub struct Claim {
+pub struct SimulatedPvc {
     pub volume: Volume,
     pub standby_time: Timestamp,
     pub former: BTreeMap<String, KeepReason>,
-    /// For the oracle: its pod must not get older data than this.
+    /// The oldest data that the PVC's pod may get. Only the oracle checks it.
     pub due: Data,
 }
 
 #[derive(Clone, Default)]
 pub struct Node {
     pub state: NodeState,
-    /// It has been down ever since this leader began.
+    /// Whether the node has been down ever since this leader began.
     pub is_unheard: bool,
     pub is_full: bool,
 }
@@ -66,7 +67,7 @@ pub struct Cluster {
     /// When its hosts were set up, which identifies them.
     pub site: Timestamp,
     pub nodes: BTreeMap<String, Node>,
-    pub claims: BTreeMap<String, Claim>,
+    pub claims: BTreeMap<String, SimulatedPvc>,
     pub deletions: BTreeMap<String, Timestamp>,
 }
 
@@ -77,14 +78,14 @@ pub struct World {
     pub cluster: Cluster,
     pub other: Option<Cluster>,
     pub snapshots: Vec<Cluster>,
-    /// It has the copies of which that cluster's leader knows. All others are `unseen`.
+    /// The planner, with the copies that the current cluster's leader knows. All others are in `unseen`.
     pub planner: Planner,
     pub unseen: Vec<DataCopy>,
     pub runs_old_release: bool,
     /// How wrong the times of new backups and standby copies are.
     pub clock_error: SignedDuration,
 
-    /// By the copies' IDs.
+    /// What each copy really holds, by the copy's ID.
     pub truths: BTreeMap<String, Truth>,
     pub write_count: u32,
     /// The writes whose loss a person has accepted, by volume handle.
@@ -171,12 +172,12 @@ impl World {
         fitting.choose(&mut self.random).map(|(name, _)| name.clone())
     }
 
-    pub fn claim(&mut self, name: &str) -> &mut Claim {
+    pub fn claim(&mut self, name: &str) -> &mut SimulatedPvc {
         self.cluster.claims.get_mut(name).unwrap()
     }
 
     pub fn volume(&self, claim: &str) -> Option<Volume> {
-        let Claim { volume, former, .. } = self.cluster.claims.get(claim)?;
+        let SimulatedPvc { volume, former, .. } = self.cluster.claims.get(claim)?;
         let former_nodes = former.keys().cloned().collect();
         Some(Volume { node_state: self.state_of(&volume.node), former_nodes, ..volume.clone() })
     }
@@ -188,7 +189,7 @@ impl World {
     pub fn provision(&mut self, claim: &str, node: &str) -> &mut Volume {
         let handle = self.new_id("v");
         let volume = Volume { claim: claim.into(), handle, node: node.into(), ..Volume::default() };
-        self.cluster.claims.insert(claim.into(), Claim { volume, ..Claim::default() });
+        self.cluster.claims.insert(claim.into(), SimulatedPvc { volume, ..SimulatedPvc::default() });
         &mut self.claim(claim).volume
     }
 
@@ -207,7 +208,7 @@ impl World {
             }
         }
 
-        for Claim { volume, standby_time, .. } in self.cluster.claims.values() {
+        for SimulatedPvc { volume, standby_time, .. } in self.cluster.claims.values() {
             if let Some(node) = &volume.standby_node
                 && self.state_of(node) == NodeState::Down
                 && self.cluster.nodes[node].is_unheard
@@ -274,7 +275,7 @@ impl World {
         Some(self.remove(&id))
     }
 
-    /// Turns a directory or a standby copy that was taken from its place into a kept copy.
+    /// Turns a directory or a standby that was taken from its place into retained data.
     pub fn keep(&mut self, mut copy: DataCopy, reason: KeepReason) {
         let is_point_in_time = copy.place == Place::Standby;
         let expires = lifetime(reason, KEEP_DELETED).map(|limit| self.planner.now + limit);
@@ -289,7 +290,8 @@ impl World {
         self.planner.copies.push(copy);
     }
 
-    /// As on a real node, the new live data has no lineage until the leader describes it.
+    /// Makes `data` the volume's live data on `node`, and retains what was there. As on a real node, the new
+    /// live data has no lineage until the leader describes it.
     pub fn promote(&mut self, volume: &Volume, node: &str, data: Data, displaced: KeepReason) {
         if let Some(former) = self.take(volume, &Place::Directory, node) {
             self.keep(former, displaced);
