@@ -65,9 +65,11 @@ fn plan(
     for pod in pods {
         let node = node_name(pod);
         if deleted.contains(node) {
+            tracing::debug!(pod = %pod.key(), node, "removing a pod whose node no longer exists");
             let disruption = (!is_terminal(pod)).then_some("PodGC: node no longer exists");
             removals.push(PodRemoval { pod: pod.clone(), disruption });
         } else if pod.is_deleting() && (node.is_empty() || out_of_service.contains(node)) {
+            tracing::debug!(pod = %pod.key(), node, "removing a deleted pod that no node can stop");
             removals.push(PodRemoval { pod: pod.clone(), disruption: None });
         } else if is_terminal(pod) && !pod.is_deleting() {
             finished.push(pod);
@@ -84,6 +86,7 @@ fn plan(
         (pod.status.reason != "Evicted", created, pod.name().to_owned())
     });
     let surplus = finished.len() - threshold;
+    tracing::debug!(surplus, threshold, "removing the terminated pods beyond the threshold");
     removals.extend(
         finished[..surplus].iter().map(|pod| PodRemoval { pod: (*pod).clone(), disruption: None }),
     );

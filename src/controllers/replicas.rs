@@ -326,7 +326,17 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
         let has_surplus = active.len() > usize::try_from(set.replicas()).unwrap_or(0);
         let related = if has_surplus { self.pods_of_related_sets(set) } else { Vec::new() };
 
-        match plan(set.replicas(), active.to_vec(), &related, now) {
+        let plan = plan(set.replicas(), active.to_vec(), &related, now);
+        if !matches!(plan, Plan::Nothing) {
+            tracing::debug!(
+                active = active.len(),
+                wanted = set.replicas(),
+                is_backing_off = delayed,
+                "the number of active pods differs from spec.replicas"
+            );
+        }
+
+        match plan {
             Plan::Nothing => Ok(()),
             Plan::Create(_) if delayed => Ok(()),
             Plan::Create(number) => {

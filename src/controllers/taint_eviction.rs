@@ -187,6 +187,11 @@ impl Controller for TaintEviction {
             return Ok(Action::Await);
         };
 
+        tracing::debug!(
+            node = pods::node_name(&pod),
+            evicted_in = ?left,
+            "the pod's node has a NoExecute taint"
+        );
         if !left.is_zero() {
             return Ok(Action::After(left));
         }

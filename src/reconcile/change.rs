@@ -3,6 +3,9 @@
 //! A controller function that returns changes can be tested without a server. All writes go through one
 //! executor, which records their revisions so that the next reconcile can wait until the informer caches
 //! contain them.
+//!
+//! The executor logs each change at debug level, so that `-v` shows what every controller decides. It logs
+//! which object changes but never the object's contents, because Secrets pass through it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -127,6 +130,56 @@ impl Change {
         let regarding = reference_to(object);
         Self::Event { regarding, kind, reason: reason.to_owned(), message: message.into() }
     }
+
+    /// Logs the change at debug level, without the body of the request.
+    fn log(&self) {
+        let (verb, target) = match self {
+            Self::Create { target, .. } => ("create", target),
+            Self::Update { target, .. } => ("update", target),
+            Self::Patch { target, .. } => ("patch", target),
+            Self::Delete { target, .. } => ("delete", target),
+            Self::Evict { target } => ("evict", target),
+            Self::Event { regarding, kind, reason, message } => {
+                return log_event(regarding, *kind, reason, message);
+            }
+        };
+
+        tracing::debug!(
+            verb,
+            resource = target.gvr.group_resource(),
+            subresource = (!target.subresource.is_empty()).then_some(target.subresource.as_str()),
+            object = %self.object_key(target),
+            "applying a change"
+        );
+    }
+
+    /// Returns the key of the object at `target`. A new object has its name in the request's body, or only
+    /// the prefix from which the API server generates the name.
+    fn object_key(&self, target: &Target) -> ObjectKey {
+        let name = match self {
+            Self::Create { object, .. } if target.name.is_empty() => match meta::name(object) {
+                "" => meta::text(object, &["metadata", "generateName"]),
+                name => name,
+            },
+            _ => target.name.as_str(),
+        };
+        ObjectKey::new(target.namespace.as_deref().unwrap_or(""), name)
+    }
+}
+
+/// Logs an Event at debug level. The message of a Warning is left out, because it often quotes an error,
+/// which can contain the values of an object.
+fn log_event(regarding: &ObjectReference, kind: EventType, reason: &str, message: &str) {
+    tracing::debug!(
+        kind = regarding.kind.as_deref(),
+        object = %ObjectKey::new(
+            regarding.namespace.as_deref().unwrap_or(""),
+            regarding.name.as_deref().unwrap_or(""),
+        ),
+        reason,
+        note = (kind == EventType::Normal).then_some(message),
+        "recording an Event"
+    );
 }
 
 /// Builds the `involvedObject` reference of an Event.
@@ -193,6 +246,8 @@ impl Pass {
     /// Applies one change. Returns the API's response, or null for an Event or if the object to delete
     /// was not found.
     pub async fn apply(&self, change: Change) -> Result<Value> {
+        change.log();
+
         let client = &self.executor.client;
         let write = WriteOptions::default();
 
@@ -269,7 +324,9 @@ impl Pass {
 
     /// Records an event.
     pub fn event<T: Object>(&self, object: &T, kind: EventType, reason: &str, message: String) {
-        self.executor.recorder.event(&reference_to(object), kind, reason, message);
+        let regarding = reference_to(object);
+        log_event(&regarding, kind, reason, &message);
+        self.executor.recorder.event(&regarding, kind, reason, message);
     }
 
     /// Records that this reconcile read, or sent an update to, so many objects or nodes. The more there

@@ -150,8 +150,12 @@ async fn reconcile_and_requeue(
     pass.wait_for_caches().await;
 
     match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
-        Ok(Action::Await) => queue.forget(key),
+        Ok(Action::Await) => {
+            tracing::debug!("reconciled; waiting for the next change");
+            queue.forget(key);
+        }
         Ok(Action::After(delay)) => {
+            tracing::debug!(?delay, "reconciled; checking again after a delay");
             queue.forget(key);
             queue.add_after(key.clone(), delay);
         }

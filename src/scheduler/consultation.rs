@@ -43,7 +43,7 @@ impl Scheduler {
                 let questions = advice.take_questions();
                 let is_answered = questions.nodes.is_empty() && questions.victims.is_empty();
                 if is_answered || matches!(placement.decision, Decision::Bind(_)) {
-                    let span = tracing::Span::none();
+                    let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
                     return Some(self.conclude(state, pod, placement, attempt, span));
                 }
                 questions

@@ -102,7 +102,7 @@ impl Scheduler {
         Some(if ready.len() < size { Vec::new() } else { ready })
     }
 
-    /// `advice` is by uid.
+    /// Places all members of a gang, or none of them. The keys of `advice` are the pods' UIDs.
     pub(super) fn schedule_gang(
         self: &Arc<Self>,
         state: &mut ClusterAndQueue,
@@ -115,6 +115,7 @@ impl Scheduler {
         // The pod that completes the gang has a cycle of its own, and takes this one along.
         state.queue.mark_unschedulable(&popped.uid, vec![NAME], Vec::new(), attempt.started);
         if members.is_empty() {
+            tracing::debug!(pod = %popped.pod.key(), "the pod waits for the rest of its gang");
             return None;
         }
 
@@ -127,6 +128,7 @@ impl Scheduler {
             Err(misfit) => misfit,
         };
 
+        tracing::debug!(pod = %misfit.pod.key(), reason = why.message, "gang is unschedulable");
         attempt.record_unschedulable(0, decided);
         let events = self.requeue_event_kinds(&misfit, &why);
         for pod in &members {
@@ -155,6 +157,7 @@ impl Scheduler {
     ) -> PostCycleAction {
         let mut bindings = Vec::with_capacity(members.len());
         for (pod, Seat { node, claims }) in members.into_iter().zip(seats) {
+            tracing::debug!(pod = %pod.pod.key(), node, "selected a node for a member of a gang");
             state.queue.mark_in_flight(&pod.uid);
             let (PostCycleAction::Write(work) | PostCycleAction::Wait(work)) =
                 self.clone().start_binding(pod, node, claims, attempt, tracing::Span::none());

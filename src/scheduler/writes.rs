@@ -273,6 +273,14 @@ impl Scheduler {
             return true;
         }
 
+        tracing::debug!(
+            victim = %victim.pod.key(),
+            victim_priority = victim.priority,
+            priority = preemptor.priority,
+            node,
+            "preempting a pod of lower priority"
+        );
+
         let profile = self.profiles.of(preemptor);
         let regarding = reference_to(&*victim.pod);
         let preempted = format!("Preempted by pod {} on node {node}", preemptor.uid);

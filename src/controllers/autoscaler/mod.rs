@@ -270,6 +270,11 @@ impl AutoscalerController {
             now: self.clock.now(),
         };
         let proposal = plan::propose(&autoscaler.spec, &workload, readings, report)?;
+        tracing::debug!(
+            current = workload.desired_replicas,
+            proposed = proposal.replicas,
+            "computed replicas from the metrics, before stabilization and limits"
+        );
 
         let now = self.clock.monotonic();
         self.with_state(autoscaler, |state| {

@@ -224,6 +224,7 @@ impl CronJobSync<'_> {
         let named = |it: &ObjectReference| it.name.as_deref() == Some(job.name());
         let last = self.status.last_schedule_time.as_ref().map(|time| time.0);
         if self.status.active.iter().flatten().any(named) || last == Some(at) {
+            tracing::debug!(job = job.name(), "skipping a run that has already started");
             return Ok(());
         }
 
@@ -329,6 +330,7 @@ impl CronJobController {
         sync.enforce_history_limits(spec, jobs).await?;
         sync.prune_active_jobs(jobs).await?;
         if sync.cron.is_deleting() || spec.suspend == Some(true) {
+            tracing::debug!("starting no Job: the CronJob is suspended or being deleted");
             return Ok(Action::Await);
         }
 
@@ -360,6 +362,7 @@ impl CronJobController {
                                 .spec.startingDeadlineSeconds or check clock skew";
                     sync.record_event(EventType::Warning, "TooManyMissedTimes", text.to_owned());
                 }
+                tracing::debug!(scheduled = %at, "a run of the CronJob is due");
                 sync.start(spec, jobs, at, now, &schedule.zone).await?;
             }
             Err(error) => {

@@ -61,6 +61,7 @@ pub fn plan(
         progress::sync_paused_condition(deployment, &mut planner.status, now);
         planner.sync_new_replica_set();
         if paused || planner.is_scaling_event() {
+            tracing::debug!(paused, "only scaling: the Deployment is paused or was resized");
             planner.scale_proportionally();
             if paused {
                 planner.prune_old_replica_sets();
@@ -341,6 +342,7 @@ impl<'a> Planner<'a> {
         let unavailable_new = self.size(newest) - available(&self.sets[newest].set);
         let allowance = self.total_replicas() - min_available - unavailable_new;
         if allowance <= 0 {
+            tracing::debug!(min_available, unavailable_new, "the rollout waits for available pods");
             return false;
         }
 
@@ -379,6 +381,7 @@ impl<'a> Planner<'a> {
             self.sets[index].set.status.as_ref().is_some_and(|status| status.replicas > 0)
         });
         if counted || old_pods_run {
+            tracing::debug!("the Recreate rollout waits for the old pods to end");
             return;
         }
 

@@ -328,6 +328,12 @@ impl GarbageCollector {
             return remove_owner_references(pass, &target, &object, &removed).await;
         }
 
+        tracing::debug!(
+            missing_owners = ?owners.dangling,
+            deleting_owners = ?owners.waiting,
+            "collecting an object whose owners are all gone or being deleted"
+        );
+
         let dependents = self.shared.graph.lock().dependents(uid);
         let waits = !owners.waiting.is_empty() && !dependents.is_empty();
         if waits && dependents.iter().any(|(_, dependent)| dependent.foreground) {
@@ -359,6 +365,7 @@ impl GarbageCollector {
         if blocking.is_empty() {
             return remove_finalizer(pass, target, object, FOREGROUND).await;
         }
+        tracing::debug!(dependents = blocking.len(), "a foreground deletion waits for dependents");
         let waiting = blocking.into_iter().filter(|(_, dependent)| !dependent.foreground);
         self.shared.enqueue(waiting.map(|(uid, _)| uid).collect());
         Ok(())

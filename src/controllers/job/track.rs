@@ -147,10 +147,12 @@ impl Planner<'_> {
         };
 
         if !known {
+            tracing::debug!(condition = interim, reason = %outcome.reason, "the Job is ending");
             status.conditions.get_or_insert_default().push(new_condition(interim));
         }
 
         if waits || counting {
+            tracing::debug!("the Job waits until all its pods have ended and are counted");
             return;
         }
 

@@ -148,6 +148,7 @@ fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Opt
         return Some(warning_event(claim, "ProvisioningFailed", &message));
     }
     if claim.annotation(PROVISIONER) != Some(provisioner) {
+        tracing::debug!(provisioner, "asking a provisioner to create a volume for the PVC");
         let mut changed = claim.clone();
         annotate(&mut changed.metadata, PROVISIONER, provisioner);
         annotate(&mut changed.metadata, annotation::BETA_STORAGE_PROVISIONER, provisioner);
@@ -242,6 +243,7 @@ fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Opti
 /// `volumeName` and annotations, then the PVC's status.
 fn next_binding_update(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Change> {
     if claim_uid(volume) != claim.uid() {
+        tracing::debug!(volume = volume.name(), "binding the PVC to a PersistentVolume");
         return Some(Change::update(&with_claim_ref(volume, claim)));
     }
 
