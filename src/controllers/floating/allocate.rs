@@ -23,7 +23,7 @@ pub(super) enum Sharing {
 
 /// A Service's or a Gateway's need for one address.
 #[derive(Clone, Debug)]
-pub(super) struct Claim {
+pub(super) struct AddressRequest {
     pub(super) claimant: Holder,
     pub(super) family: Family,
     pub(super) requested: Option<IpAddr>,
@@ -36,7 +36,7 @@ pub(super) struct Claim {
     pub(super) is_local: bool,
 }
 
-/// Why a claim gets no address.
+/// Why a request gets no address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0:?} is not an IP address, or one for IPv4 and one for IPv6")]
@@ -75,7 +75,7 @@ pub(super) enum Obstacle {
     OtherPods,
 }
 
-impl Claim {
+impl AddressRequest {
     pub(super) fn new(claimant: Holder, family: Family, sharing: Sharing) -> Self {
         Self {
             claimant,
@@ -112,11 +112,11 @@ struct Allocator<'a> {
     settings: &'a Settings,
     /// The addresses that the cluster uses for something else, with a description.
     reserved: &'a BTreeMap<IpAddr, String>,
-    holders: BTreeMap<IpAddr, Vec<&'a Claim>>,
+    holders: BTreeMap<IpAddr, Vec<&'a AddressRequest>>,
 }
 
 impl<'a> Allocator<'a> {
-    fn check(&self, claim: &Claim, address: IpAddr) -> Result<(), Refusal> {
+    fn check(&self, claim: &AddressRequest, address: IpAddr) -> Result<(), Refusal> {
         if let Some(owner) = self.reserved.get(&address) {
             return Err(Refusal::Reserved { address, owner: owner.clone() });
         }
@@ -139,19 +139,19 @@ impl<'a> Allocator<'a> {
         Ok(())
     }
 
-    fn take(&mut self, claim: &'a Claim, address: IpAddr) -> Result<IpAddr, Refusal> {
+    fn take(&mut self, claim: &'a AddressRequest, address: IpAddr) -> Result<IpAddr, Refusal> {
         self.check(claim, address)?;
         self.holders.entry(address).or_default().push(claim);
         Ok(address)
     }
 
-    fn keep_current(&mut self, claim: &'a Claim) -> Option<IpAddr> {
+    fn keep_current(&mut self, claim: &'a AddressRequest) -> Option<IpAddr> {
         let current =
             claim.current.filter(|ip| claim.requested.is_none_or(|wanted| wanted == *ip))?;
         self.take(claim, current).ok()
     }
 
-    fn take_any(&mut self, claim: &'a Claim) -> Result<IpAddr, Refusal> {
+    fn take_any(&mut self, claim: &'a AddressRequest) -> Result<IpAddr, Refusal> {
         let family = claim.family;
         if !self.settings.has_pool_of(family) {
             return Err(Refusal::NoRange(family));
@@ -173,7 +173,7 @@ impl<'a> Allocator<'a> {
 /// Returns the address of each claim. Where claims compete, the earlier one wins, but a claim never loses
 /// the address that it has to one that only requests it.
 pub(super) fn allocate(
-    claims: &[&Claim],
+    claims: &[&AddressRequest],
     settings: &Settings,
     reserved: &BTreeMap<IpAddr, String>,
 ) -> Vec<Result<IpAddr, Refusal>> {
@@ -204,16 +204,19 @@ mod tests {
         Some(IpAddr::from([10, 0, 0, last]))
     }
 
-    fn on_port(port: i32, sharing: Sharing) -> Claim {
+    fn on_port(port: i32, sharing: Sharing) -> AddressRequest {
         let ports = [("TCP".to_owned(), port)].into();
-        Claim { ports, ..Claim::new(service(&port.to_string()), Family::V4, sharing) }
+        AddressRequest {
+            ports,
+            ..AddressRequest::new(service(&port.to_string()), Family::V4, sharing)
+        }
     }
 
     /// Allocates from 10.0.0.1 to 10.0.0.4, of which the first is a node's, and from fd00::/64.
-    fn outcome(claims: &[Claim]) -> Vec<String> {
+    fn outcome(claims: &[AddressRequest]) -> Vec<String> {
         let pool = ["10.0.0.1-10.0.0.4".parse().unwrap(), "fd00::/64".parse().unwrap()].into();
         let reserved = [(ip(1).unwrap(), "the node a".to_owned())].into();
-        let claims: Vec<&Claim> = claims.iter().collect();
+        let claims: Vec<&AddressRequest> = claims.iter().collect();
 
         let results = allocate(&claims, &Settings { pool, ..Settings::default() }, &reserved);
         let text = |result: Result<IpAddr, Refusal>| match result {
@@ -227,12 +230,12 @@ mod tests {
     fn current_addresses_come_first_then_requests_then_the_rest() {
         let plain = || on_port(80, Sharing::Never);
         let results = outcome(&[
-            Claim { current: ip(77), ..plain() },
-            Claim { requested: ip(2), ..plain() },
-            Claim { requested: ip(3), current: ip(2), ..plain() },
-            Claim { current: ip(2), ..plain() },
-            Claim { requested: ip(1), ..plain() },
-            Claim { requested: ip(9), ..plain() },
+            AddressRequest { current: ip(77), ..plain() },
+            AddressRequest { requested: ip(2), ..plain() },
+            AddressRequest { requested: ip(3), current: ip(2), ..plain() },
+            AddressRequest { current: ip(2), ..plain() },
+            AddressRequest { requested: ip(1), ..plain() },
+            AddressRequest { requested: ip(9), ..plain() },
             plain(),
         ]);
 
@@ -248,12 +251,17 @@ mod tests {
     fn services_share_by_key_if_their_ports_and_pods_allow_it() {
         let key = |port| on_port(port, Sharing::Key("dns".to_owned()));
         let results = outcome(&[
-            Claim { current: ip(3), ..key(53) },
+            AddressRequest { current: ip(3), ..key(53) },
             key(54),
             key(53),
-            Claim { requested: ip(3), ..key(53) },
-            Claim { requested: ip(3), is_local: true, selector: "other".to_owned(), ..key(55) },
-            Claim { requested: ip(3), ..on_port(56, Sharing::Key("mail".to_owned())) },
+            AddressRequest { requested: ip(3), ..key(53) },
+            AddressRequest {
+                requested: ip(3),
+                is_local: true,
+                selector: "other".to_owned(),
+                ..key(55)
+            },
+            AddressRequest { requested: ip(3), ..on_port(56, Sharing::Key("mail".to_owned())) },
         ]);
 
         assert_eq!(results[..3], ["10.0.0.3", "10.0.0.3", "10.0.0.2"]);
@@ -264,9 +272,11 @@ mod tests {
 
     #[test]
     fn gateways_share_only_an_address_that_they_name() {
-        let gateway =
-            Claim { current: ip(2), ..Claim::new(service("any"), Family::V4, Sharing::Gateway) };
-        let naming = Claim { requested: ip(2), ..gateway.clone() };
+        let gateway = AddressRequest {
+            current: ip(2),
+            ..AddressRequest::new(service("any"), Family::V4, Sharing::Gateway)
+        };
+        let naming = AddressRequest { requested: ip(2), ..gateway.clone() };
         assert_eq!(
             outcome(&[gateway.clone(), gateway, naming]),
             ["10.0.0.2", "10.0.0.3", "10.0.0.2"]
@@ -276,7 +286,7 @@ mod tests {
     #[test]
     fn a_key_shares_one_address_of_each_family() {
         let ipv4 = |port| on_port(port, Sharing::Key("dns".to_owned()));
-        let ipv6 = |port| Claim { family: Family::V6, ..ipv4(port) };
+        let ipv6 = |port| AddressRequest { family: Family::V6, ..ipv4(port) };
 
         let results = outcome(&[ipv4(53), ipv6(54), ipv6(53), ipv4(54), ipv6(53)]);
         assert_eq!(results, ["10.0.0.2", "fd00::1", "fd00::1", "10.0.0.2", "fd00::2"]);

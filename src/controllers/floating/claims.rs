@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-use super::allocate::{Claim, Refusal, Sharing};
+use super::allocate::{AddressRequest, Refusal, Sharing};
 use crate::controllers::common::service_pods::ip_families;
 use crate::model::floating::{
     ADDRESS_REQUESTS, CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, KUBE_VIP_REQUEST,
@@ -64,7 +64,7 @@ fn sharing(service: &Service) -> Sharing {
 pub(super) fn service_claims(
     service: &Service,
     settings: &Settings,
-) -> Result<Vec<Claim>, Refusal> {
+) -> Result<Vec<AddressRequest>, Refusal> {
     let families = ip_families(service);
     let requested = requested_addresses(service)?;
     if let Some(address) = requested.values().find(|ip| families.get(ip.family()).is_none()) {
@@ -87,7 +87,7 @@ pub(super) fn service_claims(
         needs_all || requested.contains_key(family) || settings.has_pool_of(*family)
     });
 
-    let claims = needed.map(|family| Claim {
+    let claims = needed.map(|family| AddressRequest {
         claimant: Holder::new("Service", service.key()),
         family,
         requested: requested.get(&family).copied(),
@@ -160,11 +160,11 @@ pub(super) enum GatewayNeed {
     /// It names the ingress's address.
     Shared,
     /// It has no claims if it is not ours, or if its addresses are the user's business.
-    Claims(Vec<Claim>),
+    Claims(Vec<AddressRequest>),
 }
 
-fn gateway_claim(gateway: &Gateway, family: Family) -> Claim {
-    Claim::new(Holder::new("Gateway", gateway.key()), family, Sharing::Gateway)
+fn gateway_claim(gateway: &Gateway, family: Family) -> AddressRequest {
+    AddressRequest::new(Holder::new("Gateway", gateway.key()), family, Sharing::Gateway)
 }
 
 pub(super) fn gateway_need(
@@ -182,7 +182,7 @@ pub(super) fn gateway_need(
     if gateway.spec.addresses.iter().any(|address| !address.value.is_empty()) {
         let named = parse_all(&gateway.spec.addresses);
         let ours = named.filter(|ip| settings.is_in_pool(*ip) || settings.api.contains(ip));
-        let claims = ours.map(|ip| Claim {
+        let claims = ours.map(|ip| AddressRequest {
             requested: Some(ip),
             current: Some(ip),
             ..gateway_claim(gateway, ip.family())
@@ -200,7 +200,7 @@ pub(super) fn gateway_need(
     };
 
     let families = Family::ALL.into_iter().filter(|family| settings.has_pool_of(*family));
-    let claims = families.map(|family| Claim {
+    let claims = families.map(|family| AddressRequest {
         current: first_in_pool(&current, family, settings),
         ..gateway_claim(gateway, family)
     });
@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    fn claim(annotations: Value, field: &str) -> Result<Claim, Refusal> {
+    fn claim(annotations: Value, field: &str) -> Result<AddressRequest, Refusal> {
         let service = json!({"metadata": {"name": "s", "namespace": "ns", "annotations": annotations},
             "spec": {"loadBalancerIP": field}});
         let service = serde_json::from_value(service).unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
 use serde_json::{Value, json};
 
-use super::allocate::{Claim, Refusal, allocate};
+use super::allocate::{AddressRequest, Refusal, allocate};
 use super::candidates::{Fault, Health, Host, Need, assign, fault};
 use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, is_local, service_claims};
 use crate::client::PatchKind;
@@ -130,7 +130,7 @@ impl Planner<'_> {
         }
 
         // Services come first, because a Gateway counts as having every address that it names.
-        let mut claims: Vec<&Claim> =
+        let mut claims: Vec<&AddressRequest> =
             of_services.iter().flat_map(|(_, own)| own).flatten().collect();
         for (_, need) in &of_gateways {
             if let GatewayNeed::Claims(own) = need {
@@ -239,7 +239,7 @@ impl Planner<'_> {
     fn grant_to_gateway(
         &mut self,
         gateway: &Gateway,
-        claims: &[Claim],
+        claims: &[AddressRequest],
         results: &[Result<IpAddr, Refusal>],
     ) -> Option<GatewayGrant> {
         let is_allocated = claims.iter().any(|claim| claim.requested.is_none());

@@ -79,14 +79,15 @@ impl fmt::Display for Source {
     }
 }
 
-pub(super) struct Claim {
+/// A PVC as the snapshot has it, and the source from which the restore takes the PVC's data.
+pub(super) struct PlannedPvc {
     pub saved: PersistentVolumeClaim,
     pub source: Source,
 }
 
 #[derive(Default)]
 pub(super) struct ClaimPlan {
-    pub claims: Vec<Claim>,
+    pub claims: Vec<PlannedPvc>,
     pub problems: Vec<Problem>,
     /// Whether a volume is gone whose last data is not among the copies, perhaps only for a moment.
     pub may_lack_copies: bool,
@@ -308,14 +309,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn plan_unit(&self, unit: &[&'a PersistentVolumeClaim]) -> Result<Vec<Claim>, Problem> {
+    fn plan_unit(&self, unit: &[&'a PersistentVolumeClaim]) -> Result<Vec<PlannedPvc>, Problem> {
         let mut planned = Vec::new();
         let mut needy = Vec::new();
         let mut members = Vec::new();
         for &claim in unit {
             let member = self.member(claim);
             if let Some(source) = self.source_without_copy(claim, &member)? {
-                planned.push(Claim { saved: claim.clone(), source });
+                planned.push(PlannedPvc { saved: claim.clone(), source });
             } else {
                 needy.push(claim);
                 members.push(member);
@@ -356,7 +357,7 @@ impl<'a> Planner<'a> {
                 let node = node.ok_or_else(|| Problem::NoNode(names(unit)))?;
                 Source::Fill { copy, class: class.clone(), node: node.clone() }
             };
-            planned.push(Claim { saved: claim.clone(), source });
+            planned.push(PlannedPvc { saved: claim.clone(), source });
         }
         Ok(planned)
     }
@@ -369,7 +370,7 @@ impl<'a> Planner<'a> {
     fn choose_node(
         &self,
         unit: &[&PersistentVolumeClaim],
-        planned: &[Claim],
+        planned: &[PlannedPvc],
         preferred: &str,
     ) -> Option<&'a Node> {
         let nodes = &self.cluster.nodes;

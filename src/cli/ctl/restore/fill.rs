@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::claims::{Claim, Source};
+use super::claims::{PlannedPvc, Source};
 use super::request::Request;
 use super::{fields, objects, write};
 use crate::cli::ctl::output;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn restore_claims(
     operations: &Operations<'_>,
     request: &Request,
-    claims: &[Claim],
+    claims: &[PlannedPvc],
 ) -> Result<()> {
     // This comes first, because a pod that also needs a missing claim cannot start meanwhile.
     let mut replacements = Vec::new();
@@ -76,7 +76,7 @@ fn restore_of(copy: &VolumeBackup) -> OperationSpec {
 async fn create(
     client: &dyn Client,
     request: &Request,
-    claim: &Claim,
+    claim: &PlannedPvc,
 ) -> Result<Option<VolumeOperation>> {
     let target =
         Target::object(&PersistentVolumeClaim::gvr(), request.target(), claim.saved.name());

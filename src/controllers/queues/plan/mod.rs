@@ -30,6 +30,21 @@ pub(super) struct Gang {
     pub(super) pods: i64,
 }
 
+/// The place of a queue's next Job in the order of admission. The lowest turn goes first, and the fields are
+/// compared in the order in which they are declared.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    /// Whether the Job would exceed its queue's guarantee.
+    borrows: bool,
+    /// False for a Job for which other Jobs were already preempted, so that it gets the freed room.
+    was_not_reclaiming: bool,
+    /// The bits of the queue's share. A share is never negative, so its bits sort like the share.
+    share_bits: u64,
+    /// The Job's number, which is lower for an older Job.
+    job: usize,
+    queue: usize,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Admitted {
     pub(super) gang: Gang,
@@ -175,7 +190,7 @@ pub(super) fn plan(snapshot: Snapshot) -> Plan {
     let queues = 0..planner.queues.len();
     let mut turns: BinaryHeap<_> = queues.clone().filter_map(|at| planner.turn_of(at)).collect();
     while !planner.plan.is_paused
-        && let Some(Reverse((.., queue))) = turns.pop()
+        && let Some(Reverse(Turn { queue, .. })) = turns.pop()
     {
         if planner.steps >= ADMISSIONS_MAX {
             planner.plan.is_truncated = true;
@@ -318,9 +333,8 @@ impl Planner {
         }
     }
 
-    /// Passes the Jobs that cannot run, and returns the next one's place in the order of admission. The
-    /// bits of a share that is not negative sort like the share.
-    fn turn_of(&mut self, queue: usize) -> Option<Reverse<(bool, bool, u64, usize, usize)>> {
+    /// Skips the queue's Jobs that cannot run, and returns the next Job's place in the order of admission.
+    fn turn_of(&mut self, queue: usize) -> Option<Reverse<Turn>> {
         loop {
             let Waiting { gang, was_reclaiming, .. } =
                 *self.queues[queue].waiting.get(self.progress[queue].next)?;
@@ -334,7 +348,13 @@ impl Planner {
                 self.obstacle(queue, gang, &demand).or(claimed.map(Wait::GuaranteedToOthers));
             let Some(wait) = wait else {
                 let share = self.share(queue, &self.progress[queue].usage);
-                return Some(Reverse((borrows, !was_reclaiming, share.to_bits(), gang.job, queue)));
+                return Some(Reverse(Turn {
+                    borrows,
+                    was_not_reclaiming: !was_reclaiming,
+                    share_bits: share.to_bits(),
+                    job: gang.job,
+                    queue,
+                }));
             };
             self.plan.waits.push((gang.job, wait));
             self.progress[queue].next += 1;

@@ -21,16 +21,17 @@ const IMPORT: &str =
 const KEEP_DRIVER: &str = "Install the storage driver (docs/reference/csi.md). If it keeps data on the old \
                            hosts, as Longhorn does, restore from its backups.";
 
+/// The fields of a PVC that the storage rules read.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Claim {
+struct PvcView {
     metadata: Metadata,
-    spec: ClaimSpec,
+    spec: PvcSpecView,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct ClaimSpec {
+struct PvcSpecView {
     access_modes: Vec<String>,
     resources: Resources,
     storage_class_name: Option<String>,
@@ -52,7 +53,7 @@ pub(in crate::cli::ctl::migration) fn bound_volume<'a>(
     claim: &Value,
     all: &'a Inventory,
 ) -> Option<&'a Value> {
-    all.find("", "PersistentVolume", "", &view::read::<Claim>(claim).spec.volume_name)
+    all.find("", "PersistentVolume", "", &view::read::<PvcView>(claim).spec.volume_name)
 }
 
 fn volume_spec(object: &Value) -> Result<PersistentVolumeSpec, Finding> {
@@ -122,7 +123,7 @@ pub(super) struct Claims<'a> {
 
 impl Claims<'_> {
     pub(super) fn check(&self, id: &ObjectId, object: &Value) -> Option<Finding> {
-        let claim: Claim = view::read(object);
+        let claim: PvcView = view::read(object);
 
         match bound_volume(object, self.original) {
             Some(volume) if is_k3s_volume(volume) => Some(import_command(id, &claim.spec, volume)),
@@ -134,11 +135,11 @@ impl Claims<'_> {
 
     pub(super) fn check_templates(&self, stateful_set: &Value) -> Vec<Finding> {
         let templates = meta::at(stateful_set, &["spec", "volumeClaimTemplates"]);
-        let templates: Vec<Claim> = templates.map(view::read).unwrap_or_default();
+        let templates: Vec<PvcView> = templates.map(view::read).unwrap_or_default();
         templates.iter().map(|claim| self.check_class_of(claim)).collect()
     }
 
-    fn check_class_of(&self, claim: &Claim) -> Finding {
+    fn check_class_of(&self, claim: &PvcView) -> Finding {
         let name = &claim.metadata.name;
         let class_name = claim.spec.storage_class_name.as_deref().unwrap_or(self.default_class);
         let class = self.original.find("storage.k8s.io", "StorageClass", "", class_name);
@@ -160,7 +161,7 @@ impl Claims<'_> {
 }
 
 /// The command makes a claim with the same spec, so that the exported one can be applied over it.
-fn import_command(id: &ObjectId, claim: &ClaimSpec, volume: &Value) -> Finding {
+fn import_command(id: &ObjectId, claim: &PvcSpecView, volume: &Value) -> Finding {
     let volume = volume_spec(volume).unwrap_or_default();
     let Some(path) = host_path(&volume) else {
         return NeedsStep.because("it would start empty", IMPORT);

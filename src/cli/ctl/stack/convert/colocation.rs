@@ -50,15 +50,16 @@ const READ_ONLY_SYSTEM_PATHS: [&str; 9] = [
 /// The same, but the directories below them may be an application's.
 const READ_ONLY_SYSTEM_DIRECTORIES: [&str; 4] = ["/", "/etc/ssl", "/var/log", "/var/run"];
 
+/// The fields of a PVC that this module reads.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Claim {
-    spec: ClaimSpec,
+struct PvcView {
+    spec: PvcSpecView,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct ClaimSpec {
+struct PvcSpecView {
     storage_class_name: Option<String>,
     access_modes: Vec<String>,
 }
@@ -279,7 +280,7 @@ impl Placer<'_> {
         for member in members {
             for name in std::mem::take(&mut member.claims) {
                 let Some(claim) = self.claim(&name) else { continue };
-                let Claim { spec } = view::read(claim);
+                let PvcView { spec } = view::read(claim);
                 let class = spec.storage_class_name;
                 let is_for_one_node = spec.access_modes == ["ReadWriteOnce"];
 
