@@ -85,6 +85,19 @@ impl ApplyFlags {
     }
 }
 
+/// Returns whether server-side apply has refused a field that the kind's schema lacks.
+///
+/// Only the text tells: upstream answers with a plain 500, without a reason or causes.
+fn has_unknown_field(refusal: &Status) -> bool {
+    refusal.message.contains("field not declared in schema")
+}
+
+/// Returns whether server-side apply could not read the manifest or the live object with the kind's schema,
+/// for example because a list repeats a key. Only the text tells, as for [`has_unknown_field`].
+fn violates_apply_schema(refusal: &Status) -> bool {
+    refusal.message.contains("failed to create typed")
+}
+
 /// Returns whether other field managers own fields of a server-side apply.
 pub(super) fn is_field_conflict(status: &Status) -> bool {
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
@@ -211,6 +224,8 @@ impl Request<'_> {
         WriteOptions { field_manager: manager.to_owned(), ..self.options.clone() }
     }
 
+    /// Returns whether all conflicts are with this command's own client-side field manager. A conflict's
+    /// cause names the manager only in its message.
     fn conflicts_only_with_itself(&self, status: &Status) -> bool {
         let own = format!("{:?}", record::client_side_manager(&self.options.field_manager));
         let mut causes = status.details.iter().flat_map(|details| &details.causes);
@@ -220,10 +235,9 @@ impl Request<'_> {
     /// Returns whether a refusal may be due to server-side apply, which allows no repeated list key or
     /// unknown field, and keeps defaults that contradict the manifest.
     fn client_may_succeed(&self, refusal: &Status) -> bool {
-        if refusal.message.contains("field not declared in schema") {
+        if has_unknown_field(refusal) {
             return self.options.field_validation != "Strict";
         }
-        matches!(refusal.code, 400 | 415 | 422)
-            || refusal.message.contains("failed to create typed")
+        matches!(refusal.code, 400 | 415 | 422) || violates_apply_schema(refusal)
     }
 }

@@ -117,10 +117,10 @@ impl Writer<'_> {
             let is_invalid_service = status.code == 422 && group_kind(&object) == ("", "Service");
             if attempts == ATTEMPTS {
                 return Err(status.into());
-            } else if is_invalid_service && status.message.contains("spec.clusterIP") {
+            } else if is_invalid_service && mentions_cluster_ip(&status) {
                 notice!("Warning: {} cannot have its former cluster IP", item.name);
                 fields::remove_cluster_ips(&mut object);
-            } else if is_invalid_service && status.message.to_lowercase().contains("nodeport") {
+            } else if is_invalid_service && mentions_node_port(&status) {
                 notice!("Warning: {} cannot have its former node ports", item.name);
                 fields::remove_node_ports(&mut object);
             } else if status.code != 409 {
@@ -225,6 +225,20 @@ impl Writer<'_> {
             Author::decode(meta::text(&item.saved, &["metadata", "annotations", helm::AUTHOR]));
         author.map(Some).context("it has no recorded author, and would run with your rights")
     }
+}
+
+/// Returns whether the refusal of a Service is about its cluster IP.
+///
+/// The causes would miss a refusal by an admission policy or a webhook, which names the field only in its
+/// text.
+fn mentions_cluster_ip(refusal: &Status) -> bool {
+    refusal.message.contains("spec.clusterIP")
+}
+
+/// Returns whether the refusal of a Service is about a node port, including `healthCheckNodePort`. It reads
+/// the text for the same reason as [`mentions_cluster_ip`].
+fn mentions_node_port(refusal: &Status) -> bool {
+    refusal.message.to_lowercase().contains("nodeport")
 }
 
 fn impersonate(request: http::request::Builder, author: &Author) -> http::request::Builder {
