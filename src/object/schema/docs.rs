@@ -147,13 +147,14 @@ mod tests {
     use crate::object::schema::builtin;
     use crate::object::schema::decisions::is_decided;
     use crate::object::version::MINOR;
+    use crate::stdx::testing::skip::skipped;
 
     #[test]
     fn extracted_descriptions_equal_those_of_the_schemas() {
         // The schemas are those of k8s-openapi's feature, which may be older than the reported version.
         let manifest = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"));
         if !manifest.contains(&format!("v1_{MINOR}")) {
-            return;
+            return skipped("it needs the feature of k8s-openapi for the reported version");
         }
 
         let (extracted, expected) = (descriptions(), descriptions_from_schemas());
@@ -171,7 +172,7 @@ mod tests {
     #[test]
     fn the_newer_kinds_and_fields_have_descriptions() {
         if const { TABLE.is_empty() } {
-            return;
+            return skipped("it needs the source of k8s-openapi, which build.rs did not find");
         }
 
         let extracted = descriptions();
