@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::filters::server_aliases;
 use super::table::{
-    ClaimTime, HostMatch, PathMatch, REGEX_OPERATORS, Route, RouteSet, literal_start,
+    HostMatch, PathMatch, REGEX_OPERATORS, ReservationTime, Route, RouteSet, literal_start,
 };
 use crate::model::ownership::sharing::{self, SHARED_WITH};
 use crate::model::ownership::{ClaimKey, Claims, Record};
@@ -139,7 +139,7 @@ pub(super) fn shared_with(metadata: &ObjectMeta) -> Option<Arc<str>> {
 pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
     if let Some(shared_with) = shared_with(metadata) {
         for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
-            route.claim.shared_with = Some(shared_with.clone());
+            route.reservation.shared_with = Some(shared_with.clone());
         }
     }
 
@@ -152,13 +152,13 @@ pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
         offer.since = record.since(&host_key(&offer.host));
     }
     for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
-        route.claim.host_since = ClaimTime::At(record.since(&host_key(&route.host)));
+        route.reservation.host_since = ReservationTime::At(record.since(&host_key(&route.host)));
 
         // A route that gives way to all others keeps doing so.
-        if route.claim.path_since != ClaimTime::Last {
+        if route.reservation.path_since != ReservationTime::Last {
             let of_expression = expression_key(route).map_or(0, |key| record.since(&key));
             let since = record.since(&path_key(route)).max(of_expression);
-            route.claim.path_since = ClaimTime::At(since);
+            route.reservation.path_since = ReservationTime::At(since);
         }
 
         if let Some(key) = traefik_key(route)

@@ -52,9 +52,9 @@ impl DemandMeter {
     }
 }
 
-/// The bounds of a level's seats, and its demand.
+/// What a priority level needs of the server's seats: its bounds, and its recent demand.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Claim {
+pub(super) struct SeatNeeds {
     pub is_exempt: bool,
     pub nominal: f64,
     /// The nominal seats without those that may be lent.
@@ -64,7 +64,7 @@ pub(super) struct Claim {
     pub demand: Demand,
 }
 
-impl Claim {
+impl SeatNeeds {
     /// Returns the seats that the level may not lend now: it takes back those that it has needed.
     fn reserved(&self) -> f64 {
         let needed = self.demand.high_watermark;
@@ -81,15 +81,15 @@ impl Claim {
 }
 
 /// Returns the seats of each level, and the fraction of its target that a level gets within its bounds.
-pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
-    let sum = |is_exempt: bool, seats: &dyn Fn(&Claim) -> f64| -> f64 {
-        claims.iter().filter(|claim| claim.is_exempt == is_exempt).map(seats).sum()
+pub(super) fn allocate(levels: &[SeatNeeds]) -> (Vec<u32>, f64) {
+    let sum = |is_exempt: bool, seats: &dyn Fn(&SeatNeeds) -> f64| -> f64 {
+        levels.iter().filter(|level| level.is_exempt == is_exempt).map(seats).sum()
     };
 
-    let total: f64 = claims.iter().map(|claim| claim.nominal).sum();
-    let available = total - sum(true, &Claim::reserved);
-    let lower = sum(false, &|claim| claim.lower);
-    let reserved = sum(false, &Claim::reserved);
+    let total: f64 = levels.iter().map(|level| level.nominal).sum();
+    let available = total - sum(true, &SeatNeeds::reserved);
+    let lower = sum(false, &|level| level.lower);
+    let reserved = sum(false, &SeatNeeds::reserved);
 
     // Bisect for the largest fraction at which the levels fit into the server's seats.
     let mut fraction = 0.0;
@@ -97,7 +97,7 @@ pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
         let mut too_much = total / TARGET_MIN;
         for _ in 0..64 {
             let middle = f64::midpoint(fraction, too_much);
-            if sum(false, &|claim| claim.seats_at(middle)) > total {
+            if sum(false, &|level| level.seats_at(middle)) > total {
                 too_much = middle;
             } else {
                 fraction = middle;
@@ -105,16 +105,16 @@ pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
         }
     }
 
-    let seats = claims.iter().map(|claim| {
-        if claim.is_exempt {
-            claim.reserved()
+    let seats = levels.iter().map(|level| {
+        if level.is_exempt {
+            level.reserved()
         } else if available <= lower {
-            claim.lower
+            level.lower
         } else if available <= reserved {
-            claim.lower
-                + (claim.reserved() - claim.lower) * (available - lower) / (reserved - lower)
+            level.lower
+                + (level.reserved() - level.lower) * (available - lower) / (reserved - lower)
         } else {
-            claim.seats_at(fraction)
+            level.seats_at(fraction)
         }
     });
     (seats.map(|seats| seats.round() as u32).collect(), fraction)
@@ -124,25 +124,26 @@ pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
 mod tests {
     use super::*;
 
-    fn claim(lower: f64, upper: f64, needed: f64) -> Claim {
+    fn level(lower: f64, upper: f64, needed: f64) -> SeatNeeds {
         let demand = Demand { high_watermark: needed, smoothed: needed, ..Demand::default() };
-        Claim { is_exempt: false, nominal: 100.0, lower, upper, demand }
+        SeatNeeds { is_exempt: false, nominal: 100.0, lower, upper, demand }
     }
 
     #[test]
     fn seats_are_lent_within_both_limits_and_taken_back() {
-        let exempt = |needed| Claim { is_exempt: true, nominal: 0.0, ..claim(0.0, 600.0, needed) };
-        for (claims, expected) in [
-            (vec![claim(20.0, 700.0, 0.0), claim(20.0, 700.0, 0.0)], vec![100, 100]),
-            (vec![claim(20.0, 700.0, 1000.0), claim(20.0, 700.0, 0.0)], vec![180, 20]),
-            (vec![claim(20.0, 150.0, 1000.0), claim(20.0, 700.0, 0.0)], vec![150, 50]),
-            (vec![claim(20.0, 700.0, 1000.0), claim(20.0, 700.0, 70.0)], vec![130, 70]),
-            (vec![claim(20.0, 700.0, 1000.0), claim(20.0, 700.0, 200.0)], vec![100, 100]),
-            (vec![claim(0.0, 100.0, 1000.0), claim(0.0, 100.0, 0.0)], vec![100, 100]),
-            (vec![claim(20.0, 700.0, 1000.0), exempt(50.0)], vec![50, 50]),
-            (vec![claim(20.0, 700.0, 1000.0), exempt(500.0)], vec![20, 500]),
+        let exempt =
+            |needed| SeatNeeds { is_exempt: true, nominal: 0.0, ..level(0.0, 600.0, needed) };
+        for (levels, expected) in [
+            (vec![level(20.0, 700.0, 0.0), level(20.0, 700.0, 0.0)], vec![100, 100]),
+            (vec![level(20.0, 700.0, 1000.0), level(20.0, 700.0, 0.0)], vec![180, 20]),
+            (vec![level(20.0, 150.0, 1000.0), level(20.0, 700.0, 0.0)], vec![150, 50]),
+            (vec![level(20.0, 700.0, 1000.0), level(20.0, 700.0, 70.0)], vec![130, 70]),
+            (vec![level(20.0, 700.0, 1000.0), level(20.0, 700.0, 200.0)], vec![100, 100]),
+            (vec![level(0.0, 100.0, 1000.0), level(0.0, 100.0, 0.0)], vec![100, 100]),
+            (vec![level(20.0, 700.0, 1000.0), exempt(50.0)], vec![50, 50]),
+            (vec![level(20.0, 700.0, 1000.0), exempt(500.0)], vec![20, 500]),
         ] {
-            assert_eq!(allocate(&claims).0, expected);
+            assert_eq!(allocate(&levels).0, expected);
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::borrowing::Claim;
+use super::borrowing::SeatNeeds;
 use super::queue_set::{LimitResponse, QueueSet};
 use crate::api::pacer::Account;
 use crate::object::Value;
@@ -25,7 +25,7 @@ pub(super) struct Level {
 pub(super) struct LevelState {
     pub queue_set: QueueSet,
     pub response: LimitResponse,
-    pub claim: Claim,
+    pub needs: SeatNeeds,
     /// The most seats that one request takes.
     pub request_seats_max: u32,
     /// Set when the level's object has been deleted. It serves the requests that it already has.
@@ -64,12 +64,12 @@ impl LevelState {
 
         let nominal = (SERVER_SEATS * shares(object) / all_shares.max(1.0)).ceil();
         let seats = |field: &str| Some((nominal * limits[field].as_f64()? / 100.0).round());
-        self.claim = Claim {
+        self.needs = SeatNeeds {
             is_exempt,
             nominal,
             lower: nominal - seats("lendablePercent").unwrap_or(0.0),
             upper: nominal + seats("borrowingLimitPercent").unwrap_or(SERVER_SEATS),
-            demand: self.claim.demand,
+            demand: self.needs.demand,
         };
 
         self.request_seats_max = match self.response {

@@ -14,17 +14,17 @@ const REASONS: [&str; 3] = ["concurrency-limit", "queue-full", "time-out"];
 
 /// The name, help text and value of each gauge that a level has.
 const LEVEL_GAUGES: [(&str, &str, fn(&LevelState) -> f64); 9] = [
-    ("nominal_limit_seats", "Seats that the level's shares give it.", |it| it.claim.nominal),
-    ("lower_limit_seats", "Seats that the level never lends.", |it| it.claim.lower),
-    ("upper_limit_seats", "Seats that the level can have by borrowing.", |it| it.claim.upper),
+    ("nominal_limit_seats", "Seats that the level's shares give it.", |it| it.needs.nominal),
+    ("lower_limit_seats", "Seats that the level never lends.", |it| it.needs.lower),
+    ("upper_limit_seats", "Seats that the level can have by borrowing.", |it| it.needs.upper),
     ("current_limit_seats", "Seats that the level has now.", |it| f64::from(it.queue_set.limit)),
-    ("target_seats", "Seats that the level asks for.", |it| it.claim.target()),
+    ("target_seats", "Seats that the level asks for.", |it| it.needs.target()),
     ("demand_seats_high_watermark", "Highest demand in the last period.", |it| {
-        it.claim.demand.high_watermark
+        it.needs.demand.high_watermark
     }),
-    ("demand_seats_average", "Average demand in the last period.", |it| it.claim.demand.average),
-    ("demand_seats_stdev", "Standard deviation of the demand.", |it| it.claim.demand.deviation),
-    ("demand_seats_smoothed", "Smoothed demand for seats.", |it| it.claim.demand.smoothed),
+    ("demand_seats_average", "Average demand in the last period.", |it| it.needs.demand.average),
+    ("demand_seats_stdev", "Standard deviation of the demand.", |it| it.needs.demand.deviation),
+    ("demand_seats_smoothed", "Smoothed demand for seats.", |it| it.needs.demand.smoothed),
 ];
 
 /// The counters of a FlowSchema.

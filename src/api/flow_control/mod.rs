@@ -202,15 +202,15 @@ impl FlowControl {
     fn adjust(&self, config: &Config, adjustment: &mut Adjustment) {
         let now = self.clock.monotonic();
         let levels = || config.levels.iter().filter(|level| !level.state.lock().is_quiescing);
-        let mut claims = Vec::new();
+        let mut all_needs = Vec::new();
         for level in levels() {
             let state = &mut *level.state.lock();
             state.queue_set.advance(now);
-            state.claim.demand = state.queue_set.demand.take(state.claim.demand);
-            claims.push(state.claim);
+            state.needs.demand = state.queue_set.demand.take(state.needs.demand);
+            all_needs.push(state.needs);
         }
 
-        let (limits, fair_fraction) = borrowing::allocate(&claims);
+        let (limits, fair_fraction) = borrowing::allocate(&all_needs);
         for (level, limit) in levels().zip(limits) {
             let state = &mut *level.state.lock();
             state.queue_set.configure(now, state.response, limit);

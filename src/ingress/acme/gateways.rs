@@ -1,4 +1,4 @@
-//! What Gateways ask of ACME, and which hosts they and their routes claim.
+//! What Gateways ask of ACME, and which hosts they and their routes reserve.
 //!
 //! These caches hold only the fields that certificates depend on.
 
@@ -151,9 +151,9 @@ impl Gateway {
     }
 }
 
-/// An object's claim on a host. The oldest owns the host.
+/// An object's reservation of a host name. The object with the oldest reservation owns the name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Claim {
+pub(super) struct HostReservation {
     /// In milliseconds since the epoch.
     pub(super) since: i64,
     pub(super) object: ObjectKey,
@@ -210,8 +210,8 @@ impl GatewayCaches {
         class.is_some_and(|class| class.spec.controller_name == GATEWAY_CONTROLLER)
     }
 
-    /// Returns the claims of our Gateways and their routes on the hosts that `is_wanted` selects.
-    pub(super) fn claims(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Claim> {
+    /// Returns the reservations of our Gateways and their routes for the hosts that `is_wanted` selects.
+    pub(super) fn claims(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<HostReservation> {
         let Some(routes) = &self.routes else { return Vec::new() };
 
         let mut claims = Vec::new();
@@ -221,7 +221,7 @@ impl GatewayCaches {
                 // The keys are the same in all releases. See `gateway::places`.
                 let port = listener.port.to_string();
                 let key = ClaimKey::new(&["listener", class, &listener.hostname, &port]);
-                claims.push(Claim {
+                claims.push(HostReservation {
                     since: Record::of(&gateway.metadata).since(&key),
                     object: gateway.key(),
                     kind: "Gateway",
@@ -241,7 +241,7 @@ impl GatewayCaches {
         &self,
         routes: &Informer<Resource<RouteSpec, KIND>>,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Vec<Claim>
+    ) -> Vec<HostReservation>
     where
         Resource<RouteSpec, KIND>: Object,
     {
@@ -255,7 +255,7 @@ impl GatewayCaches {
                 for parent in route.spec.parent_refs.iter().filter(|it| it.is_to("Gateway")) {
                     let gateway = parent.target(route.namespace());
                     if self.gateways.get_by_key(&gateway).is_some_and(|it| self.serves(&it)) {
-                        claims.push(Claim {
+                        claims.push(HostReservation {
                             since: host_since.max(record.since(&parent_key(parent))),
                             object: route.key(),
                             kind: <Resource<RouteSpec, KIND> as k8s_openapi::Resource>::KIND,

@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use super::annotations::is_wildcard;
 use super::dns::DnsSettings;
-use super::gateways::{Claim, GatewayCaches};
+use super::gateways::{GatewayCaches, HostReservation};
 use crate::ingress::claims::{host_key, named_hosts};
 use crate::ingress::node::Classes;
 use crate::ingress::table::HostMatch;
@@ -34,10 +34,10 @@ fn is_covered(host: &str, wildcards: &BTreeSet<String>) -> bool {
     covering_wildcard(host).is_some_and(|wildcard| wildcards.contains(&wildcard))
 }
 
-fn claim<T: Object>(object: &T, host: &str) -> Claim {
+fn claim<T: Object>(object: &T, host: &str) -> HostReservation {
     let key = host_key(&HostMatch::ingress(host));
     let since = Record::of(object.metadata()).since(&key);
-    Claim {
+    HostReservation {
         since,
         object: object.key(),
         kind: T::KIND,
@@ -46,12 +46,12 @@ fn claim<T: Object>(object: &T, host: &str) -> Claim {
     }
 }
 
-fn is_foreign(claim: &Claim, namespace: &str) -> bool {
+fn is_foreign(claim: &HostReservation, namespace: &str) -> bool {
     claim.object.namespace != namespace && claim.gateway_namespace.as_deref() != Some(namespace)
 }
 
-/// The first claim on each host of a request, and on each host that its wildcards cover.
-pub(super) struct Owners(BTreeMap<String, Claim>);
+/// The oldest reservation of each host of a request, and of each host that its wildcards cover.
+pub(super) struct Owners(BTreeMap<String, HostReservation>);
 
 impl Owners {
     pub(super) fn find(
@@ -81,7 +81,7 @@ impl Owners {
             }
         }
 
-        let mut first: BTreeMap<String, Claim> = BTreeMap::new();
+        let mut first: BTreeMap<String, HostReservation> = BTreeMap::new();
         for claim in claims {
             if first.get(&claim.host).is_none_or(|other| claim < *other) {
                 first.insert(claim.host.clone(), claim);

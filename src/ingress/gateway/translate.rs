@@ -12,7 +12,8 @@ use super::rules::{TranslatedMatch, TranslatedRules};
 use crate::ingress::claims::{host_key, shared_with};
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
-    Claim, ClaimTime, Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_millis,
+    Conditions, HostMatch, Listener, Reservation, ReservationTime, Route, RouteSet, Source,
+    creation_millis,
 };
 use crate::model::ownership::Record;
 use crate::stdx::budget::{Charge, Exceeded};
@@ -24,7 +25,7 @@ struct ServedHost<'a> {
     /// The hosts that belong to more specific listeners.
     excluded: Vec<&'a str>,
     gateway_namespace: &'a str,
-    /// See [`Claim::placed`].
+    /// See [`Reservation::placed`].
     placed: i64,
 }
 
@@ -135,9 +136,9 @@ impl<'a> ServedHosts<'a> {
                     path.clone(),
                     action.clone(),
                 );
-                route.claim = Claim {
-                    host_since: ClaimTime::At(*since),
-                    path_since: ClaimTime::At(record.since(key).max(*since)),
+                route.reservation = Reservation {
+                    host_since: ReservationTime::At(*since),
+                    path_since: ReservationTime::At(record.since(key).max(*since)),
                     placed: served.placed,
                     gateway_namespace: Some(gateway_namespace.clone()),
                     shared_with: shared_with.clone(),

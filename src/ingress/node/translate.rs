@@ -17,8 +17,8 @@ use crate::ingress::filters::{
 };
 use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES, object_charge};
 use crate::ingress::table::{
-    Action, Claim, ClaimTime, EntryPoints, HostCertificate, HostMatch, Listener, ObjectName,
-    PathMatch, Priority, References, Route, RouteSet, SecretHandle, ServicePort, Source,
+    Action, EntryPoints, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, Priority,
+    References, Reservation, ReservationTime, Route, RouteSet, SecretHandle, ServicePort, Source,
     TraefikMatch, WeightedBackend, creation_millis, literal_start,
 };
 use crate::ingress::traefik::{BackendBuilder, Lookups};
@@ -141,9 +141,9 @@ pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
                 path,
                 unavailable(),
             );
-            let claim = Claim::since(ClaimTime::Last);
+            let reservation = Reservation::since(ReservationTime::Last);
             set.routes.push(Arc::new(Route {
-                claim,
+                reservation,
                 traefik,
                 filters: Filters::denying(),
                 ..route
@@ -368,7 +368,7 @@ impl Translator<'_> {
         route.traefik = router.map(|router| Box::new(router.for_default_backend("")));
         if has_rules {
             route.is_last_resort = true;
-            route.claim.path_since = ClaimTime::Last;
+            route.reservation.path_since = ReservationTime::Last;
         }
         self.routes.push(Arc::new(route));
         Ok(())

@@ -11,7 +11,7 @@ pub(super) fn required_tls(
     route: &Route,
     backend: &Backend,
 ) -> Result<Option<Arc<BackendTls>>, Failure> {
-    if route.claim.gateway_namespace.is_none() {
+    if route.reservation.gateway_namespace.is_none() {
         return Ok(None);
     }
 

@@ -60,7 +60,7 @@ fn guests_of(host: &HostMatch, routes: &HostRoutes) -> Vec<GuestPath> {
     let own = || routes.main_routes().filter(is_own);
     let own_paths: BTreeSet<&str> = own().map(|route| trimmed_stem(route)).collect();
     let invitations: BTreeSet<&str> =
-        own().filter_map(|route| route.claim.shared_with.as_deref()).collect();
+        own().filter_map(|route| route.reservation.shared_with.as_deref()).collect();
 
     // A route with one of the owner's paths gets no requests, and has a conflict instead.
     let mut by_namespace: BTreeMap<&str, &Arc<Route>> = BTreeMap::new();

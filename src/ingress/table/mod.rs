@@ -47,7 +47,8 @@ pub(crate) use self::ownership::CHALLENGE_PATH;
 use self::paths::HostRoutes;
 pub(crate) use self::references::References;
 pub(crate) use self::route::{
-    Action, Claim, ClaimTime, HostCertificate, Route, RouteSet, WeightedBackend, creation_millis,
+    Action, HostCertificate, Reservation, ReservationTime, Route, RouteSet, WeightedBackend,
+    creation_millis,
 };
 pub(crate) use self::router::{Router, Warnings};
 pub(crate) use self::rule::{
@@ -261,7 +262,7 @@ impl RouteTable {
                 offer.listener == Listener::HTTPS
                     && offer.host != HostMatch::Any
                     && (!offer.allows_http_meanwhile || offer.secret.certificate().is_some())
-                    && (ClaimTime::At(offer.since) < route.claim.host_since
+                    && (ReservationTime::At(offer.since) < route.reservation.host_since
                         || source.namespace == route.source.namespace)
             })
         });

@@ -10,7 +10,7 @@ use super::RouteTable;
 use super::matches::{HostMatch, PathMatch, literal_start};
 use super::names::{Listener, Source};
 use super::paths::{HostRoutes, specificity};
-use super::route::{ClaimTime, HostCertificate, Route, TieBreak};
+use super::route::{HostCertificate, ReservationTime, Route, TieBreak};
 use crate::stdx::sort::StableSort;
 
 /// Whoever answers the paths below it can get a certificate for the host.
@@ -25,23 +25,23 @@ const SAMPLE_BYTES_MAX: usize = 256;
 /// Since when something has been served where it is. The earliest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Since {
-    time: ClaimTime,
+    time: ReservationTime,
     /// Routes that came along with their Gateway keep their order.
-    before_move: Option<ClaimTime>,
+    before_move: Option<ReservationTime>,
 }
 
 impl Since {
-    fn new(claimed: ClaimTime, placed: i64) -> Self {
-        let placed = ClaimTime::At(placed);
+    fn new(claimed: ReservationTime, placed: i64) -> Self {
+        let placed = ReservationTime::At(placed);
         Self { time: claimed.max(placed), before_move: (claimed <= placed).then_some(claimed) }
     }
 
     pub(super) fn of_host(route: &Route) -> Self {
-        Self::new(route.claim.host_since, route.claim.placed)
+        Self::new(route.reservation.host_since, route.reservation.placed)
     }
 
     pub(super) fn of_offer(offer: &HostCertificate) -> Self {
-        Self::new(ClaimTime::At(offer.since), 0)
+        Self::new(ReservationTime::At(offer.since), 0)
     }
 }
 
@@ -109,7 +109,7 @@ fn is_senior(route: &Route, other: &Route) -> bool {
 }
 
 pub(super) fn seniority(route: &Route) -> (Since, TieBreak<'_>) {
-    (Since::new(route.claim.path_since, route.claim.placed), route.tie_break())
+    (Since::new(route.reservation.path_since, route.reservation.placed), route.tie_break())
 }
 
 /// Returns the path of a route, or the literal start of its expression.
@@ -140,9 +140,9 @@ fn repeats(route: &Route, senior: &Route) -> bool {
     }
 
     // The Gateway API specifies that the more specific match wins, between all routes of a Gateway.
-    let gateway = &route.claim.gateway_namespace;
+    let gateway = &route.reservation.gateway_namespace;
     let is_refinement = gateway.is_some()
-        && *gateway == senior.claim.gateway_namespace
+        && *gateway == senior.reservation.gateway_namespace
         && specificity(route) > specificity(senior);
 
     trimmed_stem(route) == base && !is_refinement
@@ -172,7 +172,7 @@ pub(super) fn keeps_as_traefik(route: &Route, other: &Route, path: &str) -> bool
     let Some(traefik) = &route.traefik else { return false };
     let (since, ..) = seniority(other);
 
-    traefik.claimed_at.is_some_and(|time| Since::new(ClaimTime::At(time), 0) < since)
+    traefik.claimed_at.is_some_and(|time| Since::new(ReservationTime::At(time), 0) < since)
         && route.source.namespace != other.source.namespace
         && route.host == other.host
         && path.starts_with(traefik.claimed_start())
@@ -238,7 +238,7 @@ impl RouteTable {
         let by_route = routes.map(|route| Owner {
             since: Since::of_host(route),
             source: &route.source,
-            gateway_namespace: route.claim.gateway_namespace.as_deref(),
+            gateway_namespace: route.reservation.gateway_namespace.as_deref(),
         });
 
         let offers = self.certificates.get(name).into_iter().flatten();

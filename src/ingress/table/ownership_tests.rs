@@ -28,7 +28,7 @@ fn route(namespace: &str, since: i64, host: &str, path: &str) -> Route {
         path,
         Action::Forward(Vec::new()),
     );
-    Route { claim: Claim::since(ClaimTime::At(since)), ..route }
+    Route { reservation: Reservation::since(ReservationTime::At(since)), ..route }
 }
 
 fn losers(router: &Router) -> Vec<String> {
@@ -54,9 +54,9 @@ fn the_owner_learns_of_a_path_that_it_has_not_invited() {
         (None, "/", None),
     ] {
         let mut first = route("first", 1, "h", "/");
-        first.claim.shared_with = shared_with.map(Into::into);
+        first.reservation.shared_with = shared_with.map(Into::into);
         let mut later = route("later", 2, "h", path);
-        later.claim.shared_with = Some("*".into());
+        later.reservation.shared_with = Some("*".into());
 
         let guests = router_with([first, later]).table().guests();
         assert_eq!(guests.first().map(|guest| guest.rule.as_str()), expected, "{shared_with:?}");
@@ -94,17 +94,17 @@ fn no_spelling_takes_the_path_of_another_namespace() {
 #[test]
 fn stand_ins_and_then_last_resorts_follow_even_the_newest_claim() {
     let order = [
-        ("newest", 4, ClaimTime::At(4), false),
-        ("stand-in", 3, ClaimTime::Last, false),
-        ("older-resort", 1, ClaimTime::Last, true),
-        ("newer-resort", 2, ClaimTime::Last, true),
+        ("newest", 4, ReservationTime::At(4), false),
+        ("stand-in", 3, ReservationTime::Last, false),
+        ("older-resort", 1, ReservationTime::Last, true),
+        ("newer-resort", 2, ReservationTime::Last, true),
     ];
 
     for pair in order.windows(2) {
         let routes = [pair[1], pair[0]].map(|(name, created, time, is_last_resort)| Route {
             created,
             is_last_resort,
-            claim: Claim::since(time),
+            reservation: Reservation::since(time),
             path: PathMatch::Fallback,
             ..route(name, 0, "h", "/")
         });
@@ -133,9 +133,9 @@ fn namespaces_share_a_host_with_different_paths() {
 fn a_more_specific_match_wins_only_on_the_same_gateway() {
     for (gateway, expected) in [("shared", "later"), ("own", "first")] {
         let mut first = route("first", 1, "h", "/");
-        first.claim.gateway_namespace = Some("shared".into());
+        first.reservation.gateway_namespace = Some("shared".into());
         let mut later = route("later", 2, "h", "/");
-        later.claim.gateway_namespace = Some(gateway.into());
+        later.reservation.gateway_namespace = Some(gateway.into());
         later.conditions =
             Arc::new(Conditions { method: Some(Method::GET), ..Conditions::default() });
 

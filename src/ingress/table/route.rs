@@ -41,21 +41,22 @@ pub(crate) struct HostCertificate {
     pub(crate) allows_http_meanwhile: bool,
 }
 
-/// When a host or a path was claimed. The least wins.
+/// When a host or a path was reserved. The earliest reservation wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ClaimTime {
+pub(crate) enum ReservationTime {
     At(i64),
     /// For a route that gives way to those of all other namespaces.
     Last,
 }
 
-/// What decides between routes of different namespaces. Times are milliseconds since the epoch.
+/// A route's reservation of its host and path, which decides between routes of different namespaces.
+/// Times are milliseconds since the epoch.
 #[derive(Clone, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct Reservation {
     /// Since when the object has named the route's host.
-    pub(crate) host_since: ClaimTime,
+    pub(crate) host_since: ReservationTime,
     /// Since when the object has had this path on that host.
-    pub(crate) path_since: ClaimTime,
+    pub(crate) path_since: ReservationTime,
     /// Since when the route's Gateway has had the addresses and ports of its listeners, or 0.
     pub(crate) placed: i64,
     /// The namespace of the Gateway through which the route is served.
@@ -64,8 +65,8 @@ pub(crate) struct Claim {
     pub(crate) shared_with: Option<Arc<str>>,
 }
 
-impl Claim {
-    pub(crate) fn since(time: ClaimTime) -> Self {
+impl Reservation {
+    pub(crate) fn since(time: ReservationTime) -> Self {
         Self {
             host_since: time,
             path_since: time,
@@ -84,7 +85,7 @@ pub(crate) struct Route {
     pub(crate) created: i64,
     /// Whether every equal match precedes this one, even a newer one.
     pub(crate) is_last_resort: bool,
-    pub(crate) claim: Claim,
+    pub(crate) reservation: Reservation,
     /// The position within the object.
     pub(crate) index: u32,
     pub(crate) listeners: Cow<'static, [Listener]>,
@@ -150,7 +151,7 @@ impl Route {
             source,
             created,
             is_last_resort: false,
-            claim: Claim::since(ClaimTime::At(created)),
+            reservation: Reservation::since(ReservationTime::At(created)),
             index,
             listeners: listeners.into(),
             host,

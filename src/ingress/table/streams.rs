@@ -115,7 +115,7 @@ impl RouteTable {
 
         let offers = self.certificates.get(name).into_iter().flatten().filter(|(source, offer)| {
             is_same_socket(listener, &offer.listener)
-                && route.claim.gateway_namespace.as_ref() != Some(&source.namespace)
+                && route.reservation.gateway_namespace.as_ref() != Some(&source.namespace)
         });
         let by_offer = offers.map(|(source, offer)| (Since::of_offer(offer), source));
 

@@ -15,9 +15,9 @@ use crate::ingress::filters::{Filters, RouteSettings, STRICT_TRAEFIK, traefik_ti
 use crate::ingress::node::Translation;
 use crate::ingress::table::budget::{ENTRY_BYTES, MEMORY, SECRET_BYTES, object_charge};
 use crate::ingress::table::{
-    Action, Claim, ClaimTime, EntryPoints, HostCertificate, Listener, ObjectName, PathMatch,
-    Priority, References, Route, RouteSet, RuleMatch, Source, TraefikMatch, WeightedBackend,
-    creation_millis,
+    Action, EntryPoints, HostCertificate, Listener, ObjectName, PathMatch, Priority, References,
+    Reservation, ReservationTime, Route, RouteSet, RuleMatch, Source, TraefikMatch,
+    WeightedBackend, creation_millis,
 };
 use crate::model::ownership::Claims;
 use crate::object::Value;
@@ -77,7 +77,7 @@ pub(crate) fn refusing_routes(object: &IngressRoute) -> Option<RouteSet> {
 /// Routes that only stand in for others take no path from another namespace.
 fn give_way(routes: &mut [Arc<Route>]) {
     for route in routes.iter_mut().filter_map(Arc::get_mut) {
-        route.claim = Claim::since(ClaimTime::Last);
+        route.reservation = Reservation::since(ReservationTime::Last);
     }
 }
 

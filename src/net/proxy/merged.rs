@@ -21,8 +21,8 @@ use crate::stdx::net::ip::Family;
 pub(crate) struct Table {
     /// The elements that each Service wants.
     by_service: HashMap<Arc<ObjectKey>, Box<[ElementKey]>>,
-    /// The claim that applies to each element.
-    elements: BTreeMap<ElementKey, Claim>,
+    /// The value that applies to each element.
+    elements: BTreeMap<ElementKey, ServiceValue>,
     /// The values of the other owners. They are apart, because most elements have only one.
     overruled: BTreeMap<(ElementKey, Arc<ObjectKey>), Value>,
     /// Reference counts of the endpoint selection chains.
@@ -31,7 +31,7 @@ pub(crate) struct Table {
 
 /// The value that one Service wants for an element.
 #[derive(Debug)]
-struct Claim {
+struct ServiceValue {
     owner: Arc<ObjectKey>,
     value: Value,
 }
@@ -84,7 +84,7 @@ impl Table {
         delta: &mut Delta,
     ) {
         let change = match value {
-            Some(value) => self.claim(element, Claim { owner: service.clone(), value }),
+            Some(value) => self.add_value(element, ServiceValue { owner: service.clone(), value }),
             None => self.release(element, service),
         };
         let Some(Change { before, after }) = change else { return };
@@ -111,56 +111,56 @@ impl Table {
         }
     }
 
-    /// Adds or replaces a claim. Returns `None` if another owner takes precedence.
-    fn claim(&mut self, element: &ElementKey, claim: Claim) -> Option<Change> {
-        let after = Some(claim.value.clone());
+    /// Adds or replaces the value that a Service wants. Returns `None` if another owner takes precedence.
+    fn add_value(&mut self, element: &ElementKey, wanted: ServiceValue) -> Option<Change> {
+        let after = Some(wanted.value.clone());
         let first = match self.elements.entry(element.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                entry.insert(claim);
+                entry.insert(wanted);
                 return Some(Change { before: None, after });
             }
         };
 
-        if claim.owner > first.owner {
-            self.overruled.insert((element.clone(), claim.owner), claim.value);
+        if wanted.owner > first.owner {
+            self.overruled.insert((element.clone(), wanted.owner), wanted.value);
             return None;
         }
 
-        let former = std::mem::replace(first, claim);
+        let former = std::mem::replace(first, wanted);
         if former.owner != first.owner {
             self.overruled.insert((element.clone(), former.owner), former.value.clone());
         }
         Some(Change { before: Some(former.value), after })
     }
 
-    /// Removes a claim. Returns `None` unless it was the one that applied.
+    /// Removes the value that a Service wants. Returns `None` unless it was the one that applied.
     fn release(&mut self, element: &ElementKey, service: &Arc<ObjectKey>) -> Option<Change> {
         if self.elements.get(element)?.owner != *service {
             self.overruled.remove(&(element.clone(), service.clone()));
             return None;
         }
 
-        let next = self.take_next_claim(element);
-        let after = next.as_ref().map(|claim| claim.value.clone());
+        let next = self.take_next_value(element);
+        let after = next.as_ref().map(|wanted| wanted.value.clone());
         let former = match next {
             Some(next) => self.elements.insert(element.clone(), next),
             None => self.elements.remove(element),
         };
-        Some(Change { before: former.map(|claim| claim.value), after })
+        Some(Change { before: former.map(|wanted| wanted.value), after })
     }
 
-    fn take_next_claim(&mut self, element: &ElementKey) -> Option<Claim> {
+    fn take_next_value(&mut self, element: &ElementKey) -> Option<ServiceValue> {
         let (key, _) = self.overruled.range((element.clone(), NO_SERVICE.clone())..).next()?;
         let key = (key.0 == *element).then(|| key.clone())?;
 
         let ((_, owner), value) = self.overruled.remove_entry(&key)?;
-        Some(Claim { owner, value })
+        Some(ServiceValue { owner, value })
     }
 
     /// Returns the changes that turn the set elements read from nftables into the desired ones.
     pub(crate) fn difference(&self, kernel: &Elements) -> Delta {
-        let wrong = self.elements.iter().filter_map(|(element, Claim { value, .. })| {
+        let wrong = self.elements.iter().filter_map(|(element, ServiceValue { value, .. })| {
             let found = kernel.get(element);
             (found != Some(value)).then(|| (element.clone(), (found.cloned(), Some(value.clone()))))
         });
@@ -174,12 +174,12 @@ impl Table {
 
     /// Returns the desired value of an element.
     pub(crate) fn get(&self, element: &ElementKey) -> Option<&Value> {
-        self.elements.get(element).map(|claim| &claim.value)
+        self.elements.get(element).map(|wanted| &wanted.value)
     }
 
     /// Returns the owner whose value of an element applies.
     pub(crate) fn owner(&self, element: &ElementKey) -> Option<&ObjectKey> {
-        self.elements.get(element).map(|claim| &*claim.owner)
+        self.elements.get(element).map(|wanted| &*wanted.owner)
     }
 
     /// Iterates over the elements of a set whose keys start with `prefix`.
@@ -191,7 +191,7 @@ impl Table {
         let from_prefix = self.elements.range((set, prefix.to_vec())..);
         from_prefix
             .take_while(move |((other, key), _)| *other == set && key.starts_with(prefix))
-            .map(|(element, claim)| (element, &claim.value))
+            .map(|(element, wanted)| (element, &wanted.value))
     }
 
     pub(super) fn element_count(&self) -> usize {

@@ -17,28 +17,28 @@ use crate::runtime::grpc::RpcError;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, Kubelet, csi};
 
-type Claim = core::PersistentVolumeClaim;
+type Pvc = core::PersistentVolumeClaim;
 
 const PENDING: &str = "FileSystemResizePending";
 const ERROR: &str = "NodeResizeError";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expand-not-required";
 
-fn resize_status(claim: &Claim) -> Option<&str> {
+fn resize_status(claim: &Pvc) -> Option<&str> {
     Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get("storage")?.as_str())
 }
 
-fn claim_conditions(claim: &Claim) -> &[core::PersistentVolumeClaimCondition] {
+fn claim_conditions(claim: &Pvc) -> &[core::PersistentVolumeClaimCondition] {
     claim.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
 }
 
-fn claim_capacity_bytes(claim: &Claim) -> i64 {
+fn claim_capacity_bytes(claim: &Pvc) -> i64 {
     storage_bytes(claim.status.as_ref().and_then(|status| status.capacity.as_ref()))
 }
 
 /// Whether the PVC is waiting for node expansion. Older resizers signal this only with a condition, not
 /// in `allocatedResourceStatuses`.
-fn is_node_expansion_pending(claim: &Claim) -> bool {
+fn is_node_expansion_pending(claim: &Pvc) -> bool {
     match resize_status(claim) {
         Some(step) => ["NodeResizePending", IN_PROGRESS].contains(&step),
         None => claim_conditions(claim).iter().any(|one| one.type_ == PENDING),
@@ -50,14 +50,14 @@ pub(super) async fn expand_if_pending(
     kubelet: &Kubelet,
     model: &PodModel,
     mut record: MountRecord,
-    cached: &Claim,
+    cached: &Pvc,
 ) -> Result<()> {
     if !is_node_expansion_pending(cached) && claim_capacity_bytes(cached) <= record.capacity {
         return Ok(());
     }
 
     let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
-    let claim: Claim = get_api_object(kubelet, cached.namespace(), cached.name()).await?;
+    let claim: Pvc = get_api_object(kubelet, cached.namespace(), cached.name()).await?;
     if is_node_expansion_pending(&claim) {
         record.capacity = expand_and_mark_resized(kubelet, model, &record, claim).await?;
     } else if claim_capacity_bytes(&claim) > record.capacity {
@@ -99,7 +99,7 @@ async fn expand_and_mark_resized(
     kubelet: &Kubelet,
     model: &PodModel,
     record: &MountRecord,
-    mut claim: Claim,
+    mut claim: Pvc,
 ) -> Result<i64> {
     let volume: core::PersistentVolume = get_api_object(kubelet, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
@@ -128,7 +128,7 @@ async fn expand_and_mark_resized(
     Ok(bytes)
 }
 
-async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Result<()> {
+async fn report_failure(host: &Host, claim: &Pvc, error: &anyhow::Error) -> Result<()> {
     let infeasible = error.downcast_ref::<RpcError>().is_some_and(RpcError::is_permanent);
     // Write the error condition only once: each PVC update wakes the pod's volume task, which would
     // bypass its backoff.
@@ -149,10 +149,10 @@ async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Re
     patch_claim_status(host, claim, status).await.map(drop)
 }
 
-async fn patch_claim_status(host: &Host, claim: &Claim, status: Value) -> Result<Claim> {
+async fn patch_claim_status(host: &Host, claim: &Pvc, status: Value) -> Result<Pvc> {
     let version = &claim.metadata.resource_version;
     let body = json!({"metadata": {"resourceVersion": version}, "status": status});
     let target = claim.target().sub("status");
     let written = host.client.patch(&target, PatchKind::Merge, body, &write_options()).await;
-    Ok(Claim::from_value(written.context("cannot update the claim's status")?)?)
+    Ok(Pvc::from_value(written.context("cannot update the claim's status")?)?)
 }

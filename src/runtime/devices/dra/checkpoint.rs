@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Claim, PreparedDevice};
+use super::messages::{PreparedDevice, ResourceClaimId};
 use crate::object::Value;
 
 pub(super) const FILE: &str = "resource-claims.json";
@@ -35,7 +35,7 @@ pub(super) struct Records {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ClaimRecord {
-    pub claim: Claim,
+    pub claim: ResourceClaimId,
     /// Identifies the allocated devices. A claim keeps its uid when it is allocated again.
     pub allocation: BTreeSet<String>,
     /// The uids of the pods that use the claim.
@@ -90,7 +90,7 @@ impl Records {
         self.held_by(pod).find(|record| record.claim.name == name)
     }
 
-    pub fn part_mut(&mut self, claim: &Claim, driver: &str) -> Option<&mut DriverPart> {
+    pub fn part_mut(&mut self, claim: &ResourceClaimId, driver: &str) -> Option<&mut DriverPart> {
         let record = self.claims.iter_mut().find(|record| record.claim == *claim)?;
         record.parts.iter_mut().find(|part| part.driver == driver)
     }
@@ -102,7 +102,7 @@ impl Records {
 
     /// Returns the pod's claims that a driver has yet to bring to `goal`. They become uncertain, because a
     /// call that fails may have done some of its work.
-    pub fn begin_call(&mut self, pod: &str, driver: &str, goal: Progress) -> Vec<Claim> {
+    pub fn begin_call(&mut self, pod: &str, driver: &str, goal: Progress) -> Vec<ResourceClaimId> {
         let mut claims = Vec::new();
         for record in self.claims.iter_mut().filter(|record| record.pods.contains(pod)) {
             if let Some(part) = record.parts.iter_mut().find(|part| part.driver == driver)

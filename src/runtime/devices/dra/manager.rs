@@ -10,7 +10,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use super::checkpoint::{self, Records};
 use super::error::ClaimError;
 use super::health::Health;
-use super::messages::{Claim, DeviceId, PreparedDevice};
+use super::messages::{DeviceId, PreparedDevice, ResourceClaimId};
 use super::plugin::Plugin;
 use crate::reconcile::EventType;
 use crate::runtime::volumes::system::run_on_blocking_thread;
@@ -90,7 +90,7 @@ impl ClaimManager {
     }
 
     /// Waits until no other pod prepares or unprepares any of these claims.
-    pub(super) async fn take_turns(&self, claims: &[Claim]) -> Vec<OwnedMutexGuard<()>> {
+    pub(super) async fn take_turns(&self, claims: &[ResourceClaimId]) -> Vec<OwnedMutexGuard<()>> {
         self.turns.lock().retain(|_, turn| Arc::strong_count(turn) > 1);
 
         // All pods lock in the same order, so two cannot wait for each other.

@@ -11,12 +11,12 @@ pub(super) const UNHEALTHY: i32 = 2;
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ClaimList {
     #[prost(message, repeated, tag = "1")]
-    pub claims: Vec<Claim>,
+    pub claims: Vec<ResourceClaimId>,
 }
 
 /// Identifies a ResourceClaim. It is stored in the checkpoint.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
-pub(super) struct Claim {
+pub(super) struct ResourceClaimId {
     #[prost(string, tag = "1")]
     pub namespace: String,
     #[prost(string, tag = "2")]

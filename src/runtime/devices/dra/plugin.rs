@@ -9,7 +9,9 @@ use prost::Message;
 
 use super::error::ClaimError;
 use super::health::HealthReports;
-use super::messages::{Claim, ClaimList, PrepareResponse, PreparedDevice, UnprepareResponse};
+use super::messages::{
+    ClaimList, PrepareResponse, PreparedDevice, ResourceClaimId, UnprepareResponse,
+};
 use super::metrics;
 use crate::runtime::grpc;
 
@@ -33,7 +35,7 @@ pub(super) struct Plugin {
 
 /// What a call has done for one of its claims.
 pub(super) struct Outcome<T> {
-    pub claim: Claim,
+    pub claim: ResourceClaimId,
     pub result: Result<T, ClaimError>,
 }
 
@@ -53,7 +55,7 @@ impl Plugin {
 
     pub async fn prepare(
         &self,
-        claims: Vec<Claim>,
+        claims: Vec<ResourceClaimId>,
     ) -> Result<Vec<Outcome<Vec<PreparedDevice>>>, ClaimError> {
         let request = ClaimList { claims };
         let response: PrepareResponse = self.call("NodePrepareResources", &request).await?;
@@ -70,7 +72,10 @@ impl Plugin {
         Ok(outcomes)
     }
 
-    pub async fn unprepare(&self, claims: Vec<Claim>) -> Result<Vec<Outcome<()>>, ClaimError> {
+    pub async fn unprepare(
+        &self,
+        claims: Vec<ResourceClaimId>,
+    ) -> Result<Vec<Outcome<()>>, ClaimError> {
         let request = ClaimList { claims };
         let response: UnprepareResponse = self.call("NodeUnprepareResources", &request).await?;
 
@@ -99,7 +104,7 @@ impl Plugin {
         response.map_err(|cause| ClaimError::Call { driver: self.driver.clone(), cause })
     }
 
-    fn refusal(&self, claim: &Claim, message: &str) -> ClaimError {
+    fn refusal(&self, claim: &ResourceClaimId, message: &str) -> ClaimError {
         ClaimError::Refused {
             driver: self.driver.clone(),
             claim: claim.name.clone(),

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::checkpoint::{ClaimRecord, DriverPart, Progress, Records};
 use super::error::ClaimError;
 use super::manager::ClaimManager;
-use super::messages::Claim;
+use super::messages::ResourceClaimId;
 use super::metrics;
 use super::plugin::Outcome;
 use crate::client::Target;
@@ -70,7 +70,7 @@ async fn prepare(
         }
     }
 
-    let claims: Vec<Claim> = wanted.iter().map(|record| record.claim.clone()).collect();
+    let claims: Vec<ResourceClaimId> = wanted.iter().map(|record| record.claim.clone()).collect();
     let turns = stop.run_until_cancelled(manager.take_turns(&claims)).await;
     let _turns = turns.filter(|_| !stop.is_cancelled()).ok_or(ClaimError::Terminating)?;
 
@@ -135,7 +135,7 @@ async fn read_claim(
         }
     }
 
-    let claim = Claim {
+    let claim = ResourceClaimId {
         namespace: pod.namespace().to_owned(),
         uid: object.uid().to_owned(),
         name: name.to_owned(),
@@ -162,7 +162,7 @@ fn add_pod(records: &mut Records, pod: &str, wanted: Vec<ClaimRecord>) -> Result
 
 /// A forced deletion frees a pod's claim in the API while the node still has it prepared.
 fn check_no_predecessor(records: &Records, new: &ClaimRecord) -> Result<(), ClaimError> {
-    let Claim { namespace, uid, name } = &new.claim;
+    let ResourceClaimId { namespace, uid, name } = &new.claim;
     let mut known = records.claims.iter();
 
     match known.find(|old| old.claim.namespace == *namespace && old.claim.name == *name) {

@@ -7,7 +7,7 @@ use tracing::Instrument;
 use super::checkpoint::Progress;
 use super::error::ClaimError;
 use super::manager::ClaimManager;
-use super::messages::Claim;
+use super::messages::ResourceClaimId;
 use super::metrics;
 use super::plugin::Outcome;
 use crate::reconcile::{EventType, Object};
@@ -78,7 +78,7 @@ async fn is_gone(kubelet: &Kubelet, pod: &str) -> bool {
 
 async fn unprepare(kubelet: &Kubelet, pod: &str) -> Result<(), ClaimError> {
     let manager = &kubelet.devices.claims;
-    let claims: Vec<Claim> =
+    let claims: Vec<ResourceClaimId> =
         manager.records.lock().held_by(pod).map(|record| record.claim.clone()).collect();
     let _turns = manager.take_turns(&claims).await;
 

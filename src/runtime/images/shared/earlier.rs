@@ -25,16 +25,17 @@ use crate::reconcile::Object;
 use crate::runtime::images::reference::canonical_name;
 use crate::stdx::ids;
 
-/// The default `revisionHistoryLimit`.
+/// The most earlier builds of one image name. It equals the default `revisionHistoryLimit`.
 const BUILDS_PER_NAME_MAX: usize = 10;
 const BUILDS_PER_NAMESPACE_MAX: usize = 100;
-const USERS_PER_BUILD_MAX: usize = 200;
-/// A ConfigMap holds 1 MiB.
+const CONSUMERS_PER_BUILD_MAX: usize = 200;
+/// The size limit of the catalog, which must fit into the 1 MiB of a ConfigMap.
 const CATALOG_BYTES_MAX: usize = 1_000_000;
 const PAGE_SIZE: u64 = 200;
 
-/// A revision or a pod, which may need its images again.
-pub(super) struct User {
+/// A pod, ReplicaSet or ControllerRevision that names images. After a push, it may still need the builds that
+/// those names had before.
+pub(super) struct ImageConsumer {
     key: UserKey,
     namespace: String,
     images: Vec<String>,
@@ -55,7 +56,7 @@ pub(super) fn key_of_pod(pod: &ObjectMeta) -> UserKey {
     of_revision.unwrap_or_else(|| key(pod.uid.as_deref().unwrap_or(""), ""))
 }
 
-impl User {
+impl ImageConsumer {
     fn new(object: &Value, key: UserKey, pod_spec: &Value) -> Self {
         let lists = ["containers", "initContainers", "volumes"].map(|name| &pod_spec[name]);
         let items = lists.into_iter().filter_map(Value::as_array).flatten();
@@ -103,23 +104,27 @@ impl User {
     }
 }
 
-/// Lists the users in `namespace`, or in all if it is empty. Pods come first, so that limits spare them.
-pub(super) async fn list_users(client: &dyn Client, namespace: &str) -> Result<Vec<User>> {
-    type Reader = fn(&Value) -> Option<User>;
+/// Lists the pods and revisions in `namespace`, or in all namespaces if it is empty. Pods come first, so that
+/// they keep their build if it has too many consumers.
+pub(super) async fn list_consumers(
+    client: &dyn Client,
+    namespace: &str,
+) -> Result<Vec<ImageConsumer>> {
+    type Reader = fn(&Value) -> Option<ImageConsumer>;
     let kinds: [(_, Reader); 3] = [
-        (Pod::gvr(), User::of_pod),
-        (ReplicaSet::gvr(), User::of_replica_set),
-        (ControllerRevision::gvr(), User::of_controller_revision),
+        (Pod::gvr(), ImageConsumer::of_pod),
+        (ReplicaSet::gvr(), ImageConsumer::of_replica_set),
+        (ControllerRevision::gvr(), ImageConsumer::of_controller_revision),
     ];
 
-    let mut users = Vec::new();
+    let mut consumers = Vec::new();
     for (gvr, read) in kinds {
         let target = Target::object(&gvr, namespace, "");
         let mut options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
         loop {
             let page = client.list(&target, &options).await?;
             for item in &page.items {
-                users.extend(read(&serde_json::from_slice(item).map_err(Status::internal)?));
+                consumers.extend(read(&serde_json::from_slice(item).map_err(Status::internal)?));
             }
 
             if page.continue_token.is_empty() {
@@ -128,17 +133,21 @@ pub(super) async fn list_users(client: &dyn Client, namespace: &str) -> Result<V
             options.continue_token = page.continue_token;
         }
     }
-    Ok(users)
+    Ok(consumers)
 }
 
-/// Adds an image to the catalog, and keeps the build that it replaces for those of `users` that have it.
-pub(super) fn push(catalog: &mut Catalog, image: &SharedImage, users: &[User]) -> Result<()> {
+/// Adds an image to the catalog. The build that it replaces stays available to the `consumers` that use it.
+pub(super) fn push(
+    catalog: &mut Catalog,
+    image: &SharedImage,
+    consumers: &[ImageConsumer],
+) -> Result<()> {
     if let Some(replaced) = catalog.replaced_by(image) {
         let mut kept_for = BTreeSet::new();
-        for user in users.iter().filter(|user| user.images.contains(&image.name)) {
-            let build = catalog.resolve_for(&user.key, &user.namespace, &image.name);
-            if build == Some(replaced) && kept_for.len() < USERS_PER_BUILD_MAX {
-                kept_for.insert(user.key.clone());
+        for consumer in consumers.iter().filter(|consumer| consumer.images.contains(&image.name)) {
+            let build = catalog.resolve_for(&consumer.key, &consumer.namespace, &image.name);
+            if build == Some(replaced) && kept_for.len() < CONSUMERS_PER_BUILD_MAX {
+                kept_for.insert(consumer.key.clone());
             }
         }
 
@@ -156,7 +165,7 @@ pub(super) fn push(catalog: &mut Catalog, image: &SharedImage, users: &[User]) -
     }
 
     catalog.insert(image.clone())?;
-    while let Some(index) = surplus_build(catalog, image, users)? {
+    while let Some(index) = surplus_build(catalog, image, consumers)? {
         let SharedImage { namespace, name, .. } = catalog.images.remove(index);
         tracing::info!(namespace, name, "dropped an earlier build, because there are too many");
     }
@@ -164,7 +173,11 @@ pub(super) fn push(catalog: &mut Catalog, image: &SharedImage, users: &[User]) -
 }
 
 /// Returns the index of the earlier build to drop, if the push of `image` has exceeded a limit.
-fn surplus_build(catalog: &Catalog, image: &SharedImage, users: &[User]) -> Result<Option<usize>> {
+fn surplus_build(
+    catalog: &Catalog,
+    image: &SharedImage,
+    consumers: &[ImageConsumer],
+) -> Result<Option<usize>> {
     let all = catalog.images.iter().enumerate().filter(|(_, build)| build.is_earlier());
     let of_namespace = all.clone().filter(|(_, build)| build.namespace == image.namespace);
     let of_name = of_namespace.clone().filter(|(_, build)| build.pushed_name() == image.name);
@@ -182,20 +195,23 @@ fn surplus_build(catalog: &Catalog, image: &SharedImage, users: &[User]) -> Resu
 
     // The pusher's own builds go first: unused ones, then those without pods, and of equals the oldest.
     let least_needed = candidates.into_iter().min_by_key(|(_, build)| {
-        let own_users = users.iter().filter(|user| build.kept_for.contains(&user.key));
-        (build.namespace != image.namespace, own_users.map(|user| user.is_pod).max())
+        let own_consumers =
+            consumers.iter().filter(|consumer| build.kept_for.contains(&consumer.key));
+        (build.namespace != image.namespace, own_consumers.map(|consumer| consumer.is_pod).max())
     });
     Ok(least_needed.map(|(index, _)| index))
 }
 
 /// Removes the earlier builds of `seen` that no revision or pod needs any more. A build that was kept after
-/// `seen` was read stays, because its users may be newer than the lists.
+/// `seen` was read stays, because its consumers may be newer than the lists.
 pub(super) async fn remove_unused(client: &dyn Client, seen: &Catalog) -> Result<()> {
     let mut unused: Vec<_> = seen.images.iter().filter(|image| image.is_earlier()).collect();
     let namespaces: BTreeSet<_> = unused.iter().map(|build| build.namespace.clone()).collect();
     for namespace in namespaces {
-        let users = list_users(client, &namespace).await?;
-        unused.retain(|build| !users.iter().any(|user| build.kept_for.contains(&user.key)));
+        let consumers = list_consumers(client, &namespace).await?;
+        unused.retain(|build| {
+            !consumers.iter().any(|consumer| build.kept_for.contains(&consumer.key))
+        });
     }
 
     Catalog::update(client, |catalog| {
@@ -226,27 +242,28 @@ mod tests {
         }
     }
 
-    fn revision(namespace: &str, number: u8) -> User {
+    fn revision(namespace: &str, number: u8) -> ImageConsumer {
         let object = json!({"metadata": {"namespace": namespace}});
         let spec = json!({"containers": [{"image": "web"}]});
-        User::new(&object, key(namespace, &number.to_string()), &spec)
+        ImageConsumer::new(&object, key(namespace, &number.to_string()), &spec)
     }
 
-    fn number_for(catalog: &Catalog, user: &User) -> u64 {
-        catalog.resolve_for(&user.key, &user.namespace, NAME).unwrap().archive_bytes
+    fn number_for(catalog: &Catalog, consumer: &ImageConsumer) -> u64 {
+        catalog.resolve_for(&consumer.key, &consumer.namespace, NAME).unwrap().archive_bytes
     }
 
     #[test]
     fn each_revision_keeps_its_build_and_the_limit_spares_one_that_runs() {
         let mut catalog = Catalog::default();
-        let mut users = Vec::new();
+        let mut consumers = Vec::new();
         for number in 0..13 {
-            push(&mut catalog, &build("a", number), &users).unwrap();
-            users.push(User { is_pod: number == 0, ..revision("a", number) });
+            push(&mut catalog, &build("a", number), &consumers).unwrap();
+            consumers.push(ImageConsumer { is_pod: number == 0, ..revision("a", number) });
         }
 
         // Revisions 1 and 2 have the builds that were the newest when their own were dropped.
-        let numbers: Vec<_> = users.iter().map(|user| number_for(&catalog, user)).collect();
+        let numbers: Vec<_> =
+            consumers.iter().map(|consumer| number_for(&catalog, consumer)).collect();
         assert_eq!(numbers, [0, 11, 12, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
 
         assert!(catalog.remove("a", NAME));
@@ -255,15 +272,15 @@ mod tests {
 
     #[test]
     fn a_push_keeps_only_the_build_that_it_takes_from_somebody() {
-        let users = [revision("a", 0), revision("b", 0), revision("c", 0)];
+        let consumers = [revision("a", 0), revision("b", 0), revision("c", 0)];
         let mut catalog = Catalog { images: vec![build("", 1), build("a", 2)] };
 
-        push(&mut catalog, &build("a", 2), &users[..1]).unwrap();
+        push(&mut catalog, &build("a", 2), &consumers[..1]).unwrap();
         assert_eq!(catalog.images.len(), 2);
 
-        push(&mut catalog, &build("b", 3), &users[1..2]).unwrap();
-        push(&mut catalog, &build("", 4), &users).unwrap();
-        assert_eq!(users.each_ref().map(|user| number_for(&catalog, user)), [2, 1, 1]);
+        push(&mut catalog, &build("b", 3), &consumers[1..2]).unwrap();
+        push(&mut catalog, &build("", 4), &consumers).unwrap();
+        assert_eq!(consumers.each_ref().map(|consumer| number_for(&catalog, consumer)), [2, 1, 1]);
         assert_eq!(number_for(&catalog, &revision("b", 1)), 3);
         assert_eq!(number_for(&catalog, &revision("c", 1)), 4);
     }
@@ -276,17 +293,17 @@ mod tests {
         }
 
         for (kind, label) in [("DaemonSet", "1"), ("StatefulSet", "web-1")] {
-            let pod = User::of_pod(&owned(kind, REVISION_HASH, label)).unwrap();
-            let revision = User::of_controller_revision(&owned(kind, REVISION_HASH, "1"));
+            let pod = ImageConsumer::of_pod(&owned(kind, REVISION_HASH, label)).unwrap();
+            let revision = ImageConsumer::of_controller_revision(&owned(kind, REVISION_HASH, "1"));
             assert_eq!(pod.key, revision.unwrap().key);
         }
 
-        let pod = User::of_pod(&owned("ReplicaSet", POD_TEMPLATE_HASH, "1")).unwrap();
+        let pod = ImageConsumer::of_pod(&owned("ReplicaSet", POD_TEMPLATE_HASH, "1")).unwrap();
         let mut set = json!({"metadata": {"uid": "owner", "labels": {POD_TEMPLATE_HASH: "1"}},
             "spec": {"replicas": 0}});
-        assert_eq!(pod.key, User::of_replica_set(&set).unwrap().key);
+        assert_eq!(pod.key, ImageConsumer::of_replica_set(&set).unwrap().key);
 
         set["metadata"]["annotations"] = json!({AUTO_ROLLBACK: "true"});
-        assert!(User::of_replica_set(&set).is_none(), "it was rolled back");
+        assert!(ImageConsumer::of_replica_set(&set).is_none(), "it was rolled back");
     }
 }

@@ -147,11 +147,12 @@ impl ImageService {
         };
 
         let replaced = self.catalog().await?.replaced_by(&image).is_some();
-        let mut users = Vec::new();
+        let mut consumers = Vec::new();
         if replaced {
-            users = earlier::list_users(&*self.client, &image.namespace).await?;
+            consumers = earlier::list_consumers(&*self.client, &image.namespace).await?;
         }
-        Catalog::update(&*self.client, |catalog| earlier::push(catalog, &image, &users)).await?;
+        Catalog::update(&*self.client, |catalog| earlier::push(catalog, &image, &consumers))
+            .await?;
 
         Ok(Pushed { nodes: self.peers.replicate(&image.id).await, replaced })
     }
