@@ -39,10 +39,11 @@ const DISCOVERY_GRACE: SignedDuration = SignedDuration::from_mins(1);
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(2);
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 const PAGE_OBJECTS: u64 = 100;
-/// Enough to share disk syncs, without crowding out other writers or a webhook.
+/// How many objects are patched at once: enough to share disk syncs, without crowding out other writers or a
+/// webhook.
 const CONCURRENT_PATCHES_MAX: usize = 8;
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// The condition of a CRD.
+/// The condition that a CRD has while its objects are migrated.
 const MIGRATING: &str = "StorageMigrating";
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -142,7 +143,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Returns the number of objects.
+    /// Patches every object of the resource, and returns the number of objects.
     async fn run(&self) -> Result<usize> {
         // The CRD is read first, so that any later change of the version in use is noticed.
         let definition = read_definition(self.pass, self.resource).await?;

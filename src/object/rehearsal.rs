@@ -1,7 +1,7 @@
-//! How the cluster settings say that the cluster is a rehearsed restore.
+//! The mark in the cluster settings which says that the cluster is the rehearsal of a restore.
 //!
-//! The mark is a prefix of the pod network's name. Release 0.2.0 would ignore a new key and hold nothing
-//! back, but it refuses to start with a network that it does not know.
+//! The mark is a prefix of the pod network's name. Release 0.2.0 would ignore a new key and run as an
+//! ordinary cluster, but it refuses to start with a network that it does not know.
 
 use super::{Value, meta};
 

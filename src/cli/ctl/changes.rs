@@ -15,7 +15,7 @@ const RECENT_LINES_PER_CHANGE: usize = 6;
 /// Which changes to fetch. An empty field selects all.
 pub(super) struct Filter<'a> {
     pub namespace: &'a str,
-    /// Each is `KIND[.GROUP][/NAME]`.
+    /// The objects or kinds to select, each as `KIND[.GROUP][/NAME]`.
     pub objects: &'a [String],
     pub since: Option<Timestamp>,
     pub until: Option<Timestamp>,
@@ -125,7 +125,7 @@ fn summary(difference: &Difference) -> String {
     }
 }
 
-/// Quotes a value whose ends could not be seen.
+/// Puts a value in quotes if a reader could not otherwise see where it starts and ends.
 fn visible(value: &str) -> String {
     if value.is_empty() || value.trim() != value { format!("{value:?}") } else { value.to_owned() }
 }

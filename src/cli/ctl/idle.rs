@@ -1,7 +1,8 @@
-//! Keeps a workload that its autoscaler has stopped from staying stopped after a restore or a migration.
+//! Restarts, in a restore or a migration, the workloads that an autoscaler has scaled to zero.
 //!
-//! Only the autoscaler's status tells such a workload from one that a person has stopped, and both commands
-//! drop the status. With one replica, the autoscaler takes charge again.
+//! Only the autoscaler's status shows that the autoscaler, and not a person, has stopped a workload. Both
+//! commands drop the status, so the workload would stay stopped. With one replica, the autoscaler takes
+//! charge again.
 
 use crate::object::{Value, meta};
 

@@ -64,7 +64,7 @@ impl TrustBundlePublisher {
         Self { bundles, wanted }
     }
 
-    /// The changes must be applied in order.
+    /// Returns the changes that make the wanted bundle the only one. They must be applied in order.
     fn plan(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         match self.bundles.get("", self.wanted.name()) {

@@ -1,4 +1,4 @@
-//! Standard conditions in the status of an untyped object. Those of other writers are kept.
+//! Sets standard conditions in the status of an untyped object, and keeps the conditions of other writers.
 
 use jiff::Timestamp;
 use serde_json::json;

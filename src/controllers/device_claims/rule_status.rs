@@ -18,7 +18,7 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Controller, Informer, Object, ObjectKey, Queue};
 
 const CONDITION: &str = "EvictionInProgress";
-/// Changes are collected for so long, because one pass compares all rules with all claims.
+/// How long changes are collected before a pass, because one pass compares all rules with all ResourceClaims.
 const DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct RuleStatus {

@@ -23,7 +23,7 @@ const FAILURES_MAX: usize = 7;
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentFailures {
     job_uid: String,
-    /// The newest comes first.
+    /// The failures, newest first.
     failures: Vec<Failure>,
 }
 

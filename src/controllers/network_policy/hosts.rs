@@ -224,7 +224,8 @@ impl Hosts {
         endpoints
     }
 
-    /// The ingress's Service lists the serving nodes whose port no other Service or pod has taken.
+    /// Returns the addresses and ports at which the ingress listens. They come from the ingress's Service,
+    /// which lists the serving nodes whose port no other Service or pod has taken.
     fn ingress_endpoints(&self) -> Vec<Member> {
         let mut slices = self.slices.list(SYSTEM_NAMESPACE);
         slices.retain(|slice| is_slice_of_ingress(slice));

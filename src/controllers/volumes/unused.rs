@@ -1,4 +1,5 @@
-//! Keeps the condition `Unused` of bound claims, whose transition time tells since when no pod needs them.
+//! Maintains the condition `Unused` of bound PVCs. Its transition time says since when no pod has needed the
+//! PVC.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaimCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -36,7 +36,7 @@ impl Comparison {
         comparison
     }
 
-    /// `Null` stands for an absent value.
+    /// Records the differences between two values at `path`. `Null` stands for an absent value.
     fn compare(&mut self, path: &str, old: &Value, new: &Value) {
         if self.bytes > BYTES_MAX {
             self.is_cut = true;
@@ -132,7 +132,8 @@ impl Comparison {
         self.differences.push(difference);
     }
 
-    /// The result need not be the shortest one, whose search would take quadratic time.
+    /// Returns the lines that differ, each marked with `-` or `+`. The result may be longer than the shortest
+    /// diff, because finding that would take quadratic time.
     fn changed_lines(&mut self, old: &str, new: &str) -> Vec<String> {
         let mut old = old.split_inclusive('\n').peekable();
         let mut new = new.split_inclusive('\n').peekable();
@@ -190,7 +191,7 @@ fn repeats_name(path: &str, key: &str, item: &Value) -> bool {
     key == "name" && keys(item).count() > 1 && path.ends_with(&format!("[{}]", text(&item[key])))
 }
 
-/// A reference to a Secret has its kind too, but no data.
+/// Whether a value is a Secret with data. A reference to a Secret has the same `kind`, but no data.
 fn is_secret(value: &Value) -> bool {
     value["kind"] == "Secret" && (has_fields(&value["data"]) || has_fields(&value["stringData"]))
 }
@@ -215,7 +216,7 @@ fn names(items: &[Value]) -> impl Iterator<Item = &str> {
     items.iter().filter_map(|item| item["name"].as_str())
 }
 
-/// Returns `None` unless every item has a name of its own.
+/// Returns the items by name, or `None` unless every item has a unique name.
 fn by_name(items: &[Value]) -> Option<BTreeMap<&str, &Value>> {
     let named = BTreeMap::from_iter(names(items).zip(items));
     (named.len() == items.len()).then_some(named)

@@ -39,7 +39,7 @@ pub(crate) enum Action {
 pub(crate) struct Change {
     pub time: Timestamp,
     pub user: String,
-    /// Who acted as `user`.
+    /// The user who impersonated `user`, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impersonator: Option<String>,
     pub action: Action,
@@ -47,7 +47,7 @@ pub(crate) struct Change {
     pub resource: String,
     pub kind: String,
     pub namespace: String,
-    /// Tells the namespace from a later one of the same name.
+    /// The namespace's UID, which distinguishes it from a later namespace of the same name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace_uid: Option<String>,
     pub name: String,
@@ -68,7 +68,7 @@ pub(crate) enum DifferenceType {
     Removed,
 }
 
-/// One field that differs. That of a Secret has neither values nor lines.
+/// One field that differs. For a Secret, it has neither values nor lines.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Difference {
     pub path: String,
@@ -77,7 +77,7 @@ pub(crate) struct Difference {
     pub old: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub new: Option<String>,
-    /// In place of values with several lines: those that differ, each after `-` or `+`.
+    /// For values with several lines, the lines that differ, each after `-` or `+`. They replace the values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lines: Vec<String>,
 }
@@ -87,7 +87,8 @@ pub(crate) fn template_checksum(template: &Value) -> u32 {
     sum_of_fields(0, template)
 }
 
-/// Empty fields count for nothing, because a controller's copy may add or omit them.
+/// Adds up a checksum of each field's path and value. Null and empty maps and lists add nothing, because a
+/// controller's copy of the template may add or omit them.
 fn sum_of_fields(path: u32, value: &Value) -> u32 {
     match value {
         Value::Null => 0,

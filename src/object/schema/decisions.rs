@@ -48,7 +48,7 @@ impl Decision {
 pub(crate) struct Rule {
     /// The id of the struct.
     owner: u32,
-    /// Empty if the rule is about a kind.
+    /// The field's name, or "" if the rule is about a kind.
     field: &'static str,
     /// The only value that the rule is about.
     pub(crate) value: Option<Value>,
@@ -98,7 +98,7 @@ struct Rules {
 }
 
 impl Index {
-    /// Skips malformed lines; a test checks that there are none.
+    /// Builds the index from the file. It skips malformed lines, and a test checks that there are none.
     fn new() -> Self {
         let mut index: HashMap<u32, Rules> = HashMap::new();
         for rule in lines().filter_map(Rule::parse) {
@@ -135,7 +135,7 @@ fn holds(ty: &Type, id: u32) -> bool {
     }
 }
 
-/// Returns the cluster version that a kind waits for, if that is above `cluster_version`.
+/// Returns the cluster version that a kind needs, if that is above `cluster_version`.
 pub(crate) fn awaited_version(kind: &Gvk, cluster_version: u32) -> Option<u32> {
     let rules = INDEX.0.get(&builtin().root(kind)?.id)?;
     match rules.own.iter().find(|rule| rule.field.is_empty())?.decision {
@@ -144,7 +144,8 @@ pub(crate) fn awaited_version(kind: &Gvk, cluster_version: u32) -> Option<u32> {
     }
 }
 
-/// Tells a user how to reach a cluster version. It follows the name of a kind or a field.
+/// Returns the text that tells a user how to reach a cluster version. In a message, it follows the name of a
+/// kind or a field.
 pub(crate) fn version_advice(needed: u32) -> String {
     format!(
         "needs cluster version {needed}: upgrade all hosts, then run `clusterd member version \
@@ -154,7 +155,8 @@ pub(crate) fn version_advice(needed: u32) -> String {
 
 /// A field of an object that may not be stored.
 pub(crate) struct HeldBack {
-    /// Its first occurrence. One for each rule bounds the result for any object.
+    /// The path of the field's first occurrence. Only one is reported for each rule, so that the result is
+    /// small for any object.
     pub(crate) path: String,
     pub(crate) rule: &'static Rule,
 }

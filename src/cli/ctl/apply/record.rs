@@ -12,7 +12,8 @@ use crate::object::well_known::annotation;
 use crate::object::{Map, Value, meta};
 use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
-/// The managers are kubectl's, so that both tools can be used on the same objects.
+/// The default field manager. `ctl` uses kubectl's managers, so that both tools can be used on the same
+/// objects.
 pub(in crate::cli::ctl) const DEFAULT_MANAGER: &str = "kubectl";
 
 pub(super) fn client_side_manager(manager: &str) -> &str {
@@ -65,8 +66,8 @@ pub(super) fn fits(live: &Value, manifest: &Value) -> bool {
     sizes.sum::<usize>() <= ANNOTATIONS_BYTES_MAX
 }
 
-/// Returns whether applied fields also belong to client-side apply, or to a command such as `create` or
-/// `edit`. The server would never remove those.
+/// Returns whether some applied fields also belong to client-side apply, or to a command such as `create` or
+/// `edit`. Server-side apply would never remove such fields.
 pub(super) fn is_shared_with_kubectl(live: &Value, manager: &str) -> bool {
     let entries = managed::read(live).unwrap_or_default();
     if annotated_manifest(live, &entries, manager).is_some() {
@@ -78,7 +79,8 @@ pub(super) fn is_shared_with_kubectl(live: &Value, manager: &str) -> bool {
     manager == DEFAULT_MANAGER && commands.any(|entry| !entry.set.intersection(&applied).is_empty())
 }
 
-/// Returns the records as manifests, of which only the names of fields and the keys of items count.
+/// Returns what was applied before, as one manifest for each record. Only the names of fields and the keys of
+/// list items in these manifests have a meaning.
 pub(super) fn applied_before(live: &Value, manager: &str) -> Vec<Value> {
     let entries = managed::read(live).unwrap_or_default();
 
@@ -92,7 +94,8 @@ pub(super) fn applied_before(live: &Value, manager: &str) -> Vec<Value> {
     records
 }
 
-/// Returns `managedFields` in which server-side apply has the fields of client-side apply, if there are any.
+/// Returns new `managedFields` in which the fields of client-side apply belong to server-side apply. Returns
+/// `None` if there are no such fields.
 pub(super) fn handed_over(live: &Value, manager: &str) -> Option<Value> {
     let mut entries = managed::read(live)?;
     annotated_manifest(live, &entries, manager)?;

@@ -38,11 +38,11 @@ impl Schema {
     }
 }
 
-/// The versions of one value.
+/// One value as the live object, the earlier manifests and the new manifest have it.
 struct Versions<'a> {
-    /// Null if the object lacks it.
+    /// The value in the live object, or null if the object lacks it.
     live: &'a Value,
-    /// From the records that have it.
+    /// The value in each earlier manifest that has it.
     earlier: Vec<&'a Value>,
     wanted: &'a Value,
 }
@@ -188,7 +188,7 @@ fn with_key_of<'a>(item: &Value, key: &str, list: &'a Value) -> Vec<&'a Value> {
     items(list).iter().filter(|other| has_same_key(item, other, key)).collect()
 }
 
-/// Scalars, such as finalizers, are their own keys.
+/// Returns whether two list items have the same merge key. A scalar, such as a finalizer, is its own key.
 fn has_same_key(one: &Value, other: &Value, key: &str) -> bool {
     if key.is_empty() { one == other } else { one[key] == other[key] }
 }

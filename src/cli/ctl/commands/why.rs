@@ -228,9 +228,11 @@ async fn changes_before(session: &Session, cause: &Finding, related: &[Subject])
     text
 }
 
-/// Returns the moment after the subject's creation, if that is its first change from `since` on.
+/// Returns the time just after the failing object was created, if the creation is the object's first change
+/// at or after `since`.
 ///
-/// A change is recorded once it is stored, which can be later than a failure that began with it.
+/// A change is recorded only once it is stored. So the creation can have a later time than a failure that
+/// began with the creation.
 async fn after_creation(
     session: &Session,
     cause: &Finding,

@@ -69,7 +69,8 @@ pub(super) async fn request(
     }
 }
 
-/// Returns the finding for a server that is down. Any other failure says nothing about the cluster's health.
+/// Turns a failed request into the finding that the server is down. Any other failure is returned as an
+/// error, because it says nothing about the cluster's health.
 fn explain_failure(status: Status) -> anyhow::Result<Finding> {
     // A server refuses a path that it does not know to all but administrators.
     let is_unknown_path = status.message == Status::no_such_path().message

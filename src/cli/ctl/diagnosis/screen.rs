@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use super::text::{self, line};
 use crate::model::finding::{Finding, Report, RestoredClaim, Severity};
 
-/// With the next prompt, this fills a terminal of 24 rows.
+/// The most rows that the report may take. With the next prompt, it then fills a terminal of 24 rows.
 const ROWS_MAX: usize = 23;
 const TITLE_ROWS_MAX: usize = 3;
 const ACCEPT_HINT: &str = "To accept a risk: clusterd ctl status --accept REASON\n";

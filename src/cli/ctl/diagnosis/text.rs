@@ -1,7 +1,7 @@
-//! Findings as text.
+//! Formats findings as text.
 //!
-//! Every field passes through [`line`], so that users' text can neither control the terminal nor start a
-//! line that looks like one of ours, such as a command to run.
+//! Every field passes through [`line`], so that users' text can neither control the terminal nor start a line
+//! that looks like one of ours, such as a command to run.
 
 use crate::cli::ctl::output::escape;
 use crate::model::finding::{Finding, Severity, Subject};
@@ -15,7 +15,8 @@ pub(in crate::cli::ctl) fn line(indent: usize, text: &str) -> String {
     format!("{:indent$}{}\n", "", escape(&text))
 }
 
-/// Returns a line of a log. The bar keeps an application's output from passing for our advice.
+/// Formats a line of a container's log. It starts with a bar, so that nobody mistakes an application's output
+/// for our advice.
 pub(in crate::cli::ctl) fn log_line(text: &str) -> String {
     let start = excerpt::first_chars(text, LOG_LINE_CHARS_MAX);
     let ellipsis = if start == text { "" } else { "..." };
@@ -28,7 +29,8 @@ fn reference(subject: &Subject) -> String {
     if subject.namespace.is_empty() { name } else { format!("{name} -n {}", subject.namespace) }
 }
 
-/// A risk goes by its reason, which `--accept` takes.
+/// Returns the first line of a finding: its object and its summary. A risk without an object shows its reason
+/// instead, which is the name that `--accept` takes.
 pub(in crate::cli::ctl) fn title(finding: &Finding) -> String {
     match &finding.subject {
         Some(subject) => format!("{}: {}", reference(subject), finding.summary),

@@ -40,7 +40,7 @@ struct Outgoing<'a> {
 /// The pushed images of one namespace.
 pub(super) struct Images<'a> {
     pub session: &'a Session,
-    /// Empty for all namespaces.
+    /// The namespace, or "" for all namespaces.
     pub namespace: &'a str,
 }
 
@@ -67,12 +67,12 @@ impl Images<'_> {
         serde_json::from_slice(&response).map_err(Status::internal)
     }
 
-    /// Includes the images for all namespaces.
+    /// Lists the namespace's pushed images, and those that were pushed for all namespaces.
     pub(super) async fn list(&self) -> status::Result<Vec<SharedImage>> {
         self.call(Method::GET, "", &[], Bytes::new()).await
     }
 
-    /// Also includes the earlier builds that revisions keep.
+    /// Like [`Self::list`], but also lists the earlier builds that are kept for workloads' revisions.
     pub(super) async fn list_with_earlier(&self) -> status::Result<Vec<SharedImage>> {
         self.call(Method::GET, "", &[("earlier", "true")], Bytes::new()).await
     }
@@ -102,7 +102,7 @@ impl Images<'_> {
         Ok(format!("pushed {name} ({}), with copies on {}", id.short(), nodes.join(", ")))
     }
 
-    /// Sends what the cluster lacks of an image, and has it committed.
+    /// Sends the parts of an image that the cluster lacks, and asks the cluster to commit the image.
     async fn transfer(&self, image: &Outgoing<'_>) -> Result<Pushed> {
         let layers = image.saved.digests();
         let upload = self.begin(image, serde_json::to_vec(layers)?.into()).await?;
@@ -132,8 +132,8 @@ impl Images<'_> {
         }
     }
 
-    /// Asks where to send an image, and which of the `layers` to leave out. Returns `None` if the cluster has
-    /// it.
+    /// Asks the cluster where to send an image, and which of the `layers` to leave out. Returns `None` if the
+    /// cluster already has the image.
     async fn begin(&self, image: &Outgoing<'_>, layers: Bytes) -> status::Result<Option<Upload>> {
         let id = image.saved.id();
         self.call(Method::POST, UPLOADS, &[("name", image.name), ("id", id.as_str())], layers).await

@@ -28,7 +28,8 @@ fn own_platform() -> &'static str {
     if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" }
 }
 
-/// In a mixed cluster, this machine's own platform comes first, because its build needs no emulator.
+/// Chooses one of the nodes' platforms. In a mixed cluster, this machine's own platform comes first, because
+/// its build needs no emulator.
 fn choose<'a>(nodes: &'a BTreeSet<String>, own: &str) -> Option<&'a String> {
     nodes.get(own).or_else(|| nodes.first())
 }

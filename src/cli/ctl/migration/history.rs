@@ -29,15 +29,17 @@ const HELM_RELEASE: [&str; 3] = ["metadata", "annotations", "meta.helm.sh/releas
 const K3S_APPLIED: [&str; 3] = ["metadata", "annotations", "objectset.rio.cattle.io/applied"];
 const K3S_APPLIED_BYTES_MAX: u64 = 16 << 20;
 
-/// Followed by a server's name, the manager of k3s's manifests directory.
+/// The prefix of the field managers of k3s's manifests directory. The name of a k3s server follows it.
 const K3S_MANIFESTS_MANAGER: &str = "deploy@";
-/// Controllers write a new object's status several times.
+/// How often a write is tried. It can conflict repeatedly, because controllers write a new object's status
+/// several times.
 const ATTEMPTS: usize = 20;
 
 /// What an exported object has to get back after it is applied.
 pub(crate) struct History {
     managers: Vec<Value>,
-    /// An apply would replace it by the whole exported object.
+    /// kubectl's last-applied annotation. Applying the export would replace it with the whole exported
+    /// object.
     last_applied: Option<Value>,
 }
 
@@ -138,7 +140,9 @@ pub(super) fn record(entries: &mut [Entry], original: &Inventory, moved: &Invent
     }
 }
 
-/// The status stays behind, and clusterd's manifests directory succeeds those of k3s's servers.
+/// Returns the field managers that an object takes along. Those of the status are dropped. The fields that
+/// k3s's servers applied from their manifests directories go to the manager of clusterd's manifests
+/// directory.
 fn carried_managers(object: &Value) -> Vec<Value> {
     let mut managers = Vec::new();
     let mut of_manifests = Set::default();
@@ -213,7 +217,8 @@ fn fields_in(manifest: &Value, fields: &Value) -> Value {
     kept.into()
 }
 
-/// A part of a key, such as a port's protocol, may be left to its default.
+/// Returns whether a list item has a key of `fieldsV1`. The item may omit a part of the key that has a
+/// default, such as a port's protocol.
 fn has_key(item: &Value, key: &Value) -> bool {
     let mut parts = key.as_object().into_iter().flatten();
     parts.all(|(name, value)| item.get(name).is_none_or(|own| own == value))

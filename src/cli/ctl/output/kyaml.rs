@@ -54,7 +54,8 @@ fn write_list(items: &[Value], level: usize, out: &mut String) {
     out.push(']');
 }
 
-/// A backslash at the end of a line hides the line break and the next line's indentation from the reader.
+/// Writes a string of several lines in double quotes. Each line ends with a backslash, which makes a YAML
+/// parser ignore the line break and the next line's indentation.
 fn write_lines(text: &str, level: usize, out: &mut String) {
     out.push_str("\"\\");
     for line in text.split_inclusive('\n') {

@@ -11,7 +11,8 @@ use crate::object::well_known::RBAC_GROUP;
 use crate::object::{Value, meta};
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 
-/// Removes from the plan what must not be written. `is_new` says whether the restore creates the namespace.
+/// Removes the rights that must not be restored from the plan. `is_new` says whether the restore creates the
+/// namespace.
 pub(super) fn restrict(plan: &mut ObjectPlan, request: &Request, is_new: bool) {
     let ObjectPlan { items, notes, .. } = plan;
 
@@ -32,8 +33,8 @@ pub(super) fn restrict(plan: &mut ObjectPlan, request: &Request, is_new: bool) {
     });
 }
 
-/// Leaves only a copy's own accounts in its RoleBinding. Returns a reason if the whole object must be left
-/// out.
+/// Returns the reason to leave out a Role or RoleBinding, if there is one. For a restore into another
+/// namespace, it also removes all subjects of a RoleBinding except that namespace's own ServiceAccounts.
 fn withhold(item: &mut Item, request: &Request, is_new: bool) -> Option<&'static str> {
     if !is_new {
         return Some("the namespace keeps the rights that it has now");

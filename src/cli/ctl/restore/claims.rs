@@ -1,4 +1,5 @@
-//! Decides where the data of each claim comes from. A claim that has had a volume is empty only on request.
+//! Decides where the data of each PVC comes from. A PVC that has had a volume is restored empty only if the
+//! user asks for that.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,12 +21,12 @@ use crate::model::volume_operations::{BackupKind, RESTORE_FROM, VolumeBackup};
 use crate::model::{new_volume, predicates};
 use crate::reconcile::{Object, ObjectKey};
 
-/// What exists now.
+/// The objects that the cluster has now.
 #[derive(Default)]
 pub(super) struct Cluster {
-    /// Those of the namespace that is read.
+    /// The VolumeBackups of the namespace that is restored.
     pub copies: Vec<VolumeBackup>,
-    /// Those of the namespace that is written.
+    /// The PVCs of the namespace to which the restore writes.
     pub claims: Vec<PersistentVolumeClaim>,
     pub volumes: Vec<PersistentVolume>,
     pub classes: Vec<StorageClass>,
@@ -35,7 +36,7 @@ pub(super) struct Cluster {
 pub(super) enum Source {
     Present,
     Empty,
-    /// A volume that has outlived its claim, or that an administrator has prepared.
+    /// An existing volume is bound. It has outlived its PVC, or an administrator has prepared it.
     Volume(PersistentVolume),
     /// A new volume is filled.
     Fill {
@@ -43,7 +44,7 @@ pub(super) enum Source {
         class: StorageClass,
         node: Node,
     },
-    /// Present data is replaced. With `as_set`, one operation does so for all claims of the pod.
+    /// Present data is replaced. With `as_set`, one operation does so for all PVCs of the pod.
     Replace {
         copy: VolumeBackup,
         as_set: bool,
@@ -89,7 +90,8 @@ pub(super) struct PlannedPvc {
 pub(super) struct ClaimPlan {
     pub claims: Vec<PlannedPvc>,
     pub problems: Vec<Problem>,
-    /// Whether a volume is gone whose last data is not among the copies, perhaps only for a moment.
+    /// Whether a volume is gone and its last data is not among the copies. That data may be listed a moment
+    /// later.
     pub may_lack_copies: bool,
 }
 
@@ -157,7 +159,7 @@ fn names(unit: &[&PersistentVolumeClaim]) -> String {
 }
 
 impl<'a> Planner<'a> {
-    /// Groups the claims whose local-path volumes are connected by pods.
+    /// Groups the PVCs of local-path volumes, so that PVCs which a pod uses together are in one group.
     fn units(&self, claims: &'a [PersistentVolumeClaim]) -> Vec<Vec<&'a PersistentVolumeClaim>> {
         // A StatefulSet without replicas has no pod that would tell.
         let mut links: Vec<_> = self.pods.iter().map(claims_of).collect();
@@ -181,7 +183,7 @@ impl<'a> Planner<'a> {
         units
     }
 
-    /// Whether the claim had a volume that is not local-path.
+    /// Whether the PVC had a volume that is not local-path.
     fn is_external(&self, claim: &PersistentVolumeClaim) -> bool {
         named(&self.saved.volumes, volume_name(claim)).is_some_and(|it| origin_of(it).is_none())
     }
@@ -203,7 +205,7 @@ impl<'a> Planner<'a> {
         Member { claim: claim.name(), handle, copies, named }
     }
 
-    /// Returns the name of the copy with which the present claim is still to be filled.
+    /// Returns the name of the copy with which the existing PVC is still to be filled.
     fn awaited_copy(&self, claim: &PersistentVolumeClaim) -> Option<&'a str> {
         match self.present_volume(claim) {
             Some(volume) => volume.annotation(RESTORE_FROM),
@@ -217,7 +219,7 @@ impl<'a> Planner<'a> {
         named(&self.cluster.volumes, volume_name(present))
     }
 
-    /// Returns the volume that the claim had, if it still exists.
+    /// Returns the volume that the PVC had, if that volume still exists.
     fn former_volume(&self, claim: &PersistentVolumeClaim) -> Option<&'a PersistentVolume> {
         let volumes = &self.cluster.volumes;
         named(volumes, volume_name(claim)).or_else(|| named(volumes, &new_volume::name(claim)))
@@ -236,7 +238,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns a volume to which the claim can be bound, without taking it from another.
+    /// Returns a volume to which the PVC can be bound without taking the volume from another PVC.
     fn free_volume(&self, claim: &PersistentVolumeClaim) -> Option<&'a PersistentVolume> {
         let key = ObjectKey::new(self.request.target(), claim.name());
         let former = self.former_volume(claim).filter(|volume| {
@@ -249,7 +251,7 @@ impl<'a> Planner<'a> {
         prepared.or(former).filter(|volume| !volume.is_deleting())
     }
 
-    /// Returns `None` if the claim needs a copy.
+    /// Returns the source of a PVC's data, or `None` if the data has to come from a copy.
     fn source_without_copy(
         &self,
         claim: &PersistentVolumeClaim,
@@ -366,7 +368,8 @@ impl<'a> Planner<'a> {
         self.present_volume(claim).is_some() && self.awaited_copy(claim).is_none()
     }
 
-    /// The leader cannot choose, since the pods whose constraints count do not exist yet.
+    /// Chooses the node for the new volumes of a group of PVCs. The leader cannot choose it, because the pods
+    /// whose constraints count do not exist yet.
     fn choose_node(
         &self,
         unit: &[&PersistentVolumeClaim],

@@ -1,5 +1,5 @@
-//! Adapts objects to another namespace. A copy takes no host name, address, port or volume of its original,
-//! even if that is deleted, since it may be restored next.
+//! Adapts objects for a restore into another namespace. The new namespace takes no host name, address, port
+//! or volume of the original, even if the original was deleted, since it may be restored next.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 

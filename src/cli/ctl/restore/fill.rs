@@ -1,5 +1,7 @@
-//! Creates the claims and has the leader fill them. A claim names its copy from its creation, so that its
-//! volume is held whoever provisions it, and wherever this command is interrupted.
+//! Creates the PVCs and has the leader fill them with data.
+//!
+//! From its creation, a PVC has an annotation that names the copy to restore. So pods are kept from its
+//! volume no matter who provisions the volume, and no matter where this command is interrupted.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -72,7 +74,7 @@ fn restore_of(copy: &VolumeBackup) -> OperationSpec {
     }
 }
 
-/// Creates a missing claim, and returns the operation that fills it, if it needs one.
+/// Creates a missing PVC, and returns the operation that fills it, if it needs one.
 async fn create(
     client: &dyn Client,
     request: &Request,
@@ -149,8 +151,8 @@ async fn wait_until_bound(client: &dyn Client, claim: &Target) -> Result<()> {
     Ok(())
 }
 
-/// Returns the operation that fills a new volume. The leader starts one of the same name, so there is only
-/// one to follow.
+/// Returns the operation that fills a new volume. The leader starts its own operation under the same name, so
+/// there is only one to follow.
 async fn first_restore(
     client: &dyn Client,
     claim: &PersistentVolumeClaim,

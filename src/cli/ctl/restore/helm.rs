@@ -1,7 +1,8 @@
-//! Adapts Helm's release records to a copy of their namespace.
+//! Adapts Helm's release records for a restore into another namespace.
 //!
-//! An upgrade, a rollback and an uninstall change or delete what a record lists. So a copy's records list
-//! only the copy's own objects: none of the original, of another namespace or of the whole cluster.
+//! An upgrade, a rollback and an uninstall change or delete the objects that a record lists. So the restored
+//! records list only objects of the new namespace: none of the original, of another namespace or of the whole
+//! cluster.
 
 use std::io::Read;
 
@@ -18,10 +19,11 @@ use crate::object::schema::{decode, encode};
 use crate::object::{Value, meta};
 
 const RELEASE: [&str; 2] = ["data", "release"];
-/// A namespace's users write these records, so one may be made to expand without end.
+/// The largest size of a decompressed record. A namespace's users write these records, so one could be
+/// crafted to expand without end.
 const RELEASE_BYTES_MAX: u64 = 64 << 20;
 
-/// Does nothing unless the object is a release record.
+/// Adapts a release record to the new namespace. Any other object is left as it is.
 pub(super) fn relocate_record(request: &Request, object: &mut Value, kinds: &[Kind]) -> Result<()> {
     let is_labelled = meta::text(object, &["metadata", "labels", "owner"]) == "helm";
     if !is_labelled || meta::at(object, &RELEASE).is_none() {

@@ -49,7 +49,7 @@ use crate::reconcile::Object;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long after a deletion the list of copies may still lack the data that the nodes have kept.
+/// How long after a deletion the list of copies may still lack the nodes' retained data.
 const LISTING_DELAY: Duration = Duration::from_secs(10);
 
 /// The value of [`RESTORING`].
@@ -145,7 +145,8 @@ async fn carry_out(
     Ok(())
 }
 
-/// Waits for the end of a deletion, since the command often follows one at once.
+/// Returns the namespace if it exists. If it is being deleted, this waits until it is gone, because a restore
+/// often follows a deletion at once.
 async fn existing_namespace(client: &dyn Client, name: &str) -> Result<Option<Namespace>> {
     let start = Instant::now();
     let mut found: Option<Namespace> = get(client, "", name).await?;

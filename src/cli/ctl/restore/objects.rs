@@ -16,7 +16,7 @@ use crate::object::well_known::{annotation, label, secret_type};
 use crate::object::{Gvr, Value, federation, meta};
 
 const KEPT_METADATA: [&str; 5] = ["annotations", "finalizers", "labels", "name", "namespace"];
-/// Prefixes of the annotations and labels that were true only of the former object.
+/// Prefixes of the annotations and labels that are dropped, because they were true only of the former object.
 const FORMER_KEYS: [&str; 11] = [
     "deployment.kubernetes.io/",
     "volume.kubernetes.io/",
@@ -31,24 +31,24 @@ const FORMER_KEYS: [&str; 11] = [
     label::LEGACY_JOB_CONTROLLER_UID,
 ];
 
-/// The order of creation.
+/// The stages in which objects are created, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// The token Secret of a missing account would be deleted.
+    /// ServiceAccounts come first, because the token Secret of a missing account would be deleted.
     Accounts,
     Configuration,
     Claims,
-    /// They give defaults to pods, but may be younger than the claims.
+    /// LimitRanges give defaults to pods. They follow the PVCs, which may be older than their limits.
     Limits,
     Workloads,
-    /// Any custom resource may start pods.
+    /// Custom resources come after the PVCs, because any of them may start pods.
     Custom,
-    /// They admit nothing until their usage has been counted.
+    /// ResourceQuotas come last, because they admit nothing until their usage has been counted.
     Quotas,
 }
 
 pub(super) struct Item {
-    /// Such as `deployment.apps/web`.
+    /// The object's name in the plan, such as `deployment.apps/web`.
     pub name: String,
     pub gvr: Gvr,
     pub stage: Stage,
@@ -169,7 +169,8 @@ fn type_name(object: &Value) -> String {
     }
 }
 
-/// False for what the cluster derives, and for records of the past.
+/// Returns whether an object is restored. Objects that the cluster derives from others, and records of past
+/// activity, are not.
 pub(super) fn comes_back(object: &Value, saved: &SavedNamespace) -> bool {
     let name = meta::name(object);
     let controller = meta::controller_of(object).map(group_kind);

@@ -36,7 +36,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// The namespace that is written.
+    /// Returns the namespace to which the restore writes.
     pub(super) fn target(&self) -> &str {
         self.to.as_deref().unwrap_or(&self.name)
     }

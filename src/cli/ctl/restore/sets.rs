@@ -1,5 +1,5 @@
-//! Chooses the copies for claims that are used together. They are of one point in time, unless the user has
-//! named each of them.
+//! Chooses the copies for PVCs that are used together. The copies are from one point in time, unless the user
+//! has named each of them.
 
 use std::time::Duration;
 
@@ -9,27 +9,29 @@ use super::request::Problem;
 use crate::model::volume_operations::{BackupKind, BackupSpec, Ownership, VolumeBackup};
 use crate::object::time;
 
-/// How far apart the copies of one deletion may be. No pod runs while one of its claims is gone.
+/// How far apart in time the retained data of PVCs may be, and still count as one deletion. No pod runs while
+/// one of its PVCs is gone.
 const DELETION_SPAN: Duration = Duration::from_secs(10 * 60);
 
-/// A claim that gets a copy's data.
+/// A PVC that gets a copy's data.
 pub(super) struct Member<'a> {
     pub claim: &'a str,
     /// The handle of its volume in the snapshot.
     pub handle: String,
-    /// The copies of all volumes that a claim of this name has had.
+    /// The copies of all volumes that a PVC of this name has had.
     pub copies: Vec<&'a VolumeBackup>,
     /// The copy that the user or an interrupted run has chosen.
     pub named: Option<&'a VolumeBackup>,
 }
 
-/// Which copies fit the present state of the claims.
+/// Which kinds of copies fit the present state of the PVCs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Allowed {
     Any,
-    /// Present data is replaced. A kept copy may hold the mistake to undo.
+    /// Only backups, because present data is replaced. Retained data may hold the very mistake to undo.
     Backups,
-    /// Other claims of the pod keep their data, which only the last state of these matches.
+    /// Only the data retained at deletion. The pod's other PVCs keep their data, and only the last state of
+    /// the missing PVCs matches that data.
     Deleted,
 }
 
@@ -62,8 +64,10 @@ pub(super) fn choose<'a>(
     anchors.into_iter().find_map(|anchor| members.iter().map(|it| it.copy_beside(anchor)).collect())
 }
 
-/// The cluster's planner marks the newest copy. The rest orders the others: a deleted volume has had no later
-/// data, even if its node has recorded no generation.
+/// Returns a sort key that is highest for the newest copy.
+///
+/// The cluster's planner marks the newest copy, and the others are ordered by generation and time. The data
+/// of a deleted volume counts as its last generation if the node has recorded none.
 fn recency(copy: &BackupSpec) -> impl Ord + use<> {
     let last = (copy.kind == BackupKind::Deleted).then_some(u64::MAX);
     (copy.newest, copy.generation.or(last), copy.time)
@@ -74,7 +78,8 @@ fn distance(left: Timestamp, right: Timestamp) -> Duration {
 }
 
 impl<'a> Member<'a> {
-    /// Returns the copies of the snapshot's volume. Those of an unrelated cluster are the last resort.
+    /// Returns the copies of the volume that the PVC has in the snapshot. Copies made by an unrelated cluster
+    /// are returned only if there are no others.
     pub fn own_copies(&self) -> Vec<&'a VolumeBackup> {
         let mut copies = self.copies.clone();
         copies.retain(|copy| copy.spec.volume == self.handle);
@@ -84,7 +89,7 @@ impl<'a> Member<'a> {
         copies
     }
 
-    /// Returns this claim's copy of the same point in time as `anchor`.
+    /// Returns this PVC's copy from the same point in time as `anchor`.
     fn copy_beside(&self, anchor: &VolumeBackup) -> Option<&'a VolumeBackup> {
         let anchor = &anchor.spec;
         let span = if anchor.kind == BackupKind::Deleted { DELETION_SPAN } else { Duration::ZERO };
@@ -97,8 +102,9 @@ impl<'a> Member<'a> {
         closest.filter(|copy| distance(copy.spec.time, anchor.time) <= span)
     }
 
-    /// Fails if the volume's history has forked, or a later claim of the same name has newer data than
-    /// `chosen`. Only the user knows whether that went on from a restore, or began empty by mistake.
+    /// Fails if the volume's history has forked, or a later PVC of the same name has newer data than
+    /// `chosen`. Only the user knows whether the later PVC continued from a restore, or began empty by
+    /// mistake.
     pub fn check_newest(&self, chosen: &BackupSpec) -> Result<(), Problem> {
         let branches = self.own_copies().into_iter().filter(|copy| copy.spec.newest);
         let branches: Vec<_> = branches.map(|copy| describe(&copy.spec)).collect();

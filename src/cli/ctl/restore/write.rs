@@ -22,7 +22,8 @@ use crate::object::{Status, Value, meta};
 use crate::stdx::encoding::percent;
 
 const MANAGER: &str = "clusterd-restore";
-/// Enough for a Service that has lost both its address and its ports, and for conflicts with controllers.
+/// How often an object is sent. This is enough for a Service that has lost both its address and its ports,
+/// and for conflicts with controllers.
 const ATTEMPTS: usize = 5;
 
 pub(super) fn options() -> WriteOptions {
@@ -34,7 +35,8 @@ pub(super) async fn merge(client: &dyn Client, target: &Target, patch: Value) ->
     Ok(())
 }
 
-/// Without this, a server-side apply that changes a field would conflict with the restore.
+/// Gives an object the field managers that it has in the snapshot. Otherwise a server-side apply that changes
+/// a field would conflict with the restore's own manager.
 pub(super) async fn restore_managers(
     client: &dyn Client,
     target: &Target,
@@ -71,7 +73,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Tries every item, so that the user learns of all refusals at once.
+    /// Writes the items. It continues after a failure, so that the user learns of all refusals at once.
     pub async fn write_all(&self, items: &[&Item]) -> Result<()> {
         let mut failures = String::new();
         for item in items {
@@ -160,7 +162,8 @@ impl Writer<'_> {
         self.session.http.call(request).await.map(drop)
     }
 
-    /// Does nothing to an object that the restore has not written, or has finished.
+    /// Gives a restored object back to its owners and field managers. It does nothing to an object that the
+    /// restore has not written, or has already finished.
     pub async fn finish(&self, item: &Item) -> Result<()> {
         let client = &self.session.http;
         let target = self.target(item);
@@ -213,7 +216,8 @@ impl Writer<'_> {
         Ok(references)
     }
 
-    /// A HelmChart runs with the rights of whoever writes it, and must not gain the administrator's.
+    /// Returns the user to impersonate for a HelmChart, or `None` for other objects. A HelmChart runs with
+    /// the rights of whoever writes it, and must not gain the administrator's.
     async fn chart_author(&self, item: &Item) -> Result<Option<Author>> {
         if item.gvr.group != helm::GROUP {
             return Ok(None);

@@ -25,7 +25,7 @@ pub(crate) struct Options {
     pub prune: bool,
     /// Whether to return once all services are applied.
     pub detach: bool,
-    /// Zero for no limit.
+    /// How long to wait for the services, or zero for no limit.
     pub timeout: Duration,
     /// How long a container that runs may take to open its ports.
     pub start_timeout: Duration,

@@ -20,7 +20,7 @@ const LOG_BYTES_MAX: &str = "100000";
 /// deletes the pod, so the log is read before that.
 #[derive(Default)]
 pub(super) struct LastLog {
-    /// Changes when the pod's container has ended again.
+    /// Identifies one run of the pod's container. It changes each time the container ends.
     run: String,
     text: String,
 }
@@ -95,7 +95,7 @@ pub(super) async fn describe(
     text
 }
 
-/// Compares the ports of a pod's trial with those on which it listens.
+/// Returns advice if a pod on trial does not listen on one of the ports that its trial requires.
 async fn closed_ports(stack: &Stack<'_>, pods: &[&Value]) -> Option<String> {
     let pod = pods.iter().find(|pod| containers::is_on_trial(&view::read(pod)))?;
     let open = ports::open_in(stack, pod).await?;

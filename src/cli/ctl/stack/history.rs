@@ -22,7 +22,7 @@ use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
 use crate::object::annotations::{RESTART, TRIAL};
 use crate::object::{Value, meta};
 
-/// Another format needs another key.
+/// The record's key in the Secret. A new format of the record needs a new key.
 const KEY: &str = "history.v1.json";
 
 /// What one deployment applied.
@@ -97,7 +97,8 @@ fn empty_record(stack: &Stack<'_>) -> Value {
 }
 
 impl History {
-    /// A record that cannot be decoded counts as none, so that it does not prevent a deployment.
+    /// Reads the stack's history. A record that cannot be decoded counts as empty, so that it does not
+    /// prevent a deployment.
     pub(super) async fn read(stack: &Stack<'_>) -> Result<Self> {
         let record = stack.get(&empty_record(stack)).await?;
         let record = record.filter(|record| label(record, STACK_LABEL) == stack.name);
@@ -106,7 +107,8 @@ impl History {
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes.0).ok()).unwrap_or_default())
     }
 
-    /// A quota or the size of the record does not prevent a deployment either.
+    /// Saves the stack's history. If the server refuses the record, for example because of a quota or its
+    /// size, this only warns, so that the deployment continues.
     pub(super) async fn write(&self, stack: &Stack<'_>) -> Result<()> {
         let mut record = empty_record(stack);
         let live = stack.get(&record).await?;
@@ -155,7 +157,8 @@ impl History {
         self.previous.is_some() && !self.has_succeeded
     }
 
-    /// Returns the release to restore. It stays the target, so an interrupted rollback can be repeated.
+    /// Starts a rollback, and returns the release to restore. That release stays the target of a rollback, so
+    /// an interrupted rollback can be repeated.
     pub(super) fn begin_rollback(&mut self) -> Result<Release> {
         let release = self.previous.clone().context(
             "no earlier successful deployment is recorded; deploy the earlier files, or use \

@@ -31,7 +31,7 @@ use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 
-/// How long an overdue update may take to be rolled back. A first deployment never is.
+/// How long to wait for the automatic rollback of an overdue update. A first deployment is never rolled back.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
 struct Service<'a> {
@@ -77,7 +77,8 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
-    /// A pod that has ended is never available, so its Deployment would keep the earlier pods for ever.
+    /// Deletes the earlier ReplicaSets once all pods of the new version have ended successfully. A pod that
+    /// has ended is never available, so the Deployment would otherwise keep the earlier pods for ever.
     async fn finish_update(&self, stack: &Stack<'_>, live: &[Value]) -> Result<()> {
         let Some(applied) = &self.applied else { return Ok(()) };
         let Some(workload) = live.iter().find(|object| is_same(object, applied)) else {
@@ -181,7 +182,7 @@ impl<'a> Service<'a> {
     }
 }
 
-/// Returns whether a dependency is met, or `None` while that is open.
+/// Returns whether a dependency is met, or `None` while that is not decided yet.
 fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
     match (phase, dependency.condition.as_str()) {
         (Phase::Failed, _) => Some(!dependency.required),
@@ -202,7 +203,7 @@ struct WaitingObject<'a> {
 /// One deployment or rollback in progress.
 pub(super) struct Rollout<'a> {
     stack: &'a Stack<'a>,
-    /// Without a project, no service waits for another.
+    /// The Compose project. Without one, no service waits for another.
     project: Option<&'a Project>,
     options: &'a Options,
     services: BTreeMap<&'a str, Service<'a>>,

@@ -57,7 +57,8 @@ pub(super) async fn adapt(stack: &Stack<'_>, manifests: &mut Manifests) -> Resul
     Ok(())
 }
 
-/// A Job that has run must not run again only because its variables would move to a Secret.
+/// Keeps a Job's variables in its pod template, if nothing else has changed and the Job has not failed. A Job
+/// must not run again only because its variables would move to a Secret.
 fn keep_job_if_unchanged(workload: &mut Workload, literal: Option<&LiteralForm>, current: &Value) {
     let mut earlier_form = workload.object.clone();
     use_literals(&mut earlier_form, literal);
@@ -70,8 +71,9 @@ fn keep_job_if_unchanged(workload: &mut Workload, literal: Option<&LiteralForm>,
     }
 }
 
-/// Gives the workload the form of a revision that differs only incidentally. Returns whether that revision
-/// serves, so that the trial must stay as it is.
+/// Reuses the pod template of an existing revision, if it differs from the workload's only in the parts that
+/// the file does not decide. Returns whether that revision has ready pods, in which case its trial must stay
+/// as it is.
 async fn keep_if_unchanged(
     stack: &Stack<'_>,
     workload: &mut Workload,
@@ -111,7 +113,7 @@ fn revisions(workload: &Value, live: &[Value]) -> Vec<Revision> {
     found
 }
 
-/// Returns the workload with the incidental parts of another template.
+/// Returns the workload with the parts that the file does not decide taken from another pod template.
 fn in_form_of(workload: &Workload, literal: Option<&LiteralForm>, template: &Value) -> Value {
     let mut object = workload.object.clone();
     let annotation = |key: &str| template["metadata"]["annotations"][key].as_str();
@@ -193,8 +195,11 @@ struct PortFacts {
     open: BTreeSet<u16>,
 }
 
-/// A file may publish a port that its program never opens, so only a route or an open socket makes a port
-/// required. If some of those are named in the file, the others may be incidental, such as a debugger's.
+/// Returns the ports that the new version must open in its trial.
+///
+/// A file may publish a port that its program never opens, so a port is required only if a route leads to it
+/// or the old version listens on it. If the routes or the file name some of these ports, only those count,
+/// because the others may be incidental, such as a debugger's.
 fn required_ports(facts: &PortFacts) -> BTreeSet<u16> {
     let named = &facts.routed | &(&facts.declared & &facts.open);
     if !named.is_empty() {

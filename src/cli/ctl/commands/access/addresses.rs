@@ -11,10 +11,10 @@ use crate::cli::ctl::view::node::{Node, NodeAddress};
 /// An address for documentation (RFC 5737), which only the default route leads to.
 const BEYOND_DEFAULT_ROUTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-/// Returns the URLs of the API that are not this host's alone.
+/// Returns the URLs at which other machines can reach the API.
 ///
-/// A granter on another machine passes on the URLs that work there. On a master, public addresses are
-/// preferred, because the masters of rented servers often talk to each other in a private network.
+/// If the command runs on another machine, it returns the URLs that work there. On a master it prefers public
+/// addresses, because the masters of rented servers often talk to each other in a private network.
 pub(super) async fn external_urls(session: &Session) -> Vec<String> {
     let mut servers = session.http.servers().all();
     let is_on_master = servers.iter().any(|server| is_local(&server.host));

@@ -129,7 +129,8 @@ impl Confine {
         print(&format!("namespace/{name} confined\n"))
     }
 
-    /// Keeps whatever an earlier run or the administrator has set, unless a flag changes it.
+    /// Computes the limits to set. Values from an earlier run or from the administrator stay, unless a flag
+    /// changes them.
     fn plan(&self, namespace: &Value, quota: &Value) -> Result<Plan> {
         let mut hard = json!({});
         for (resource, given, default) in [

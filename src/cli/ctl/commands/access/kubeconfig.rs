@@ -32,7 +32,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// `given` is the value of `--server`.
+    /// Finds the address and the trust settings with which a grantee reaches the API. `given` is the value of
+    /// `--server`.
     pub(super) async fn find(
         global: &GlobalFlags,
         session: &Session,
@@ -140,7 +141,8 @@ async fn is_valid_for(access: &Access, name: &str) -> bool {
     exchange.await.is_ok()
 }
 
-/// The file that a shell creates for `>` is usually readable by every user.
+/// Makes standard output readable only by its owner, if it is a regular file. The file that a shell creates
+/// for `>` is usually readable by every user.
 fn make_output_private() -> rustix::io::Result<()> {
     let stdout = std::io::stdout();
 

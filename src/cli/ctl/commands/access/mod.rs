@@ -28,7 +28,7 @@ use kubeconfig::Destination;
 use objects::Grantee;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The API issues no shorter token.
+/// The shortest lifetime of a grant. The API issues no token that expires sooner.
 const LIFETIME_MIN: Duration = Duration::from_secs(600);
 const LIFETIME_MAX: Duration = DAY.saturating_mul(3650);
 

@@ -21,7 +21,7 @@ use crate::stdx::budget::GRANTEES_NAMESPACE;
 
 /// Marks the objects that this command made, with the granted namespace as its value.
 const LABEL: &str = "clusterd.io/access-namespace";
-/// The account's annotation with the end of its token.
+/// The annotation of the ServiceAccount that says when its token expires.
 const EXPIRES: &str = "clusterd.io/access-expires";
 
 const ROLES_THAT_PUSH: [&str; 2] = ["edit", "admin"];
@@ -47,7 +47,7 @@ pub(super) struct Issued {
 pub(super) struct Listed {
     pub namespace: String,
     pub name: String,
-    /// `None` if the binding was deleted.
+    /// The granted role, or `None` if the binding was deleted.
     pub role: Option<String>,
     pub expires: String,
 }
@@ -128,7 +128,8 @@ impl<'a> Grantee<'a> {
         Ok(existed)
     }
 
-    /// A ClusterRole comes first, so that nobody in the namespace can redefine `view`.
+    /// Returns whether `role` names a ClusterRole or a Role, as the name of that kind. A ClusterRole comes
+    /// first, so that nobody in the namespace can redefine `view`.
     async fn find_role_kind(&self, role: &str) -> Result<&'static str> {
         if find(self.client, &rbac_target("clusterroles", "", role)).await?.is_some() {
             return Ok("ClusterRole");
@@ -173,7 +174,7 @@ impl<'a> Grantee<'a> {
         self.bind(&self.push_binding, "Role", &self.push_role.name).await
     }
 
-    /// Returns the answered TokenRequest of the new account.
+    /// Creates the ServiceAccount, requests a token for it, and returns the server's TokenRequest.
     async fn create_account(&self, owner: &Value, lifetime: Duration) -> Result<Value> {
         let account = json!({
             "apiVersion": "v1",
@@ -238,7 +239,8 @@ fn expiry(token_request: &Value) -> &str {
     meta::text(token_request, &["status", "expirationTimestamp"])
 }
 
-/// Somebody else's namespace of that name is refused, because its users could act as every grantee.
+/// Creates the namespace of the grantees' ServiceAccounts if it is missing. Fails if somebody else has
+/// created a namespace of that name, because its users could act as every grantee.
 async fn ensure_grantees_namespace(client: &dyn Client) -> Result<()> {
     let target = namespace_target(GRANTEES_NAMESPACE);
     if exists_as_ours(client, &target).await? {

@@ -171,7 +171,8 @@ impl Set {
     }
 }
 
-/// Errors leave out the path, which may be a credential that was given by mistake.
+/// Reads the file that a flag names, or standard input for `-`. Errors leave out the path, which may be a
+/// credential that was given by mistake.
 fn read_file(flag: &str, path: Option<PathBuf>) -> anyhow::Result<Option<String>> {
     let Some(path) = path else { return Ok(None) };
     let content = if path == Path::new("-") {

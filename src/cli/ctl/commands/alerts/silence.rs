@@ -123,7 +123,8 @@ impl Add {
     }
 }
 
-/// Deletes the silences that have ended. The leader has no right to delete users' ConfigMaps.
+/// Deletes the namespace's silences that have ended, and fails if the rest already reach the limit. The
+/// command has to do this, because the leader has no right to delete users' ConfigMaps.
 async fn make_room(session: &Session, namespace: &str) -> anyhow::Result<()> {
     let mut in_force = 0;
     for object in objects(session, namespace).await? {

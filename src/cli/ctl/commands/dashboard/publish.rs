@@ -23,7 +23,8 @@ use crate::stdx::net::ip::IpCidr;
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ALLOW_LIST: &str = "nginx.ingress.kubernetes.io/allowlist-source-range";
-/// Watches, followed logs and terminals may be silent for long.
+/// The idle timeout of the route. It is long because watches, followed logs and terminals may send nothing
+/// for a long time.
 const IDLE_TIMEOUT_SECONDS: &str = "3600";
 
 #[derive(Args, Clone, Debug)]
@@ -120,7 +121,8 @@ impl Publish {
     }
 }
 
-/// An Ingress can name only a Service of its own namespace.
+/// Returns an ExternalName Service that leads to the API. The route needs it, because an Ingress can name
+/// only a Service of its own namespace.
 fn service() -> Value {
     json!({
         "apiVersion": "v1",
@@ -176,7 +178,8 @@ async fn wait_for_certificate(session: &Session, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// The certificate's Secret stays, so that publishing again needs no new order.
+/// Deletes the dashboard's Ingress and Service. The certificate's Secret stays, so that publishing again does
+/// not have to order a new certificate.
 async fn remove(session: &Session) -> Result<()> {
     for target in [published_dashboard::ingress(), service_target()] {
         match session.http.delete(&target, &DeleteOptions::default()).await {

@@ -1,7 +1,7 @@
 //! The commands with which an administrator gives up copies of a volume.
 //!
-//! Each changes an annotation of the PersistentVolume, on which the leader acts. The users of a namespace
-//! cannot do that, so they cannot destroy backups or hide their loss.
+//! Each command changes an annotation of the PersistentVolume, and the leader acts on that annotation. The
+//! users of a namespace cannot edit PersistentVolumes, so they cannot destroy backups or hide their loss.
 
 use clap::Args;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};

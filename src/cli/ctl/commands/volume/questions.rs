@@ -1,4 +1,4 @@
-//! What a restore asks at a terminal.
+//! The questions that a restore asks at a terminal.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::model::{predicates, storage};
 #[error("nothing was restored")]
 struct Declined;
 
-/// Returns the ID of one of the copies between which an operation could not decide.
+/// Asks which copy to restore when the operation could not decide, and returns that copy's ID.
 pub(super) async fn which_copy(status: &OperationStatus) -> anyhow::Result<Option<String>> {
     let question = format!("{}\nType the ID to restore, or nothing to stop:", status.message);
     let answer = ask(&question).await?;
@@ -24,7 +24,7 @@ pub(super) async fn which_copy(status: &OperationStatus) -> anyhow::Result<Optio
     Ok(Some(answer).filter(|answer| status.choices.contains(answer)))
 }
 
-/// Returns whether the other claims of the claim's pods are to be restored too.
+/// Returns whether to restore the other PVCs of the pods that use this PVC too.
 pub(super) async fn wants_all_claims(
     client: &dyn Client,
     namespace: &str,
@@ -48,7 +48,8 @@ pub(super) async fn wants_all_claims(
     }
 }
 
-/// A restore needs no permission for these lists. Without them, the cluster still warns.
+/// Returns the other PVCs that are used together with the PVC to restore. A list that cannot be read counts
+/// as empty, because a user may restore without the permission to list. The cluster still warns in that case.
 async fn companions(
     client: &dyn Client,
     namespace: &str,

@@ -1,4 +1,5 @@
-//! Decodes objects for the rules. One that cannot be decoded gets a finding, so it never "works" unseen.
+//! Decodes objects for the rules. An object that cannot be decoded gets a finding, so that it is never
+//! reported as working without having been checked.
 
 use crate::model::migration::{Finding, unreadable};
 use crate::object::Value;
@@ -10,7 +11,8 @@ pub(super) fn decode<T: Object>(object: &Value) -> Result<T, Finding> {
     T::from_value(object).map_err(|_| unreadable())
 }
 
-/// The API server accepts a key without a value anywhere, and the typed objects do not.
+/// Removes null fields and list items at any depth. The API server accepts a key without a value anywhere,
+/// but the typed objects do not.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {

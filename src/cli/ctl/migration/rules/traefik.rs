@@ -154,7 +154,8 @@ fn names_service(id: &ObjectId, value: &Value) -> bool {
             && ["http", "https"].iter().any(|it| has_host(&text, &format!("{it}://{NAME}"))))
 }
 
-/// Whether a text has a name, by itself or followed by `.svc`, and not as a part of another name.
+/// Whether `text` contains the host name `host`, by itself or followed by `.svc`. A part of a longer name
+/// does not count.
 fn has_host(text: &str, host: &str) -> bool {
     let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || "-.".contains(letter);
 

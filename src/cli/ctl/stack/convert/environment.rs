@@ -26,7 +26,7 @@ const VISIBLE_KEYS: [&str; 8] = [
     "annotations",
     "deploy.labels",
 ];
-/// A shorter credential is too likely to occur in a command by chance.
+/// The shortest credential that is searched for. A shorter one is too likely to occur in a command by chance.
 const SEARCHED_LENGTH_MIN: usize = 6;
 /// Bounds the search for credentials, and the annotations with the names of variables.
 const NOTED_VARIABLES_MAX: usize = 500;
@@ -68,8 +68,8 @@ impl<'a> Converter<'a> {
         private.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Warns about private values in commands and labels, and notes on the workload what `ctl status` must
-    /// watch.
+    /// Warns about private values in commands and labels. It also lists the private and the exposed variables
+    /// in annotations of the workload, which `ctl status` reads.
     pub(super) fn note_private_values(&mut self, workload: &mut Value) {
         let mut exposed = BTreeSet::new();
         let in_keys = VISIBLE_KEYS.map(|key| (key, self.variables_visible_in(key)));
@@ -143,7 +143,8 @@ impl<'a> Converter<'a> {
         variables
     }
 
-    /// A route's host name is public anyway. With `--proxy-routes`, its users are in a Secret.
+    /// Returns whether a private value in this label would be exposed to viewers. A route's host name does
+    /// not count, because it is public anyway. With `--proxy-routes`, a route's users are moved to a Secret.
     fn is_label_visible(&self, label: &str, value: &Value) -> bool {
         let label = label.to_lowercase();
         let text = value.as_str().unwrap_or_default();

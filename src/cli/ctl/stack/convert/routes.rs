@@ -41,7 +41,8 @@ pub(super) fn convert(inputs: &Inputs, output: &mut Output) -> Vec<Site> {
     sites
 }
 
-/// A host name and path count once. If they have routes for both schemes, that for HTTPS is the one to visit.
+/// Returns one site for each host name and path of the routers. If there are routers for both HTTP and HTTPS,
+/// the site uses HTTPS.
 fn sites_of_routers(routers: &[Router]) -> Vec<Site> {
     let secure = routers.iter().filter(|router| router.serves_https);
     let plain = routers.iter().filter(|router| !router.serves_https);

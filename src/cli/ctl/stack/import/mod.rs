@@ -1,8 +1,8 @@
-//! `ctl volume import`: copies a volume of the local Docker, or a directory, into a new claim.
+//! `ctl volume import`: copies a volume of the local Docker, or a directory, into a new PVC.
 //!
-//! The files go into the empty volume of a [`Staging`] claim, which the users of the destination's namespace
+//! The files go into the empty volume of a [`Staging`] PVC, which the users of the destination's namespace
 //! cannot reach. So no pod sees a partial copy, or can place a link for the copy to follow. Meanwhile the new
-//! claim is Pending, and one write to the PersistentVolume then gives it the complete data.
+//! PVC is Pending, and one write to the PersistentVolume then gives it the complete data.
 
 mod directory;
 mod docker;
@@ -63,7 +63,7 @@ pub(crate) struct Import {
     timeout: Duration,
 }
 
-/// The claim that gets the files.
+/// The PVC that gets the files.
 struct Destination<'a> {
     session: &'a Session,
     namespace: String,
@@ -135,7 +135,7 @@ impl Import {
     }
 }
 
-/// Returns the name of the claim that a stack with the same Compose file uses for a volume.
+/// Returns the name of the PVC that a stack with the same Compose file uses for a volume.
 fn claim_name(volume: &Volume) -> String {
     match volume.project() {
         Some(_) => object_name(volume.key_in_file().unwrap_or(&volume.name)),
@@ -144,7 +144,7 @@ fn claim_name(volume: &Volume) -> String {
 }
 
 impl Destination<'_> {
-    /// Returns the claim if an import has not finished it. Fails if it is any other claim.
+    /// Returns the PVC if an earlier import has left it unfinished. Fails if any other PVC has its name.
     async fn unfinished_claim(&self) -> Result<Option<PersistentVolumeClaim>> {
         let Self { session, namespace, claim, .. } = self;
         let found: Option<PersistentVolumeClaim> = get(&session.http, namespace, claim).await?;
@@ -194,7 +194,8 @@ impl Destination<'_> {
         })?
     }
 
-    /// A volume with an enforced size takes all of it at its first mount.
+    /// Fails if the PVC's class enforces sizes and the disk has no room for the requested size. Such a volume
+    /// takes all of its space at its first mount.
     async fn check_room_for_image(
         &self,
         claim: &PersistentVolumeClaim,
@@ -214,7 +215,7 @@ impl Destination<'_> {
         )
     }
 
-    /// Creates a claim that waits for the staged volume. A workload could otherwise make an empty one.
+    /// Creates a PVC that waits for the staged volume. Otherwise a workload could create an empty volume.
     async fn create_claim(&self, staged: &PersistentVolumeClaim) -> Result<PersistentVolumeClaim> {
         if let Some(earlier) = self.unfinished_claim().await? {
             self.delete(&earlier).await?;
@@ -236,7 +237,8 @@ impl Destination<'_> {
         Ok(PersistentVolumeClaim::from_value(created)?)
     }
 
-    /// Waits until the claim is bound, and tells its users the volume's node and provisioner.
+    /// Waits until the PVC is bound. Then copies the annotations with the volume's node and provisioner to
+    /// the PVC, and removes the mark of the import.
     async fn finish(
         &self,
         claim: &PersistentVolumeClaim,
@@ -256,7 +258,7 @@ impl Destination<'_> {
         Ok(())
     }
 
-    /// Removes all that this import has made, except a finished claim and its volume.
+    /// Removes all that this import has made, except a finished PVC and its volume.
     async fn clean_up(&self, staging: &Staging<'_>) -> Result<()> {
         let found = get(&self.session.http, &self.namespace, &self.claim).await?;
         if let Some(claim) = found.filter(is_unfinished)
@@ -267,7 +269,7 @@ impl Destination<'_> {
         staging.remove().await
     }
 
-    /// Fails if the claim has been bound since it was read.
+    /// Deletes a PVC. Fails if the PVC has been bound since it was read.
     async fn delete(&self, claim: &PersistentVolumeClaim) -> Result<()> {
         let resource_version = claim.metadata.resource_version.clone();
         let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
@@ -280,7 +282,8 @@ fn is_unfinished(claim: &PersistentVolumeClaim) -> bool {
     claim.annotation(IMPORTING).is_some() && claim.phase() == "Pending"
 }
 
-/// A static volume may have files, and among them links that the copy would follow.
+/// Fails unless the directory is empty, apart from an empty `lost+found`. A static volume may have files, and
+/// among them links that the copy would follow.
 fn ensure_empty(directory: &Path) -> Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;

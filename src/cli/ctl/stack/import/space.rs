@@ -1,4 +1,4 @@
-//! Keeps an import from filling a disk so far that the node evicts pods or gives up kept copies.
+//! Keeps an import from filling a disk so far that the node evicts pods or erases retained data.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -47,7 +47,7 @@ pub(super) fn measure(root: PathBuf) -> std::io::Result<Size> {
     Ok(size)
 }
 
-/// What must stay free on this machine. A node of release 0.2.0 does not say.
+/// How much disk space must stay free on this host. A node of release 0.2.0 does not report that.
 pub(super) struct Limits(Option<StorageDisk>);
 
 impl Limits {
@@ -59,7 +59,8 @@ impl Limits {
         Ok(Self(serde_json::from_value(summary["node"][STORAGE_DISK_FIELD].clone())?))
     }
 
-    /// The storage directory does not exist before the node's first volume.
+    /// Returns the node's storage directory, or its nearest ancestor that exists. The directory is created
+    /// only with the node's first volume.
     pub fn storage(&self) -> Option<&Path> {
         self.0.as_ref()?.directory.ancestors().find(|directory| directory.exists())
     }
@@ -101,7 +102,8 @@ impl Limits {
         Ok(())
     }
 
-    /// Returns when the reserve is reached after all: pods write too, and the source may be compressed.
+    /// Waits until the free space falls below the reserve. That can happen despite the earlier check, because
+    /// pods write too, and the source may be compressed.
     pub async fn exceeded(&self, directory: &Path) {
         while self.check(directory, Size::default()).is_ok() {
             tokio::time::sleep(WATCH_INTERVAL).await;

@@ -1,5 +1,5 @@
-//! The claim in which an import fills its volume. A pod of the same name keeps it mounted on this machine,
-//! whatever its storage class. [`IMPORTING`] keeps backups and standby copies away from the volume.
+//! The temporary PVC in which an import fills its volume. A pod of the same name keeps the volume mounted on
+//! this host, whatever its storage class. [`IMPORTING`] keeps backups and standbys away from the volume.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::object::{Value, meta};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Object, ObjectKey};
 
-/// Every node has this image without a registry.
+/// The image of the pod that keeps the volume mounted. Every node has this image without a registry.
 const HOLDER_IMAGE: &str = "clusterd/sample:v1";
 const MOUNT_PATH: &str = "/claim";
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,7 +34,7 @@ pub(super) struct Staging<'a> {
 }
 
 impl<'a> Staging<'a> {
-    /// Removes what earlier imports into this claim have staged. One that still runs then fails.
+    /// Removes what earlier imports into this PVC have staged. An import that is still running then fails.
     pub async fn remove_earlier(session: &'a Session, destination: &ObjectKey) -> Result<()> {
         let destination = destination.to_string();
         for claim in list::<PersistentVolumeClaim>(&session.http, IMPORT_NAMESPACE, "").await? {
@@ -72,7 +72,7 @@ impl<'a> Staging<'a> {
         Target::object(&Pod::gvr(), IMPORT_NAMESPACE, self.claim.name())
     }
 
-    /// Starts the pod, and returns the claim's directory on this machine.
+    /// Starts the pod, and returns the PVC's directory on this host.
     pub async fn mount(&mut self, node: &str) -> Result<PathBuf> {
         // A new cluster admits pods once it has this account.
         let account = Target::object(&ServiceAccount::gvr(), IMPORT_NAMESPACE, "default");
@@ -128,7 +128,7 @@ impl<'a> Staging<'a> {
         })
     }
 
-    /// Gives the volume to another claim, and ends its hold in the same write.
+    /// Gives the volume to another PVC, and removes [`IMPORTING`] from the volume in the same write.
     pub async fn hand_over(&self, claim: &PersistentVolumeClaim) -> Result<()> {
         const CANCELLED: &str = "the import was cancelled, or another has replaced it";
 
@@ -155,7 +155,7 @@ impl<'a> Staging<'a> {
         self.patch(&volume, patch).await
     }
 
-    /// Removes the pod and the claim. A volume that was provisioned for it and not handed over is erased.
+    /// Removes the pod and the PVC. A volume that was provisioned for the PVC and not handed over is erased.
     pub async fn remove(&self) -> Result<()> {
         let volume = self.own_volume(&new_volume::name(&self.claim)).await?;
         if let Some(volume) = &volume {
@@ -178,7 +178,7 @@ impl<'a> Staging<'a> {
         Ok(found.filter(|volume| claim_uid(volume) == self.claim.uid()))
     }
 
-    /// Fails if the volume has changed since it was read.
+    /// Patches the volume. Fails if the volume has changed since it was read.
     async fn patch(&self, volume: &PersistentVolume, mut patch: Value) -> Result<()> {
         meta::set(&mut patch, &["metadata", "resourceVersion"], volume.revision().to_string());
         let options = WriteOptions::default();

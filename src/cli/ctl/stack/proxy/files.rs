@@ -7,7 +7,7 @@ use crate::cli::ctl::compose::model::{Project, Service};
 use crate::cli::ctl::compose::read_file;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Also ends a cycle of symbolic links.
+/// The most directory entries that are read. The limit also ends a cycle of symbolic links.
 const ENTRIES_MAX: usize = 500;
 
 /// A configuration file of the proxy.

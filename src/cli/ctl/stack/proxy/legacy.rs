@@ -136,7 +136,8 @@ impl Segment<'_> {
         Ok(())
     }
 
-    /// Traefik 1 lists headers as `NAME:VALUE||NAME:VALUE`.
+    /// Translates one of the `headers` labels. Traefik 1 lists several headers in one label, as
+    /// `NAME:VALUE||NAME:VALUE`.
     fn translate_header(&mut self, field: &str, value: &str) {
         if !["customrequestheaders", "customresponseheaders", "sslproxyheaders"].contains(&field) {
             return self.add("headers", &format!("headers.{field}"), value);

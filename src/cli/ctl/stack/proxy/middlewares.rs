@@ -15,7 +15,8 @@ use crate::cli::ctl::compose::model::Project;
 use crate::cli::ctl::stack::routes::Backend;
 use crate::object::{Value, meta};
 
-/// The ingress allows a route no more, and the limit ends a chain that names itself.
+/// The most middlewares of one route. The ingress allows no more, and the limit also ends a chain that names
+/// itself.
 const MIDDLEWARES_MAX: usize = 32;
 const TUNING_ONLY: [&str; 6] =
     ["circuitbreaker", "compress", "contenttype", "errors", "grpcweb", "retry"];

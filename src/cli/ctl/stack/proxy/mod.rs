@@ -89,7 +89,7 @@ pub(crate) struct Refusal {
 #[derive(Debug, Default)]
 pub(crate) struct ProxyRoutes {
     pub routers: Vec<Router>,
-    /// By their names in the labels.
+    /// The middlewares, by their names in the labels.
     pub middlewares: BTreeMap<String, Middleware>,
     pub refusals: Vec<Refusal>,
     /// The services that were the proxy and its companions.
@@ -104,7 +104,7 @@ impl ProxyRoutes {
         self.routers.iter().map(|router| &router.backend).chain(authenticators)
     }
 
-    /// Whether one of some middlewares decides which requests are admitted.
+    /// Whether any of the named middlewares decides which requests are admitted.
     pub(crate) fn has_access_control(&self, middlewares: &[String]) -> bool {
         let mut found = middlewares.iter().filter_map(|key| self.middlewares.get(key));
         found.any(|it| {

@@ -117,8 +117,8 @@ fn check_exposed(
     }
 }
 
-/// The routers of Traefik's file provider are not converted, but one may protect a path of a router in the
-/// labels.
+/// Reports the routers of Traefik's file provider as not published. They are not converted, but one of them
+/// may protect a path that a router in the labels also serves.
 fn refuse_routers_of_files(server: &Server, routes: &mut ProxyRoutes) {
     let routers = server.files.below("http.routers");
     for name in routers.names() {
@@ -249,7 +249,9 @@ impl<'a> Labels<'a> {
             || named.any(|name| backends.names().contains(name.to_lowercase().as_str()))
     }
 
-    /// The proxy's own routers lead to its dashboard, or redirect. None of them has a backend that stays.
+    /// Handles the routers in the labels of the Traefik service itself. A router that leads to another
+    /// service is converted, and the usual redirect to HTTPS is dropped. The rest, such as Traefik's
+    /// dashboard, are reported as not published.
     fn refuse_routers_of_proxy(&self, service: &str, labels: &Settings, routes: &mut ProxyRoutes) {
         let routers = labels.below("http.routers");
         for name in routers.names() {

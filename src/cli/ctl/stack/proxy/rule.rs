@@ -89,7 +89,7 @@ impl Rule {
         }
     }
 
-    /// Whether a request may match both rules. It errs on the side of yes.
+    /// Whether a request may match both rules. In case of doubt, the answer is yes.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
         self.takes_other_hosts || other.takes_other_hosts || !self.hosts.is_disjoint(&other.hosts)
     }

@@ -40,7 +40,7 @@ pub(super) struct EntryPoint {
 /// What is known about Traefik.
 #[derive(Default)]
 pub(super) struct Server<'a> {
-    /// `None` if Traefik runs in another stack.
+    /// The Traefik service, or `None` if Traefik runs in another stack.
     pub service: Option<&'a Service>,
     /// The flags, variables and configuration file.
     pub settings: Settings,
@@ -264,7 +264,8 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// For an entry point whose address is not known: fails if Traefik has no port that every client reaches.
+    /// Fails if Traefik publishes no port that every client can reach. This check is for an entry point whose
+    /// address is not known.
     fn check_default_ports(&self) -> Result<(), String> {
         let Some(service) = self.service.filter(|it| it.network_mode.as_deref() != Some("host"))
         else {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use super::Backend;
 use crate::object::names;
 
-/// Asks for a site.
+/// One `--host` flag, which asks to publish a service under a host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostFlag {
     pub host: String,

@@ -38,7 +38,7 @@ pub(super) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
 pub(crate) struct Backend {
     /// The name in the Compose file.
     pub service: String,
-    /// `None` until the port has been found.
+    /// The port, or `None` until it has been found.
     pub port: Option<u16>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Backend {
 pub(crate) struct Request {
     pub added: Vec<HostFlag>,
     pub removed: Vec<String>,
-    /// `None` keeps the choice of the previous deployment.
+    /// Whether to use `--proxy-routes`. `None` keeps the choice of the previous deployment.
     pub uses_proxy_routes: Option<bool>,
 }
 
@@ -108,8 +108,10 @@ impl Routes {
         Ok(())
     }
 
-    /// A flag of this command replaces the file's entry and an earlier flag for the same host name. The
-    /// file's entry replaces an earlier flag, or moving a site into the file would have no effect.
+    /// Adds the sites that `--host` asks for, in this command or in an earlier one.
+    ///
+    /// For the same host name, a flag of this command wins over the file, and the file wins over an earlier
+    /// flag. Otherwise moving a site into the file would have no effect.
     fn add_sites_of_flags(
         &mut self,
         project: &Project,
@@ -172,8 +174,8 @@ impl Routes {
         }
     }
 
-    /// Gives each route without a port that of the file, or else the one that an earlier deployment has
-    /// found.
+    /// Gives each route that has no port the port from the Compose file, or else the port that an earlier
+    /// deployment has found.
     fn fill_in_ports(&mut self, project: &Project, deployed: &[Value]) {
         for name in self.services_without_port() {
             let Some(service) = project.services.get(&name) else { continue };
@@ -192,7 +194,8 @@ impl Routes {
         }
     }
 
-    /// Chooses among the ports of a service. Traefik takes the lowest, so its routes do too.
+    /// Chooses among the ports of a service. If no port is the obvious one, a route that was converted from a
+    /// proxy's settings takes the lowest, as Traefik does.
     fn choose_port(&self, service: &str, candidates: &BTreeSet<u16>) -> Option<u16> {
         let mut routers = self.proxy.iter().flat_map(|proxy| &proxy.routers);
         let takes_lowest = routers.any(|router| router.backend.service == service);

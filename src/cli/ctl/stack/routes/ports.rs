@@ -22,7 +22,7 @@ use crate::object::{Value, meta};
 /// The well-known ports of SSH, mail, DNS, HTTPS, databases and debuggers, which take no plain HTTP.
 const NOT_HTTP: [u16; 15] =
     [22, 25, 53, 143, 443, 465, 587, 993, 1883, 3306, 5005, 5432, 6379, 9229, 27017];
-/// Linux picks a port from here on for a program that asks for any. The next run gets another.
+/// The first port that Linux gives to a program that asks for any port. Such a port changes with each run.
 pub(in crate::cli::ctl::stack) const FIRST_EPHEMERAL: u16 = 32_768;
 
 /// Returns the TCP ports that the file names for a service.
@@ -73,8 +73,8 @@ pub(in crate::cli::ctl::stack) fn running_pod<'a>(
 }
 
 impl Routes {
-    /// Gives routes without a port the one on which their service listens now. Waits up to `patience` for
-    /// each service to open a port, and fails if that does not settle the matter.
+    /// Gives each route that has no port the port on which its service listens now. Waits up to `patience`
+    /// for each service to open a port, and fails if the port is still unclear then.
     pub(crate) async fn find_ports(&mut self, stack: &Stack<'_>, patience: Duration) -> Result<()> {
         for service in self.services_without_port() {
             let deadline = Instant::now() + patience;
@@ -112,7 +112,8 @@ impl Routes {
     }
 }
 
-/// Returns the open ports of a service that its next run will have too. It has none before it runs.
+/// Returns the open ports of a service that its next run will have too. A service that does not run yet has
+/// none.
 async fn lasting_ports(stack: &Stack<'_>, service: &str) -> Result<Option<BTreeSet<u16>>> {
     let pods = stack.list(&["pods"]).await?;
     let Some(pod) = running_pod(&pods, service) else { return Ok(Some(BTreeSet::new())) };

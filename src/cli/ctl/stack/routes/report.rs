@@ -27,7 +27,7 @@ use crate::object::{Value, meta};
 use crate::stdx::net::connector;
 use crate::stdx::net::tls::TrustedCertificates;
 
-/// An order takes a few seconds if the host name leads to the cluster.
+/// How long to wait for a certificate. An order takes a few seconds if the host name leads to the cluster.
 const CERTIFICATE_WAIT: Duration = Duration::from_secs(60);
 /// The time that the nodes have to learn of a new route.
 const ROUTE_WAIT: Duration = Duration::from_secs(10);
@@ -106,7 +106,8 @@ pub(crate) async fn print(stack: &Stack<'_>, sites: &[Site]) -> Result<()> {
 }
 
 impl Checker<'_> {
-    /// The leader publishes the addresses of a new Ingress a moment after its creation.
+    /// Reads the stack's routes, and waits briefly until they have addresses. The leader publishes the
+    /// addresses of a new Ingress a moment after its creation.
     async fn read_addresses(&mut self) -> Result<()> {
         loop {
             self.routes = self.stack.routes().await?;
@@ -173,8 +174,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Ends the pause after a failed order, which grows to a day. Its usual cause is a DNS record that the
-    /// user has added since.
+    /// Makes the cluster retry a failed certificate order now. The pause between orders grows to a day, and
+    /// the usual cause of the failure is a missing DNS record that the user has added since.
     async fn retry_failed_order(&self, host: &str) -> Result<()> {
         for ingress in &self.routes {
             let mut entries = items(&ingress["spec"]["tls"]).iter();

@@ -8,7 +8,7 @@ use crate::cli::ctl::stack::{items, kind};
 use crate::object::annotations::PLACEHOLDER_PORT;
 use crate::object::{Value, meta};
 
-/// One way in, and the pods' port to which it leads.
+/// A host name, route or Service port at which requests arrive, and the pods' port to which it leads.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::ctl::stack) struct Target<'a> {
     /// A host name, the rule of a route, or the name of a Service's port.
