@@ -287,7 +287,8 @@ pub(crate) struct RestoredClaim {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Explanation {
     pub steps: Vec<Step>,
-    /// The first is the cause, unless it is a risk. Risks are only worth checking.
+    /// The findings. The first is the cause of the failure, unless it is a risk. Risks are only worth
+    /// checking.
     pub findings: Vec<Finding>,
     /// The objects whose changes can have caused the failure. Clients ask for those changes themselves.
     pub related: Vec<Subject>,
@@ -330,6 +331,6 @@ pub(crate) trait Diagnose: Send + Sync + 'static {
     /// Returns the first thing that fails for `subject`, whose API version may be empty.
     async fn cause(&self, subject: &Subject) -> Option<Finding>;
 
-    /// Whether `subject` is known not to exist. An object that cannot be read in time still exists.
+    /// Whether `subject` is known not to exist. An object that cannot be read in time counts as existing.
     async fn is_deleted(&self, subject: &Subject) -> bool;
 }

@@ -14,17 +14,17 @@ use crate::interfaces::service::Namespaces;
 
 /// The node service that takes a [`RouteQuery`].
 pub(crate) const ROUTE_SERVICE: &str = "routes";
-/// Returns a [`Traffic`].
+/// The path of [`ROUTE_SERVICE`] that returns a [`Traffic`].
 pub(crate) const TRAFFIC_PATH: &str = "/traffic";
-/// Returns a [`Table`].
+/// The path of [`ROUTE_SERVICE`] that returns a [`Table`].
 pub(crate) const TABLE_PATH: &str = "/table";
 
 /// The node service that takes a list of pod UIDs, and returns [`PodSockets`].
 pub(crate) const SOCKET_SERVICE: &str = "sockets";
-/// A node reads the sockets of no more pods for one call.
+/// The most pods whose sockets a node reads for one call.
 pub(crate) const SOCKET_PODS_MAX: usize = 128;
 
-/// By the pod's UID. A pod whose sockets cannot be read has no entry.
+/// The sockets of pods, by the pod's UID. A pod whose sockets cannot be read has no entry.
 pub(crate) type PodSockets = BTreeMap<String, BTreeSet<Socket>>;
 
 /// A listening TCP socket, or an unconnected UDP socket.
@@ -92,7 +92,7 @@ pub(crate) struct FailingRule {
     /// This and the following fields describe the last failed request.
     pub status: u16,
     pub endpoint: Option<SocketAddr>,
-    /// Why the ingress got no response, unless it did.
+    /// Why the ingress got no response. It is `None` if there was one.
     pub failure: Option<String>,
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct Served {
     pub ports: BTreeSet<u16>,
     pub backends: BTreeSet<Backend>,
     pub certificates: Vec<Offer>,
-    /// Whether a rule answers 503, because its guard cannot be applied.
+    /// Whether a rule answers 503, because its access control cannot be applied.
     pub is_closed: bool,
     pub warnings: Vec<String>,
     /// It names the object of another namespace.

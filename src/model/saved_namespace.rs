@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::object::Value;
 
-/// Answers a GET with a [`SavedNamespace`]. The parameters are `namespace` and, optionally, `snapshot`.
+/// The path that answers a GET with a [`SavedNamespace`]. The parameters are `namespace` and, optionally,
+/// `snapshot`.
 pub(crate) const PATH: &str = "/clusterd/v1/namespace-snapshot";
 /// The annotation of a Namespace whose restore is unfinished. It has the choices that a repetition keeps.
 pub(crate) const RESTORING: &str = "backup.clusterd.io/restoring";
@@ -20,6 +21,6 @@ pub(crate) struct SavedNamespace {
     pub taken_at: Timestamp,
     pub namespace: Value,
     pub objects: Vec<Value>,
-    /// The volumes of its claims.
+    /// The volumes of the namespace's PVCs.
     pub volumes: Vec<PersistentVolume>,
 }

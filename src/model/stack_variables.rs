@@ -11,7 +11,8 @@ pub(crate) const EXPOSED_VARIABLES: &str = "stack.clusterd.io/exposed-variables"
 /// A name that contains one of these is that of a credential.
 const CREDENTIAL_PARTS: [&str; 7] =
     ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "TOKEN", "CREDENTIAL", "APIKEY"];
-/// So is a name with one of these as a whole word. They are also parts of harmless words, such as KEYCLOAK.
+/// A name with one of these as a whole word is that of a credential. They also occur inside harmless words,
+/// such as KEYCLOAK.
 const CREDENTIAL_WORDS: [&str; 8] = ["PASS", "PW", "PWD", "KEY", "KEYS", "SALT", "DSN", "WEBHOOK"];
 /// A name that ends with one of these words names a credential's place or setting, not the credential.
 const REFERENCE_WORDS: [&str; 9] =

@@ -36,7 +36,7 @@ pub(crate) const DISCARD_BRANCHES: &str = "volume.clusterd.io/discard-branches";
 /// acknowledges the loss of those that are missing.
 pub(crate) const EXPECTED_BACKUPS: &str = "volume.clusterd.io/expected-backups";
 
-/// Describes a local-path volume that has or had a claim.
+/// Describes a local-path volume that has or had a PVC.
 pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
     let source = csi_source(volume).filter(|source| source.driver == DRIVER)?;
     let attributes = source.volume_attributes.as_ref()?;

@@ -11,21 +11,21 @@ use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::{Object, custom_kind};
 
-/// The claim annotation with its own schedule, or `off`.
+/// The PVC annotation with its own schedule, or `off`.
 pub(crate) const BACKUP_SCHEDULE: &str = "backup.clusterd.io/schedule";
-/// The claim's condition about its backups. `lastProbeTime` is the time of the newest.
+/// The PVC's condition about its backups. `lastProbeTime` is the time of the newest.
 pub(crate) const BACKED_UP: &str = "BackedUp";
 /// The PVC's condition while the repository lacks a backup that retention has not removed.
 pub(crate) const BACKUPS_PRESENT: &str = "BackupsPresent";
-/// The claim's condition about its standby copy. `lastProbeTime` is the time of the copy's data.
+/// The PVC's condition about its standby. `lastProbeTime` is the time of the copy's data.
 pub(crate) const STANDBY_READY: &str = "StandbyReady";
-/// The claim's condition while another copy is, or may be, newer than the data on its node.
+/// The PVC's condition while another copy is, or may be, newer than the data on its node.
 pub(crate) const DATA_CURRENT: &str = "DataCurrent";
 /// The reason of [`DATA_CURRENT`] while the volume has copies on another branch of its history.
 pub(crate) const HISTORY_FORKED: &str = "VolumeHistoryForked";
-/// The condition of a pod's claims while one of them has [`RESTORED_ALONE`].
+/// The condition of a pod's PVCs while one of them has [`RESTORED_ALONE`].
 pub(crate) const SAME_POINT_IN_TIME: &str = "SamePointInTime";
-/// The claim annotation with the time of the data that it got without the other claims of its pods.
+/// The annotation of a PVC that was restored without the other PVCs of its pods. It has the time of the data.
 pub(crate) const RESTORED_ALONE: &str = "volume.clusterd.io/restored-alone";
 
 /// The Secret in `kube-system` with a generated repository password, and its key.
@@ -35,16 +35,16 @@ pub(crate) const PASSWORD_KEY: &str = "password";
 /// The PersistentVolume annotation with the uid of the operation that is replacing or moving its data.
 pub(crate) const HELD_BY: &str = "volume.clusterd.io/held-by";
 /// The PersistentVolume annotation that names the [`VolumeBackup`] from which it is still to be filled. The
-/// provisioner takes it from the claim's `dataSourceRef`, or from the same annotation on the claim.
+/// provisioner takes it from the PVC's `dataSourceRef`, or from the same annotation on the PVC.
 pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
-/// The PersistentVolume annotation with the namespace of [`RESTORE_FROM`], if that is not the claim's. It is
-/// never taken from a claim, so only a cluster administrator can set it.
+/// The PersistentVolume annotation with the namespace of [`RESTORE_FROM`], if that is not the PVC's. It is
+/// never taken from a PVC, so only a cluster administrator can set it.
 pub(crate) const RESTORE_NAMESPACE: &str = "volume.clusterd.io/restore-namespace";
 /// The namespace that has the [`VolumeBackup`]s of namespaces that do not exist.
 pub(crate) const ORPHANS_NAMESPACE: &str = SYSTEM_NAMESPACE;
-/// The claim annotation with the uid of the operation that created the claim or its volume.
+/// The PVC annotation with the uid of the operation that created the PVC or its volume.
 pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
-/// The annotation of the claims and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
+/// The annotation of the PVCs and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
 pub(crate) const IMPORTING: &str = "volume.clusterd.io/importing";
 /// What a pod is told while [`is_held`].
 pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
@@ -67,7 +67,7 @@ pub(crate) fn claim_condition<'a>(
     claim.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Data from which a claim can be restored. The leader mirrors these objects from the repository and the
+/// Data from which a PVC can be restored. The leader mirrors these objects from the repository and the
 /// nodes, and trusts nothing that it reads from them.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -90,18 +90,18 @@ pub(crate) struct BackupSpec {
     /// Eight hexadecimal digits. For a backup in the repository, they are restic's short ID.
     pub id: String,
     pub claim: String,
-    /// The volume handle, which tells claims of the same name apart.
+    /// The volume handle, which tells PVCs of the same name apart.
     pub volume: String,
     #[serde(rename = "type")]
     pub kind: BackupKind,
     pub time: Timestamp,
-    /// The node that made the backup, or that has the kept copy.
+    /// The node that made the backup, or that has the retained data.
     pub node: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<Timestamp>,
-    /// The claim's namespace, if the object is in [`ORPHANS_NAMESPACE`] instead.
+    /// The PVC's namespace, if the object is in [`ORPHANS_NAMESPACE`] instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,8 +109,8 @@ pub(crate) struct BackupSpec {
     pub ownership: Ownership,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
-    /// The other claims that were copied in the same pause. Their copies have exactly the same time.
-    /// For deleted data, the other claims of its pods.
+    /// The other PVCs that were copied in the same pause. Their copies have exactly the same time.
+    /// For deleted data, the other PVCs of its pods.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<String>,
     /// Whether the planner knows no newer copy of the volume, apart from its live data and a running standby.
@@ -135,8 +135,8 @@ pub(crate) enum Ownership {
     Foreign,
 }
 
-/// The first two are in the repository. The others are kept on a node; see
-/// [`super::volume_copies::KeepReason`].
+/// The type of a [`VolumeBackup`]. The first two are backups in the repository. The others are retained data
+/// on a node; see [`super::volume_copies::KeepReason`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum BackupKind {
     #[default]
@@ -149,7 +149,7 @@ pub(crate) enum BackupKind {
     SetAside,
 }
 
-/// A request to do something with a claim's data, once. Deleting it cancels the work.
+/// A request to do something with a PVC's data, once. Deleting it cancels the work.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct VolumeOperation {
@@ -176,16 +176,16 @@ pub(crate) struct OperationSpec {
     /// missing, and otherwise the newest backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
-    /// For a restore or an undelete: a new claim that gets the data, instead of `claim`.
+    /// For a restore or an undelete: a new PVC that gets the data, instead of `claim`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     /// For a move, a restore or an undelete: the node that gets the data. By default, the leader chooses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// For a restore: leave a claim alone that still has its data.
+    /// For a restore: leave a PVC alone that still has its data.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub only_if_missing: bool,
-    /// For a restore or an undelete: give the other claims of its pods their data of the same time.
+    /// For a restore or an undelete: give the other PVCs of its pods their data of the same time.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub all_claims: bool,
     /// For a failover: do not ask the volume's node. For a restore: do not trust the estimate of its size.
@@ -200,13 +200,13 @@ pub(crate) struct OperationSpec {
 pub(crate) enum OperationKind {
     #[default]
     Backup,
-    /// Replaces the claim's data, and creates the claim if it does not exist.
+    /// Replaces the PVC's data, and creates the PVC if it does not exist.
     Restore,
-    /// A restore from the data that the claim had when it was last deleted.
+    /// A restore from the data that the PVC had when it was last deleted.
     Undelete,
-    /// Moves the claim, and the other local-path claims of its pods.
+    /// Moves the PVC, and the other local-path PVCs of its pods.
     Move,
-    /// Goes on with the standby copy, because the claim's node is lost.
+    /// Goes on with the standby, because the PVC's node is lost.
     Failover,
 }
 
@@ -225,7 +225,7 @@ pub(crate) struct OperationStatus {
     /// The node that gets the data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The claims that are handled together.
+    /// The PVCs that are handled together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub claims: Vec<String>,
     /// The IDs of the copies between which a person must choose.

@@ -169,7 +169,8 @@ impl Coordinator {
     }
 }
 
-/// Leaves out the number of entries, so that a lagging master does not cause a write at every look.
+/// Says why a master cannot restart safely. The text leaves out the number of entries, so that a lagging
+/// master does not cause a write in every round.
 fn describe(reason: &restart_safety::UnsafeRestart) -> String {
     match reason {
         restart_safety::UnsafeRestart::Lagging { master, .. } => {

@@ -52,7 +52,8 @@ fn is_ready(node: &Value) -> bool {
     conditions.into_iter().flatten().any(|one| one["type"] == "Ready" && one["status"] == "True")
 }
 
-/// Only an agent binds its Node to a key. Other Nodes are those of masters, or were made by hand.
+/// Whether a Node is an agent's. Only an agent binds its Node to a key. Other Nodes are those of masters, or
+/// were made by hand.
 pub(super) fn is_agent(node: &Value) -> bool {
     !meta::text(node, &["metadata", "annotations", IDENTITY_KEY]).is_empty()
 }

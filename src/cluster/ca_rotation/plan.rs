@@ -29,7 +29,7 @@ pub(super) enum Step {
     Complete,
 }
 
-/// `leader` reloads last, so that leadership moves only once.
+/// Returns the next step of a rotation. `leader` reloads last, so that leadership moves only once.
 pub(super) fn next_step(rotation: &Rotation, hosts: &[Host], leader: u64, now: Timestamp) -> Step {
     if let Some(silent) = overdue_hosts(rotation, hosts, now) {
         return Step::Refuse(silent);

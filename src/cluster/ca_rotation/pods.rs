@@ -16,7 +16,8 @@ use crate::model::pod_credentials::CredentialFile;
 use crate::reconcile::Object;
 use crate::stdx::crypto::keys::certificate_blocks;
 
-/// A pod whose volumes cannot be refreshed, as when its ConfigMap is gone, must not stop a rotation.
+/// The longest wait for the pods. A pod whose volumes cannot be refreshed, as when its ConfigMap is gone,
+/// must not stop a rotation.
 const PATIENCE: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How many pods a note names.
@@ -53,7 +54,7 @@ impl Expected {
     }
 }
 
-/// A file that cannot be read belongs to a pod that has ended since it was listed.
+/// Reads a pod's file. A file that cannot be read belongs to a pod that has ended since it was listed.
 fn read(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }

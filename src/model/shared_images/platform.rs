@@ -10,7 +10,8 @@ use crate::object::well_known::label::ARCH;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
-/// Go knows fewer architectures than this. The limit bounds the requests if the label has been misused.
+/// The most platforms to look for. Go knows fewer architectures, so the limit only bounds the requests if the
+/// label has been misused.
 const PLATFORMS_MAX: usize = 16;
 
 /// Returns the platforms that the Nodes have.

@@ -19,7 +19,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The time until the next look, after one that could not run.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const READ_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The next snapshot waits for a verification, so storage that hangs is given up.
+/// The time limit of a verification. The next snapshot waits for it, so storage that hangs must be given up.
 const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,8 @@ enum Loss {
 
 pub(super) struct Verification {
     storage: Storage,
-    /// After a loss it fails until the next look, so that an alert fires although the snapshot is replaced.
+    /// The job that reports the result. After a loss it fails until the next look, so that an alert fires
+    /// although the snapshot is replaced.
     job: BackgroundJob,
     next_list: Instant,
     next_read: Instant,

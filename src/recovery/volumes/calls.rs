@@ -27,9 +27,10 @@ use crate::volume_worker::launch;
 
 /// A node that sends nothing for this long is taken for lost.
 const SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(10);
-/// A node sends heartbeats even while its disk hangs, so a look at that has a limit of its own.
+/// The time limit of a request that only inspects a node's data. It needs one of its own, because a node
+/// sends heartbeats even while its disk hangs.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// A job that takes longer makes way for others.
+/// The time after which a job counts as slow, and makes way for others.
 const SHORT_JOB: Duration = Duration::from_secs(10);
 /// The frames that the leader buffers in each direction of a copy.
 const RELAYED_FRAMES_MAX: usize = 2;
@@ -93,8 +94,8 @@ impl Nodes {
         turns.acquire(&Tenant::namespace(namespace)).await
     }
 
-    /// Runs a job in its turn. If it is slow, it passes that on as soon as the node can bear another such
-    /// job.
+    /// Runs a job in its turn. A slow job gives its turn to the next job as soon as the node can take another
+    /// slow one.
     pub async fn in_turn<T>(
         &self,
         node: &str,

@@ -1,4 +1,4 @@
-//! Why work on a volume's data fails. The messages are for the owner of the claim.
+//! Why work on a volume's data fails. The messages are for the owner of the PVC.
 
 use std::io;
 

@@ -2,7 +2,7 @@
 //!
 //! A generation begins only once the volume is on its data, so an abandoned operation leaves nothing that
 //! looks newer than the volume. The node's record is written first, so a crash between the two writes makes
-//! no data look outdated. All callers have the claim's [`Lane::Lineage`].
+//! no data look outdated. All callers have the PVC's [`Lane::Lineage`].
 //!
 //! Only the node's record has the sequence number, so numbering a copy costs no write to the API.
 

@@ -1,4 +1,4 @@
-//! Reads each node's copies into the catalog, and retires the standby copies that no volume needs.
+//! Reads each node's copies into the catalog, and turns standbys that no volume needs into retained data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

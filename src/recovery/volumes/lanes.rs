@@ -1,8 +1,8 @@
-//! Keeps the jobs of one claim apart, and remembers how its background jobs ended.
+//! Keeps the jobs of one PVC from interfering with each other, and remembers how its background jobs ended.
 //!
-//! Each lane of a claim runs one job at a time. A background job starts only if its lane is free for all
-//! of its claims. An operation that replaces or moves the data takes all lanes, and cancels the background
-//! jobs in them.
+//! Each PVC has a few *lanes*, one for each kind of work, and each lane runs one job at a time. A background
+//! job starts only if its lane is free for all of its PVCs. An operation that replaces or moves the data
+//! takes all lanes, and cancels the background jobs in them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,14 +22,17 @@ use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
-/// Each attempt downloads a whole backup, which can cost money.
+/// The delays after reading a backup back has found damage. Each attempt downloads a whole backup, which can cost
+/// money.
 const READ_BACK_RETRY: Backoff =
     Backoff::new(Duration::from_secs(30), Duration::from_secs(6 * 3600));
-/// A job that did not get to run, as for lack of a node, has cost nothing and paused no pod.
+/// The delays after a job could not start, as for lack of a node. Such a job has cost nothing and paused no
+/// pod.
 const START_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(20));
-/// A node's restart interrupts its jobs, so such an error is reported only once it has come this often.
+/// How often a transient error must occur before it is reported. A node's restart interrupts its jobs.
 const TRANSIENT_FAILURES_MAX: u32 = 3;
-/// A claim is not told when the lane of another becomes free.
+/// The delay before another try while a lane is taken. A PVC is not told when another PVC's lane becomes
+/// free.
 const BUSY_RETRY: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +49,7 @@ pub(super) enum Lane {
 const LANES: [Lane; 5] =
     [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::RestoreTest, Lane::Lineage];
 
-/// A background job, and the claims that it works on.
+/// A background job, and the PVCs that it works on.
 #[derive(Clone)]
 pub(super) struct LaneJob {
     pub lane: Lane,
@@ -77,7 +80,7 @@ struct LaneState {
 #[derive(Default)]
 pub(super) struct Lanes {
     claims: Mutex<HashMap<ObjectKey, [LaneState; LANES.len()]>>,
-    /// Gets the claims that should be reconciled, as when a lane has become free.
+    /// The queue that gets the PVCs to reconcile, as when a lane has become free.
     pub observer: Mutex<Option<Queue<ObjectKey>>>,
 }
 
@@ -137,7 +140,8 @@ impl Lanes {
         LaneGuard { lanes: self.clone(), claim: claim.clone(), lane, lock: Some(lock) }
     }
 
-    /// Takes all lanes of some claims, which are in the order of their names.
+    /// Takes all lanes of some PVCs, and cancels their background jobs. `claims` must be in the order of
+    /// their names.
     pub async fn take_over(self: &Arc<Self>, claims: &[ObjectKey]) -> Vec<LaneGuard> {
         let mut guards = Vec::new();
         for lane in LANES {
@@ -154,8 +158,8 @@ impl Lanes {
         guards
     }
 
-    /// Starts a background job for `claim`, unless a lane is taken or its own waits for a retry. In every
-    /// case, the claim is reconciled again afterwards.
+    /// Starts a background job for `claim`, unless a lane is taken or the PVC's own lane waits for a retry.
+    /// In every case, the PVC is reconciled again afterwards.
     pub fn start(
         self: &Arc<Self>,
         tasks: &Tasks,
@@ -222,7 +226,7 @@ impl Lanes {
         Some(guards.collect())
     }
 
-    /// Cancels the background jobs of a claim that is gone, and forgets it once its lanes are free.
+    /// Cancels the background jobs of a PVC that is gone, and forgets the PVC once its lanes are free.
     pub fn forget(&self, claim: &ObjectKey) {
         let mut claims = self.claims.lock();
         let Some(lanes) = claims.get(claim) else { return };

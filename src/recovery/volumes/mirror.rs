@@ -29,7 +29,8 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Change, Controller, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::tasks::Tasks;
 
-/// Collects the events of the controller's own writes, and lets a client see its deletion.
+/// The delay between an event and its reconcile. It collects the events of the controller's own writes, and
+/// lets a client see its deletion.
 const EVENT_DELAY: Duration = Duration::from_secs(2);
 /// How often a new leader looks whether it has listed the repository.
 const LISTING_POLL: Duration = Duration::from_secs(10);
@@ -124,7 +125,8 @@ impl MirrorController {
         changes
     }
 
-    /// A new leader leaves an object alone until it has read the place that the object describes.
+    /// Whether this leader has read the repository or the node that a VolumeBackup describes. Until then, it
+    /// leaves the object alone.
     fn is_source_known(&self, spec: &BackupSpec) -> bool {
         let state = &self.state;
         match spec.kind {
@@ -152,7 +154,8 @@ fn by_volume<'a>(copies: &'a [DataCopy], identity: &Identity) -> Vec<Vec<&'a Dat
     by_volume.into_values().collect()
 }
 
-/// Clients of release 0.2.0 fail on a type that they do not know, so every copy has one of theirs.
+/// Returns the spec of a copy's VolumeBackup. It uses only the types that clients of release 0.2.0 know,
+/// because those clients fail on any other.
 fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec {
     let origin = &copy.origin;
     let has_set = !copy.was_live() || copy.keep_reason() == Some(KeepReason::Deleted);

@@ -19,7 +19,7 @@ use crate::object::selector::Selector;
 use crate::reconcile::{CachedPod, Object, ObjectKey};
 use crate::volume_worker::job::Origin;
 
-/// What some claims and their pods require of a node.
+/// What some PVCs and their pods require of a node.
 pub(super) struct Placement<'a> {
     state: &'a State,
     namespace: String,

@@ -97,7 +97,7 @@ impl State {
         volumes.into_iter().max_by_key(|volume| volume.phase() == "Bound")
     }
 
-    /// Returns the pods that use a claim or wait for it.
+    /// Returns the pods that use a PVC or wait for it.
     pub fn pods_of(&self, claim: &ObjectKey) -> Vec<Arc<CachedPod>> {
         let mut pods = self.caches.pods_referencing_claim(claim);
         pods.retain(|pod| !pod.is_terminal());

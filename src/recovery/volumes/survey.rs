@@ -57,7 +57,7 @@ pub(super) fn facts_of_all(state: &State, volumes: &[LocalVolume]) -> Vec<Volume
     volumes.iter().map(|volume| facts(state, volume)).collect()
 }
 
-/// Returns a planner with the known copies of these volumes, and of earlier ones under their claims' names.
+/// Returns a planner with the known copies of these volumes, and of earlier ones under their PVCs' names.
 pub(super) fn cached(state: &State, volumes: &[LocalVolume]) -> Planner {
     let claims = names(volumes);
     let namespace = volumes.first().map_or("", |volume| &volume.origin.namespace);
@@ -141,7 +141,7 @@ pub(super) async fn ask(
         answers.push(state.nodes.inspect(node, &volume.origin).await?);
     }
 
-    // In one step, or the standby copies of a pod would seem to differ in time.
+    // In one step, or the standbys of a pod would seem to differ in time.
     update(state, node, &|copies| {
         for (volume, answer) in volumes.iter().zip(&answers) {
             merge(&mut copies.inventory, &volume.origin, answer);
@@ -190,7 +190,7 @@ pub(super) fn update(state: &State, node: &str, change: &dyn Fn(&mut NodeCopies)
 fn attribute(state: &State, copy: &mut DataCopy, namespaces: &BTreeSet<String>) {
     let volume = state.volume_with_handle(&copy.origin.handle).and_then(|it| origin_of(&it));
 
-    // A retained volume may have been bound to another claim, which gets its data but not its past.
+    // A retained volume may have been bound to another PVC, which gets its data but not its past.
     let goes_with_volume = volume.is_some() && copy.keep_reason().is_none();
     if namespaces.contains(&copy.origin.namespace) && !goes_with_volume {
         return;

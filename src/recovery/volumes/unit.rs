@@ -43,7 +43,7 @@ impl Unit {
     }
 }
 
-/// Returns up to `limit` volumes that are linked to this one by pods, in the order of their claims' names.
+/// Returns up to `limit` volumes that are linked to this one by pods, in the order of their PVCs' names.
 pub(super) fn connected(state: &State, volume: &LocalVolume, limit: usize) -> Vec<LocalVolume> {
     let mut members = BTreeMap::new();
     let mut found = vec![volume.clone()];
@@ -57,7 +57,7 @@ pub(super) fn connected(state: &State, volume: &LocalVolume, limit: usize) -> Ve
 }
 
 fn neighbours(state: &State, volume: &LocalVolume) -> Vec<LocalVolume> {
-    // An ephemeral claim ends with its pod, whose successor gets a new one.
+    // An ephemeral PVC ends with its pod, whose successor gets a new one.
     if is_ephemeral(&volume.claim) {
         return Vec::new();
     }

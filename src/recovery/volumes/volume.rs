@@ -24,9 +24,9 @@ pub(super) const STANDBY: &str = "volume.clusterd.io/standby";
 /// The annotation with the [`FormerNodes`].
 pub(super) const FORMER_NODES: &str = "volume.clusterd.io/former-nodes";
 
-/// How many bytes of a claim's labels, and of its annotations, each copy carries.
+/// How many bytes of a PVC's labels, and of its annotations, each copy carries.
 const METADATA_BYTES_MAX: usize = 2048;
-/// The annotations that describe one binding or one manifest, and would be wrong on a restored claim.
+/// The annotations that describe one binding or one manifest, and would be wrong on a restored PVC.
 const TRANSIENT_PREFIXES: [&str; 5] = [
     "pv.kubernetes.io/",
     "volume.kubernetes.io/",
@@ -77,7 +77,7 @@ pub(super) async fn fetch_optional<T: Object>(
 
 impl LocalVolume {
     pub fn new(claim: Arc<PersistentVolumeClaim>, object: Arc<PersistentVolume>) -> Result<Self> {
-        // A tenant can name any volume in a claim, so only the volume's own reference proves the binding.
+        // A tenant can name any volume in a PVC, so only the volume's own reference proves the binding.
         if claim.phase() != "Bound" || claim_uid(&object) != claim.uid() {
             return Err(Error::Unbound(claim.name().to_owned()));
         }

@@ -32,7 +32,7 @@ use super::freezer::Pause;
 use super::job::Source;
 use super::tree::{Listing, Root, Size, space};
 
-/// Well below the 30 s after which a default liveness probe restarts a container.
+/// The longest pause. It is well below the 30 s after which a default liveness probe restarts a container.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 const ATTEMPTS: u32 = 4;
 const ROUNDS_BEFORE_PAUSE_MAX: u32 = 4;
@@ -61,7 +61,7 @@ enum Error {
 pub(crate) struct Baselines {
     pub volumes: Vec<Baseline>,
     cgroups: Vec<PathBuf>,
-    /// What the latest listings refer to.
+    /// The time that the latest listings refer to.
     moment: Timestamp,
 }
 
@@ -123,14 +123,15 @@ impl Baseline {
     }
 }
 
-/// Any other fault shows when the scratch directory is used.
+/// Whether the scratch directory's disk has room for `bytes`. Faults other than a full disk are ignored here,
+/// and show when the directory is used.
 fn has_room(source: &Source, bytes: u64) -> bool {
     let result = Root::open(&source.scratch).and_then(|disk| space::require(&disk, bytes, 0));
     !result.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
 }
 
 impl Baselines {
-    /// It also sets the job's deadline.
+    /// Lists the directories, and sets the job's deadline by their size.
     pub(crate) fn take(sources: &[Source]) -> io::Result<Self> {
         let baselines = Self::list(sources)?;
         let bytes = baselines.new_bytes();

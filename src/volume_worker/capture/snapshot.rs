@@ -25,7 +25,8 @@ const QUICK_FLUSH: Duration = Duration::from_millis(50);
 /// The subvolume of which a volume's directory is an entry.
 pub(super) struct Subvolume {
     path: PathBuf,
-    /// It stays open, because `syncfs` reports the write errors since then.
+    /// The subvolume's directory. It stays open, because `syncfs` reports only the write errors since it was
+    /// opened.
     root: Root,
     snapshot: PathBuf,
     volume_in_snapshot: PathBuf,
@@ -64,7 +65,8 @@ impl Subvolume {
         Ok(())
     }
 
-    /// The snapshot is writable, so that after a kill the node can erase it like any scratch directory.
+    /// Takes a Btrfs snapshot. It is writable, so that after a kill the node can erase it like any scratch
+    /// directory.
     pub(super) fn take_snapshot(&mut self, moment: Timestamp) -> io::Result<()> {
         // Every write during the snapshot must get a time after `moment`, by which the listing finds it.
         wait_until_after(moment);
@@ -99,8 +101,9 @@ pub(super) fn find_omitted(listing: &Listing) -> Option<PathBuf> {
     Some(listing.path(index))
 }
 
-/// After a snapshot, even a deleted one, Btrfs needs new space to overwrite any block. The image of a volume
-/// with `enforceSize` would lose its reservation, and get write errors on a full disk.
+/// Whether the storage directory has the image of a volume with `enforceSize`. After a snapshot, even a
+/// deleted one, Btrfs needs new space to overwrite any block. The image would lose its reserved space, and
+/// get write errors on a full disk.
 fn has_images(storage: &Path) -> io::Result<bool> {
     for entry in storage.read_dir()? {
         if entry?.path().extension().is_some_and(|extension| extension == "img") {

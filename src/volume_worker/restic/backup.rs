@@ -30,11 +30,11 @@ use crate::volume_worker::job::{Backup, BackupOptions, Member, Progress, Reposit
 use crate::volume_worker::transfer;
 use crate::volume_worker::tree::{At, Listing, Root, Size};
 
-/// restic records absolute paths, and groups snapshots by them. With this as `PWD`, all jobs have the
-/// same one.
+/// The `PWD` of every job. restic records absolute paths and groups snapshots by them, so all jobs must have
+/// the same one.
 const WORKING_DIRECTORY: &str = "/proc/self/cwd";
 const NO_SCAN_SINCE: u32 = 15;
-/// restic matches every file against every exclusion, so only large files are worth one.
+/// The smallest file that is worth an exclusion, since restic matches every file against every exclusion.
 const EXCLUDED_BYTES_MIN: u64 = 1 << 20;
 const EXCLUSIONS_MAX: usize = 100;
 
@@ -79,7 +79,8 @@ fn find_unchanged(
     found.collect()
 }
 
-/// Any change in a quiet tree changes the stamp of a file or of its directory, and so its digest.
+/// Returns a digest of a volume's state, if nothing is writing to it. Any change in such a tree changes the
+/// stamp of a file or of its directory, and so the digest.
 fn fingerprint(baseline: &Baseline) -> Option<String> {
     baseline.is_quiet().then(|| digest(baseline.listing()))
 }
@@ -120,7 +121,8 @@ pub(super) fn file_bytes(listing: &Listing) -> u64 {
     files.map(|entry| entry.metadata.size).fold(0, u64::saturating_add)
 }
 
-/// Its methods take a volume by its number in `volumes`, which is also its number in all other lists.
+/// One backup of some volumes. Its methods take a volume by its index in `volumes`, which is also its index
+/// in all other lists.
 pub(super) struct BackupJob<'a> {
     restic: Restic<'a>,
     volumes: &'a [Member],
@@ -167,7 +169,8 @@ impl<'a> BackupJob<'a> {
         })
     }
 
-    /// Returns `None` for a volume that this host cannot read safely while it changes.
+    /// Runs the live pass. The result is `None` for a volume that this host cannot read safely while it
+    /// changes.
     pub(super) fn read_live(&mut self, baselines: &Baselines) -> Result<Vec<Option<Saved>>> {
         let sizes = baselines.volumes.iter().map(|baseline| file_bytes(baseline.listing()));
         self.progress.total_bytes = sizes.fold(0, u64::saturating_add);
@@ -243,7 +246,8 @@ impl<'a> BackupJob<'a> {
         self.accept(&ids, point.time)
     }
 
-    /// This comes last, so that no volume gets a backup if another cannot be read.
+    /// Turns the provisional snapshots into backups. This comes last, so that no volume gets a backup if
+    /// another cannot be read.
     fn accept(&self, ids: &[String], time: Timestamp) -> Result<Vec<Backup>> {
         for (label, id) in self.labels.iter().zip(ids) {
             label.accept(&self.restic, id, time)?;
@@ -339,7 +343,8 @@ impl<'a> BackupJob<'a> {
     }
 }
 
-/// The second pass counts files again, and restic counts every hard link.
+/// Advances the progress to `bytes`, but never backwards or beyond the total. The second pass counts files
+/// again, and restic counts every hard link.
 fn advance(progress: &mut Progress, bytes: u64) -> Progress {
     progress.done_bytes = progress.done_bytes.max(bytes).min(progress.total_bytes);
     *progress

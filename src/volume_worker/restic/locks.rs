@@ -16,11 +16,11 @@ use super::process::Observer;
 use super::program::Restic;
 use crate::stdx::tasks::backoff::Backoff;
 
-/// restic's own rule.
+/// The age at which another program's lock counts as stale. This is restic's own rule.
 const FOREIGN_AGE_MAX: SignedDuration = SignedDuration::from_mins(30);
-/// restic renews a lock every five minutes.
+/// The age at which a worker's lock counts as stale. restic renews a lock every five minutes.
 const WORKER_AGE_MAX: SignedDuration = SignedDuration::from_mins(10);
-/// Outlasts the lock of another cluster's killed job.
+/// The longest wait for a lock. It outlasts the lock of another cluster's killed job.
 const WAIT_MAX: Duration = Duration::from_secs(12 * 60);
 const WAIT: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
@@ -95,7 +95,8 @@ pub(super) fn run(
     result
 }
 
-/// Whether an unreadable file can be the cause. Depending on the file and its version, restic even panics.
+/// Whether an unreadable file can be the cause of an error. Depending on the file and its version, restic
+/// even panics.
 fn may_be_unreadable(error: &Error) -> bool {
     error.is(Cause::Other) || error.is(Cause::Damaged)
 }

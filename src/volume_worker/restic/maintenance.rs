@@ -14,7 +14,8 @@ use crate::volume_worker::job::{Backup, Owner, Repository};
 const REPAIR_SINCE: u32 = 16;
 /// Keeps a command line well below the kernel's limit.
 const IDS_PER_COMMAND: usize = 1000;
-/// A provisional snapshot of release 0.2.0 may belong to another cluster's running backup.
+/// The age at which a provisional snapshot of release 0.2.0 may be removed. A younger one may belong to
+/// another cluster's running backup.
 const UNOWNED_AGE_MIN: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) fn list(repository: &Repository) -> Result<Vec<Backup>> {
@@ -22,7 +23,8 @@ pub(crate) fn list(repository: &Repository) -> Result<Vec<Backup>> {
     Ok(snapshots::load(&restic)?.iter().filter_map(Snapshot::backup).collect())
 }
 
-/// Returns false if another cluster or program is using the repository.
+/// Removes backups, and with `prune` frees their space. Returns false if another cluster or program is using
+/// the repository.
 pub(crate) fn forget(
     repository: &Repository,
     owner: &Owner,
@@ -86,7 +88,8 @@ pub(crate) fn rebuild_index(repository: &Repository, cluster: &str) -> Result<()
     }
 }
 
-/// Returns a description of the damage, if there is any. It fails if the repository cannot be examined.
+/// Checks one part of the repository. Returns a description of the damage, if there is any, and fails if the
+/// repository cannot be examined.
 pub(crate) fn check(repository: &Repository, part: u32, parts: u32) -> Result<Option<String>> {
     let restic = Restic::new(repository)?;
 

@@ -144,7 +144,7 @@ fn expected_disk_bytes(restic: &Restic<'_>, backup: &Backup) -> u64 {
         return backup.bytes.max(backup.disk_bytes.unwrap_or(0));
     }
 
-    // What exceeds the claim in a backup of release 0.2.0 may be holes.
+    // What exceeds the PVC in a backup of release 0.2.0 may be holes.
     backup.disk_bytes.unwrap_or(backup.bytes.min(backup.origin.capacity_bytes.unsigned_abs()))
 }
 

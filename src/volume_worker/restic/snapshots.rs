@@ -20,7 +20,8 @@ use crate::volume_worker::job::{Backup, Member, Origin};
 pub(super) const VOLUME: &str = "volume";
 /// The version of the tags and the layout. Snapshots without this tag are left alone.
 const FORMAT_TAG: &str = "clusterd=1";
-/// A tag or the host name, whichever this restic can change while other backups are running.
+/// The mark of a provisional snapshot. It is a tag or the host name, whichever this restic can change while
+/// other backups are running.
 const PROVISIONAL: &str = "provisional";
 /// `restic repair snapshots` adds this tag to a snapshot from which it has cut lost data, unless it is
 /// told to forget the original.
@@ -245,7 +246,8 @@ pub(super) fn parents(snapshots: &[Snapshot]) -> Vec<&Snapshot> {
     parents.collect()
 }
 
-/// Prefers the cluster's own parent. Another saves reading all files after an upgrade or a restore.
+/// Returns the ID of the parent snapshot for a volume's next backup, preferably this cluster's own. Another
+/// cluster's still saves reading all files after an upgrade or a restore.
 pub(super) fn parent_of<'a>(snapshots: &'a [Snapshot], origin: &Origin) -> Option<&'a str> {
     let cluster = origin.lineage.as_ref().map(|lineage| lineage.cluster.clone());
     let mut parents = parents(snapshots);

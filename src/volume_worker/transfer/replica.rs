@@ -51,7 +51,7 @@ enum Error {
 struct State {
     version: u32,
     copied: Copied,
-    /// Release 0.2.0 ignores it, and drops it with the data that it describes.
+    /// The data's lineage. Release 0.2.0 ignores it, and drops it with the data that it describes.
     #[serde(skip_serializing_if = "Option::is_none")]
     lineage: Option<Lineage>,
 }
@@ -134,9 +134,9 @@ pub(super) fn confirm(replicas: &[Replica], copied: Copied) -> io::Result<()> {
 pub(super) struct Replica {
     directory: PathBuf,
     journal: PathBuf,
-    /// That of the next commit.
+    /// The lineage that the next commit stores.
     lineage: Option<Lineage>,
-    /// A worker that was killed may still be in its last system call.
+    /// The lock on the replica. A worker that was killed may still be in its last system call.
     _lock: File,
 }
 
@@ -243,7 +243,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Leaves no committed journal, and returns the copy if there is a complete one.
+    /// Leaves no committed journal, by applying it. Returns the replica's state if the replica is complete.
     fn recover(&self) -> io::Result<Option<Copied>> {
         // Nothing of a newer layout may be touched.
         let has_been_complete = self.has_been_complete()?;
@@ -264,7 +264,8 @@ impl Replica {
         Ok(read_state(&self.directory.join(STATE))?.map(|state| state.copied))
     }
 
-    /// The copy has been moved away, and a new empty directory must not pass for it.
+    /// Removes the state of a copy that has been moved away, so that a new empty directory is not mistaken
+    /// for it.
     fn forget_copy(&self) -> io::Result<()> {
         for path in
             [self.journal.join(STATE), self.directory.join(STATE), self.directory.join(LISTING)]

@@ -229,8 +229,8 @@ impl Claimant {
         }
     }
 
-    /// Calls [`Self::settle`] after [`NEWCOMER_PERIOD`], provided that a master answers. Without a master,
-    /// the original host could be running unnoticed.
+    /// Calls [`Self::settle`] after [`NEWCOMER_PERIOD`], provided that a master answers.
+    /// Without a master, the original host could be running unnoticed.
     pub(crate) fn settle_later(self: Arc<Self>, node: &str, client: SharedClient) {
         let node = Target::object(&Gvr::new("", "v1", "nodes"), "", node);
         let tasks = self.tasks.clone();

@@ -1,4 +1,4 @@
-//! Decides when a claim is backed up, and whether its backups are in order.
+//! Decides when a PVC is backed up, and whether its backups are in order.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::recovery::volumes::settings::{BackupSchedule, time_between};
 use crate::recovery::volumes::state::State;
 use crate::recovery::volumes::volume::is_opted_out;
 
-/// A claim's own schedule cannot start backups more often.
+/// The shortest interval between the backups of a PVC that has its own schedule.
 const OWN_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// Backups are stale when one has been due for a whole period, within these bounds.
 const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
@@ -57,7 +57,7 @@ pub(super) fn plan(plan: &mut Plan) {
         Some(Err(error)) => Some(error.to_string()),
     };
 
-    // A mistake in the annotation must not leave the claim without backups.
+    // A mistake in the annotation must not leave the PVC without backups.
     let problem = problem.map(|problem| Health::Bad {
         reason: "InvalidBackupSchedule",
         message: format!("{BACKUP_SCHEDULE}: {problem}; the cluster's schedule applies"),
@@ -65,7 +65,7 @@ pub(super) fn plan(plan: &mut Plan) {
     follow(plan, &settings.schedule, problem);
 }
 
-/// Tells a claim of another kind of volume that it does not get the backups that it asks for.
+/// Reports on a PVC whose volume is not local-path that it does not get the backups that it asks for.
 pub(super) fn plan_unsupported(state: &State, key: &ObjectKey) -> Vec<Change> {
     let Some(claim) = state.caches.claims.get_by_key(key) else { return Vec::new() };
     if state.caches.bound_volume(&claim).is_none_or(|volume| origin_of(&volume).is_some()) {
@@ -83,7 +83,8 @@ pub(super) fn plan_unsupported(state: &State, key: &ObjectKey) -> Vec<Change> {
     set_condition(&claim, BACKED_UP, &health, None, state.clock.now())
 }
 
-/// Another cluster's backup is none of this volume, unless it is from before the two parted.
+/// Whether a backup counts as one of this volume. Another cluster's backup counts only if it is from before
+/// this cluster was restored from that one.
 fn is_own_backup(plan: &Plan, copy: &DataCopy) -> bool {
     let is_own = match plan.planner.ownership(copy) {
         Ownership::Own => true,
@@ -155,7 +156,7 @@ fn health_by_age(
     mut due: Timestamp,
     has_backup: bool,
 ) -> Health {
-    // The first backup of an old claim is not late just because backups have only now been turned on.
+    // The first backup of an old PVC is not late just because backups have only now been turned on.
     let old = claim_condition(&plan.volume.claim, BACKED_UP);
     if !has_backup && old.is_none_or(|old| old.status == "Unknown") {
         let since = old.and_then(|old| old.last_transition_time.as_ref());

@@ -40,7 +40,7 @@ pub(super) fn plan(plan: &mut Plan) {
     }
 }
 
-/// Returns the claims whose volumes an operation may have left held, if the event ends that operation.
+/// Returns the PVCs whose volumes an operation may have left held, if the event ends that operation.
 pub(super) fn left_behind(
     claims: &Informer<PersistentVolumeClaim>,
     event: InformerEvent<'_, VolumeOperation>,
@@ -53,7 +53,7 @@ pub(super) fn left_behind(
         return Vec::new();
     }
 
-    // A deleted operation's last status may not name all the claims that it held.
+    // A deleted operation's last status may not name all the PVCs that it held.
     claims.list(old.namespace()).iter().map(|claim| claim.key()).collect()
 }
 

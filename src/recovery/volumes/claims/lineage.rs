@@ -1,4 +1,4 @@
-//! Compares a claim's live data with its other copies, and reports it if those are newer or of another time.
+//! Compares a PVC's live data with its other copies, and reports it if those are newer or of another time.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Starts the background work of each local-path claim when it is due, and keeps the claim's conditions.
+//! Starts the background work of each local-path PVC when it is due, and keeps the PVC's conditions.
 
 mod backups;
 mod clean_up;
@@ -35,7 +35,7 @@ use crate::reconcile::{Action, Controller, InformerEvent, Object, ObjectKey, Que
 
 /// For how long a host must be unreachable before its volumes fail over automatically.
 const FAILOVER_DELAY: Duration = Duration::from_secs(20);
-/// Lets the cache catch up with the changes of a claim before the other claims of its pod look at it.
+/// The delay before a pod's other PVCs are reconciled after one has changed, so that the cache can catch up.
 const COMPANION_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct ClaimController {
@@ -90,7 +90,7 @@ impl Controller for ClaimController {
             }
         });
 
-        // Any claim may use a class, or have its standby on a node.
+        // Any PVC may use a class, or have its standby on a node.
         let classes = caches.classes.subscribe_to_changes({
             let queue = queue.clone();
             let claims = caches.claims.clone();
@@ -150,7 +150,7 @@ impl Controller for ClaimController {
             state.lanes.start(&state.tasks, key, job, plan.now, work);
         }
 
-        // The claims of a pod report on each other.
+        // The PVCs of a pod report on each other.
         if !plan.changes.is_empty() {
             let others = unit.members.iter().map(|it| it.claim.key()).filter(|other| other != key);
             others.for_each(|other| state.lanes.wake(&other, COMPANION_DELAY));
@@ -167,7 +167,8 @@ impl Controller for ClaimController {
     }
 }
 
-/// Has a new volume filled from its data source, unless the restore that created it still does that.
+/// Requests the restore that fills a new volume from its data source, unless the restore that created the
+/// volume is still doing that.
 fn plan_first_restore(plan: &mut Plan) {
     let volume = plan.volume;
     let Some(backup) = volume.object.annotation(RESTORE_FROM) else { return };

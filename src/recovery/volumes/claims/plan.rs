@@ -74,7 +74,7 @@ impl<'a> Plan<'a> {
         self.requeue_after = Some(self.requeue_after.map_or(delay, |known| known.min(delay)));
     }
 
-    /// Whether `duration` has passed since a time. If not, the claim is reconciled when it has.
+    /// Whether `duration` has passed since a time. If not, the PVC is reconciled when it has.
     pub fn has_passed(&mut self, duration: Duration, since: Timestamp) -> bool {
         let end = since.checked_add(duration).unwrap_or(Timestamp::MAX);
         if end > self.now {
@@ -146,7 +146,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Sets a condition of a claim, with an event for each new problem.
+/// Sets a condition of a PVC, with an event for each new problem.
 pub(super) fn set_condition(
     claim: &PersistentVolumeClaim,
     kind: &str,

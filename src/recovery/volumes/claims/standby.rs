@@ -144,7 +144,7 @@ fn plan_copy(plan: &mut Plan, interval: Duration, copied: Option<Timestamp>) -> 
     }
 }
 
-/// Requests a failover if it is allowed. Returns what the claim's owner can expect or do.
+/// Requests a failover if it is allowed. Returns what the PVC's owner can expect or do.
 fn plan_failover(plan: &mut Plan, outages: &Failover) -> &'static str {
     const ON_REQUEST: &str = "`clusterd ctl volume failover` goes on with the standby copy";
     const AUTOMATIC: &str = "the volume fails over to its standby copy";

@@ -24,7 +24,8 @@ pub(super) fn newly_bound<'a>(event: InformerEvent<'a, CachedPod>) -> Option<&'a
     (was_unbound && !pod.node_name.is_empty()).then_some(pod.as_ref())
 }
 
-/// A later pod has the wrong node in its template, so its replacement would fare no better.
+/// Whether a pod was created before a switch of its volume ended. A later pod has the wrong node in its
+/// template, so its replacement would fare no better.
 fn predates_a_switch(plan: &Plan, pod: &CachedPod) -> bool {
     let Some(created) = &pod.metadata.creation_timestamp else { return false };
 

@@ -64,7 +64,7 @@ pub(super) async fn find_volume(run: &Run, key: &ObjectKey) -> Result<Option<Loc
     }
 }
 
-/// Returns the fills in the order of their claims' names.
+/// Returns the fills in the order of their PVCs' names.
 pub(super) async fn fills<'a>(
     run: &Run,
     plan: &RestorePlan<'a>,
@@ -203,7 +203,7 @@ async fn provision_one(run: &Run, fill: &Fill<'_>, node: &str) -> Result<LocalVo
     let bound = timeout(PROVISION_TIMEOUT, wait_until_bound(run, &key)).await;
     let volume = bound.map_err(|_| Error::NotProvisioned(key.name))??;
 
-    // The volume has the annotation now. On an exported copy of the claim, it would repeat the restore.
+    // The volume has the annotation now. On an exported copy of the PVC, it would repeat the restore.
     let patch = json!({"metadata": {"annotations": {RESTORE_FROM: null}}});
     client.patch(&volume.claim.target(), PatchKind::Merge, patch, &options).await?;
     Ok(volume)

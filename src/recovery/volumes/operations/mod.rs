@@ -1,4 +1,4 @@
-//! Carries out VolumeOperations: one at a time for each claim, in the order of their creation.
+//! Carries out VolumeOperations: one at a time for each PVC, in the order of their creation.
 //!
 //! An operation can be repeated from its start at any point, as it is by a new leader. Its choices are in its
 //! status before it acts on them, and [`switch`] finds out what has been done.
@@ -154,7 +154,7 @@ async fn attempt_with_retries(run: &Run) -> Result<String> {
     }
 }
 
-/// Returns a description of the result.
+/// Runs an operation once from its start, and returns a description of the result.
 async fn attempt(run: &Run) -> Result<String> {
     if run.status().cluster != Some((run.state.identity)().id) {
         return Err(Error::OtherCluster);

@@ -140,7 +140,7 @@ async fn reserve_space<'a>(switch: &Switch<'a>) -> Result<Option<Reservation<'a>
             false => 0,
         };
 
-        // The node has already set room aside for the image of a standby copy.
+        // The node has already set room aside for the image of a standby.
         let image = if has_standby { 0 } else { image_bytes(origin) };
         bytes = bytes.saturating_add(whole.saturating_sub(there)).saturating_add(image);
     }
@@ -181,7 +181,7 @@ pub(super) async fn fail_over(run: &Run) -> Result<String> {
         return Ok(done(&decision.node));
     }
 
-    // The operation for another claim of the pod may have come first.
+    // The operation for another PVC of the pod may have come first.
     let node = volumes[0].node();
     let has_left = run.status().node.as_deref() == Some(node)
         || node != volume.node()

@@ -85,7 +85,7 @@ fn companions(run: &Run) -> Vec<String> {
     names_except(&volumes, &claim.name)
 }
 
-/// Returns all claims that the restore may change.
+/// Returns all PVCs that the restore may change.
 fn claims_in_question(run: &Run, companions: &[String]) -> Vec<String> {
     let claim = run.claim();
     let mut claims: BTreeSet<_> = companions.iter().cloned().chain(run.status().claims).collect();

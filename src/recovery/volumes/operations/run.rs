@@ -48,7 +48,7 @@ impl Run {
         &self.operation.spec
     }
 
-    /// Returns the claim that is backed up, moved or filled.
+    /// Returns the PVC that is backed up, moved or filled.
     pub fn claim(&self) -> ObjectKey {
         let spec = self.spec();
         ObjectKey::new(self.operation.namespace(), spec.to.as_ref().unwrap_or(&spec.claim))

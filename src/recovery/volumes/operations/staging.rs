@@ -13,12 +13,13 @@ use crate::recovery::volumes::space::{Reservation, image_bytes};
 use crate::recovery::volumes::{repository, survey};
 use crate::volume_worker::job::{Comparison, Origin};
 
-/// How many replaced copies a namespace may have on a node, which erases none of them early.
+/// How many sets of retained data from restores a namespace may have on a node. The node erases none of them
+/// early.
 const REPLACED_MAX: usize = 200;
 
 /// Returns the source itself if a rename makes it the volume's data, which needs no free space.
 fn usable_as_is(run: &Run, source: &DataCopy, volume: &Origin, target: &str) -> Option<Candidate> {
-    // An image has the size of its old claim.
+    // An image has the size of its old PVC.
     let has_same_form = source.origin.enforce_size == volume.enforce_size
         && (!volume.enforce_size || source.origin.capacity_bytes == volume.capacity_bytes);
 
@@ -56,7 +57,7 @@ pub(super) async fn reserve_space<'a>(
     let mut bytes = 0_u64;
     for Fill { source, origin, .. } in fills {
         let needed = match usable_as_is(run, source, origin, target) {
-            // The node has already set room aside for the image of a standby copy.
+            // The node has already set room aside for the image of a standby.
             Some(_) => 0,
             None => size_of_copy(run, source).await?.saturating_add(image_bytes(origin)),
         };

@@ -42,7 +42,7 @@ impl<'a> Switch<'a> {
         let status = run.status();
         let Some(target) = status.node else { return Ok(None) };
 
-        // Release 0.2.0 listed the claims only for a move.
+        // Release 0.2.0 listed the PVCs only for a move.
         let claims = if status.claims.is_empty() { vec![run.claim().name] } else { status.claims };
         let volumes = LocalVolume::fetch_all(&run.state.client, &run.keys(&claims)).await?;
         Ok(Some(Self { run, volumes, target }))

@@ -161,7 +161,7 @@ impl DataCopy {
         matches!(self.place, Place::Directory | Place::Kept { is_point_in_time: false, .. })
     }
 
-    /// Returns a lower bound for the age of the data: the copy has every write from before this time.
+    /// Returns a time up to which the copy is known to have every write.
     fn earliest(&self) -> Timestamp {
         if !self.was_live() || self.keep_reason() == Some(Deleted) {
             return self.time;
@@ -170,7 +170,7 @@ impl DataCopy {
         self.generation().map_or(Timestamp::MIN, |generation| generation.since)
     }
 
-    /// Returns an upper bound for the age of the data: the copy has no write from after this time.
+    /// Returns a time after which the copy is known to have no write.
     pub fn latest(&self) -> Timestamp {
         if self.place == Place::Directory { Timestamp::MAX } else { self.time }
     }
@@ -243,7 +243,7 @@ impl DataCopy {
 }
 
 /// Whether the sequence numbers of two copies tell which has the later data. They do not if release 0.3.0
-/// made one of them, or if a backup and a standby copy were being made at once.
+/// made one of them, or if a backup and a standby were being made at once.
 fn are_ordered_by_number(one: &Lineage, other: &Lineage) -> bool {
     let Some((first, second)) = one.sequence.zip(other.sequence) else { return false };
     first != second && one.overlaps != Some(second) && other.overlaps != Some(first)

@@ -11,7 +11,7 @@ use crate::volume_worker::lineage::{Generation, Lineage};
 pub struct Planner {
     pub identity: Identity,
     pub now: Timestamp,
-    /// All known copies of the claims in question, which are of one namespace. Those on nodes that are given
+    /// All known copies of the PVCs in question, which are of one namespace. Those on nodes that are given
     /// up are left out.
     pub copies: Vec<DataCopy>,
 }

@@ -120,9 +120,9 @@ impl RestoreRequest<'_> {
 #[derive(Debug)]
 pub struct RestorePlan<'a> {
     pub source: &'a DataCopy,
-    /// Each goes to the claim that it came from.
+    /// Each goes to the PVC that it came from.
     pub partners: Vec<&'a DataCopy>,
-    /// The claims of its pods that will differ from it in time.
+    /// The PVCs of its pods that will differ from it in time.
     pub left_behind: Vec<String>,
     /// The PVCs that were deleted together with the restored one, and would start empty beside it.
     pub left_deleted: Vec<String>,
@@ -405,7 +405,7 @@ impl Planner {
     /// Returns the copies of the pod's other PVCs that are from the same moment as `source`. Fails if one is
     /// missing, unless its PVC is opted out.
     fn partners(&self, request: &RestoreRequest<'_>, source: &DataCopy) -> Result<Vec<&DataCopy>> {
-        // Directories have no time, and one that a deleted claim has left does not go with those in use.
+        // Directories have no time, and one that a deleted PVC has left does not go with those in use.
         let is_orphan = |copy: &DataCopy| {
             let volume = request.volume(&copy.origin.claim);
             copy.place == Place::Directory
@@ -483,7 +483,7 @@ fn claims_with(request: &RestoreRequest<'_>, source: &DataCopy) -> Vec<String> {
         is_backed_up || !source.is_backup()
     });
 
-    // Without its volume, only the copy knows the claim's pod.
+    // Without its volume, only the copy knows the PVC's pod.
     let is_own = source.origin.claim == spec.claim;
     if is_own && (spec.all_claims || request.volume(&spec.claim).is_none()) {
         claims.extend_from_slice(source.companions());

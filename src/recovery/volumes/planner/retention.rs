@@ -21,7 +21,7 @@ pub(crate) struct Retention {
     monthly: usize,
     /// Backups on request count separately, so that they cannot push out the scheduled ones.
     manual: usize,
-    /// For how many days the backups of a deleted claim stay. With 0, they stay forever.
+    /// For how many days the backups of a deleted PVC stay. With 0, they stay forever.
     deleted_days: usize,
 }
 

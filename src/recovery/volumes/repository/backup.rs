@@ -1,4 +1,4 @@
-//! Backs up the claims of a pod in one pause.
+//! Backs up the PVCs of a pod in one pause.
 
 use jiff::SignedDuration;
 
@@ -17,7 +17,7 @@ use crate::volume_worker::job::{Backup, BackupOptions, Origin};
 /// An unchanged volume gets a new backup this often, which shows that its node can still make one.
 const IDLE_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
 
-/// Returns the claims that a backup of `volume` covers.
+/// Returns the PVCs that a backup of `volume` covers.
 pub(in crate::recovery::volumes) fn backed_up_with(
     unit: &Unit,
     volume: &LocalVolume,
@@ -27,7 +27,7 @@ pub(in crate::recovery::volumes) fn backed_up_with(
     wanted.map(|member| member.claim.key()).collect()
 }
 
-/// The caller has the claims' backup lanes.
+/// Backs up the volumes of these PVCs. The caller must hold their backup lanes.
 pub(in crate::recovery::volumes) async fn back_up(
     state: &State,
     claims: &[ObjectKey],
@@ -59,7 +59,7 @@ pub(in crate::recovery::volumes) async fn back_up(
         result => result,
     }?;
 
-    // Whose data it is, the leader knows better than the node.
+    // The leader knows better than the node whose data it is.
     for (backup, origin) in backups.iter_mut().zip(&origins) {
         backup.origin = origin.clone();
         tracing::debug!(namespace, claim = origin.claim, id = backup.id, "backed up a volume");

@@ -87,7 +87,7 @@ async fn deletions(
     let mut gone = handles.clone();
     gone.retain(|handle| state.volume_with_handle(handle).is_none());
 
-    // A claim that was brought back has a new volume, and its past is not that of a deleted claim.
+    // A PVC that was brought back has a new volume, and its past is not that of a deleted PVC.
     let mut past = BTreeSet::new();
     for volume in state.caches.volumes.list("") {
         past.extend(

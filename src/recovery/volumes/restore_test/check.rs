@@ -23,17 +23,18 @@ use crate::recovery::volumes::volume::{fetch_object, fetch_optional};
 use crate::stdx::encoding::duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A check occupies one of the node's two turns for tests.
+/// The longest timeout of a check, which occupies one of the node's two turns for tests.
 const TIMEOUT_MAX: Duration = Duration::from_secs(12 * 3600);
 const START_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Devices and huge pages are not among these, because the original pod has them.
+/// The kinds of resource that a check may request. Devices and huge pages are not among them, because the
+/// original pod holds those.
 const SHARED_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 #[derive(Debug)]
 pub(super) struct Check {
-    /// It has exactly one container.
+    /// The spec of the check's pod, which has exactly one container.
     spec: PodSpec,
     timeout: Duration,
 }
@@ -44,7 +45,7 @@ pub(super) fn volume_name(backup: &DataCopy) -> String {
 }
 
 impl Check {
-    /// Returns the checks of the pods that use the tested PVCs. Replicas have one check together.
+    /// Returns the checks of the pods that use the tested PVCs. The replicas of a workload share one check.
     pub async fn find(test: &Test<'_>) -> Result<Vec<Self>, NotPassed> {
         let mut pods = BTreeMap::new();
         for backup in &test.backups {
@@ -77,7 +78,8 @@ impl Check {
         Ok(checks)
     }
 
-    /// `restored` has the new name of each of the pod's volumes that is restored.
+    /// Builds the check that a pod's annotations ask for. `restored` has the new name of each of the pod's
+    /// volumes that is restored.
     fn of(pod: &Pod, restored: &BTreeMap<String, String>) -> Result<Self, NotPassed> {
         let invalid = |key: &str, rule: &str| {
             NotPassed::Failed(format!("the annotation {key} of pod {} must {rule}", pod.name()))
@@ -190,7 +192,8 @@ fn mounts(
     mounts
 }
 
-/// An `emptyDir` of the original pod keeps its medium and its limit.
+/// Returns an `emptyDir` for each of `mounts`. An `emptyDir` of the original pod keeps its medium and its
+/// limit.
 fn empty_volumes(pod: &PodSpec, mounts: &[VolumeMount]) -> Vec<Volume> {
     let mut names: Vec<_> = mounts.iter().map(|mount| mount.name.clone()).collect();
     names.sort_unstable();
@@ -301,7 +304,8 @@ enum Stage {
 }
 
 impl Stage {
-    /// Looks only at one container, because a webhook may have added others that never end.
+    /// Reads the state of a check from its pod. Only one container counts, because a webhook may have added
+    /// others that never end.
     fn of(pod: &Pod, container: &str) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         if pod.is_deleting() || status.reason.is_some() {

@@ -140,7 +140,8 @@ impl<'a> Test<'a> {
         Ok(Passed { restore, message })
     }
 
-    /// The check comes from a pod, and stopping a corrupt database must not end its alert.
+    /// Fails if the last check has failed and the PVC now has no pod. The check comes from a pod's
+    /// annotation, and stopping a corrupt database must not end its alert.
     fn require_pod_after_failed_check(&self) -> Result<(), NotPassed> {
         let claim = &self.volume.claim;
         let reason = claim_condition(claim, RESTORE_TESTED).and_then(|last| last.reason.as_deref());
@@ -250,7 +251,8 @@ impl<'a> Test<'a> {
         })
     }
 
-    /// The pod of a check that has failed stays until the next test, for its log.
+    /// Runs the checks on the restored files. The pod of a failed check stays until the next test, for its
+    /// log.
     async fn run_checks(&self, checks: &[Check], mut files: Call) -> Result<(), NotPassed> {
         for check in checks {
             // A node that takes the files away also kills the check, which then says nothing about the data.

@@ -1,4 +1,4 @@
-//! Drives the planner through random histories of a pod with one or two claims, and checks after each step
+//! Drives the planner through random histories of a pod with one or two PVCs, and checks after each step
 //! that no data is lost or mixed without consent, and that no cluster harms another.
 //!
 //! | module | purpose |

@@ -21,7 +21,7 @@ enum Consent {
 
 struct Switch {
     kind: OperationKind,
-    /// Each goes to the claim that it came from.
+    /// Each goes to the PVC that it came from.
     sources: Vec<DataCopy>,
     target: String,
     consent: Consent,
@@ -51,7 +51,7 @@ impl World {
         self.restore(&spec, true)
     }
 
-    /// The manual's step after a snapshot is restored.
+    /// Runs `restore --missing`, as the manual says to do after a cluster snapshot is restored.
     pub fn restore_missing(&mut self) -> Option<()> {
         let claim = self.claim_names.choose(&mut self.random)?.clone();
         let kind = OperationKind::Restore;
@@ -82,7 +82,7 @@ impl World {
             self.check_default(spec, plan.source);
         }
 
-        // A single claim is restored on request, or with a warning.
+        // A single PVC is restored on request, or with a warning.
         let is_single = !spec.all_claims && (!spec.only_if_missing || is_awaited);
         let has_no_others = companions.is_empty() && plan.partners.is_empty();
         let consent = match is_single || has_no_others || !plan.left_behind.is_empty() {
@@ -172,7 +172,7 @@ impl World {
         self.finish(&switch, KeepReason::SetAside)
     }
 
-    /// The node goes down before its data is retired.
+    /// Moves the pod's volumes off their node, which goes down before its data is retired.
     pub fn drain(&mut self) -> Option<()> {
         let node = self.mounted()?[0].node.clone();
         let target = self.any_node_except(&node)?;

@@ -13,7 +13,7 @@
 //! - How new the data is that an interrupted move has left, since no lineage tells of that move. After a
 //!   later loss, it may be passed over, and expire once a person has chosen other data.
 //! - Which cluster made a backup by release 0.2.0. So only an original cluster is rolled back here.
-//! - That a kept copy has become the newest, until the leader has seen the loss. Here, it does in time.
+//! - That retained data has become the newest, until the leader has seen the loss. Here, it does in time.
 //!
 //! No pod writes on a node that is down. Clocks are wrong only in [`super::setbacks`].
 
@@ -35,7 +35,8 @@ impl Data {
 }
 
 impl World {
-    /// A pod has written to the claim's live data, or a person has chosen to go on with it.
+    /// Notes that a pod has written to the PVC's live data, or that a person has chosen to go on with that
+    /// data.
     pub fn accept(&mut self, claim: &str, write: u128, is_alone: bool) {
         let claim = self.cluster.claims.get_mut(claim).unwrap();
         let live = self.planner.live_data(&claim.volume).unwrap();
@@ -61,7 +62,8 @@ impl World {
         *self.given_up.entry(volume.handle.clone()).or_default() |= writes;
     }
 
-    /// A volume from a snapshot is released to its pod, which is owed whatever could be found by then.
+    /// Notes that a volume from a cluster snapshot is released to its pod, which must get the newest data
+    /// that could be found by then.
     pub fn expect_newest(&mut self, volume: &Volume) {
         let found = self.evidence(&volume.handle).map(|copy| self.data(copy));
         let due = self.cluster.claims[&volume.claim].due;
@@ -95,7 +97,7 @@ impl World {
         set.count() == self.claim_names.len()
     }
 
-    /// The pod gets neither empty nor older data, nor data of two points in time.
+    /// Asserts that the pod gets neither empty nor older data, nor data of two points in time.
     pub fn check_pod(&self) {
         let Some(mounted) = self.mounted() else { return };
         let first = self.data(mounted[0]);
@@ -113,7 +115,8 @@ impl World {
         }
     }
 
-    /// Whoever names no copy expects the newest one, of the right volume and of this cluster.
+    /// Asserts that a restore that names no copy takes the newest one, of the right volume and of this
+    /// cluster.
     pub fn check_default(&self, spec: &OperationSpec, source: &DataCopy) {
         let claim = self.cluster.claims.get(&spec.claim);
         let live = claim.and_then(|claim| self.planner.live_data(&claim.volume));
@@ -150,7 +153,7 @@ impl World {
         }
     }
 
-    /// A copy that has left its place may be overwritten only if no write is lost with it.
+    /// Asserts that overwriting a copy loses no write.
     pub fn check_redundant(&self, copy: &DataCopy) {
         let given_up = self.given_up.get(&copy.origin.handle).copied().unwrap_or(0);
         let others = self.reachable().filter(|it| it.origin.handle == copy.origin.handle);
@@ -169,7 +172,7 @@ impl World {
         }
     }
 
-    /// A node has erased a kept copy, for its age or for lack of space.
+    /// Asserts that a node was allowed to erase this retained data, for its age or for lack of space.
     pub fn check_erased(&self, copy: &DataCopy) {
         let is_recent = self.planner.now.duration_since(copy.time) < UNDO_TIME;
         let is_replaced = copy.keep_reason() == Some(KeepReason::Replaced);

@@ -17,18 +17,18 @@ use crate::volume_worker::job::Origin;
 
 pub const HOUR: i64 = 3600;
 const KEEP_DELETED: Duration = Duration::from_secs(3600);
-/// The ID of a standby copy of which the leader knows only from the volume's annotation.
+/// The ID of a standby of which the leader knows only from the volume's annotation.
 const HEARSAY: &str = "hearsay";
 
 /// What a copy really holds. The planner never sees this.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Data {
-    /// One bit for each write. The pod makes each write to all of its claims.
+    /// One bit for each write. The pod makes each write to all of its PVCs.
     pub writes: u128,
     /// When a pod last wrote to it or a person chose it, and on which set of hosts.
     pub changed: Timestamp,
     pub site: Timestamp,
-    /// A person has accepted that it differs in time from the pod's other claim.
+    /// A person has accepted that it differs in time from the pod's other PVC.
     pub is_alone: bool,
 }
 
@@ -82,7 +82,7 @@ pub struct World {
     pub planner: Planner,
     pub unseen: Vec<DataCopy>,
     pub runs_old_release: bool,
-    /// How wrong the times of new backups and standby copies are.
+    /// How wrong the times of new backups and standbys are.
     pub clock_error: SignedDuration,
 
     /// What each copy really holds, by the copy's ID.
