@@ -22,8 +22,8 @@ use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
-/// The delays after reading a backup back has found damage. Each attempt downloads a whole backup, which can cost
-/// money.
+/// The delays after reading a backup back has found damage. Each attempt downloads a whole backup, which can
+/// cost money.
 const READ_BACK_RETRY: Backoff =
     Backoff::new(Duration::from_secs(30), Duration::from_secs(6 * 3600));
 /// The delays after a job could not start, as for lack of a node. Such a job has cost nothing and paused no

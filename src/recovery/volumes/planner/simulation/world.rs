@@ -189,7 +189,9 @@ impl World {
     pub fn provision(&mut self, claim: &str, node: &str) -> &mut Volume {
         let handle = self.new_id("v");
         let volume = Volume { claim: claim.into(), handle, node: node.into(), ..Volume::default() };
-        self.cluster.claims.insert(claim.into(), SimulatedPvc { volume, ..SimulatedPvc::default() });
+        self.cluster
+            .claims
+            .insert(claim.into(), SimulatedPvc { volume, ..SimulatedPvc::default() });
         &mut self.claim(claim).volume
     }
 
