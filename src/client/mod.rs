@@ -9,6 +9,7 @@
 //! | `http` | the client over HTTPS; the in-process one is `api::local` |
 //! | `connections`, `servers` | the connection pool, and failover between masters |
 //! | `kubeconfig`, `credentials` | kubeconfig files, exec plugins and token files |
+//! | `pages` | reading a long list page by page |
 //! | `watch_cache` | the last known objects on disk, for a start without masters |
 //! | `node_feed` | Nodes, Services and EndpointSlices as compressed differences |
 //! | `detour` | another way to the API while the usual one does not answer |
@@ -27,6 +28,7 @@ pub mod kubeconfig;
 pub(crate) mod member;
 pub(crate) mod member_clients;
 pub(crate) mod node_feed;
+pub(crate) mod pages;
 pub(crate) mod request_metrics;
 pub mod servers;
 pub mod watch_cache;

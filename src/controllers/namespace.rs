@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::common::{duration, pods};
 use super::{Kinds, ServedKind};
+use crate::client::pages::Pages;
 use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
 use crate::object::status::Result;
 use crate::object::well_known::finalizer;
@@ -295,10 +296,12 @@ fn deletion_metadata(object: &[u8]) -> Result<Value> {
 
 async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
     let mut items = Vec::new();
-    let mut options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
+    let options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
+    let mut pages = Pages::new(&**pass.client(), target, options);
     loop {
-        let page = match pass.client().list(target, &options).await {
-            Ok(page) => page,
+        let page = match pages.next_page().await {
+            Ok(Some(page)) => page,
+            Ok(None) => return Ok(items),
             // The resource type is no longer served, for example because its CRD was deleted.
             Err(status) if status.is_not_found() => return Ok(items),
             Err(status) => return Err(status),
@@ -308,10 +311,6 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
             items.push(deletion_metadata(bytes)?);
         }
         pass.record_objects(page.items.len());
-        if page.continue_token.is_empty() {
-            return Ok(items);
-        }
-        options.continue_token = page.continue_token;
     }
 }
 

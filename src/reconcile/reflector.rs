@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::errors::log_failure;
+use crate::client::pages::Pages;
 use crate::client::{ListOptions, SharedClient, Target, Watch, WatchEvent};
 use crate::object::{Gvr, Status};
 use crate::stdx::tasks::backoff::Backoff;
@@ -308,18 +309,17 @@ impl Reflector {
     async fn paginated_list(&self) -> Result<(), Status> {
         let mut items = Vec::new();
         self.sink.discard_staged();
-        let mut options = ListOptions { limit: PAGE_OBJECTS, ..self.scope.options() };
+        let mut revision = 0;
 
-        loop {
-            let page = self.client.list(&self.scope.target, &options).await?;
+        let options = ListOptions { limit: PAGE_OBJECTS, ..self.scope.options() };
+        let mut pages = Pages::new(&*self.client, &self.scope.target, options);
+        while let Some(page) = pages.next_page().await? {
+            revision = page.resource_version;
             items.extend(page.items);
-
-            if page.continue_token.is_empty() {
-                self.replace_cache_contents(items, 0, page.resource_version);
-                return Ok(());
-            }
-            options.continue_token = page.continue_token;
         }
+
+        self.replace_cache_contents(items, 0, revision);
+        Ok(())
     }
 
     fn replace_cache_contents(&self, mut items: Vec<Bytes>, staged: usize, revision: u64) {

@@ -10,6 +10,7 @@ use super::event_handlers::EventHandlers;
 use super::framework::EventKind;
 use super::queue::POD_BACKOFF;
 use super::run::Scheduler;
+use crate::client::pages::Pages;
 use crate::client::{ListOptions, Target};
 use crate::model::device_claims::DeviceTaintRule;
 use crate::object::raw_json::member;
@@ -48,19 +49,15 @@ impl Scheduler {
     async fn catch_up_with_claims(&self) -> Result<()> {
         let informer = self.context.informers.of::<ResourceClaim>();
         let target = Target::all(&ResourceClaim::gvr(), "");
-        let mut options = ListOptions { limit: PAGE_CLAIMS, ..ListOptions::default() };
+        let options = ListOptions { limit: PAGE_CLAIMS, ..ListOptions::default() };
 
-        loop {
-            let page = self.context.client.list(&target, &options).await?;
+        let mut pages = Pages::new(&*self.context.client, &target, options);
+        while let Some(page) = pages.next_page().await? {
             // The informer would learn the list's own revision only from the next bookmark.
             let newest = page.items.iter().filter_map(|claim| revision_of(claim)).max();
             informer.reached(newest.unwrap_or(0)).await;
-
-            if page.continue_token.is_empty() {
-                return Ok(());
-            }
-            options.continue_token = page.continue_token;
         }
+        Ok(())
     }
 
     fn class_changed(&self, event: InformerEvent<'_, DeviceClass>) {

@@ -3,6 +3,7 @@
 use super::ManifestsContext;
 use super::holders::Holders;
 use super::inventory::ObjectId;
+use crate::client::pages::Pages;
 use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
 use crate::controllers::ServedKind;
 use crate::object::status::Result;
@@ -76,9 +77,9 @@ async fn find_dependent(
             continue;
         };
 
-        let mut options = ListOptions { limit: PAGE_ITEMS, ..ListOptions::default() };
-        loop {
-            let page = context.client.list(&target, &options).await?;
+        let options = ListOptions { limit: PAGE_ITEMS, ..ListOptions::default() };
+        let mut pages = Pages::new(&*context.client, &target, options);
+        while let Some(page) = pages.next_page().await? {
             for item in &page.items {
                 let object: Value = serde_json::from_slice(item).unwrap_or_default();
                 let is_derived = id.is_namespace() && is_derived(kind, &object);
@@ -86,11 +87,6 @@ async fn find_dependent(
                     return Ok(Some(format!("{} {}", kind.kind, meta::name(&object))));
                 }
             }
-
-            if page.continue_token.is_empty() {
-                break;
-            }
-            options.continue_token = page.continue_token;
         }
     }
     Ok(None)

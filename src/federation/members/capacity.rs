@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::client::pages::Pages;
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::federation::view::{self, Condition, spec_of, status_of};
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
@@ -127,18 +128,14 @@ async fn for_each(
 ) -> Result<()> {
     let target = Target::all(&Gvr::new("", "v1", resource), "");
     let field_selector = field_selector.to_owned();
-    let mut options = ListOptions { field_selector, limit: PAGE_OBJECTS, ..ListOptions::default() };
+    let options = ListOptions { field_selector, limit: PAGE_OBJECTS, ..ListOptions::default() };
 
-    loop {
-        let page = client.list(&target, &options).await?;
+    let mut pages = Pages::new(&**client, &target, options);
+    while let Some(page) = pages.next_page().await? {
         for item in &page.items {
             visit(&serde_json::from_slice(item).map_err(Status::internal)?);
         }
-
-        if page.continue_token.is_empty() {
-            return Ok(());
-        }
-        options.continue_token = page.continue_token;
         tokio::task::yield_now().await;
     }
+    Ok(())
 }

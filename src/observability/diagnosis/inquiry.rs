@@ -13,6 +13,7 @@ use http_body_util::BodyExt;
 use super::inventory::views::monitoring::{Answer, Data};
 use super::inventory::views::reader;
 use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed};
+use crate::client::pages::Pages;
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::interfaces::fan_out::FanOut;
 use crate::interfaces::service::{
@@ -217,7 +218,7 @@ impl Inquiry {
             Kind::SECRET => "type!=helm.sh/release.v1",
             _ => "",
         };
-        let mut options = ListOptions {
+        let options = ListOptions {
             limit: PAGE_ITEMS,
             field_selector: fields.to_owned(),
             ..ListOptions::default()
@@ -226,15 +227,10 @@ impl Inquiry {
         let mut listed = Listed::default();
         for namespace in namespaces {
             let target = Target::all(&kind.gvr(), namespace);
-            loop {
-                let page = self.context.client.list(&target, &options).await?;
+            let mut pages = Pages::new(&*self.context.client, &target, options.clone());
+            while let Some(page) = pages.next_page().await? {
                 self.has_read.store(true, Ordering::Relaxed);
                 self.add_page(&mut listed, kind, page.items).await?;
-
-                options.continue_token = page.continue_token;
-                if options.continue_token.is_empty() {
-                    break;
-                }
             }
         }
 

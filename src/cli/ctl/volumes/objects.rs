@@ -1,5 +1,6 @@
 //! Reads and names typed objects, and explains why the kinds of `storage.clusterd.io` may be absent.
 
+use crate::client::pages::Pages;
 use crate::cli::ctl::session::PAGE_SIZE;
 use crate::client::{Client, ListOptions, Target};
 use crate::model::volume_operations::VolumeOperation;
@@ -49,21 +50,17 @@ pub(crate) async fn list<T: Object>(
     fields: &str,
 ) -> Result<Vec<T>> {
     let target = Target::all(&T::gvr(), namespace);
-    let mut options =
+    let options =
         ListOptions { field_selector: fields.to_owned(), limit: PAGE_SIZE, ..Default::default() };
 
     let mut objects = Vec::new();
-    loop {
-        let page = client.list(&target, &options).await?;
+    let mut pages = Pages::new(client, &target, options);
+    while let Some(page) = pages.next_page().await? {
         for item in &page.items {
             objects.push(T::from_json(item).map_err(Status::internal)?);
         }
-
-        if page.continue_token.is_empty() {
-            return Ok(objects);
-        }
-        options.continue_token = page.continue_token;
     }
+    Ok(objects)
 }
 
 /// Returns a name such as `volumebackup.storage.clusterd.io/a`.

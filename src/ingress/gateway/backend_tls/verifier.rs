@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, Error};
 use x509_parser::prelude::{GeneralName, parse_x509_certificate};
 
 use crate::ingress::gateway::resources::{SubjectAltName, Validation};
 use crate::ingress::table::{BackendTls, HostMatch};
-use crate::stdx::net::tls::{TrustedCertificates, builder_with_verifier};
+use crate::stdx::net::tls::{TrustedCertificates, builder_with_verifier, verify_signatures_with};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ValidationError {
@@ -128,25 +128,5 @@ impl ServerCertVerifier for PolicyVerifier {
         verdict
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    verify_signatures_with!(algorithms);
 }

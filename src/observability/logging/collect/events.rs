@@ -9,6 +9,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
 
+use crate::client::pages::Pages;
 use crate::client::{ListOptions, SharedClient, Target, WatchEvent};
 use crate::interfaces::fan_out::FanOut;
 use crate::object::status::Result;
@@ -46,24 +47,22 @@ impl NodeLogs {
     async fn list_and_watch_events(&self, client: &SharedClient, stored: &[u64]) -> Result<()> {
         let target = Target::all(&Event::gvr(), "");
         let mut entries = Vec::new();
-        let mut options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
-        let mut revision = loop {
-            let page = client.list(&target, &options).await?;
+        let mut revision = 0;
+        let mut last_stored = None;
+
+        let options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
+        let mut pages = Pages::new(&**client, &target, options);
+        while let Some(page) = pages.next_page().await? {
+            revision = page.resource_version;
 
             // A position from before the restore of a snapshot may be beyond the cluster's revision.
-            let last_stored =
-                stored.iter().copied().filter(|it| *it <= page.resource_version).max();
+            last_stored = stored.iter().copied().filter(|position| *position <= revision).max();
             let listed = page.items.iter().filter_map(|json| event_entry(json, self.now()));
             entries.extend(listed.filter(|entry| entry.position > last_stored));
             entries.sort_by_key(|entry| entry.position);
             entries.drain(..entries.len().saturating_sub(LISTED_EVENTS_MAX));
-
-            options.continue_token = page.continue_token;
-            if options.continue_token.is_empty() {
-                self.0.event_revision.store(last_stored.unwrap_or(0), Ordering::Relaxed);
-                break page.resource_version;
-            }
-        };
+        }
+        self.0.event_revision.store(last_stored.unwrap_or(0), Ordering::Relaxed);
 
         for entry in entries {
             self.push_event(entry).await;

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::catalog::Catalog;
+use crate::client::pages::Pages;
 use crate::client::{Client, ListOptions, Target};
 use crate::model::shared_images::{SharedImage, UserKey};
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION};
@@ -120,17 +121,12 @@ pub(super) async fn list_consumers(
     let mut consumers = Vec::new();
     for (gvr, read) in kinds {
         let target = Target::object(&gvr, namespace, "");
-        let mut options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
-        loop {
-            let page = client.list(&target, &options).await?;
+        let options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
+        let mut pages = Pages::new(client, &target, options);
+        while let Some(page) = pages.next_page().await? {
             for item in &page.items {
                 consumers.extend(read(&serde_json::from_slice(item).map_err(Status::internal)?));
             }
-
-            if page.continue_token.is_empty() {
-                break;
-            }
-            options.continue_token = page.continue_token;
         }
     }
     Ok(consumers)

@@ -1,6 +1,7 @@
 //! How outbound TLS clients judge a server: by trusted certificates, or not at all, as for pods, whose
 //! certificates nothing can vouch for.
 
+mod signatures;
 mod trust;
 
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use rustls::{
     ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme, WantsVerifier,
 };
 
+pub(crate) use self::signatures::verify_signatures_with;
 pub(crate) use self::trust::TrustedCertificates;
 
 /// The provider cannot verify these signatures, which does not matter where none is verified.
