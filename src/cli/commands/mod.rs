@@ -22,6 +22,8 @@ pub(crate) mod host;
 pub mod host_options;
 pub mod install;
 mod inventory;
+#[cfg(test)]
+mod manual_examples;
 pub mod member;
 pub mod migration;
 mod output;

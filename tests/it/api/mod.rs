@@ -3,6 +3,7 @@
 mod changes;
 mod flow_control;
 mod layers;
+mod manual_examples;
 mod node_ports;
 mod policies;
 mod protobuf;
