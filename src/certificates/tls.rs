@@ -8,18 +8,16 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use rustls::crypto::{CryptoProvider};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    ClientConfig, DistinguishedName, RootCertStore, ServerConfig,
-    };
+use rustls::{ClientConfig, DistinguishedName, RootCertStore, ServerConfig};
 
-use crate::stdx::net::tls::verify_signatures_with;
 use super::{Authority, Identity, Result};
+use crate::stdx::net::tls::verify_signatures_with;
 
 /// Returns the crypto provider (ring) for all TLS configurations.
 pub fn provider() -> Arc<CryptoProvider> {

@@ -107,7 +107,10 @@ mod tests {
     fn a_filter_of_either_release_names_todays_modules() {
         for (filter, expected) in [
             ("warn,clusterd=info,clusterd::net=debug", "warn,clusterd=info,clusterd::net=debug"),
-            ("clusterd::monitoring::rules=trace", "clusterd::observability::monitoring::rules=trace"),
+            (
+                "clusterd::monitoring::rules=trace",
+                "clusterd::observability::monitoring::rules=trace",
+            ),
             ("clusterd::backup[snapshot]=debug", "clusterd::recovery::snapshots[snapshot]=debug"),
             ("clusterd::membership::upgrade", "clusterd::cluster::upgrades"),
             ("clusterd::membership::upgrader", "clusterd::cluster::membership::upgrader"),

@@ -26,7 +26,7 @@ use crate::cluster::membership::agent::identity::{Files, Identity};
 use crate::cluster::membership::agent::masters::MasterList;
 use crate::cluster::membership::agent::serving_certificate::Owner;
 use crate::cluster::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
-use crate::cluster::membership::clones::{Claimant, Subject};
+use crate::cluster::membership::clones::{Fencing, Subject};
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::{clocks, discovery, tunnel};
 use crate::config::cluster_settings;
@@ -122,8 +122,8 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let addresses = NodeAddresses::new(ips, address::Choice::of_agent(options)).await;
 
     let subject = Subject::Agent { node: name.clone() };
-    let claimant = Claimant::open(subject, ips.primary(), &directory, tasks)?;
-    claimant.check(known_masters, credentials(&identity)).await?;
+    let fencing = Fencing::open(subject, ips.primary(), &directory, tasks)?;
+    fencing.check(known_masters, credentials(&identity)).await?;
 
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
@@ -151,7 +151,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     };
 
     let node_options = node::Options { kubelet, ..node_options(base, options, &identity)? };
-    let (started, served) = start_node(node_options, options, http, claimant, tasks).await?;
+    let (started, served) = start_node(node_options, options, http, fencing, tasks).await?;
     tunnel::node::start(&name, served, credentials(&identity), masters, tasks);
 
     started.ready().await;
@@ -209,7 +209,7 @@ async fn start_node(
     options: node::Options,
     flags: &AgentOptions,
     masters: Http,
-    claimant: Arc<Claimant>,
+    fencing: Arc<Fencing>,
     tasks: &Tasks,
 ) -> anyhow::Result<(node::Started, SharedNodeStreams)> {
     let base = &options.base;
@@ -224,7 +224,7 @@ async fn start_node(
     let client = base.client.clone();
     let recorder = Recorder::new(client, base.clock.clone(), tasks, "clusterd", &base.name);
     job_events::spawn(Registry::of_process(), &base.name, recorder.clone(), tasks);
-    claimant.clone().settle_later(&base.name, base.client.clone());
+    fencing.clone().adopt_directory_later(&base.name, base.client.clone());
 
     let name = base.name.clone();
     let logs = options.logs.clone();
@@ -233,7 +233,7 @@ async fn start_node(
     let kubelet = started.streams.clone();
     let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
-    claimant.defend(&name, &served, recorder);
+    fencing.answer_rivals(&name, &served, recorder);
     clocks::serve(&served);
     started.serve_request_path(&served);
     started.serve_volumes(&served);

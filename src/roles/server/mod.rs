@@ -251,7 +251,7 @@ async fn start(
 
     let addresses = NodeAddresses::new(options.node_ips(), Choice::of_server(options)).await;
     let _ = chosen.send(addresses.clone());
-    let claimant = identity::check(&master, &state, tasks).await?;
+    let fencing = identity::check(&master, &state, tasks).await?;
     peers.start(store, pki);
 
     let (api, access) = build_api(&master, login, tasks)?;
@@ -286,7 +286,7 @@ async fn start(
     let parts = PreparedParts { kubelet, telemetry, traffic };
     let deps = component_dependencies(&master, &api, parts, &slice, tasks)?;
 
-    identity::defend(&claimant, &peers.record().name, &deps, tasks);
+    identity::answer_rivals(&fencing, &peers.record().name, &deps, tasks);
     leader::spawn(master.fitness.leadership(store, tasks), tasks, leader_starter(deps.clone()));
 
     if let Some(socket) = etcd {

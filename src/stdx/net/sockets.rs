@@ -325,7 +325,11 @@ pub(crate) fn listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io:
     let Bound { socket, kept_ipv4 } = request.claim_or_bind()?;
 
     Ok(Port {
-        _registrations: kept_ipv4.iter().chain([&socket]).map(Registration::of).collect::<io::Result<_>>()?,
+        _registrations: kept_ipv4
+            .iter()
+            .chain([&socket])
+            .map(Registration::of)
+            .collect::<io::Result<_>>()?,
         listener: into_listener(socket)?,
         kept_ipv4: kept_ipv4.map(into_listener).transpose()?,
     })

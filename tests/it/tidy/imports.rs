@@ -121,7 +121,8 @@ pub fn crate_paths(text: &str) -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
     for rest in code.split("crate::").skip(1) {
         let is_in_path = |next: char| next.is_alphanumeric() || next == '_' || next == ':';
-        let (start, after) = rest.split_at(rest.find(|next| !is_in_path(next)).unwrap_or(rest.len()));
+        let (start, after) =
+            rest.split_at(rest.find(|next| !is_in_path(next)).unwrap_or(rest.len()));
 
         let is_group = after.starts_with('{') && (start.is_empty() || start.ends_with("::"));
         let tree = if is_group { rest.split(';').next().unwrap() } else { start };

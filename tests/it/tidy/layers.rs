@@ -128,7 +128,9 @@ fn forbidden_imports(sources: &[Source]) -> Vec<String> {
 
         // A member can also be reached through `super`, or through an import of its folder.
         let resolved = graph[path].iter().map(|file| unit_of(file));
-        used.extend(resolved.filter(|unit| unit.contains('/') || folder_of(unit) == folder_of(&own)));
+        used.extend(
+            resolved.filter(|unit| unit.contains('/') || folder_of(unit) == folder_of(&own)),
+        );
 
         for used in used {
             let is_exception =

@@ -16,7 +16,11 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("tantivy::", &["observability/logging/index/"], "observability::logging::index"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
-    ("warp::", &["api/", "observability/dashboard/", "interfaces/service"], "the server that owns the route"),
+    (
+        "warp::",
+        &["api/", "observability/dashboard/", "interfaces/service"],
+        "the server that owns the route",
+    ),
     (
         "serde_yaml::",
         &["object/schema", "config.rs", "cli/commands/", "cli/ctl/"],

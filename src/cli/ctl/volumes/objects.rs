@@ -1,7 +1,7 @@
 //! Reads and names typed objects, and explains why the kinds of `storage.clusterd.io` may be absent.
 
-use crate::client::pages::Pages;
 use crate::cli::ctl::session::PAGE_SIZE;
+use crate::client::pages::Pages;
 use crate::client::{Client, ListOptions, Target};
 use crate::model::volume_operations::VolumeOperation;
 use crate::object::status::{Result, Status};

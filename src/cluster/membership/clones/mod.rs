@@ -96,14 +96,14 @@ impl Contender {
 }
 
 /// Finds other processes with this process's identity, and stops this process if it is the clone.
-pub(crate) struct Claimant {
+pub(crate) struct Fencing {
     own: Mutex<Contender>,
     directory: PathBuf,
     /// The process's tasks. Fencing makes them fail, which ends the process.
     tasks: Tasks,
 }
 
-impl Claimant {
+impl Fencing {
     /// Prepares the fencing for `directory`, whose lock the caller holds. Fails if an earlier process with
     /// the same identity was fenced there.
     pub(crate) fn open(
@@ -210,7 +210,7 @@ impl Claimant {
     }
 
     /// Marks this process as started, and from now on answers other processes that use its identity.
-    pub(crate) fn defend(
+    pub(crate) fn answer_rivals(
         self: &Arc<Self>,
         node: &str,
         services: &NodeServices,
@@ -218,20 +218,20 @@ impl Claimant {
     ) {
         self.own.lock().is_starting = false;
 
-        let service = FencingService { claimant: self.clone(), node: node.to_owned(), recorder };
+        let service = FencingService { fencing: self.clone(), node: node.to_owned(), recorder };
         services.insert(claims::SERVICE, Arc::new(service));
     }
 
     /// Records this host as the data directory's owner, so that the host no longer counts as a newcomer.
-    pub(crate) fn settle(&self) {
+    pub(crate) fn adopt_directory(&self) {
         if std::mem::take(&mut self.own.lock().is_newcomer) {
             machine::record(&self.directory);
         }
     }
 
-    /// Calls [`Self::settle`] after [`NEWCOMER_PERIOD`], provided that a master answers.
+    /// Calls [`Self::adopt_directory`] after [`NEWCOMER_PERIOD`], provided that a master answers.
     /// Without a master, the original host could be running unnoticed.
-    pub(crate) fn settle_later(self: Arc<Self>, node: &str, client: SharedClient) {
+    pub(crate) fn adopt_directory_later(self: Arc<Self>, node: &str, client: SharedClient) {
         let node = Target::object(&Gvr::new("", "v1", "nodes"), "", node);
         let tasks = self.tasks.clone();
         let stop = tasks.stop_token();
@@ -240,7 +240,7 @@ impl Claimant {
             let mut retry = Retry::every(NEWCOMER_PERIOD);
             while self.is_newcomer() && retry.wait(&stop).await.is_ok() {
                 if let Some(Ok(_)) = stop.run_until_cancelled(client.get(&node)).await {
-                    self.settle();
+                    self.adopt_directory();
                 }
             }
         });
@@ -250,7 +250,7 @@ impl Claimant {
 /// The node service that receives another process's [`Contender`], or null, and answers with this process's.
 /// It fences this process if the other one has precedence.
 struct FencingService {
-    claimant: Arc<Claimant>,
+    fencing: Arc<Fencing>,
     node: String,
     recorder: Recorder,
 }
@@ -275,10 +275,10 @@ impl NodeService for FencingService {
     async fn handle(&self, _path: &str, body: Bytes) -> Result<NodeBody, Status> {
         let rival: Option<Contender> = serde_json::from_slice(&body)
             .map_err(|error| Status::bad_request(format!("invalid claim: {error}")))?;
-        let own = self.claimant.own.lock().clone();
+        let own = self.fencing.own.lock().clone();
 
         match rival.filter(|rival| own.competes_with(rival)) {
-            Some(rival) if rival < own => self.claimant.fence_self(&rival),
+            Some(rival) if rival < own => self.fencing.fence_self(&rival),
             Some(rival) => self.report(&rival),
             None => {}
         }

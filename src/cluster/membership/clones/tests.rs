@@ -5,16 +5,16 @@ use crate::client::fake::FakeServer;
 use crate::interfaces::node::SharedNodeStreams;
 use crate::stdx::clock::SystemClock;
 
-fn open(node: &str, directory: &Path) -> anyhow::Result<Arc<Claimant>> {
+fn open(node: &str, directory: &Path) -> anyhow::Result<Arc<Fencing>> {
     let subject = Subject::Agent { node: node.to_owned() };
-    Claimant::open(subject, [192, 0, 2, 1].into(), directory, &Tasks::new())
+    Fencing::open(subject, [192, 0, 2, 1].into(), directory, &Tasks::new())
 }
 
-fn tunnel_to(claimant: &Arc<Claimant>) -> SharedNodeStreams {
+fn tunnel_to(fencing: &Arc<Fencing>) -> SharedNodeStreams {
     let client = FakeServer::new(SystemClock::shared()).client();
-    let recorder = Recorder::new(client, SystemClock::shared(), &claimant.tasks, "clusterd", "a");
+    let recorder = Recorder::new(client, SystemClock::shared(), &fencing.tasks, "clusterd", "a");
     let services = NodeServices::default();
-    claimant.defend("a", &services, recorder);
+    fencing.answer_rivals("a", &services, recorder);
     Arc::new(services)
 }
 
@@ -28,7 +28,7 @@ async fn a_copy_that_started_first_yields_until_it_has_settled() {
         let copy = open("a", away.path()).unwrap();
         copy.own.lock().started_millisecond = 0;
         if has_settled {
-            copy.settle();
+            copy.adopt_directory();
         }
         claims::introduce(tunnel_to(&original), vec![tunnel_to(&copy)]).await;
 

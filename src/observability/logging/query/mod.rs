@@ -132,7 +132,8 @@ impl Condition {
         match self {
             // The index has only the name under which a line was stored.
             Self::Field(name, ValueTest::Pattern(pattern))
-                if name == MODULE_FIELD && pattern.literal().is_some_and(log_targets::is_former_name) =>
+                if name == MODULE_FIELD
+                    && pattern.literal().is_some_and(log_targets::is_former_name) =>
             {
                 Expression::constant(true)
             }
@@ -204,7 +205,9 @@ impl Query {
     pub(crate) fn for_stream(&self, fields: &Fields) -> StreamQuery<'_> {
         StreamQuery(self.0.map(
             &|condition| match condition {
-                Condition::Field(name, test) => Expression::constant(field_matches(fields, name, test)),
+                Condition::Field(name, test) => {
+                    Expression::constant(field_matches(fields, name, test))
+                }
                 Condition::FieldIn(name, values) => {
                     Expression::constant(fields.get(name).is_some_and(|it| values.contains(it)))
                 }

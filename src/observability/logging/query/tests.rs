@@ -6,7 +6,12 @@ const JSON: &str = r#"{"msg":"Payment \"failed\"","status":503,"took":0.5,"ok":f
     "user":{"ID":42,"name":"\u5f20\u4e09"},"http.method":"POST","items":[{"sku":"a-1"},{"sku":"b-2"}]}"#;
 
 fn fields() -> Fields {
-    Fields::new([("namespace", "shop"), ("pod", "web-1"), ("label.app.kubernetes.io/name", "Web"), ("module", "clusterd::snapshots::s3")])
+    Fields::new([
+        ("namespace", "shop"),
+        ("pod", "web-1"),
+        ("label.app.kubernetes.io/name", "Web"),
+        ("module", "clusterd::snapshots::s3"),
+    ])
 }
 
 /// Also checks that a block with a matching entry has the query's terms.

@@ -10,12 +10,10 @@ use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
     WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::{WebPkiSupportedAlgorithms};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, Error, RootCertStore,
-    };
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, Error, RootCertStore};
 use x509_parser::prelude::{X509Certificate, X509Version, parse_x509_certificate};
 
 use super::verify_signatures_with;
