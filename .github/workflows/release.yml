@@ -1,5 +1,5 @@
 # Builds and signs the release of a version tag, verifies it, and uploads it as a draft.
-# CONTRIBUTING.md lists the settings.
+# docs/internals/releases.md lists the settings.
 name: Release
 
 on:
