@@ -70,7 +70,7 @@ pub(crate) struct ServerOptions {
     /// Address to listen on; 0.0.0.0 includes IPv6 if the cluster or the node has it
     #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,
-    /// IP address at which other machines reach this server [default: the node's IP address]
+    /// IP address at which other hosts reach this server [default: the node's IP address]
     #[arg(long, value_name = "IP", env = "CLUSTERD_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
     /// Port of the API server
@@ -82,7 +82,7 @@ pub(crate) struct ServerOptions {
     /// Additional host name or IP address for the serving certificate (comma-separated or repeated)
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub tls_san: Vec<String>,
-    /// Do not run pods on this machine
+    /// Do not run pods on this host
     #[arg(long)]
     pub disable_agent: bool,
     /// Where to write the administrator's kubeconfig

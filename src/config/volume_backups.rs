@@ -30,8 +30,8 @@ pub(crate) struct VolumeBackupOptions {
     /// When to back up each volume: an interval, a cron expression in UTC, or off [default: 15m]
     #[arg(long, value_name = "CRON|TIME")]
     pub volume_backup_schedule: Option<BackupSchedule>,
-    /// How many backups of each volume to keep; deleted-days=N also expires those of deleted claims
-    /// [default: last=8,hourly=24,daily=7,weekly=4,monthly=6,manual=30]
+    /// How many backups of each volume to keep; deleted-days=N also expires those of deleted PVCs [default:
+    /// last=8,hourly=24,daily=7,weekly=4,monthly=6,manual=30]
     #[arg(long, value_name = "RULES")]
     pub volume_backup_retention: Option<Retention>,
     /// When to check the repository and read a seventh of its data, or off [default: 24h]

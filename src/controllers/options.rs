@@ -23,7 +23,8 @@ pub(crate) struct ControllerOptions {
     /// Time after a pod's start in which autoscalers count its CPU usage only while it is ready
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_flag)]
     pub horizontal_pod_autoscaler_cpu_initialization_period: Duration,
-    /// Autoscalers ignore the CPU usage of a pod that has been unready since this soon after its start
+    /// Autoscalers ignore the CPU usage of a pod that became unready within this time after its start, and is
+    /// still unready
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_flag)]
     pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
     /// Time without use after which a token Secret that its ServiceAccount lists is invalidated. It is

@@ -44,7 +44,8 @@ enum Action {
         /// Where to write the recovery kit, or - for standard output
         #[arg(long, value_name = "FILE", default_value = KIT_FILE)]
         file: PathBuf,
-        /// Go on although the volume backups so far are in another place
+        /// Change the location of the volume backups. Copy the existing backups there first, or they are
+        /// reported as missing
         #[arg(long)]
         relocate: bool,
     },

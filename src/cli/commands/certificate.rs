@@ -38,7 +38,7 @@ const NOT_REVOKED: &str = "The old certificates are not revoked: each stays vali
 /// The arguments of `clusterd certificate`.
 #[derive(Args, Debug)]
 pub struct CertificateOptions {
-    /// Data directory of the server or agent [default: from this machine's configuration file, else
+    /// Data directory of the server or agent [default: from this host's configuration file, else
     /// /var/lib/clusterd]
     #[arg(long, global = true, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
     data_dir: Option<PathBuf>,

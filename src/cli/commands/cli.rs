@@ -33,7 +33,7 @@ pub enum Command {
     Reload(reload::command::ReloadOptions),
     /// Install a server or an agent as a systemd service, and start it
     Install(Box<install::InstallOptions>),
-    /// Check and rotate this machine's certificates
+    /// Check and rotate this host's certificates
     Certificate(Box<certificate::CertificateOptions>),
     /// Collect logs and state for a bug report, without secrets
     SupportBundle(Box<support_bundle::SupportBundleOptions>),

@@ -21,7 +21,7 @@ Common options:
   --node-ip <IP>          Address of this node [default: by the default route]
   --tls-san <NAME>        Another name or address at which clients reach the API
   --data-dir <DIR>        Where the data is kept [default: /var/lib/clusterd]
-  --disable-agent         Do not run pods on this machine
+  --disable-agent         Do not run pods on this host
   --disable <NAME>        Turn off a built-in component, such as ingress
   --acme-server <URL>     Get certificates for sites, such as from letsencrypt
   --snapshot-dir <PLACE>  Directory or S3 bucket for the cluster's snapshots

@@ -34,8 +34,8 @@ pub struct MigrationCommand {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List what of a cluster or of manifests will work, what needs a step and what cannot move. It
-    /// changes neither
+    /// Check a cluster or manifests without changing them, and list which objects will work, which need a
+    /// manual step and which cannot move
     Check(Check),
 }
 

@@ -21,7 +21,7 @@ const READ_BYTES: usize = 128 * 1024;
 /// The flags of servers and agents that concern upgrades.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct UpgradeOptions {
-    /// Minisign key of which `clusterd upgrade` needs a signature to install a release on this host
+    /// Minisign key that must have signed a release before `clusterd upgrade` installs it on this host
     /// (comma-separated or repeated) [default: the key that the administrator gives to that command]
     #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = parse_key)]
     pub(crate) upgrade_public_key: Vec<String>,

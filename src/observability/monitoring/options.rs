@@ -17,13 +17,13 @@ const RETENTION_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The monitoring flags that servers and agents share. They apply to this machine.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MonitoringOptions {
-    /// How long this machine keeps metrics
+    /// How long this host keeps metrics
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_retention)]
     pub monitoring_retention: Duration,
-    /// Disk space for this machine's metrics; the oldest are deleted first
+    /// Disk space for this host's metrics; the oldest are deleted first
     #[arg(long, value_name = "SIZE", default_value = "2Gi", value_parser = parse_size)]
     pub monitoring_max_size: u64,
-    /// Number of series that this machine may scrape at a time
+    /// Number of series that this host may scrape at a time
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = positive())]
     pub monitoring_max_series: usize,
     /// How often targets are scraped, unless their monitor has an interval

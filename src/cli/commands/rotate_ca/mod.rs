@@ -38,8 +38,8 @@ pub(super) struct RotateCaOptions {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Agents to go on without, because they are offline or their key was stolen. They need a new join
-    /// token afterwards
+    /// Agents to leave out of the rotation, because they are offline or their key was stolen. They need a new
+    /// join token afterwards
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     leave_behind: Vec<String>,
     /// How long pods get to read their new CA bundle, and later their new token [default: 90s]

@@ -44,8 +44,8 @@ const DELAY_NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Snapshot {
     #[command(flatten)]
     global: GlobalFlags,
-    /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
-    /// [default: from this machine's configuration file, else DATA/snapshots]
+    /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME [default: from this
+    /// host's configuration file, else DATA/snapshots]
     #[arg(long, global = true, value_name = "PLACE", env = DIR_VARIABLE)]
     dir: Option<String>,
     #[command(flatten)]
@@ -59,7 +59,7 @@ enum SnapshotSubcommand {
     /// Take a snapshot of the running cluster and print its name
     Save {
         /// Encrypt the snapshot with the passphrase in this file [default: without --dir, the
-        /// `snapshot-passphrase-file` of this machine's configuration]
+        /// `snapshot-passphrase-file` of this host's configuration]
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
         /// Use the master's local state, which may be stale; works without a quorum
@@ -91,10 +91,10 @@ enum SnapshotSubcommand {
     },
     /// Restore a snapshot into the data directory of a new first master, which other masters then join
     Restore(restore::Restore),
-    /// Declare that a restored cluster replaces its original: it takes the floating addresses, and expires
-    /// inherited volume backups
+    /// Declare that a restored cluster replaces its original. The restored cluster takes the floating
+    /// addresses, and lets the original's volume backups expire
     TakeOver {
-        /// Do it even if the original is running and has a leader
+        /// Take over even if the original cluster is running and has a leader
         #[arg(long)]
         force: bool,
     },

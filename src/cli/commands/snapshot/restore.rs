@@ -38,18 +38,19 @@ pub(super) struct Restore {
     /// Snapshot name as shown by `ls`, or a file path [default: with --kit, the newest]
     #[arg(required_unless_present = "kit")]
     snapshot: Option<String>,
-    /// Data directory, which must not contain a cluster [default: from this machine's configuration
-    /// file, else /var/lib/clusterd]
+    /// Data directory, which must not contain a cluster [default: from this host's configuration file, else
+    /// /var/lib/clusterd]
     #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
     data_dir: Option<PathBuf>,
     /// File with the snapshot's passphrase [default: the configured `snapshot-passphrase-file` if it
     /// fits, else `passphrase` beside the snapshot]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Make a copy that changes nothing outside itself, and can never replace the original
+    /// Restore for a test: the restored cluster changes nothing outside itself, and can never replace the
+    /// original
     #[arg(long)]
     rehearsal: bool,
-    /// Take the snapshot's place, its passphrase and this host's backup settings from a recovery kit
+    /// Read the snapshot's location, its passphrase and this host's backup settings from a recovery kit
     #[arg(long, value_name = "FILE", conflicts_with = "passphrase_file")]
     pub kit: Option<PathBuf>,
 }

@@ -55,7 +55,7 @@ struct PolicyFlags {
     /// How long to wait for one host before stopping
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_timeout)]
     host_timeout: Duration,
-    /// Return once the cluster has begun, without following it
+    /// Return as soon as the cluster has started the work, without following its progress
     #[arg(long)]
     no_wait: bool,
 }

@@ -35,7 +35,7 @@ pub(crate) struct Autoscale {
     /// Average memory usage to keep: a share of the request (60%) or an amount (200Mi)
     #[arg(long, value_name = "TARGET", value_parser = |text: &str| resource_target(text, "Mi"))]
     memory: Option<Value>,
-    /// Average per pod to keep of a scraped metric, such as http_requests_per_second=100 (repeatable)
+    /// Target for a scraped metric's average per pod, such as http_requests_per_second=100 (repeatable)
     #[arg(long, value_name = "NAME=VALUE", value_parser = pods_metric)]
     metric: Vec<Value>,
     /// Name of the autoscaler [default: the object's]

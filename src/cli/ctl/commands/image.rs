@@ -23,6 +23,7 @@ pub(crate) struct Image {
 enum Action {
     /// Copy images from this host's Docker to the cluster, for the pods of a namespace
     Push {
+        /// Names of the images in this host's Docker
         #[arg(required = true, value_name = "IMAGE")]
         names: Vec<String>,
     },
@@ -32,6 +33,7 @@ enum Action {
     /// Remove pushed images; running containers are not affected
     #[command(visible_alias = "remove")]
     Rm {
+        /// Names of the pushed images to remove
         #[arg(required = true, value_name = "IMAGE")]
         names: Vec<String>,
     },

@@ -116,7 +116,7 @@ struct Source {
     /// Base of relative paths [default: the directory of the first file]
     #[arg(long, value_name = "DIR")]
     project_directory: Option<PathBuf>,
-    /// The node that has the bind mounts and the built images [default: this machine]
+    /// The node that has the bind mounts and the built images [default: this host]
     #[arg(long, value_name = "NAME")]
     local_node: Option<String>,
     /// StorageClass of new volumes [default: that of the cluster]

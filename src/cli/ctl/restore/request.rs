@@ -11,20 +11,20 @@ pub(crate) struct Request {
     /// snapshot that has the namespace, and the newest copies]
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
-    /// Make a copy in this new namespace, without the original's routes and addresses
+    /// Restore into this new namespace, without the original's routes and addresses
     #[arg(long, value_name = "NEW-NAME")]
     pub(super) to: Option<String>,
     /// Also reset the objects and the data that still exist [default: add only what is missing]
     #[arg(long, conflicts_with = "to")]
     pub(super) overwrite: bool,
-    /// Also restore the Roles and RoleBindings of a namespace that still exists, and give a copy the
-    /// original's users
+    /// Also restore the Roles and RoleBindings of a namespace that still exists. With --to, give the
+    /// original's users access to the new namespace
     #[arg(long)]
     pub(super) with_access: bool,
-    /// Take this copy from `volume ls` for its claim (repeatable)
+    /// ID from `volume ls` of the backup or other copy from which to restore its PVC (repeatable)
     #[arg(long = "backup", value_name = "ID")]
     pub(super) backups: Vec<String>,
-    /// Create this claim without data, if it is missing (repeatable)
+    /// Create this PVC without data, if it is missing (repeatable)
     #[arg(long = "empty-claim", value_name = "CLAIM")]
     pub(super) empty_claims: Vec<String>,
     /// Leave out these objects, named as in the plan (repeatable)

@@ -27,7 +27,7 @@ pub(super) type Restores = HashMap<ObjectKey, LastRestore>;
 
 #[derive(Args, Debug)]
 pub(super) struct List {
-    /// List only the backups of this claim, which may have been deleted
+    /// List only the backups of this PVC, which may have been deleted
     #[arg(value_parser = parse_claim)]
     claim: Option<String>,
     /// List the backups of all namespaces

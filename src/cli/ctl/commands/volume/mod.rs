@@ -30,24 +30,24 @@ pub(crate) struct Volume {
 enum Command {
     #[command(flatten)]
     InCluster(Action),
-    /// Copy a Docker volume or a directory of this machine into a new claim
+    /// Copy a Docker volume or a directory of this host into a new PVC
     Import(Import),
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Back up a claim now, together with the other claims of its pods
+    /// Back up a PVC now, together with the other PVCs of its pods
     Backup(ClaimRequest),
-    /// List the backups, the standby copies, and all data on the nodes that no claim uses
+    /// List the backups, the standbys, and all data on the nodes that no PVC uses
     #[command(visible_alias = "list")]
     Ls(list::List),
-    /// Restore a claim from a backup; this restarts its pods and keeps the replaced data for a while
+    /// Restore a PVC from a backup; this restarts its pods and retains the replaced data for a while
     Restore(restore::Restore),
     /// Test that the newest backup of a PVC can be restored, without touching its live data
     Verify(verify::Verify),
-    /// Bring back a deleted claim with the data that its node has kept
+    /// Bring back a deleted PVC from the retained data on its node
     Undelete(restore::Undelete),
-    /// Move a claim to another node, with its pods and their other local-path claims
+    /// Move a PVC to another node, with its pods and their other local-path PVCs
     Move {
         #[command(flatten)]
         request: ClaimRequest,
@@ -55,11 +55,13 @@ enum Action {
         #[arg(long, value_name = "NODE")]
         node: String,
     },
-    /// Switch a pod's claims to their standby copies, without the writes since, when a node or disk is lost
+    /// Switch a pod's PVCs to their standbys when a node or disk is lost. The writes since the standbys' last
+    /// update are lost
     Failover {
         #[command(flatten)]
         request: ClaimRequest,
-        /// Fail over even if the node still has the data or does not answer, or the pods do not fit the other
+        /// Fail over even if the volume's node still has the data or does not answer, or if the pods do not
+        /// fit on the standby's node
         #[arg(long)]
         force: bool,
     },

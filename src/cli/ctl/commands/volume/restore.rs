@@ -32,13 +32,13 @@ pub(super) struct Restore {
     backup: Option<String>,
     #[command(flatten)]
     destination: Destination,
-    /// Restore every bound local-path claim whose data is missing, as on new hosts
+    /// Restore every bound local-path PVC whose data is missing, as on new hosts
     #[arg(long, conflicts_with_all = ["claim", "backup", "to", "only"])]
     missing: bool,
     /// With --missing, look in all namespaces
     #[arg(long, short = 'A', conflicts_with = "claim")]
     all_namespaces: bool,
-    /// Start even if the copy seems too large for the disk; it still stops before that is full
+    /// Start even if the data seems too large for the disk; the restore still stops before the disk is full
     #[arg(long)]
     force: bool,
     /// Restore the named backup even if it has lost a part of its files, as after `restic repair`
@@ -53,7 +53,7 @@ pub(super) struct Undelete {
     /// Name of the deleted PersistentVolumeClaim; its namespace is created if it is gone
     #[arg(value_parser = parse_claim)]
     claim: String,
-    /// ID from `volume ls`, if several claims of this name were deleted
+    /// ID from `volume ls`, if several PVCs of this name were deleted
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
     #[command(flatten)]
@@ -64,16 +64,16 @@ pub(super) struct Undelete {
 
 #[derive(Args, Debug)]
 struct Destination {
-    /// Put the data into a new claim with this name
+    /// Put the data into a new PVC with this name
     #[arg(long, value_name = "NEW-CLAIM", value_parser = parse_claim)]
     to: Option<String>,
     /// Node that gets the data [default: the cluster chooses]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Also restore the other claims of the claim's pods, to the same point in time
+    /// Also restore the other PVCs that this PVC's pods use, to the same point in time
     #[arg(long, conflicts_with_all = ["to", "only"])]
     all_claims: bool,
-    /// Restore this claim alone without asking, even if its pods have others
+    /// Restore this PVC alone without asking, even if its pods have others
     #[arg(long)]
     only: bool,
 }

@@ -39,26 +39,26 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 /// Arguments of `ctl volume import`.
 #[derive(Args, Debug)]
 pub(crate) struct Import {
-    /// Name of a Docker volume on this machine, or a directory, whose path must contain a /
+    /// Name of a Docker volume on this host, or a directory, whose path must contain a /
     volume: String,
-    /// Name of the new claim [default: the one that `stack deploy` would use]
+    /// Name of the new PVC [default: the one that `stack deploy` would use]
     claim: Option<String>,
-    /// Stack that gets the claim, in its namespace [default: the volume's Compose project or Swarm stack]
+    /// Stack that gets the PVC, in its namespace [default: the volume's Compose project or Swarm stack]
     #[arg(long, value_name = "NAME")]
     stack: Option<String>,
-    /// The node that runs on this machine [default: detected]
+    /// The node that runs on this host [default: detected]
     #[arg(long, value_name = "NAME")]
     local_node: Option<String>,
-    /// StorageClass of the claim [default: that of the cluster]
+    /// StorageClass of the PVC [default: that of the cluster]
     #[arg(long, value_name = "NAME")]
     storage_class: Option<String>,
-    /// Size that the claim requests; the class local-path does not enforce it
+    /// Size that the PVC requests; the class local-path does not enforce it
     #[arg(long, value_name = "SIZE", default_value = "1Gi")]
     size: String,
-    /// Access mode of the claim
+    /// Access mode of the PVC
     #[arg(long, value_name = "MODE", default_value = "ReadWriteOnce")]
     access_mode: String,
-    /// Maximum time to wait until the claim is mounted
+    /// Maximum time to wait until the PVC is mounted
     #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
     timeout: Duration,
 }
