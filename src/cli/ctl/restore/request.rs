@@ -71,7 +71,7 @@ pub(super) enum Problem {
     #[error("--exclude {0} matches no object; for a claim, use --empty-claim")]
     UnknownExclusion(String),
 
-    #[error("--empty-claim {0}: the snapshot has no such claim")]
+    #[error("--empty-claim {0}: the snapshot has no such PVC")]
     UnknownClaim(String),
 
     #[error(
