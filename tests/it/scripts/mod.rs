@@ -113,10 +113,13 @@ const SLICES: &str = r#"
 set -eo pipefail
 cd "$0/.."
 . scripts/lib/test/unit.sh
-folders() { slice_root "$1" | sed -n 's/^pub mod \(.*\);/\1/p' | xargs; }
-[ "$(folders stdx)" = stdx ]
-[ "$(folders etcd)" = 'etcd stdx store' ]
-[ "$(folders controllers)" = 'client controllers interfaces model object reconcile stdx volume_worker' ]
+units() { slice_units "$(unit_of_test "$1")" | xargs; }
+[ "$(units stdx)" = stdx ]
+[ "$(units etcd::watch)" = 'etcd stdx store' ]
+[ "$(units controllers)" = 'client controllers interfaces model object reconcile stdx volume_worker' ]
+[ "$(units cli::ctl::stack)" = 'cli/ctl client interfaces model object reconcile stdx volume_worker' ]
+[[ $(units ingress::acme) != *ownership* && $(units ingress::ownership) = *'ingress ingress/ownership'* ]]
+[ -z "$(unit_of_test cli)" ]
 "#;
 
 /// Runs a bash snippet in a temporary directory and asserts success.
