@@ -8,7 +8,7 @@
 //! Create, update and all patch types share one write path (decode, default, mutate, validate, commit one
 //! transaction on the expected revision), so the same rules apply to all of them.
 //!
-//! Modules import only from lower rows of this table; `tests/it/api_layers.rs` has the exact order.
+//! Modules import only from lower rows of this table; `tests/it/api/layers.rs` has the exact order.
 //!
 //! | modules | purpose |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! The limits and the files. `tests/it/changes.rs` tests what is recorded, and who sees it.
+//! The limits and the files. `tests/it/api/changes.rs` tests what is recorded, and who sees it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Tests of the parts that need no helm. `tests/it/helm.rs` runs the real one.
+//! Tests of the parts that need no helm. `tests/it/controllers/helm.rs` runs the real one.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests which certificates are requested and renewed. `tests/it/acme.rs` tests orders.
+//! Tests which certificates are requested and renewed. `tests/it/ingress/acme.rs` tests orders.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Tests of the protocol, with shell scripts as plug-ins. `tests/it/net/cni.rs` runs the reference plug-ins.
+//! Tests of the protocol, with shell scripts as plug-ins. `tests/it/net/cni/` runs the reference plug-ins.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! A DRA driver on one Unix socket, which `tests/it/dra.rs` uses too.
+//! A DRA driver on one Unix socket, which `tests/it/runtime/dra.rs` uses too.
 //!
 //! It encodes its messages by hand, so that a wrong field number in the kubelet's types fails a test.
 
