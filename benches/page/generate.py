@@ -20,6 +20,9 @@ PLOTS = PAGE.with_name("plots")
 PLACEHOLDER = re.compile(r"\{\{(?P<name>[\w-]+)(?: plot (?P<plotted>\d+))?\}\}")
 IDLE_PERCENT = 5
 
+# The column titles for programs whose name in a result does not say what was measured.
+TITLES = {"kube-proxy": "`nft -f`"}
+
 
 def names() -> list[str]:
     return [match["name"] for match in PLACEHOLDER.finditer(TEMPLATE.read_text())]
@@ -72,7 +75,8 @@ def table(result: Result) -> str:
     peers = [program for program in programs if not is_ours(program) and "," not in program]
     peers = [peer for peer in peers if any(ratio(row, peer) for row in result.figures.values())]
 
-    columns = programs + [f"Ratio to {peer}" for peer in peers]
+    columns = [TITLES.get(program, program) for program in programs]
+    columns += [f"Ratio to {TITLES.get(peer, peer)}" for peer in peers]
     lines = [["", *columns], ["---"] + ["--:"] * len(columns)]
     for label, row in result.figures.items():
         cells = [cell(row.get(program, [])) for program in programs]
