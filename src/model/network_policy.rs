@@ -71,7 +71,8 @@ pub(crate) trait PodView: Send + Sync {
     /// Returns the first address of the pods' range, if possible in the family of `other`.
     fn first_pod_address(&self, other: IpAddr) -> IpAddr;
 
-    /// Whether a namespace is confined, or may be because the node does not know the namespaces yet.
+    /// Whether the namespace is confined, so that its pods cannot connect to those of other namespaces. It
+    /// is also true while the node has not loaded the namespaces yet.
     fn is_confined(&self, namespace: &str) -> bool;
 
     /// Whether a confined namespace may connect to an address. `behind` are the endpoints to which the
