@@ -147,7 +147,7 @@ pub(super) fn concerns(finding: &Finding, asked: &[Subject]) -> bool {
 }
 
 /// Puts the failures before the hints, and those that were asked about first. Otherwise the order of the path stays.
-fn rank(findings: &mut Vec<Finding>, asked: &[Subject]) {
+fn rank(findings: &mut [Finding], asked: &[Subject]) {
     findings.sort_stable_by_key(|finding| {
         (
             !finding.is_failure(),
