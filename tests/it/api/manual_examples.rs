@@ -85,8 +85,15 @@ fn every_manifest_in_the_reference_is_accepted() {
     let list = json!({"apiVersion": "v1", "kind": "List", "items": prerequisites});
     fs::write(work.path().join("prerequisites.json"), list.to_string()).unwrap();
 
-    let mut command = test_command(&CLUSTERD);
-    command.current_dir(work.path()).args(["test-server", "--", "sh", "-ec", SCRIPT, &CLUSTERD]);
+    let mut command = test_command(CLUSTERD.as_str());
+    command.current_dir(work.path()).args([
+        "test-server",
+        "--",
+        "sh",
+        "-ec",
+        SCRIPT,
+        CLUSTERD.as_str(),
+    ]);
     let accepted = output(command.arg(root)).unwrap_or_else(|error| panic!("{error}"));
 
     let count = fs::read_dir(examples).unwrap().count();

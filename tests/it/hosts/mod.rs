@@ -16,8 +16,8 @@ use std::thread::JoinHandle;
 
 use clusterd::object::{Value, meta};
 
-use super::e2e::http_get;
 use super::net::namespace::{Namespace, command};
+use crate::runtime::e2e::http_get;
 use crate::support::cluster::DevCluster;
 use crate::support::process::output;
 use crate::support::wait::eventually;

@@ -12,9 +12,9 @@ use std::time::Duration;
 use clusterd::object::{Value, meta};
 use rustix::process::Signal;
 
-use super::e2e::http_get;
 use super::net::namespace::{Namespace, command};
 use super::support::wait::{eventually, print_log_on_failure, text};
+use crate::runtime::e2e::http_get;
 use crate::support::process::{CLUSTERD, Process, test_command};
 use crate::support::{require_docker, unique_name};
 
