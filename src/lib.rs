@@ -11,8 +11,8 @@
 //! # Folders
 //!
 //! Imports go down the layers only. Components never import each other, even if they share a folder: they
-//! communicate through API objects and [`interfaces`]. `tests/it/tidy/layers.rs` has the exact layers and their
-//! few exceptions. docs/glossary.md explains the terms.
+//! communicate through API objects and [`interfaces`]. `tests/it/tidy/layers.rs` has the exact layers and
+//! their few exceptions. docs/glossary.md explains the terms.
 //!
 //! | layer | folder | contents |
 //! |---|---|---|
@@ -84,7 +84,8 @@
 //! - **A flag**: a field in its component's options, or in `config/server.rs` or `config/agent.rs`.
 //! - **A component of a master**: its line in `roles/server/components.rs`.
 //! - **A stored format**: it must wait for the cluster version (docs/internals/formats.md).
-//! - **Nothing** in a `compat.rs`, unless a released item needs an adapter (see docs/internals/conventions.md).
+//! - **Nothing** in a `compat.rs`, unless a released item needs an adapter (see
+//!   docs/internals/conventions.md).
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the overviews are for contributors")]
 

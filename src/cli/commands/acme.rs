@@ -1,6 +1,7 @@
 //! `clusterd acme`: turns automatic certificates on or off for the whole cluster.
 //!
-//! The masters do the work (see [`crate::config::cluster_settings::acme`]), so the command may be interrupted.
+//! The masters do the work (see [`crate::config::cluster_settings::acme`]), so the command may be
+//! interrupted.
 
 use std::path::{Path, PathBuf};
 

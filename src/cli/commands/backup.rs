@@ -1,6 +1,7 @@
 //! `clusterd backup`: turns backups on for the whole cluster, and writes and verifies the recovery kit.
 //!
-//! The masters do the work (see [`crate::config::cluster_settings::backups`]), so the command may be interrupted.
+//! The masters do the work (see [`crate::config::cluster_settings::backups`]), so the command may be
+//! interrupted.
 
 use std::path::{Path, PathBuf};
 

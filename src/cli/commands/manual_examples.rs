@@ -59,7 +59,8 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     commands
 }
 
-/// Returns the parser's complaint about each `clusterd` command in a script, or `None` if it accepts the command.
+/// Returns the parser's complaint about each `clusterd` command in a script, or `None` if it accepts the
+/// command.
 fn verdicts(script: &str) -> Vec<Option<String>> {
     let script = script.replace("\\\n", " ");
     let mut parser = Cli::command();

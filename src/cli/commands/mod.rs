@@ -6,7 +6,8 @@
 //! | [`configuration`] | parses a command line together with the files of [`crate::config`] |
 //! | [`host`], [`host_options`], [`inventory`] | this host's role, its settings, and what clusterd has made |
 //!
-//! `server` and `agent` are in [`crate::roles`]. [`crate::cli::ctl`] and [`crate::cli::reload`] have their own folders.
+//! `server` and `agent` are in [`crate::roles`]. [`crate::cli::ctl`] and [`crate::cli::reload`] have their
+//! own folders.
 
 pub(crate) mod acme;
 pub(crate) mod backup;

@@ -68,7 +68,8 @@ pub(super) async fn recent(
     text
 }
 
-/// Removes the values of a variable that looks like a credential. People paste the output of `why` into chats.
+/// Removes the values of a variable that looks like a credential. People paste the output of `why` into
+/// chats.
 fn hide_credential(difference: &mut Difference) {
     let Some((_, variable)) = difference.path.split_once(".env[") else { return };
     let name = variable.split(']').next().unwrap_or(variable);

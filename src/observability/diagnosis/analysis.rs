@@ -1,7 +1,7 @@
 //! Widens the explanation of one URL or object to its whole application.
 //!
-//! The steps follow what was asked about. The findings are those of the application, so that a URL, a stack, a
-//! workload and a Service give the same ones. The findings on the way of the question come first.
+//! The steps follow what was asked about. The findings are those of the application, so that a URL, a stack,
+//! a workload and a Service give the same ones. The findings on the way of the question come first.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ fn namespace_of(related: &[Subject]) -> Option<String> {
     workload.or_else(on_path).map(|subject| subject.namespace.clone())
 }
 
-/// Adds what an explanation lacks. Of two equal findings it keeps the application's, which every question gets.
+/// Adds what an explanation lacks. Of two equal findings it keeps the application's, which every question
+/// gets.
 pub(super) fn merge(explanation: &mut Explanation, application: Explanation) {
     let Explanation { steps, findings, related } = application;
 
@@ -146,7 +147,8 @@ pub(super) fn concerns(finding: &Finding, asked: &[Subject]) -> bool {
     finding.subject.iter().chain(&finding.affects).any(|subject| asked.contains(subject))
 }
 
-/// Puts the failures before the hints, and those that were asked about first. Otherwise the order of the path stays.
+/// Puts the failures before the hints, and those that were asked about first. Otherwise the order of the path
+/// stays.
 fn rank(findings: &mut [Finding], asked: &[Subject]) {
     findings.sort_stable_by_key(|finding| {
         (

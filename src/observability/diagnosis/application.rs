@@ -1,7 +1,8 @@
 //! Groups the objects of a namespace into applications, for `why` and for the dashboard.
 //!
-//! Every topmost workload is in exactly one application: its stack, its Helm release, or the one that its labels
-//! name. A Service belongs to the applications whose pods it selects, and a route to those of its Services.
+//! Every topmost workload is in exactly one application: its stack, its Helm release, or the one that its
+//! labels name. A Service belongs to the applications whose pods it selects, and a route to those of its
+//! Services.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -1,8 +1,8 @@
 //! Turns a symptom into its cause, where a log or a measurement confirms a suspicion.
 //!
-//! A finding keeps its reason, its severity and its subject. It takes the summary, the advice and the command of
-//! the cause. Logs and Secrets are read with the caller's permissions, so a caller who may not read the evidence
-//! gets the symptom.
+//! A finding keeps its reason, its severity and its subject. It takes the summary, the advice and the command
+//! of the cause. Logs and Secrets are read with the caller's permissions, so a caller who may not read the
+//! evidence gets the symptom.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::object::time;
 
 /// The most failing pods that `status` examines. At most [`hints::PODS_MAX`] of them are from one namespace.
 const STATUS_PODS_MAX: usize = 8;
-/// The failures without a log whose message from the node can confirm a suspicion, and those of a program that
-/// runs but does not listen.
+/// The failures without a log whose message from the node can confirm a suspicion, and those of a program
+/// that runs but does not listen.
 const EXAMINED_REASONS: &[&str] = &[
     "CommandNotFound",
     "CommandNotExecutable",
@@ -111,8 +111,8 @@ pub(super) fn is_consequence(finding: &Finding) -> bool {
     matches!(finding.cause.as_deref(), Some(hints::DEPENDENCY_DOWN | LOOPBACK))
 }
 
-/// Gives the findings their causes and their next steps. Appends the failures that only the examinations show,
-/// and then the hints.
+/// Gives the findings their causes and their next steps. Appends the failures that only the examinations
+/// show, and then the hints.
 pub(super) async fn conclude(
     inventory: &Arc<Inventory>,
     findings: Vec<Finding>,

@@ -1,6 +1,7 @@
 //! The Services behind a route, and the URLs at which an application is published.
 //!
-//! A URL has the scheme with which the ingress serves it now. A rule for a wildcard or for all hosts has no URL.
+//! A URL has the scheme with which the ingress serves it now. A rule for a wildcard or for all hosts has no
+//! URL.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Answers `why` for a URL, a stack or an object.
 //!
-//! An object is explained only to a caller who may get it. An explanation says what its caller's permissions and
-//! the limits have kept out of it.
+//! An object is explained only to a caller who may get it. An explanation says what its caller's permissions
+//! and the limits have kept out of it.
 
 use serde_json::json;
 

@@ -34,7 +34,8 @@ const USAGE: &str = "name an object or a URL, such as deploy/web, stack/shop or 
 /// Arguments of `ctl why`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Why {
-    /// An object such as deploy/web, a stack such as stack/shop, or a URL or host name that the cluster serves
+    /// An object such as deploy/web, a stack such as stack/shop, or a URL or host name that the cluster
+    /// serves
     #[arg(value_name = "TYPE/NAME | TYPE | URL")]
     target: String,
     /// The object's name, after a TYPE

@@ -1,4 +1,5 @@
-//! Tests the zone file, and the providers against mocks. `tests/it/ingress/acme_dns.rs` tests orders with Knot.
+//! Tests the zone file, and the providers against mocks. `tests/it/ingress/acme_dns.rs` tests orders with
+//! Knot.
 
 use std::convert::Infallible;
 use std::fs;

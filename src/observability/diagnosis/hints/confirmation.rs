@@ -1,7 +1,7 @@
 //! Decides which hint, if any, a container's log confirms.
 //!
-//! A hint about a setting is confirmed by the error that the setting predicts. Without such a hint, a decisive
-//! error is the cause itself. Every other hint stays a hint.
+//! A hint about a setting is confirmed by the error that the setting predicts. Without such a hint, a
+//! decisive error is the cause itself. Every other hint stays a hint.
 
 use super::container::Container;
 use super::symptom::{self, Symptom};

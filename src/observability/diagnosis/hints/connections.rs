@@ -31,7 +31,8 @@ struct Mention<'a> {
     port: Option<u16>,
 }
 
-/// Returns what a line calls a host: `HOST:PORT`, an IP address, and any word if the line has a port elsewhere.
+/// Returns what a line calls a host: `HOST:PORT`, an IP address, and any word if the line has a port
+/// elsewhere.
 fn mentions(line: &str) -> Vec<Mention<'_>> {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !".-_:".contains(letter);
     let words = line.split(is_separator).map(|word| word.trim_matches(['.', ':']));

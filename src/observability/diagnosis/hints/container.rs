@@ -221,7 +221,8 @@ impl<'a> Container<'a> {
         !self.is_ready() || self.blames_previous_run == Some(true)
     }
 
-    /// Returns the last exit of a failing container, unless that was a success or the current run is at fault.
+    /// Returns the last exit of a failing container, unless that was a success or the current run is at
+    /// fault.
     pub(super) fn failed_exit(&self) -> Option<&'a Exit> {
         let status = self.status()?;
         if !self.is_failing()

@@ -1,8 +1,8 @@
 //! Settings that are often mistakes, and the errors in a container's log.
 //!
-//! A hint states a fact and has the severity of a risk, so it changes no exit code. Only `why` gives hints. If the
-//! log confirms a hint, the [`Examination`] also has it as a cause. Hints quote names and a line of a log, and no
-//! variable's value.
+//! A hint states a fact and has the severity of a risk, so it changes no exit code. Only `why` gives hints.
+//! If the log confirms a hint, the [`Examination`] also has it as a cause. Hints quote names and a line of a
+//! log, and no variable's value.
 
 mod addresses;
 mod confirmation;

@@ -95,10 +95,11 @@ pub(super) fn is_unknown(scene: &Scene, pod: &Item, host: &str) -> bool {
         && scene.cluster.get(Kind::SERVICE, namespace_in(scene, pod, host), name).is_absent()
 }
 
-/// Returns the Service of another namespace that the workload `client` probably means by a name that its own namespace lacks.
+/// Returns the Service of another namespace that the workload `client` probably means by a name that its own
+/// namespace lacks.
 ///
-/// That is the only Service with this name, and one that is shared. A Service of another environment or stack is
-/// never offered, because whoever follows the advice would connect staging to the production database.
+/// That is the only Service with this name, and one that is shared. A Service of another environment or stack
+/// is never offered, because whoever follows the advice would connect staging to the production database.
 pub(in crate::observability::diagnosis) fn meant_elsewhere<'a>(
     local: &Inventory,
     cluster: &'a Inventory,

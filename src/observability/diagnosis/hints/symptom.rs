@@ -87,8 +87,8 @@ impl<'a> Symptom<'a> {
 
     /// Returns the error in a log from the time of a failed request.
     ///
-    /// A server also logs the errors of its background work. So a known error is preferred to an unknown one only
-    /// if it is a part of a stack trace, or if the log has no other error.
+    /// A server also logs the errors of its background work. So a known error is preferred to an unknown one
+    /// only if it is a part of a stack trace, or if the log has no other error.
     pub(super) fn of_requests(log: &'a str) -> Option<Self> {
         let lines: Vec<&str> = log.lines().collect();
         let mut known = Vec::new();
@@ -133,7 +133,8 @@ impl<'a> Symptom<'a> {
 
     /// Whether this error is the last thing that has gone wrong, and so explains a failure.
     ///
-    /// A server goes on after a failed request, so for a site only a later error of another kind speaks against it.
+    /// A server goes on after a failed request, so for a site only a later error of another kind speaks
+    /// against it.
     pub(super) fn is_decisive(&self, log: &str, fails_requests: bool) -> bool {
         if ["", UNRECOGNIZED].contains(&self.reason) {
             return false;

@@ -1,7 +1,7 @@
 //! Looks at the responses that a route really gives: server errors, redirect loops, and nothing but 404.
 //!
-//! Nodes count the responses. An error counts only while the process that gave it is still behind the route, so
-//! a repair ends the finding without another request, and an edit that repairs nothing does not.
+//! Nodes count the responses. An error counts only while the process that gave it is still behind the route,
+//! so a repair ends the finding without another request, and an edit that repairs nothing does not.
 
 use jiff::SignedDuration;
 

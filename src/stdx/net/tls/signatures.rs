@@ -2,8 +2,8 @@
 
 /// Implements the three methods with which a rustls verifier checks a handshake's signatures.
 ///
-/// The argument is the path from `self` to the verifier's `WebPkiSupportedAlgorithms`. It is a macro because rustls
-/// has two traits with these methods, one for clients and one for servers.
+/// The argument is the path from `self` to the verifier's `WebPkiSupportedAlgorithms`. It is a macro because
+/// rustls has two traits with these methods, one for clients and one for servers.
 macro_rules! verify_signatures_with {
     ($($field:ident).+) => {
         fn verify_tls12_signature(

@@ -90,7 +90,8 @@ pub(crate) struct EndpointConditions {
     pub ready: Option<bool>,
 }
 
-/// A NetworkPolicy. Its label selectors stay JSON for `Selector::from_label_selector`, and are null if absent.
+/// A NetworkPolicy. Its label selectors stay JSON for `Selector::from_label_selector`, and are null if
+/// absent.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PolicyView {
