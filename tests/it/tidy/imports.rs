@@ -5,6 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// How many imports are followed for one name.
+///
+/// The imports of a function or an inline module count as those of its file. So they can form a loop that
+/// the compiler does not see, such as an inline `use super::name` and the parent's re-export of that name.
+const REEXPORTS_MAX: usize = 16;
+
 /// The segments of a path, such as `["api", "state", "Api"]`.
 type ItemPath = Vec<String>;
 
@@ -184,7 +190,11 @@ struct Crate(BTreeMap<ItemPath, Module>);
 
 impl Crate {
     /// Resolves a path that is written in `from`. Returns `None` for other crates and local names.
-    fn resolve(&self, from: &[String], path: &[String]) -> Option<Target> {
+    fn resolve(&self, from: &[String], path: &[String], depth: usize) -> Option<Target> {
+        if depth > REEXPORTS_MAX {
+            return None;
+        }
+
         let mut module = from.to_vec();
 
         for (index, segment) in path.iter().enumerate() {
@@ -198,7 +208,7 @@ impl Crate {
                 _ if self.0.contains_key(&child) => module = child,
                 // `use url::Url` and `use url` name a crate, and would otherwise resolve for ever.
                 _ => match import.filter(|import| import[0] != *segment) {
-                    Some(import) => match self.resolve(&module, import)? {
+                    Some(import) => match self.resolve(&module, import, depth + 1)? {
                         Target::Module(imported) => module = imported,
                         item => return Some(item),
                     },
@@ -225,7 +235,7 @@ pub fn graph<'a>(sources: impl IntoIterator<Item = (&'a str, &'a str)>) -> Graph
     for (path, module) in &all.0 {
         let used = graph.entry(module.file.clone()).or_default();
         for mention in &module.mentions {
-            if let Some(Target::ItemOf(owner)) = all.resolve(path, mention)
+            if let Some(Target::ItemOf(owner)) = all.resolve(path, mention, 0)
                 && owner != *path
                 && !owner.is_empty()
             {
@@ -250,4 +260,14 @@ fn reexports_are_followed_and_text_is_ignored() {
     assert_eq!(used_by("a/b.rs"), ["a/c.rs", "a/mod.rs"]);
     assert!(used_by("a/c.rs").is_empty());
     assert_eq!(used_by("d.rs"), ["a/b.rs"]);
+}
+
+#[test]
+fn an_inline_test_can_import_a_name_that_the_parent_reexports() {
+    let graph = graph([
+        ("a/mod.rs", "mod b; pub use b::B;"),
+        ("a/b.rs", "pub struct B; mod tests { use super::B; }"),
+    ]);
+
+    assert!(graph["a/b.rs"].is_empty());
 }

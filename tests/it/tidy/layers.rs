@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::rule::{Sample, Source, enforce};
-use super::{OWNED, imports};
+use super::{OWNED, imports, without_tests};
 
 /// The layers, lowest first. A file may use its own unit and lower layers only.
 const LAYERS: &[&[&str]] = &[
@@ -111,7 +111,9 @@ fn may_import(own: &str, used: &str) -> bool {
 }
 
 fn forbidden_imports(sources: &[Source]) -> Vec<String> {
-    let graph = imports::graph(sources.iter().map(|file| (file.path.as_str(), file.text.as_str())));
+    // In an inline test module, `super` is the file itself, which the graph would take for its parent.
+    let files = sources.iter().map(|file| (file.path.as_str(), without_tests(&file.text)));
+    let graph = imports::graph(files);
     let folder_of = |unit: &str| unit.split('/').next().map(str::to_owned);
 
     let mut errors = Vec::new();
