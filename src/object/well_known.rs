@@ -60,6 +60,10 @@ pub(crate) mod label {
     pub(crate) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
     /// On the default roles and their bindings.
     pub(crate) const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
+    /// The application that an object belongs to, such as `mysql`.
+    pub(crate) const APP_NAME: &str = "app.kubernetes.io/name";
+    /// One installation of an application, such as `mysql-shop`.
+    pub(crate) const APP_INSTANCE: &str = "app.kubernetes.io/instance";
     /// The tool that has created an object.
     pub(crate) const APP_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
     /// On a cluster service: its name in `cluster-info`.

@@ -144,13 +144,7 @@ async fn respond(
     let host = headers::host_name(&authority)?;
     let upgrade = headers::remove_hop_by_hop(request).filter(|_| body.is_end_stream());
 
-    let trusted_proxies = &client.state.options.ingress_trusted_proxies;
-    let forwarded = Forwarded::take_from(
-        &mut request.headers,
-        &client.peer,
-        client.listener.scheme,
-        trusted_proxies,
-    );
+    let forwarded = take_forwarded(client, request);
     record.set_origin(&forwarded);
 
     let info = RequestInfo {
@@ -217,6 +211,12 @@ async fn respond(
             redirect_loop::leads_back(&asked, response.status(), response.headers());
     }
     Ok(response)
+}
+
+/// Takes the forwarding headers out of a request. Only those of a trusted proxy are believed.
+fn take_forwarded<'a>(client: &'a Client, request: &mut Parts) -> Forwarded<'a> {
+    let trusted = &client.state.options.ingress_trusted_proxies;
+    Forwarded::take_from(&mut request.headers, &client.peer, client.listener.scheme, trusted)
 }
 
 /// Refuses a malformed request and normalizes its URI. Returns the target as it was written, if that differs.

@@ -13,11 +13,11 @@ use super::{sites, workloads};
 use crate::model::finding::{Application, ApplicationKind, Finding, Subject};
 use crate::model::request_path::Table;
 use crate::object::annotations::STACK_LABEL;
+use crate::object::well_known::label::{APP_INSTANCE, APP_NAME};
 
 const HELM_RELEASE: &str = "meta.helm.sh/release-name";
 /// The labels that name an application. The first that a workload has decides.
-const NAME_LABELS: [&str; 4] =
-    ["app.kubernetes.io/part-of", "app.kubernetes.io/instance", "app.kubernetes.io/name", "app"];
+const NAME_LABELS: [&str; 4] = ["app.kubernetes.io/part-of", APP_INSTANCE, APP_NAME, "app"];
 /// A Service that selects more workloads belongs only to the applications of the first ones.
 const SELECTED_WORKLOADS_MAX: usize = 8;
 const APPLICATIONS_MAX: usize = 500;

@@ -39,7 +39,10 @@ fn stacks_releases_and_labels_make_applications_that_can_share_a_route() {
     let mut release = deployment("wiki", json!({}));
     release["metadata"]["annotations"] = json!({"meta.helm.sh/release-name": "docs"});
 
-    let rule = |host: &str, path: &str, service: &str| json!({"host": host, "http": {"paths": [{"path": path, "backend": {"service": {"name": service}}}]}});
+    let rule = |host: &str, path: &str, service: &str| {
+        let path = json!({"path": path, "backend": {"service": {"name": service}}});
+        json!({"host": host, "http": {"paths": [path]}})
+    };
     let rules = [
         rule("shop.test", "/", "front"),
         rule("docs.test", "/wiki(/|$)", "wiki"),

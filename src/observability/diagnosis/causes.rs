@@ -176,9 +176,13 @@ fn explain_routes(findings: &mut [Finding], symptoms: &[Finding]) {
 }
 
 fn is_about(finding: &Finding, examination: &Examination) -> bool {
-    suspect(finding).as_ref() == Some(&examination.pod)
-        // Any container of a pod can be behind a failed request.
-        && finding.log.as_ref().is_none_or(|log| log.error_age.is_some() || log.container == examination.container)
+    // Any container of a pod can be behind a failed request.
+    let is_its_container = finding
+        .log
+        .as_ref()
+        .is_none_or(|log| log.error_age.is_some() || log.container == examination.container);
+
+    is_its_container && suspect(finding).as_ref() == Some(&examination.pod)
 }
 
 /// Replaces a symptom at the end of a step's `text` by its cause. The first entries of `findings` are the

@@ -188,17 +188,22 @@ fn with_pod(facts: &Facts, route: &Item, streak: &Streak<'_>, mut finding: Findi
 
 fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
     let FailingRule { status, rule, .. } = streak.failing;
+    let backend_failing = |failure: &str| {
+        let summary = format!("The ingress answers {status} for {rule}: {failure}.");
+        Finding::broken("BackendFailing", summary)
+    };
 
     match (&streak.failing.failure, streak.failing.endpoint) {
         // Nodes send a failure only as text.
-        (Some(failure), _) if failure.contains("namespace is confined") => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}."))
-                .advice(
-                    "An administrator can allow that with `clusterd ctl access confine --allow`.",
-                )
-        }
-        (Some(failure), Some(endpoint)) if seems_to_expect_tls(route, streak, failure, endpoint.port()) => {
-            let summary = format!("The ingress sends plain HTTP to port {}, where the backend expects HTTPS.", endpoint.port());
+        (Some(failure), _) if failure.contains("namespace is confined") => backend_failing(failure)
+            .advice("An administrator can allow that with `clusterd ctl access confine --allow`."),
+        (Some(failure), Some(endpoint))
+            if seems_to_expect_tls(route, streak, failure, endpoint.port()) =>
+        {
+            let port = endpoint.port();
+            let summary = format!(
+                "The ingress sends plain HTTP to port {port}, where the backend expects HTTPS."
+            );
             let finding = Finding::broken("BackendFailing", summary)
                 .evidence(format!("The ingress answers {status} for {rule}: {failure}."))
                 .advice(
@@ -208,21 +213,20 @@ fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
             Finding { cause: Some("BackendNeedsTls".to_owned()), ..finding }
         }
         (Some(failure), _) if failure.contains("did not respond in time") => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}.")).advice(
+            backend_failing(failure).advice(
                 "Read the backend's log. If its requests are meant to take that long, raise the annotation \
                  nginx.ingress.kubernetes.io/proxy-read-timeout, which is 60 seconds by default.",
             )
         }
-        (Some(failure), _) => {
-            Finding::broken("BackendFailing", format!("The ingress answers {status} for {rule}: {failure}."))
-                .advice("Read the backend's log, and check that it speaks the route's protocol.")
-        }
+        (Some(failure), _) => backend_failing(failure)
+            .advice("Read the backend's log, and check that it speaks the route's protocol."),
         (None, Some(_)) => {
             let summary = format!("The application itself answers {status} for {rule}.");
             Finding::broken("ServerErrors", summary).advice("Read its log.")
         }
         (None, None) => {
-            let summary = format!("A rule or filter of the route answers {status} for {rule} itself.");
+            let summary =
+                format!("A rule or filter of the route answers {status} for {rule} itself.");
             Finding::broken(UNKNOWN_CAUSE, summary)
                 .advice("Check its authentication, rate limits and middlewares.")
         }

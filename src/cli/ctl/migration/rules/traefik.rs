@@ -16,13 +16,12 @@ use crate::model::network_policy::{
 use crate::object::selector::Selector;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::annotation::LAST_APPLIED;
+use crate::object::well_known::label::{APP_INSTANCE, APP_NAME};
 use crate::object::{Value, meta};
 
 const NAME: &str = "traefik";
 const HOST: &str = "traefik.kube-system";
-const NAME_LABEL: &str = "app.kubernetes.io/name";
-const LABELS: [(&str, &str); 2] =
-    [(NAME_LABEL, NAME), ("app.kubernetes.io/instance", "traefik-kube-system")];
+const LABELS: [(&str, &str); 2] = [(APP_NAME, NAME), (APP_INSTANCE, "traefik-kube-system")];
 
 const USE_SERVICE: &str = "Use the Service clusterd-ingress in kube-system, with its ports 80 and \
                            443 (docs/reference/ingress.md#reach-the-ingress-from-a-pod).";
@@ -47,7 +46,7 @@ impl<'a> Traefik<'a> {
     pub(super) fn new(moved: &'a Inventory) -> Self {
         let runs_traefik = |id: &ObjectId| {
             let template = pod_template_path(id).and_then(|path| meta::at(moved.get(id)?, path));
-            template.is_some_and(|it| meta::text(it, &["metadata", "labels", NAME_LABEL]) == NAME)
+            template.is_some_and(|it| meta::text(it, &["metadata", "labels", APP_NAME]) == NAME)
         };
         let system = moved.find("", "Namespace", "", SYSTEM_NAMESPACE).unwrap_or(&Value::Null);
         let routes = moved.ids().filter(|id| id.kind == "Ingress" || id.kind.ends_with("Route"));
