@@ -1,8 +1,6 @@
 //! The tantivy index of a full segment, which finds the blocks that have a term.
 //!
-//! It is built once, without threads, and never merged. Each block is 1,024 documents: the high 10 bits of a
-//! term select the document, and only the low 16 bits are indexed. So the dictionary, which is what costs
-//! tantivy time and memory, has at most 65,536 entries, however many different words the segment has.
+//! It is [built](term_files) once, without threads, and never merged.
 //!
 //! The same archive has the segment's [row lists](row_lists). Release 0.3.0 and earlier ones
 //! neither write nor read them, and an index is complete without them.
@@ -13,32 +11,23 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use tantivy::directory::{RamDirectory, TerminatingWrite};
-use tantivy::index::SegmentComponent;
-use tantivy::schema::{Field, IndexRecordOption, NumericOptions, Schema};
-use tantivy::{
-    Directory, DocSet, HasLen, Index, IndexSettings, InvertedIndexReader, SegmentReader,
-    TERMINATED, TantivyDocument,
-};
+use tantivy::directory::RamDirectory;
+use tantivy::schema::IndexRecordOption;
+use tantivy::{Directory, DocSet, HasLen, Index, InvertedIndexReader, SegmentReader, TERMINATED};
 
 use super::archive::{self, Archive};
 use super::block_terms::{BlockTerms, Rows};
 use super::encoding::damaged;
 use super::row_lists;
+use super::term_files::{self, DOCUMENTS_PER_BLOCK, FIELD, INDEXED_BITS, indexed_part};
 use crate::observability::logging::query::text::Term;
 
-const DOCUMENTS_PER_BLOCK: u32 = 1024;
-const INDEXED_BITS: u32 = 16;
-/// The only field of the schema.
-const FIELD: Field = Field::from_field_id(0);
 /// The archive's file with the headers of the blocks.
 const HEADERS_FILE: &str = "headers";
 /// The archive's file with the row lists. Another encoding of them needs another name.
 const ROWS_FILE: &str = "rows";
 /// The row lists may take the place of the document store, and a sixth of tantivy's files more.
 const ROWS_SHARE: usize = 6;
-/// tantivy sizes its hash table by this budget.
-const MEMORY_BUDGET_BYTES: usize = 1024 * 1024;
 
 pub(super) struct TermIndex {
     archive: Archive,
@@ -57,10 +46,10 @@ impl TermIndex {
         headers: &[u8],
     ) -> io::Result<Self> {
         let directory = RamDirectory::create();
-        let index = build(directory.clone(), blocks).map_err(io::Error::other)?;
+        let index = term_files::build(directory.clone(), blocks).map_err(io::Error::other)?;
 
         let growth_bytes = directory.total_mem_usage() / ROWS_SHARE;
-        let freed_bytes = empty_document_store(&index).map_err(io::Error::other)?;
+        let freed_bytes = term_files::empty_document_store(&index).map_err(io::Error::other)?;
         let rows = row_lists::encode(blocks, entries, freed_bytes + growth_bytes);
 
         let mut names = index.directory().list_managed_files();
@@ -139,48 +128,6 @@ impl TermIndex {
         }
         Some(selected)
     }
-}
-
-/// Returns the low bits of a term as the high bits of a key. A lookup decodes 4 KB of the dictionary, which
-/// would hold four times as many entries if the keys shared a long prefix.
-fn indexed_part(term: Term) -> u64 {
-    u64::from(term) << (u64::BITS - INDEXED_BITS)
-}
-
-fn build(directory: RamDirectory, blocks: &[Arc<BlockTerms>]) -> tantivy::Result<Index> {
-    let mut schema = Schema::builder();
-    schema.add_u64_field("term", NumericOptions::default().set_indexed());
-
-    let settings =
-        IndexSettings { docstore_compress_dedicated_thread: false, ..Default::default() };
-    let builder = Index::builder().schema(schema.build()).settings(settings);
-    let mut writer = builder.single_segment_index_writer(directory, MEMORY_BUDGET_BYTES)?;
-
-    for block in blocks {
-        let mut terms = block.terms.iter().copied().peekable();
-        for number in 0..DOCUMENTS_PER_BLOCK {
-            let mut document = TantivyDocument::with_capacity(64);
-            while let Some(term) = terms.next_if(|term| term >> INDEXED_BITS == number) {
-                document.add_u64(FIELD, indexed_part(term));
-            }
-            writer.add_document(document)?;
-        }
-    }
-    writer.finalize()
-}
-
-/// Empties tantivy's document store, and returns its former size. The store has five bytes for each
-/// document, although no field is stored. A reader needs the file, but never reads its content.
-fn empty_document_store(index: &Index) -> tantivy::Result<usize> {
-    let directory = index.directory();
-    let mut bytes = 0;
-    for segment in index.searchable_segment_metas()? {
-        let path = segment.relative_path(SegmentComponent::Store);
-        bytes += directory.open_read(&path)?.len();
-        directory.delete(&path).map_err(io::Error::other)?;
-        directory.open_write(&path)?.terminate()?;
-    }
-    Ok(bytes)
 }
 
 fn open_reader(archive: Archive) -> Option<Arc<InvertedIndexReader>> {
