@@ -313,6 +313,24 @@ async fn attach_is_shared_and_a_disconnect_does_not_stop_the_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn attach_fails_if_the_container_exits_just_before_it() {
+    let Some(fixture) = Fixture::new("exited").await else { return };
+    fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;
+    let pod = fixture.server.get("/api/v1/namespaces/default/pods/p").await.value;
+    let status = &pod["status"]["containerStatuses"][0];
+    let id = meta::text(status, &["containerID"]).strip_prefix("docker://").unwrap();
+
+    // The kubelet refuses a container that it knows to have exited, so this asks the engine itself.
+    fixture.engine.stop(id, Duration::ZERO).await.unwrap();
+    let mut session = fixture.engine.attach(id, false, false).await.unwrap();
+    let end = tokio::time::timeout(TIMEOUT, session.output.next()).await.expect("the attach hangs");
+
+    assert_eq!(end.unwrap().unwrap_err().to_string(), "the container has exited");
+    assert!(session.output.next().await.is_none());
+    fixture.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_disconnect_closes_stdin_or_hangs_up_the_tty() {
     let Some(fixture) = Fixture::new("gone").await else { return };
     fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;

@@ -5,6 +5,7 @@
 //! the format.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
@@ -23,6 +24,8 @@ const READ_BYTES: usize = 32 * 1024;
 /// Size of the header of a multiplexed frame: the stream type, then the length in the last four bytes.
 const FRAME_HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
+/// How long Docker may take to send the next part of what an exited container has written.
+const REMAINING_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn unreachable_error(error: impl std::fmt::Display) -> EngineError {
     EngineError::Unreachable(error.to_string())
@@ -72,6 +75,22 @@ pub async fn session(
     let (reader, writer) = tokio::io::split(TokioIo::new(upgraded?));
     let output = if tty { raw_output(reader) } else { demultiplex(reader) };
     Ok(Session { id, output, input: Box::pin(writer) })
+}
+
+/// Returns the output of an attached container that has exited.
+///
+/// If the container exited after the attach, Docker sends the rest and closes the connection. If it exited
+/// before, Docker waits for another start, which never comes. The output then ends with an error, at which
+/// `kubectl run` and `ctl run` print the log instead.
+pub(super) fn remaining_output(output: OutputStream) -> OutputStream {
+    futures::stream::unfold(Some(output), |output| async move {
+        let mut output = output?;
+        match tokio::time::timeout(REMAINING_OUTPUT_TIMEOUT, output.next()).await {
+            Ok(chunk) => Some((chunk?, Some(output))),
+            Err(_) => Some((Err(EngineError::Conflict("the container has exited".into())), None)),
+        }
+    })
+    .boxed()
 }
 
 fn status_error(code: StatusCode, body: &[u8]) -> EngineError {
@@ -175,5 +194,19 @@ mod tests {
             }
             assert_eq!((out.as_slice(), err.as_slice()), (&b"ab"[..], &b"!"[..]));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_gets_all_that_an_exited_container_wrote() {
+        let chunks = ["one", "two"].map(|text| Ok(Output::Stdout(Bytes::from(text))));
+        let mut output = remaining_output(futures::stream::iter(chunks).boxed());
+
+        for text in ["one", "two"] {
+            tokio::time::sleep(REMAINING_OUTPUT_TIMEOUT * 2).await;
+            assert!(
+                matches!(output.next().await, Some(Ok(Output::Stdout(bytes))) if bytes == text)
+            );
+        }
+        assert!(output.next().await.is_none());
     }
 }

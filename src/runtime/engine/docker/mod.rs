@@ -401,7 +401,13 @@ impl ContainerEngine for DockerEngine {
             u8::from(stdin),
             NO_DETACH_KEYS.replace('^', "%5E").replace('@', "%40").replace(',', "%2C")
         );
-        self.hijack(&path, String::new(), tty, id.to_owned()).await
+        let mut session = self.hijack(&path, String::new(), tty, id.to_owned()).await?;
+
+        // Only a check after attaching leaves no moment at which an exit is missed.
+        if let State::Exited { .. } = self.inspect(id).await?.state {
+            session.output = hijack::remaining_output(session.output);
+        }
+        Ok(session)
     }
 
     async fn attach_resize(&self, id: &str, width: u16, height: u16) -> Result<()> {
