@@ -35,6 +35,9 @@ const PARTIAL_GRACE: i64 = 5 * 60_000;
 /// back, old and new samples overlap for as long as the step was, so the wait grows up to the second limit.
 const CLOCK_STEP_GRACE_MIN: i64 = 5 * 60_000;
 const CLOCK_STEP_GRACE_MAX: i64 = 60 * 60_000;
+/// For this long after a disk has hung, no alert is resolved. The node's series return only with each target's
+/// next scrape, however short the group's own interval is.
+const STALLED_DISK_GRACE: i64 = 5 * 60_000;
 /// The number of rules whose samples are fetched with one request per node.
 const PREFETCH_RULES_MAX: usize = 32;
 /// An untrusted group waits this long for room to prefetch, and then lets each rule fetch its own samples.
@@ -256,8 +259,8 @@ impl Group {
         let now = shared.now();
         self.follow_clock_step(now);
         if has_stalled_disk(&shared) {
-            self.restored_until =
-                self.restored_until.max(now + RESTORE_INTERVALS * definition.interval);
+            let grace = STALLED_DISK_GRACE.max(RESTORE_INTERVALS * definition.interval);
+            self.restored_until = self.restored_until.max(now + grace);
         }
 
         let started = Instant::now();
