@@ -462,21 +462,19 @@ async fn no_alert_ends_while_the_disk_of_a_live_node_hangs() {
 #[tokio::test(start_paused = true)]
 async fn after_a_hung_disk_a_frequent_rule_waits_for_the_next_scrapes() {
     let fixture = Fixture::start(&["full 1"]);
-    let put_node = |is_stalled: &str| {
-        let conditions = json!([
-            {"type": "Ready", "status": "True"},
-            {"type": "DiskStalled", "status": is_stalled},
-        ]);
+    let put_node = |types: &[&str]| {
+        let conditions =
+            Vec::from_iter(types.iter().map(|kind| json!({"type": kind, "status": "True"})));
         let node = json!({"metadata": {"name": "n"}, "status": {"conditions": conditions}});
         fixture.api.put(&k8s_openapi::api::core::v1::Node::gvr(), node);
     };
     let group =
         json!({"name": "g", "interval": "5s", "rules": [{"alert": "Full", "expr": "full"}]});
 
-    put_node("True");
+    put_node(&["Ready", "DiskStalled"]);
     fixture.put_file("monitoring", &json!({"groups": [group]}).to_string());
     fixture.at(900).await;
-    put_node("False");
+    put_node(&["Ready"]);
 
     fixture.at(1180).await;
     assert_eq!(fixture.states(), ["Full:firing"]);
