@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `block`, `segment` | 256 KiB of entries; a file of up to 64 MiB of them |
-//! | `term_index`, `term_files`, `archive` | the tantivy index of a segment, how it is written, and its file |
+//! | `term_index`, `term_files`, `archive` | the tantivy index of a segment, its writer, and its file |
 //! | `block_terms`, `row_lists` | the rows that have a term, in memory and in that file |
 //! | `journal` | the newest entries and the read positions |
 //! | `writer`, `recovery` | appending, limits, and the start after a crash |
