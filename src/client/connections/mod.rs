@@ -65,11 +65,22 @@ const SUPERSEDED_REVISION_GAP: u64 = 500_000_000;
 
 type HttpResponse = Response<Incoming>;
 
-/// A pooled connection, with the generation of the TLS configuration that it was opened with.
+/// What a client shows to a server.
+///
+/// A connection keeps the credentials that it was opened with. Otherwise, while a token replaces a
+/// certificate or the reverse, a request could be sent with neither, and be taken as anonymous.
+pub(super) struct Credentials {
+    /// The TLS configuration, with the client's certificate if it has one.
+    pub tls: TlsConnector,
+    /// The value of the `Authorization` header, if the client has a token.
+    pub authorization: Option<HeaderValue>,
+}
+
+/// A pooled connection, with the credentials that it was opened with.
 struct PooledConnection {
     server: Arc<Server>,
     sender: Sender,
-    tls_generation: u64,
+    credentials: Arc<Credentials>,
 }
 
 impl PooledConnection {
@@ -78,7 +89,7 @@ impl PooledConnection {
         Some(Self {
             server: self.server.clone(),
             sender: self.sender.share()?,
-            tls_generation: self.tls_generation,
+            credentials: self.credentials.clone(),
         })
     }
 }
@@ -127,10 +138,8 @@ pub(super) struct Connections {
     pub servers: Servers,
     /// The headers added to every request. `Host` is not among them, because it depends on the server.
     headers: HeaderMap,
-    /// The value of the `Authorization` header, if the client has a token.
-    authorization: RwLock<Option<HeaderValue>>,
-    /// The TLS configuration and its generation, which increases when credentials are rotated.
-    tls: RwLock<(TlsConnector, u64)>,
+    /// The credentials of new connections.
+    credentials: RwLock<Arc<Credentials>>,
     /// HTTP/1.1 connections without a request, and HTTP/2 connections, which stay here while in use.
     idle: Mutex<Vec<PooledConnection>>,
     offers_http2: AtomicBool,
@@ -142,18 +151,21 @@ pub(super) struct Connections {
 }
 
 prove_send_and_sync! {
-    Connections: servers, headers, authorization, tls, idle, offers_http2, max_revision, warned,
-    tasks,
+    Connections: servers, headers, credentials, idle, offers_http2, max_revision, warned, tasks,
 }
 
 impl Connections {
     /// Creates an empty pool. Connections are opened on demand.
-    pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
+    pub fn new(
+        servers: Servers,
+        headers: HeaderMap,
+        credentials: Credentials,
+        tasks: Tasks,
+    ) -> Self {
         Self {
             servers,
             headers,
-            authorization: RwLock::default(),
-            tls: RwLock::new((tls, 0)),
+            credentials: RwLock::new(Arc::new(credentials)),
             idle: Mutex::default(),
             offers_http2: AtomicBool::new(false),
             max_revision: AtomicU64::new(0),
@@ -167,18 +179,15 @@ impl Connections {
         self.offers_http2.store(true, Ordering::Relaxed);
     }
 
-    /// Sets the `Authorization` header of later requests.
-    pub fn set_authorization(&self, value: Option<HeaderValue>) {
-        *self.authorization.write() = value;
+    /// Returns the credentials of new connections.
+    pub fn credentials(&self) -> Arc<Credentials> {
+        self.credentials.read().clone()
     }
 
-    /// Switches new connections to the TLS configuration `tls`. Existing ones are closed after their
-    /// current request, because the old certificate will expire.
-    pub fn set_tls(&self, tls: TlsConnector) {
-        {
-            let mut current = self.tls.write();
-            *current = (tls, current.1 + 1);
-        }
+    /// Switches new connections to `credentials`. Existing ones are closed after their current request,
+    /// because the old credentials will expire.
+    pub fn set_credentials(&self, credentials: Credentials) {
+        *self.credentials.write() = Arc::new(credentials);
         self.idle.lock().clear();
     }
 
@@ -231,7 +240,7 @@ impl Connections {
     ) -> std::result::Result<HttpResponse, ServerError> {
         loop {
             let (mut pooled, is_new) = self.take_or_connect(server, request).await?;
-            match pooled.sender.send(self.request_for_server(server, request)).await {
+            match pooled.sender.send(self.request_on(&pooled, request)).await {
                 Ok(response) => {
                     self.return_to_pool(pooled);
                     return Ok(response);
@@ -269,7 +278,7 @@ impl Connections {
 
             let server = pooled.server.clone();
             let _guard = server.monitor_guard();
-            let sending = pooled.sender.send(self.request_for_server(&server, request));
+            let sending = pooled.sender.send(self.request_on(&pooled, request));
             let sent = self.wait_while_healthy(&server, sending).await;
             if sent.is_err() {
                 self.remove_from_pool(&pooled);
@@ -402,7 +411,7 @@ impl Connections {
             let request =
                 Request::builder().uri("/readyz?exclude=disk").body(Full::default()).ok()?;
             let mut pooled = self.connect(server, false).await.ok()?;
-            pooled.sender.send(self.request_for_server(server, &request)).await.ok()
+            pooled.sender.send(self.request_on(&pooled, &request)).await.ok()
         };
 
         let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
@@ -410,20 +419,20 @@ impl Connections {
         response.is_some_and(|response| !self.is_superseded(server, &response))
     }
 
-    /// Clones `request` and adds the `Host` and authentication headers for `server`.
-    fn request_for_server(
+    /// Clones `request` and adds the `Host` and authentication headers of `connection`.
+    fn request_on(
         &self,
-        server: &Server,
+        connection: &PooledConnection,
         request: &Request<Full<Bytes>>,
     ) -> Request<Full<Bytes>> {
         let mut request = request.clone();
         let headers = request.headers_mut();
-        headers.insert(header::HOST, server.authority.clone());
+        headers.insert(header::HOST, connection.server.authority.clone());
 
         for (name, value) in &self.headers {
             headers.append(name, value.clone());
         }
-        if let Some(value) = &*self.authorization.read() {
+        if let Some(value) = &connection.credentials.authorization {
             headers.append(header::AUTHORIZATION, value.clone());
         }
         request
@@ -481,7 +490,8 @@ impl Connections {
 
     fn add_to_pool(&self, pooled: PooledConnection) {
         let mut idle = self.idle.lock();
-        if pooled.tls_generation == self.tls.read().1 && idle.len() < IDLE_CONNECTIONS_MAX {
+        let is_current = Arc::ptr_eq(&pooled.credentials, &self.credentials.read());
+        if is_current && idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(pooled);
         }
     }
@@ -497,8 +507,8 @@ impl Connections {
         http2: bool,
     ) -> std::result::Result<PooledConnection, ServerError> {
         let disconnect_token = server.disconnect_token();
-        let (connector, tls_generation) = self.tls.read().clone();
-        let mut protocols = connector.config().alpn_protocols.clone();
+        let credentials = self.credentials();
+        let mut protocols = credentials.tls.config().alpn_protocols.clone();
         if http2 {
             protocols.insert(0, HTTP2.to_vec());
             protocols.push(AGENT_ALPN.to_vec());
@@ -511,7 +521,7 @@ impl Connections {
             }
 
             let socket = tcp.as_fd().try_clone_to_owned()?;
-            let handshake = connector.with_alpn(protocols).connect(server.name.clone(), tcp);
+            let handshake = credentials.tls.with_alpn(protocols).connect(server.name.clone(), tcp);
             Ok::<_, std::io::Error>((handshake.await?, socket))
         };
         let (tls, socket) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
@@ -522,7 +532,7 @@ impl Connections {
         // Boxed, because the handshake's state would otherwise be part of every request's future.
         let starting = Sender::start(tls, socket, disconnect_token, &self.tasks).boxed();
         let sender = starting.await.map_err(|error| ServerError::new(server, error))?;
-        Ok(PooledConnection { server: server.clone(), sender, tls_generation })
+        Ok(PooledConnection { server: server.clone(), sender, credentials })
     }
 }
 

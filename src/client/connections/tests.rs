@@ -10,14 +10,17 @@ use hyper::body::Frame;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
+use crate::client::credentials::tls_config_with_roots;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
+use crate::stdx::net::tls::TrustedCertificates;
 
 /// The maximum time that a test waits for an expected result.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,6 +93,8 @@ struct MockMaster {
     url: String,
     behavior: Arc<Mutex<MockMasterBehavior>>,
     requests: Arc<AtomicUsize>,
+    /// The `Authorization` header of each request.
+    authorizations: Arc<Mutex<Vec<Option<HeaderValue>>>>,
     connected: Arc<AtomicUsize>,
     gate: Arc<Notify>,
     _listener: Option<TcpListener>,
@@ -135,10 +140,12 @@ impl MockMaster {
         let (tls, all) = (authority.tls.clone(), tasks.clone());
         let (behavior, gate) = (master.behavior.clone(), master.gate.clone());
         let (requests, connected) = (master.requests.clone(), master.connected.clone());
+        let authorizations = master.authorizations.clone();
         tasks.spawn_once("master", async move {
             while let Ok((tcp, _)) = listener.accept().await {
                 let (tls, behavior, gate, requests) =
                     (tls.clone(), behavior.clone(), gate.clone(), requests.clone());
+                let authorizations = authorizations.clone();
                 connected.fetch_add(1, Ordering::SeqCst);
                 all.spawn_once("connection", async move {
                     let is_stopped = matches!(*behavior.lock(), MockMasterBehavior::Frozen);
@@ -148,6 +155,8 @@ impl MockMaster {
                     let Ok(stream) = tls.accept(tcp).await else { return };
                     let service = service_fn(move |request: Request<Incoming>| {
                         requests.fetch_add(1, Ordering::SeqCst);
+                        let authorization = request.headers().get(header::AUTHORIZATION);
+                        authorizations.lock().push(authorization.cloned());
                         let (behavior, gate) = (*behavior.lock(), gate.clone());
                         let is_check = request.uri().path() == "/readyz";
                         async move {
@@ -381,6 +390,38 @@ async fn connections_are_not_reused_after_certificate_rotation() {
     master.set_behavior(MockMasterBehavior::Respond(200));
     send(&http, Method::POST).await.unwrap();
     assert_eq!(connected(), 2);
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
+async fn a_request_keeps_the_token_that_its_connection_was_opened_with() {
+    let tasks = Tasks::new();
+    let authority = TestCertificate::new();
+    let master = MockMaster::start(&authority, MockMasterBehavior::Frozen, &tasks).await;
+
+    let certificate = CertificateDer::from_pem_slice(authority.pem.as_bytes()).unwrap();
+    let config = tls_config_with_roots(TrustedCertificates::new([certificate].as_slice()), None);
+    let tls = TlsConnector::from(Arc::new(config.unwrap()));
+    let token = Some(HeaderValue::from_static("Bearer first"));
+    let credentials = Credentials { tls: tls.clone(), authorization: token.clone() };
+    let servers = Servers::new(vec![Server::parse(&master.url, None).unwrap()]);
+    let pool = Arc::new(Connections::new(servers, HeaderMap::new(), credentials, tasks.clone()));
+    let post = || pool.send(Request::post("/").body(Full::default()).unwrap());
+
+    // The token is withdrawn during the handshake, as when a plugin returns a certificate instead.
+    let withdraw = async {
+        while master.connected.load(Ordering::SeqCst) == 0 {
+            tokio::task::yield_now().await;
+        }
+        pool.set_credentials(Credentials { tls, authorization: None });
+        master.set_behavior(MockMasterBehavior::Respond(200));
+        master.gate.notify_one();
+    };
+    let (response, ()) = tokio::join!(post(), withdraw);
+    response.unwrap();
+    post().await.unwrap();
+
+    assert_eq!(*master.authorizations.lock(), [token, None]);
     tasks.stop_token().cancel();
 }
 

@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
-use super::connections::Connections;
+use super::connections::{Connections, Credentials};
 use crate::stdx::net::tls::TrustedCertificates;
 
 pub(crate) use exec::ExecPlugin;
@@ -90,12 +90,16 @@ impl CredentialRefresher {
         }
 
         let fresh = Arc::new(self.source.fetch().await?);
-        let header: Option<HeaderValue> = fresh.token.as_deref().map(bearer_header).transpose()?;
-        if fresh.identity.as_ref() != current.as_ref().and_then(|old| old.identity.as_ref()) {
-            let tls = tls_config_with_roots(self.roots.clone(), fresh.identity.as_ref())?;
-            connections.set_tls(TlsConnector::from(Arc::new(tls)));
+        let old = current.as_deref();
+        if !old.is_some_and(|old| old.is_same_as(&fresh)) {
+            let authorization = fresh.token.as_deref().map(bearer_header).transpose()?;
+            let mut tls = connections.credentials().tls.clone();
+            if fresh.identity.as_ref() != old.and_then(|old| old.identity.as_ref()) {
+                let config = tls_config_with_roots(self.roots.clone(), fresh.identity.as_ref())?;
+                tls = TlsConnector::from(Arc::new(config));
+            }
+            connections.set_credentials(Credentials { tls, authorization });
         }
-        connections.set_authorization(header);
 
         *current = Some(fresh.clone());
         Ok(fresh)

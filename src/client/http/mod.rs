@@ -19,7 +19,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio_rustls::TlsConnector;
 
-use super::connections::{Connections, StreamSlot};
+use super::connections::{Connections, Credentials, StreamSlot};
 use super::credentials::{
     CredentialRefresher, CredentialSource, bearer_header, tls_config_with_roots,
 };
@@ -134,8 +134,9 @@ impl Http {
 
         let tls = tls_config_with_roots(roots, access.identity.as_ref())?;
         let tls = TlsConnector::from(Arc::new(tls));
-        let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
-        inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
+        let authorization = access.token.as_deref().map(bearer_header).transpose()?;
+        let credentials = Credentials { tls, authorization };
+        let inner = Connections::new(Servers::new(servers), headers, credentials, tasks);
 
         Ok(Self {
             inner: Arc::new(inner),
@@ -160,7 +161,10 @@ impl Http {
     /// Uses the certificates of `access` for new connections. In-flight requests are not affected.
     pub fn set_credentials(&self, access: &Access) -> anyhow::Result<()> {
         let tls = tls_config_with_roots(trusted_roots(access)?, access.identity.as_ref())?;
-        self.inner.set_tls(TlsConnector::from(Arc::new(tls)));
+        self.inner.set_credentials(Credentials {
+            tls: TlsConnector::from(Arc::new(tls)),
+            authorization: self.inner.credentials().authorization.clone(),
+        });
         Ok(())
     }
 
