@@ -36,6 +36,9 @@ const COMMENT_BYTES_MAX: usize = 1024 * 1024;
 const LINE_BYTES_MAX: usize = 256 * KIB;
 /// How many lines of a pod's response are remembered. Those that are dropped count towards no other limit.
 const KNOWN_SERIES_MAX: usize = 1 << 20;
+/// The limit on active series is also checked after each group of this many samples. A response that exceeds
+/// the limit therefore takes no more memory than one that just fits.
+const SAMPLES_PER_LIMIT_CHECK: usize = 1024;
 /// The limit on active series covers this many bytes of the labels that a target sends for a series, and of
 /// those that relabeling adds. The rest is charged to the namespace.
 const COVERED_SENT_BYTES: usize = 2 * KIB;
@@ -315,11 +318,9 @@ impl Parser {
 
         let mut cursor = Cursor::default();
         let mut known = Vec::with_capacity(self.known.len());
-        for (number, line) in lines(text).enumerate() {
-            if matches!(line.as_bytes(), [] | [b'#', ..]) {
-                continue;
-            }
-
+        let mut sample_lines =
+            lines(text).enumerate().filter(|(_, line)| !matches!(line.as_bytes(), [] | [b'#', ..]));
+        while let Some((number, line)) = sample_lines.next() {
             let parse = |rest: &str| parse_sample(rest, response.is_open_metrics);
             let expected = self.expected_series(line, &mut cursor);
             let (series, (value, own_time)) = match expected.map(|(it, rest)| (it, parse(rest))) {
@@ -351,6 +352,10 @@ impl Parser {
             if let Some(limit) = self.rules.sample_limit.filter(|limit| counts.kept > *limit) {
                 return Err(ScrapeError::TooManySamples(limit));
             }
+
+            if cursor.has_new_series && counts.scraped.is_multiple_of(SAMPLES_PER_LIMIT_CHECK) {
+                self.check_series_limit_early(batch, counts, &mut sample_lines)?;
+            }
         }
 
         self.remember(known, batch.samples());
@@ -358,6 +363,30 @@ impl Parser {
             self.remember_comments(text);
         }
         Ok(())
+    }
+
+    /// Fails if the samples so far exceed the limit on active series. The `remaining` sample lines are then
+    /// counted without being parsed, so that the error and the report give the size of the whole response.
+    fn check_series_limit_early(
+        &self,
+        batch: &Batch<'_>,
+        counts: &mut Counts,
+        remaining: &mut impl Iterator,
+    ) -> Result<(), WriteError> {
+        if !self.rules.is_series_limited {
+            return Ok(());
+        }
+        let Err(error) = batch.check_series_limit() else { return Ok(()) };
+
+        let remaining = remaining.count();
+        counts.scraped += remaining;
+
+        // Only parsing would tell which of the remaining series the rules keep.
+        if self.rules.metric_relabelings.is_empty() {
+            counts.kept += remaining;
+            batch.check_series_limit_for(batch.samples() + remaining)?;
+        }
+        Err(error)
     }
 
     /// Keeps the lines of a response that has `stored` different series, if the namespace can afford it.

@@ -254,7 +254,7 @@ fn one_namespace_cannot_take_all_series() {
     };
     let (first, _second) = (add_writer("a", 80).unwrap(), add_writer("a", 8).unwrap());
     let error = add_writer("a", 1).err().unwrap();
-    assert!(error.starts_with("namespace a would have 89 active series"), "{error}");
+    assert!(error.starts_with("namespace a would have at least 89 active series"), "{error}");
     assert!(add_writer("b", 19).err().unwrap().contains("its share is 18:"));
     let _others = [add_writer("b", 18).unwrap(), add_writer("c", 4).unwrap()];
     drop(first);

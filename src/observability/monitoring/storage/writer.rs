@@ -10,7 +10,7 @@ use foldhash::quality::RandomState;
 
 use super::cells::{RowInput, STRIPE_SERIES, StripeState, set_bits};
 use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
-use super::labels::{Labels, NAMESPACE, push_string, strings};
+use super::labels::{Labels, NAMESPACE, push_string};
 use super::series::Sample;
 use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
 use crate::stdx::build_info::IS_DEVELOPMENT;
@@ -27,8 +27,8 @@ const FRAME_ROW_BYTES_MAX: usize = 16 * 1024 * 1024;
 const ENDED_SERIES_MAX: usize = 1024;
 /// The same, by the size of their labels.
 const ENDED_LABEL_BYTES_MAX: usize = 128 * 1024;
-/// New series are written in records of about this size, because each record is copied twice.
-const SERIES_RECORD_BYTES: usize = 1024 * 1024;
+/// New series are written in records of about this size, because each record is copied.
+const SERIES_RECORD_BYTES: usize = 200 * 1024;
 const SERIES_BYTES_MAX: usize = 16 * 1024;
 const NEW_SERIES_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How far a sample's own timestamp may be from the time of its row, in milliseconds.
@@ -39,8 +39,8 @@ pub(crate) enum WriteError {
     #[error("the node has reached its limit of {0} active series (--monitoring-max-series)")]
     SeriesLimit(usize),
     #[error(
-        "namespace {namespace} would have {needed} active series on this node, and its share is \
-         {share}: drop series, or raise --monitoring-max-series"
+        "namespace {namespace} would have at least {needed} active series on this node, and its \
+         share is {share}: drop series, or raise --monitoring-max-series"
     )]
     NamespaceShare { namespace: String, needed: usize, share: usize },
     #[error("the labels of a series exceed {SERIES_BYTES_MAX} bytes")]
@@ -83,6 +83,30 @@ struct FrameProgress {
     row_bytes: usize,
 }
 
+/// The labels of series that are to be added to a frame, as the records that add them.
+///
+/// One text for all of them would be copied whenever it grows, and the allocator keeps each copy for a while.
+#[derive(Default)]
+struct SeriesRecords {
+    records: Vec<String>,
+    label_bytes: usize,
+}
+
+impl SeriesRecords {
+    /// Adds a series, given by its difference from the common labels.
+    fn push(&mut self, own: &str) {
+        let mut record = self
+            .records
+            .pop_if(|record| record.len() < SERIES_RECORD_BYTES)
+            .unwrap_or_else(|| char::from(RECORD_SERIES).to_string());
+
+        let length_before = record.len();
+        push_string(&mut record, own);
+        self.label_bytes += record.len() - length_before;
+        self.records.push(record);
+    }
+}
+
 fn count_bits(masks: impl Iterator<Item = u64>) -> usize {
     masks.map(|mask| mask.count_ones() as usize).sum()
 }
@@ -119,7 +143,10 @@ impl Writer {
             batch.set(slot, value, time);
         }
 
-        batch.check_series_limit_with(batch.writer.shared.config.max_series / 10)?;
+        batch.check_series_count(
+            batch.counted_series(),
+            batch.writer.shared.config.max_series / 10,
+        )?;
         batch.commit();
         Ok(())
     }
@@ -141,7 +168,7 @@ impl Writer {
             time,
             rows: vec![RowInput::EMPTY; self.states.len()],
             slots: self.slots,
-            new_series: String::new(),
+            new_series: SeriesRecords::default(),
             slot_by_hash: None,
             hasher: RandomState::default(),
             writer: self,
@@ -178,11 +205,11 @@ impl Writer {
     fn start_next_frame(&mut self) {
         let Some(head) = self.head.take() else { return };
 
-        let mut carried = String::new();
+        let mut carried = SeriesRecords::default();
         let mut slots = 0;
         head.frame.read().visit_series(0, &mut |slot, own| {
             if self.active[slot / STRIPE_SERIES] & (1 << (slot % STRIPE_SERIES)) != 0 {
-                push_string(&mut carried, own);
+                carried.push(own);
                 slots += 1;
             }
         });
@@ -198,7 +225,7 @@ impl Writer {
         let sizes = (0..slots).step_by(STRIPE_SERIES).map(|first| STRIPE_SERIES.min(slots - first));
         self.active = sizes.map(|size| u64::MAX >> (STRIPE_SERIES - size)).collect();
         self.progress = FrameProgress { rows_max: ROWS_PER_FRAME, ..FrameProgress::default() };
-        self.add_series(&carried);
+        self.add_series(carried);
     }
 
     fn finish_frame(&self, head: &HeadFrame) {
@@ -206,17 +233,10 @@ impl Writer {
         self.shared.has_finished_frames.notify_one();
     }
 
-    fn add_series(&mut self, series: &str) {
-        self.progress.label_bytes += series.len();
-
-        let mut part = String::new();
-        let mut all = strings(series).peekable();
-        while let Some(own) = all.next() {
-            push_string(&mut part, own);
-            if part.len() >= SERIES_RECORD_BYTES || all.peek().is_none() {
-                self.apply(&[&[RECORD_SERIES][..], part.as_bytes()].concat());
-                part.clear();
-            }
+    fn add_series(&mut self, series: SeriesRecords) {
+        self.progress.label_bytes += series.label_bytes;
+        for record in series.records {
+            self.apply(record.as_bytes());
         }
     }
 
@@ -312,7 +332,7 @@ pub(crate) struct Batch<'a> {
     time: i64,
     rows: Vec<RowInput>,
     slots: usize,
-    new_series: String,
+    new_series: SeriesRecords,
     /// Built on first use, because a scraper remembers the slots of the series that it has seen.
     slot_by_hash: Option<HashMap<u64, Slot>>,
     hasher: RandomState,
@@ -330,7 +350,7 @@ impl Batch<'_> {
         if labels.byte_len() > SERIES_BYTES_MAX {
             return Err(WriteError::SeriesTooLong);
         }
-        if self.new_series.len() > NEW_SERIES_BYTES_MAX {
+        if self.new_series.label_bytes > NEW_SERIES_BYTES_MAX {
             return Err(WriteError::TooManyLabels);
         }
 
@@ -346,7 +366,7 @@ impl Batch<'_> {
         let mut own = String::with_capacity(labels.byte_len());
         labels.push_difference(&self.writer.common, &mut own);
         Ok(*slots.entry(self.hasher.hash_one(own.as_str())).or_insert_with(|| {
-            push_string(&mut self.new_series, &own);
+            self.new_series.push(&own);
             self.slots += 1;
             self.rows.resize(self.slots.div_ceil(STRIPE_SERIES), RowInput::EMPTY);
             (self.slots - 1) as Slot
@@ -377,19 +397,24 @@ impl Batch<'_> {
     }
 
     fn counted_series(&self) -> usize {
-        let label_bytes = self.writer.progress.label_bytes + self.new_series.len();
+        let label_bytes = self.writer.progress.label_bytes + self.new_series.label_bytes;
         self.samples().max(label_bytes / BYTES_PER_COUNTED_SERIES)
     }
 
     /// Fails if this row adds series beyond the storage's limit or its namespace's share of it.
     pub(crate) fn check_series_limit(&self) -> Result<(), WriteError> {
-        self.check_series_limit_with(0)
+        self.check_series_count(self.counted_series(), 0)
     }
 
-    fn check_series_limit_with(&self, allowance: usize) -> Result<(), WriteError> {
+    /// Like [`Self::check_series_limit`], for a row that is going to have `samples` in the end.
+    pub(crate) fn check_series_limit_for(&self, samples: usize) -> Result<(), WriteError> {
+        self.check_series_count(self.counted_series().max(samples), 0)
+    }
+
+    fn check_series_count(&self, count: usize, allowance: usize) -> Result<(), WriteError> {
         let Writer { shared, common, counted_series, .. } = &*self.writer;
         let namespace = common.value(NAMESPACE);
-        match self.counted_series().saturating_sub(*counted_series) {
+        match count.saturating_sub(*counted_series) {
             0 => Ok(()),
             added => shared.active_series.lock().check(namespace, added, &shared.config, allowance),
         }
@@ -399,13 +424,15 @@ impl Batch<'_> {
     pub(crate) fn commit(mut self) {
         let samples = self.samples();
         let counted_series = self.counted_series();
+        drop(self.slot_by_hash);
+
         let writer = self.writer;
         writer.slots = self.slots;
         writer.states.reserve_exact(self.rows.len() - writer.states.len());
         writer.states.resize(self.rows.len(), StripeState::default());
         writer.active.resize(self.rows.len(), 0);
 
-        writer.add_series(&self.new_series);
+        writer.add_series(self.new_series);
         writer.set_counted_series(counted_series);
 
         if samples > 0 || writer.active.iter().any(|mask| *mask != 0) {

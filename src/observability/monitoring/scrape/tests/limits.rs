@@ -124,6 +124,24 @@ async fn long_lines_grown_labels_and_slow_rules_fail_the_scrape() {
 }
 
 #[tokio::test]
+async fn a_response_beyond_the_share_of_series_is_counted_but_not_parsed_to_its_end() {
+    let series =
+        |count: usize| String::from_iter((0..count).map(|n| format!("m{{n=\"{n}\"}} 1\n")));
+    let too_many = series(8_999) + "# A comment is no sample.\nthis line is invalid\n";
+
+    let mut scrapes = Scrapes::new(json!({}));
+    let error = scrapes.scrape(&too_many).unwrap_err();
+    assert!(error.starts_with("namespace shop would have at least 9000 active series"), "{error}");
+    assert_eq!(scrapes.samples_at(scrapes.time), ["up 0"]);
+    assert_eq!(scrapes.scrape(&series(7_995)), Ok(()));
+
+    // Series that a rule drops do not count.
+    let rules = json!([{"action": "drop", "sourceLabels": ["n"], "regex": "....+"}]);
+    let mut scrapes = Scrapes::new(json!({"metricRelabelings": rules}));
+    assert_eq!(scrapes.scrape(&series(20_000)), Ok(()));
+}
+
+#[tokio::test]
 async fn a_compressed_body_is_expanded_up_to_its_limit() {
     let text = "m 1\n".repeat(700_000);
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
