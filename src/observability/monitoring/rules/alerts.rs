@@ -33,21 +33,39 @@ impl Alert {
     }
 }
 
+/// Which alerts stay as they are without a result, because the data may be incomplete.
+#[derive(Clone, Copy)]
+pub(super) enum KeptAlerts {
+    None,
+    Firing,
+    /// Only for a short time, because two spikes of a pending alert then count as one condition.
+    PendingAndFiring,
+}
+
+impl KeptAlerts {
+    fn includes(self, alert: &Alert) -> bool {
+        match self {
+            Self::None => false,
+            Self::Firing => alert.fired_at.is_some(),
+            Self::PendingAndFiring => true,
+        }
+    }
+}
+
 /// Returns a rule's alerts after an evaluation at `now` that `found` some, in the order of their labels.
-/// If `keeps_absent` is set, the data may be incomplete, and earlier alerts stay as they are.
 pub(super) fn advance(
     rule: &CompiledRule,
     previous: &[Alert],
     mut found: BTreeMap<Labels, Alert>,
     now: i64,
-    keeps_absent: bool,
+    kept: KeptAlerts,
 ) -> Vec<Alert> {
     let mut absent = Vec::new();
     for old in previous {
         if let Some(new) = found.get_mut(&old.labels) {
             new.active_at = old.active_at;
             new.fired_at = old.fired_at;
-        } else if keeps_absent {
+        } else if kept.includes(old) {
             absent.push(old.clone());
         } else if old.fired_at.is_some() {
             let since = old.absent_since.unwrap_or(now);

@@ -138,8 +138,10 @@ pub(super) struct Group {
     /// The state of each rule of `definition`.
     rules: Vec<RuleState>,
     last_evaluation: Evaluation,
-    /// Until when alerts are kept without a result, after a new leader, a step of the clock or a hung disk.
+    /// Until when alerts are kept without a result, after a new leader or a step of the clock.
     restored_until: i64,
+    /// Until when firing alerts are kept without a result, after a hung disk.
+    stalled_until: i64,
     /// The wall-clock time at which the monotonic clock showed zero. Only a step changes it.
     clock_origin: i64,
     partial_since: Option<i64>,
@@ -167,6 +169,7 @@ impl Group {
         let group = Self {
             rules: definition.rules.iter().map(restore).collect(),
             restored_until: if grace == 0 { i64::MIN } else { shared.now() + grace },
+            stalled_until: i64::MIN,
             clock_origin: clock_origin(&shared, shared.now()),
             shared,
             definition,
@@ -260,7 +263,7 @@ impl Group {
         self.follow_clock_step(now);
         if has_stalled_disk(&shared) {
             let grace = STALLED_DISK_GRACE.max(RESTORE_INTERVALS * definition.interval);
-            self.restored_until = self.restored_until.max(now + grace);
+            self.stalled_until = now + grace;
         }
 
         let started = Instant::now();
@@ -307,6 +310,7 @@ impl Group {
         }
 
         self.restored_until = now + (-step).clamp(CLOCK_STEP_GRACE_MIN, CLOCK_STEP_GRACE_MAX);
+        self.stalled_until = self.stalled_until.saturating_add(step);
         self.partial_since = None;
         for rule in &mut self.rules {
             for alert in Arc::make_mut(&mut rule.report.alerts) {
@@ -382,6 +386,7 @@ impl Group {
             previous: state.report.alerts.clone(),
             now,
             is_restoring: now < self.restored_until,
+            follows_stalled_disk: now < self.stalled_until,
             tolerates_partial: now - self.partial_since.unwrap_or(now) < PARTIAL_GRACE,
         };
         let Results { alerts, samples, bytes, is_partial } =

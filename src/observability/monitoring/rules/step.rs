@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 
-use super::alerts::{self, ALERT_NAME, Alert};
+use super::alerts::{self, ALERT_NAME, Alert, KeptAlerts};
 use super::definition::{CompiledRule, GroupDefinition, Origin, Rule};
 use super::error::RuleError;
 use super::isolation::{self, Exclusion, Isolated};
@@ -85,6 +85,8 @@ pub(super) struct RuleStep {
     /// Whether alerts are kept without a result: always, or if some nodes did not answer.
     pub(super) is_restoring: bool,
     pub(super) tolerates_partial: bool,
+    /// Whether a node's disk hangs, or has hung so recently that its series may still be missing.
+    pub(super) follows_stalled_disk: bool,
 }
 
 impl RuleStep {
@@ -222,8 +224,14 @@ impl RuleStep {
         };
 
         let found = self.expand_alerts(rule, vector, scope)?;
-        let keeps_absent = self.is_restoring || (is_partial && self.tolerates_partial);
-        let alerts = alerts::advance(rule, &self.previous, found, self.now, keeps_absent);
+        let kept = if self.is_restoring || (is_partial && self.tolerates_partial) {
+            KeptAlerts::PendingAndFiring
+        } else if self.follows_stalled_disk {
+            KeptAlerts::Firing
+        } else {
+            KeptAlerts::None
+        };
+        let alerts = alerts::advance(rule, &self.previous, found, self.now, kept);
 
         // The alerts that are kept without a result count too.
         let text_bytes = alerts.iter().map(alert_size).sum();

@@ -481,3 +481,18 @@ async fn after_a_hung_disk_a_frequent_rule_waits_for_the_next_scrapes() {
     fixture.at(1220).await;
     assert!(fixture.states().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_disk_does_not_join_two_spikes_into_one_alert() {
+    let fixture = Fixture::start(&["errors 1 0 0 0 1 0x20"]);
+    let conditions =
+        json!([{"type": "Ready", "status": "True"}, {"type": "DiskStalled", "status": "True"}]);
+    let node = json!({"metadata": {"name": "n"}, "status": {"conditions": conditions}});
+    fixture.api.put(&k8s_openapi::api::core::v1::Node::gvr(), node);
+    fixture.put_rules("monitoring", json!([{"alert": "A", "expr": "errors > 0", "for": "2m"}]));
+
+    for (seconds, expected) in [(55, "A:pending"), (200, ""), (295, "A:pending"), (400, "")] {
+        fixture.at(seconds).await;
+        assert_eq!(fixture.states().concat(), expected, "at {seconds}");
+    }
+}
