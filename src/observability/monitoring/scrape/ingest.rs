@@ -349,10 +349,8 @@ impl Parser {
                 let own_time = own_time.filter(|_| self.rules.honor_timestamps);
                 batch.set(series.slot, value, own_time.map_or(time, to_cluster_time));
             }
-            if let Some(limit) = self.rules.sample_limit.filter(|limit| counts.kept > *limit) {
-                return Err(ScrapeError::TooManySamples(limit));
-            }
 
+            self.check_sample_limit(counts)?;
             if cursor.has_new_series && counts.scraped.is_multiple_of(SAMPLES_PER_LIMIT_CHECK) {
                 self.check_series_limit_early(batch, counts, &mut sample_lines)?;
             }
@@ -372,7 +370,7 @@ impl Parser {
         batch: &Batch<'_>,
         counts: &mut Counts,
         remaining: &mut impl Iterator,
-    ) -> Result<(), WriteError> {
+    ) -> Result<(), ScrapeError> {
         if !self.rules.is_series_limited {
             return Ok(());
         }
@@ -384,9 +382,17 @@ impl Parser {
         // Only parsing would tell which of the remaining series the rules keep.
         if self.rules.metric_relabelings.is_empty() {
             counts.kept += remaining;
+            self.check_sample_limit(counts)?;
             batch.check_series_limit_for(batch.samples() + remaining)?;
         }
-        Err(error)
+        Err(error.into())
+    }
+
+    fn check_sample_limit(&self, counts: &Counts) -> Result<(), ScrapeError> {
+        match self.rules.sample_limit {
+            Some(limit) if counts.kept > limit => Err(ScrapeError::TooManySamples(limit)),
+            _ => Ok(()),
+        }
     }
 
     /// Keeps the lines of a response that has `stored` different series, if the namespace can afford it.

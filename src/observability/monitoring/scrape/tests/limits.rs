@@ -123,21 +123,34 @@ async fn long_lines_grown_labels_and_slow_rules_fail_the_scrape() {
     assert_eq!(scrapes.scrape(&series(50)), Ok(()));
 }
 
+/// Returns an ingester whose limit on samples is above its namespace's share of 8,000 series.
+fn scrapes_of_up_to_30_000_samples(endpoint: Value) -> Scrapes {
+    let spec = json!({"selector": {}, "endpoints": [endpoint]});
+    let rules = monitor(MonitorKind::Service, "shop", &spec).unwrap().endpoints[0].rules.clone();
+    let mut rules = Arc::unwrap_or_clone(rules);
+    rules.sample_limit = Some(30_000);
+
+    let mut scrapes = Scrapes::new(json!({}));
+    scrapes.ingester.set_rules(&Arc::new(rules));
+    scrapes
+}
+
 #[tokio::test]
 async fn a_response_beyond_the_share_of_series_is_counted_but_not_parsed_to_its_end() {
     let series =
         |count: usize| String::from_iter((0..count).map(|n| format!("m{{n=\"{n}\"}} 1\n")));
     let too_many = series(8_999) + "# A comment is no sample.\nthis line is invalid\n";
 
-    let mut scrapes = Scrapes::new(json!({}));
+    let mut scrapes = scrapes_of_up_to_30_000_samples(json!({}));
     let error = scrapes.scrape(&too_many).unwrap_err();
     assert!(error.starts_with("namespace shop would have at least 9000 active series"), "{error}");
     assert_eq!(scrapes.samples_at(scrapes.time), ["up 0"]);
+    assert!(scrapes.scrape(&series(30_001)).unwrap_err().starts_with("sample limit exceeded"));
     assert_eq!(scrapes.scrape(&series(7_995)), Ok(()));
 
     // Series that a rule drops do not count.
     let rules = json!([{"action": "drop", "sourceLabels": ["n"], "regex": "....+"}]);
-    let mut scrapes = Scrapes::new(json!({"metricRelabelings": rules}));
+    let mut scrapes = scrapes_of_up_to_30_000_samples(json!({"metricRelabelings": rules}));
     assert_eq!(scrapes.scrape(&series(20_000)), Ok(()));
 }
 
