@@ -404,7 +404,12 @@ impl ContainerEngine for DockerEngine {
         let mut session = self.hijack(&path, String::new(), tty, id.to_owned()).await?;
 
         // Only a check after attaching leaves no moment at which an exit is missed.
-        if let State::Exited { .. } = self.inspect(id).await?.state {
+        let has_ended = match self.inspect(id).await {
+            Ok(container) => matches!(container.state, State::Exited { .. }),
+            Err(EngineError::NotFound(_)) => true,
+            Err(error) => return Err(error),
+        };
+        if has_ended {
             session.output = hijack::remaining_output(session.output);
         }
         Ok(session)
