@@ -1,6 +1,7 @@
 """Writes the performance page and its plots from benches/results and performance.md.in.
 
 Each result appears exactly once, with its command, build and machine. One of another version than the crate's is marked.
+A table without a result is left out, with the paragraph that introduces it.
 """
 
 import argparse
@@ -86,11 +87,7 @@ def table(result: Result) -> str:
 
 def section(name: str, plotted: int, files: dict[Path, str]) -> str:
     """Returns a result's part of the page, and adds its plot to the files."""
-    path = RESULTS / f"{name}.json"
-    if not path.exists():
-        return "No result has been recorded."
-
-    result = load(path)
+    result = load(RESULTS / f"{name}.json")
     parts = [table(result), f"> {caption(result)}"]
     comparisons = [(label, row) for label, row in result.figures.items() if len(row) > 1]
     if figures := dict(comparisons[:plotted]):
@@ -100,13 +97,36 @@ def section(name: str, plotted: int, files: dict[Path, str]) -> str:
     return "\n\n".join(parts)
 
 
+def heading_level(paragraph: str) -> int:
+    """Returns 2 for "## Memory", and 0 for a paragraph that is no heading."""
+    return len(paragraph) - len(paragraph.lstrip("#"))
+
+
+def without_unmeasured(template: str) -> str:
+    """Removes each placeholder that has no result, the paragraph before it, and the headings that become empty."""
+    measured: list[str] = []
+    for paragraph in template.strip().split("\n\n"):
+        placeholder = PLACEHOLDER.fullmatch(paragraph)
+        if placeholder and not (RESULTS / f"{placeholder['name']}.json").exists():
+            measured.pop()
+        else:
+            measured.append(paragraph)
+
+    kept: list[str] = []
+    for paragraph in reversed(measured):
+        is_followed_by_its_end = not kept or 0 < heading_level(kept[-1]) <= heading_level(paragraph)
+        if not (heading_level(paragraph) and is_followed_by_its_end):
+            kept.append(paragraph)
+    return "\n\n".join(reversed(kept)) + "\n"
+
+
 def render() -> dict[Path, str]:
     for path in RESULTS.glob("*.json"):
         if names().count(path.stem) != 1:
             sys.exit(f"error: {TEMPLATE} must name {path.stem} exactly once: edit it, or delete {path}")
 
     files: dict[Path, str] = {}
-    template = TEMPLATE.read_text(encoding="utf-8")
+    template = without_unmeasured(TEMPLATE.read_text(encoding="utf-8"))
     files[PAGE] = PLACEHOLDER.sub(lambda match: section(match["name"], int(match["plotted"] or 0), files), template)
     return files
 

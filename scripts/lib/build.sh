@@ -1,7 +1,7 @@
 # Builds clusterd in one way for all scripts, so that each reuses what another has compiled. Sourced, never run.
 # shellcheck shell=bash
 
-# Peak memory and disk space of a first build, in MB. docs/reference/performance.md has the measurements.
+# Peak memory and disk space of a first build, in MB. docs/internals/building.md has the measurements.
 declare -A BUILD_MEMORY=([dev]=8800 [quick]=10500 [release]=10500 [dist]=13500)
 BUILD_DISK=6000
 # The average memory of the dependencies' compilers, when the largest ones run together.
