@@ -326,7 +326,13 @@ impl FanOut {
                 );
                 return Err(Status::failure(422, "LimitExceeded", text));
             }
-            bytes.extend_from_slice(&chunk);
+
+            // The response of this process' own node is one chunk, which need not be copied.
+            if bytes.is_empty() {
+                bytes = BytesMut::from(chunk);
+            } else {
+                bytes.extend_from_slice(&chunk);
+            }
         }
         Ok(bytes.freeze())
     }

@@ -21,6 +21,7 @@ use crate::observability::monitoring::storage::{
     SelectError, SelectLimits, Selected, Selection, Storage,
 };
 use crate::stdx::budget::{Charge, MIB, Resource, Turns, spawn_for_request};
+use crate::stdx::encoding::json_size::json_size;
 
 /// The number of requests that are served at a time. One tenant gets all but one of a queue's threads.
 const USER_THREADS: usize = 3;
@@ -210,8 +211,11 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     serde_json::from_slice(body).map_err(Status::internal)
 }
 
+/// Measures the JSON first, so that the buffer of a large listing never has to grow.
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(Status::internal)
+    let mut json = Vec::with_capacity(json_size(value));
+    serde_json::to_writer(&mut json, value).map_err(Status::internal)?;
+    Ok(json)
 }
 
 #[cfg(test)]

@@ -33,6 +33,12 @@ pub(super) const TEST_RECEIVERS: &str = "/test-receivers";
 /// The reason of the Status with which a node refuses a request that passes a limit.
 pub(super) const LIMIT_EXCEEDED: &str = "LimitExceeded";
 
+/// The size of the length that precedes each part of a response to [`SAMPLES`].
+const LENGTH_BYTES: usize = 8;
+/// The room for the counts and the first time of an encoded series, and for each of its samples.
+const HEADER_BYTES: usize = 24;
+const SAMPLE_BYTES: usize = 12;
+
 /// A request for stored data. The limits apply to all selections together.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SelectRequest {
@@ -109,21 +115,35 @@ pub(super) struct Samples {
 
 /// Encodes the warnings as JSON, and then each selection's series. Each part follows its length.
 pub(super) fn encode_samples(samples: &Samples) -> Vec<u8> {
-    let mut out = Vec::new();
     let warnings = serde_json::to_vec(&samples.warnings).unwrap_or_default();
-    append_part(&mut out, &warnings);
+    let series_bytes: usize = samples.by_selection.iter().map(|it| expected_part_bytes(it)).sum();
 
+    let mut out = Vec::with_capacity(LENGTH_BYTES + warnings.len() + series_bytes);
+    append_part(&mut out, |out| out.extend_from_slice(&warnings));
     for series in &samples.by_selection {
-        let mut part = Vec::new();
-        encode_series(series, &mut part);
-        append_part(&mut out, &part);
+        append_part(&mut out, |out| encode_series(series, out));
     }
+
+    out.shrink_to_fit();
     out
 }
 
-fn append_part(out: &mut Vec<u8>, part: &[u8]) {
-    out.extend_from_slice(&(part.len() as u64).to_le_bytes());
-    out.extend_from_slice(part);
+/// Returns the room that a selection's series usually fit in. A buffer that has to grow leaves its earlier
+/// copies with the allocator for some seconds.
+fn expected_part_bytes(series: &[Series]) -> usize {
+    let label_bytes: usize = series.iter().map(|one| one.labels.byte_len()).sum();
+    let headers = series.len() + 1;
+    LENGTH_BYTES + headers * HEADER_BYTES + label_bytes + count_samples(series) * SAMPLE_BYTES
+}
+
+/// Appends what `write` adds to `out`, after its length.
+fn append_part(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(&[0; LENGTH_BYTES]);
+    let start = out.len();
+    write(out);
+
+    let length = (out.len() - start) as u64;
+    out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_le_bytes());
 }
 
 /// Why a node's response to [`SAMPLES`] cannot be used.
@@ -160,7 +180,7 @@ pub(super) fn decode_samples(
 
 fn take_part<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], ResponseError> {
     let whole: &'a [u8] = bytes;
-    let split = whole.split_first_chunk::<8>().and_then(|(length, rest)| {
+    let split = whole.split_first_chunk::<LENGTH_BYTES>().and_then(|(length, rest)| {
         rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)
     });
 

@@ -11,18 +11,30 @@ use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::json_response;
 use crate::observability::monitoring::promql::{Output, Value, format_value};
 use crate::observability::monitoring::query_error::QueryError;
-use crate::observability::monitoring::storage::Selected;
+use crate::observability::monitoring::storage::{Labels, Selected};
+use crate::stdx::budget::KIB;
+use crate::stdx::encoding::json_size::json_size;
 
 const TRUNCATED: &str = "results truncated due to limit";
 /// serde_json writes these magnitudes without an exponent.
 const PLAIN_IN_JSON: Range<f64> = 1e-4..1e15;
+/// The room for what surrounds the data of a response, such as its warnings.
+const ENVELOPE_BYTES: usize = 4 * KIB;
+/// The room for what surrounds the labels and points of a series, for the quotes of a label, and for a point.
+const SERIES_BYTES: usize = 32;
+const LABEL_BYTES: usize = 4;
+const POINT_BYTES: usize = 44;
 
 /// A successful response, which is written as it is built because a result may have millions of points.
 pub(super) struct Success(Vec<u8>);
 
 impl Success {
-    fn begin() -> Self {
-        Self(br#"{"status":"success","data":"#.to_vec())
+    /// Takes room for the whole response at once. A buffer that has to grow leaves its earlier copies with
+    /// the allocator for some seconds, whereas unused room takes no memory.
+    fn begin(data_bytes: usize) -> Self {
+        let mut out = Self(Vec::with_capacity(ENVELOPE_BYTES + data_bytes));
+        out.push(r#"{"status":"success","data":"#);
+        out
     }
 
     fn push(&mut self, text: &str) {
@@ -74,16 +86,14 @@ impl Success {
     }
 
     pub(super) fn data(data: &impl Serialize, warnings: &[String]) -> Self {
-        let mut out = Self::begin();
+        let mut out = Self::begin(json_size(data));
         out.push_json(data);
         out.finish(warnings, &[])
     }
 
     /// Renders data that is already JSON.
     pub(super) fn raw_data(json: &[u8]) -> Self {
-        let mut out = Self::begin();
-        // With room for the closing brace, so that the buffer does not double.
-        out.0.reserve_exact(json.len() + 1);
+        let mut out = Self::begin(json.len());
         out.0.extend_from_slice(json);
         out.finish(&[], &[])
     }
@@ -97,7 +107,7 @@ impl Success {
     /// Renders the result of a query. `time` is that of an instant query.
     pub(super) fn query_result(output: Output, time: i64, limit: usize) -> Self {
         let Output { value, mut warnings, infos } = output;
-        let mut out = Self::begin();
+        let mut out = Self::begin(expected_bytes(&value, limit));
 
         match &value {
             Value::Scalar(value) => {
@@ -135,8 +145,28 @@ impl Success {
         out.finish(&warnings, &infos)
     }
 
-    pub(super) fn into_response(self) -> Response<NodeBody> {
+    pub(super) fn into_response(mut self) -> Response<NodeBody> {
+        // The limit on unread responses counts only their length.
+        self.0.shrink_to_fit();
         json_response(StatusCode::OK, self.0)
+    }
+}
+
+/// Returns the room that the JSON of a result usually fits in. Labels with many escapes need more.
+fn expected_bytes(value: &Value, limit: usize) -> usize {
+    let series_bytes = |labels: &Labels, points: usize| {
+        let label_bytes = labels.byte_len() + labels.iter().count() * LABEL_BYTES;
+        SERIES_BYTES + label_bytes + points * POINT_BYTES
+    };
+
+    match value {
+        Value::Scalar(_) | Value::String(_) => 0,
+        Value::Vector(samples) => {
+            samples.iter().take(limit).map(|(labels, _)| series_bytes(labels, 1)).sum()
+        }
+        Value::Matrix(series) => {
+            series.iter().take(limit).map(|one| series_bytes(&one.labels, one.samples.len())).sum()
+        }
     }
 }
 
@@ -161,7 +191,7 @@ pub(super) fn failure(error: &QueryError) -> Response<NodeBody> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observability::monitoring::storage::{Labels, Sample, Series};
+    use crate::observability::monitoring::storage::{Sample, Series};
 
     fn render(value: Value, warnings: &[&str], limit: usize) -> serde_json::Value {
         let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
@@ -200,6 +230,24 @@ mod tests {
                 out.push_number(number);
                 assert_eq!(String::from_utf8(out.0).unwrap(), format_value(number));
             }
+        }
+    }
+
+    #[test]
+    fn a_large_result_fits_in_the_room_that_is_taken_for_it() {
+        let labels: Labels = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
+        let sample = Sample { time: 1_800_000_000_123, value: f64::MIN };
+        let series = Series { labels: labels.clone(), samples: vec![sample; 3] };
+
+        for value in
+            [Value::Matrix(vec![series; 5000]), Value::Vector(vec![(labels, sample.value); 5000])]
+        {
+            let room = ENVELOPE_BYTES + expected_bytes(&value, usize::MAX);
+            let output = Output { value, warnings: Vec::new(), infos: Vec::new() };
+            let Success(json) = Success::query_result(output, sample.time, usize::MAX);
+
+            assert_eq!(json.capacity(), room);
+            assert!(json.len() > room * 3 / 4, "{} of {room}", json.len());
         }
     }
 
