@@ -6,14 +6,19 @@ use tikv_jemallocator::Jemalloc;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// jemalloc's settings: one arena for each core, instead of four. The variable `MALLOC_CONF` overrides them.
+/// Makes jemalloc reuse the memory that was just freed. The variable `MALLOC_CONF` overrides these settings.
 ///
-/// A large object passes through several threads, and no arena reuses the memory that another has just freed.
-/// With more arenas, the peak is closer to the sum of all steps than to the largest one.
+/// jemalloc keeps freed memory for ten seconds. Unless the next step of a large request can use that memory,
+/// the peak is closer to the sum of all steps than to the largest one.
+///
+/// - `narenas_ratio` gives each core one arena instead of four, because arenas do not share memory.
+/// - `oversize_threshold` removes the separate arena for allocations from 8 MiB.
+/// - `lg_extent_max_active_fit` lets a small allocation take a part of a much larger freed block.
 // SAFETY: jemalloc reads this symbol as a pointer to a C string.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_SETTINGS: &[u8; 16] = b"narenas_ratio:1\0";
+static ALLOCATOR_SETTINGS: &[u8; 65] =
+    b"narenas_ratio:1,oversize_threshold:0,lg_extent_max_active_fit:63\0";
 
 fn main() {
     // The scripts set this. For other builds, `build.rs` asks git.
