@@ -391,8 +391,9 @@ pub(crate) mod testing {
 mod tests {
     use super::testing::local_fan_out;
     use super::*;
+    use crate::interfaces::service::stream_body;
 
-    /// Echoes the path and body (200), never responds (0), or fails with this code.
+    /// Echoes the path and body (200), does so in chunks (206), never responds (0), or fails with this code.
     struct MockService(u16);
 
     #[async_trait]
@@ -400,6 +401,10 @@ mod tests {
         async fn handle(&self, path: &str, body: Bytes) -> Result<NodeBody> {
             match self.0 {
                 200 => Ok(full_body([path.as_bytes(), &body[..]].concat())),
+                206 => {
+                    let chunks = [Bytes::new(), Bytes::from(path.to_owned()), Bytes::new(), body];
+                    Ok(stream_body(stream::iter(chunks).map(Ok)))
+                }
                 0 => std::future::pending().await,
                 404 => Err(Status::no_such_path()),
                 code => Err(Status::failure(code, "", "refused")),
@@ -486,6 +491,15 @@ mod tests {
             assert_eq!(fan_out.gather(&call(1 << 20)).await.unwrap().responses.len(), count);
             assert!(started.elapsed().as_millis().abs_diff(millis) <= 1);
         }
+    }
+
+    #[tokio::test]
+    async fn the_chunks_of_a_response_are_joined_and_count_together() {
+        let fan_out = local_fan_out("echo", vec![("a", node(206))]);
+
+        let gathered = fan_out.gather(&call(5)).await.unwrap();
+        assert_eq!(gathered.responses, [("a".to_owned(), Bytes::from("/say!"))]);
+        assert_eq!(fan_out.gather(&call(4)).await.unwrap_err().code, 422);
     }
 
     #[tokio::test]

@@ -532,7 +532,50 @@ impl ContainerEngine for DockerEngine {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::{UnixListener, UnixStream};
+
     use super::*;
+    use crate::runtime::engine::Output;
+
+    /// Answers one request as a Docker that removes a container directly after a client has attached to it.
+    async fn answer_for_removed_container(stream: UnixStream) {
+        let mut lines = BufReader::new(stream).lines();
+        let Ok(Some(request)) = lines.next_line().await else { return };
+        while lines.next_line().await.unwrap().is_some_and(|header| !header.is_empty()) {}
+
+        let (head, body) = if request.contains("/attach") {
+            ("101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp", "last words")
+        } else if request.contains("/version") {
+            ("200 OK\r\nConnection: close", r#"{"ApiVersion":"1.41"}"#)
+        } else {
+            ("404 Not Found\r\nConnection: close", r#"{"message":"No such container"}"#)
+        };
+
+        let response = format!("HTTP/1.1 {head}\r\n\r\n{body}");
+        lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_container_that_is_removed_during_an_attach_keeps_its_output() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let engine = DockerEngine::new(&format!("unix://{}", socket.display())).unwrap();
+
+        let docker = async {
+            loop {
+                answer_for_removed_container(listener.accept().await.unwrap().0).await;
+            }
+        };
+        let session = tokio::select! {
+            session = engine.attach("gone", false, true) => session.unwrap(),
+            never = docker => never,
+        };
+
+        let output: Vec<Output> = session.output.map(Result::unwrap).collect().await;
+        assert!(matches!(&output[..], [Output::Stdout(text)] if text == "last words"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn docker_gets_two_minutes_to_answer() {
