@@ -35,8 +35,9 @@ pub(super) const LIMIT_EXCEEDED: &str = "LimitExceeded";
 
 /// The size of the length that precedes each part of a response to [`SAMPLES`].
 const LENGTH_BYTES: usize = 8;
-/// The room for the counts and the first time of an encoded series, and for each of its samples.
+/// The capacity for the counts and the first time of an encoded series.
 const HEADER_BYTES: usize = 24;
+/// The capacity for an encoded sample.
 const SAMPLE_BYTES: usize = 12;
 
 /// A request for stored data. The limits apply to all selections together.
@@ -128,8 +129,8 @@ pub(super) fn encode_samples(samples: &Samples) -> Vec<u8> {
     out
 }
 
-/// Returns the room that a selection's series usually fit in. A buffer that has to grow leaves its earlier
-/// copies with the allocator for some seconds.
+/// Returns the capacity that a selection's series usually fit in. A buffer that has to grow leaves its
+/// earlier copies with the allocator for some seconds.
 fn expected_part_bytes(series: &[Series]) -> usize {
     let label_bytes: usize = series.iter().map(|one| one.labels.byte_len()).sum();
     let headers = series.len() + 1;

@@ -18,19 +18,21 @@ use crate::stdx::encoding::json_size::json_size;
 const TRUNCATED: &str = "results truncated due to limit";
 /// serde_json writes these magnitudes without an exponent.
 const PLAIN_IN_JSON: Range<f64> = 1e-4..1e15;
-/// The room for what surrounds the data of a response, such as its warnings.
+/// The capacity for what surrounds the data of a response, such as its warnings.
 const ENVELOPE_BYTES: usize = 4 * KIB;
-/// The room for what surrounds the labels and points of a series, for the quotes of a label, and for a point.
+/// The capacity for what surrounds the labels and points of a series.
 const SERIES_BYTES: usize = 32;
+/// The capacity for the quotes of a label.
 const LABEL_BYTES: usize = 4;
+/// The capacity for a time and a value with all their digits.
 const POINT_BYTES: usize = 44;
 
 /// A successful response, which is written as it is built because a result may have millions of points.
 pub(super) struct Success(Vec<u8>);
 
 impl Success {
-    /// Takes room for the whole response at once. A buffer that has to grow leaves its earlier copies with
-    /// the allocator for some seconds, whereas unused room takes no memory.
+    /// Reserves capacity for the whole response. A buffer that has to grow leaves its earlier copies with
+    /// the allocator for some seconds, whereas unused capacity takes no memory.
     fn begin(data_bytes: usize) -> Self {
         let mut out = Self(Vec::with_capacity(ENVELOPE_BYTES + data_bytes));
         out.push(r#"{"status":"success","data":"#);
@@ -146,13 +148,13 @@ impl Success {
     }
 
     pub(super) fn into_response(mut self) -> Response<NodeBody> {
-        // The limit on unread responses counts only their length.
+        // Frees the unused capacity, because the limit on unread responses counts only their length.
         self.0.shrink_to_fit();
         json_response(StatusCode::OK, self.0)
     }
 }
 
-/// Returns the room that the JSON of a result usually fits in. Labels with many escapes need more.
+/// Returns the capacity that the JSON of a result usually fits in. Labels with many escapes need more.
 fn expected_bytes(value: &Value, limit: usize) -> usize {
     let series_bytes = |labels: &Labels, points: usize| {
         let label_bytes = labels.byte_len() + labels.iter().count() * LABEL_BYTES;
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_result_fits_in_the_room_that_is_taken_for_it() {
+    fn a_large_result_fits_in_its_reserved_capacity() {
         let labels: Labels = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
         let sample = Sample { time: 1_800_000_000_123, value: f64::MIN };
         let series = Series { labels: labels.clone(), samples: vec![sample; 3] };
@@ -242,12 +244,12 @@ mod tests {
         for value in
             [Value::Matrix(vec![series; 5000]), Value::Vector(vec![(labels, sample.value); 5000])]
         {
-            let room = ENVELOPE_BYTES + expected_bytes(&value, usize::MAX);
+            let capacity = ENVELOPE_BYTES + expected_bytes(&value, usize::MAX);
             let output = Output { value, warnings: Vec::new(), infos: Vec::new() };
             let Success(json) = Success::query_result(output, sample.time, usize::MAX);
 
-            assert_eq!(json.capacity(), room);
-            assert!(json.len() > room * 3 / 4, "{} of {room}", json.len());
+            assert_eq!(json.capacity(), capacity);
+            assert!(json.len() > capacity * 3 / 4, "{} of {capacity}", json.len());
         }
     }
 

@@ -38,7 +38,8 @@ impl Alert {
 pub(super) enum KeptAlerts {
     None,
     Firing,
-    /// Only for a short time, because two spikes of a pending alert then count as one condition.
+    /// Keeps pending alerts too. This is only for a short time, because two spikes of a pending alert then
+    /// count as one condition.
     PendingAndFiring,
 }
 

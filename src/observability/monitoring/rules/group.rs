@@ -35,8 +35,8 @@ const PARTIAL_GRACE: i64 = 5 * 60_000;
 /// back, old and new samples overlap for as long as the step was, so the wait grows up to the second limit.
 const CLOCK_STEP_GRACE_MIN: i64 = 5 * 60_000;
 const CLOCK_STEP_GRACE_MAX: i64 = 60 * 60_000;
-/// For this long after a disk has hung, no alert is resolved. The node's series return only with each
-/// target's next scrape, however short the group's own interval is.
+/// For this long after a disk has hung, no firing alert is resolved. The node's series return only with
+/// each target's next scrape, however short the group's own interval is.
 const STALLED_DISK_GRACE: i64 = 5 * 60_000;
 /// The number of rules whose samples are fetched with one request per node.
 const PREFETCH_RULES_MAX: usize = 32;
