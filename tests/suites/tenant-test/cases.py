@@ -366,8 +366,8 @@ READS = {
     "read-texts": Case(read_texts, 15, scales=(10,)),
     "read-changes": Case(read_changes, 100, scales=(10,)),
     "read-logs": Case(read_logs, 200, scales=(10,)),
-    # A known exception: an unoptimized build has measured 149 MB for 50,000 series.
-    "read-series": Case(read_series, 5000, growth_megabytes_max=165, scales=(1, 10)),
+    # A known exception: an optimized build has measured up to 122 MB for 50,000 series.
+    "read-series": Case(read_series, 5000, growth_megabytes_max=140, scales=(1, 10)),
     "read-alerts": Case(read_alerts, 10, scales=(10,)),
 }
 
