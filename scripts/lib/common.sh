@@ -97,6 +97,12 @@ need_upstream() {
 # where there is no sudo, and nobody would read why.
 docker_answers() { docker version >/dev/null 2>&1 || (as_root docker version) >/dev/null 2>&1; }
 
+# Docker outlives the caller, so it must not use the caller's temporary directory. Once that directory is
+# removed, every exec would fail.
+start_dockerd() {
+  as_root env -u TMPDIR sh -c 'PATH=$PATH:/usr/sbin:/sbin setsid nohup dockerd >/tmp/dockerd.log 2>&1 &'
+}
+
 # Docker Engine, started here only where no init system does it.
 need_docker() {
   need_engine
@@ -107,7 +113,7 @@ need_docker() {
     as_root systemctl start docker
   else
     step "Starting dockerd (no init system here); log in /tmp/dockerd.log"
-    as_root sh -c 'PATH=$PATH:/usr/sbin:/sbin setsid nohup dockerd >/tmp/dockerd.log 2>&1 &'
+    start_dockerd
   fi
   local tries
   for tries in $(seq 100); do docker_answers && return; sleep 0.3; done

@@ -18,6 +18,14 @@ apt-get() { [[ $* != *docker-cli* ]] || docker() { [ "${AS_ROOT:-}" = 1 ]; }; }
 need_docker
 "#;
 
+/// Starts Docker with a shell line in its place, which prints the temporary directory that Docker would get.
+const DOCKER_TEMPORARY_DIRECTORY: &str = r#"
+. "$0/lib/common.sh"
+as_root() { "${@:1:$#-1}" 'echo "${TMPDIR:-the default}"'; }
+export TMPDIR=$PWD
+[ "$(start_dockerd)" = 'the default' ]
+"#;
+
 /// Runs a script up to its `sudo` call, which fails unless the script passes on the binaries that it
 /// built.
 const NOTHING_BUILT: &str = r#"
@@ -142,6 +150,11 @@ fn case_succeeds(file: &str, function: &str, programs: &[&str]) {
 #[test]
 fn a_user_with_sudo_gets_docker_and_its_client() {
     succeeds(NO_CLIENT, &[]);
+}
+
+#[test]
+fn docker_does_not_keep_the_temporary_directory_of_the_script_that_starts_it() {
+    succeeds(DOCKER_TEMPORARY_DIRECTORY, &[]);
 }
 
 #[test]
