@@ -117,7 +117,8 @@ pub(super) struct Samples {
 /// Encodes the warnings as JSON, and then each selection's series. Each part follows its length.
 pub(super) fn encode_samples(samples: &Samples) -> Vec<u8> {
     let warnings = serde_json::to_vec(&samples.warnings).unwrap_or_default();
-    let series_bytes: usize = samples.by_selection.iter().map(|it| expected_part_bytes(it)).sum();
+    let series_bytes: usize =
+        samples.by_selection.iter().map(|series| expected_part_bytes(series)).sum();
 
     let mut out = Vec::with_capacity(LENGTH_BYTES + warnings.len() + series_bytes);
     append_part(&mut out, |out| out.extend_from_slice(&warnings));
