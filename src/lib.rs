@@ -84,8 +84,6 @@
 //! - **A flag**: a field in its component's options, or in `config/server.rs` or `config/agent.rs`.
 //! - **A component of a master**: its line in `roles/server/components.rs`.
 //! - **A stored format**: it must wait for the cluster version (docs/internals/formats.md).
-//! - **Nothing** in a `compat.rs`, unless a released item needs an adapter (see
-//!   docs/internals/conventions.md).
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the overviews are for contributors")]
 

@@ -9,7 +9,6 @@ lint_scripts() {
   ruff check --no-cache benches scripts tests/{harness,suites} tests/suites/compose-compare/run
   MYPYPATH=tests check_types benches/*.py scripts/lib/package/*.py tests/suites/compose-compare/run
   MYPYPATH=tests check_types scripts/lib/package/training/*.py
-  check_types scripts/lib/public-api/*.py
   check_types scripts/lib/manual/*.py
   check_types scripts/lib/schema/*.py
   check_types benches/node/*.py
@@ -17,7 +16,7 @@ lint_scripts() {
   MYPYPATH=benches check_types tests/harness tests/suites/*/*.py
 
   shellcheck --external-sources scripts/{audit,build-rocksdb,cargo,image,install.sh,manual,minimum-rust,package} \
-    scripts/{release,public-api,lib/public-api/rustdoc-json,schema,test,up,verify,dev-cluster} \
+    scripts/{release,schema,test,up,verify,dev-cluster} \
     scripts/lib/{build.sh,resources.sh,rustc-wrapper,temporary-swap,{bench,image,test,up}/*,dev-cluster/*.sh} \
     scripts/lib/package/{*.sh,training/run,deb/{postinst,prerm,postrm}} \
     benches/node/boot.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
@@ -49,5 +48,4 @@ lint() {
   ! command -v cargo-deny >/dev/null || part "Licences and sources" check_dependencies
   ! has_recent_node || part "Dashboard source" check_dashboard
   part "Clippy" cargo clippy --locked --all-targets --quiet -- -D warnings
-  part "Public items" scripts/public-api
 }
