@@ -28,6 +28,7 @@
 //! | | [`etcd`] | the optional etcd v3 API, on a separate keyspace |
 //! | shared | [`reconcile`] | informers, work queue, controller driver, change executor, events |
 //! | | [`model`] | domain types and rules that several components share |
+//! | | [`compose`] | a Compose project's model, and its conversion to objects |
 //! | components | [`controllers`] | one file or folder per controller, also for manifests, Helm and queues |
 //! | | [`scheduler`] | scheduling queue, plugins, preemption, devices, gangs |
 //! | | [`runtime`] | the kubelet: pods on Docker, images, volumes, cgroups, eviction, exec |
@@ -92,6 +93,7 @@ mod certificates;
 mod cli;
 pub mod client;
 mod cluster;
+mod compose;
 pub mod config;
 pub mod controllers;
 mod delivery;

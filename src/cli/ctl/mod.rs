@@ -37,7 +37,6 @@ mod apply;
 mod changes;
 mod clusters;
 mod commands;
-mod compose;
 mod diagnosis;
 mod errors;
 mod idle;

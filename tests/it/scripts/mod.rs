@@ -125,7 +125,7 @@ units() { slice_units "$(unit_of_test "$1")" | xargs; }
 [ "$(units stdx)" = stdx ]
 [ "$(units etcd::watch)" = 'etcd stdx store' ]
 [ "$(units controllers)" = 'client controllers interfaces model object reconcile stdx volume_worker' ]
-[ "$(units cli::ctl::stack)" = 'cli/ctl client interfaces model object reconcile stdx volume_worker' ]
+[ "$(units cli::ctl::stack)" = 'cli/ctl client compose interfaces model object reconcile stdx volume_worker' ]
 [[ $(units ingress::acme) != *ownership* && $(units ingress::ownership) = *'ingress ingress/ownership'* ]]
 [ -z "$(unit_of_test cli)" ]
 "#;

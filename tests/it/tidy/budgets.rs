@@ -17,6 +17,8 @@ const BYPASSES: &[Bypass] = &[
         allowed: &[
             "observability/monitoring/promql/test_script.rs",
             "object/fuzz.rs",
+            // Its two expressions are constants.
+            "compose/routes/proxy/rule.rs",
             "cli/commands/support_bundle/",
             "runtime/images/registries.rs",
         ],

@@ -17,6 +17,7 @@ const LAYERS: &[&[&str]] = &[
     &["api", "etcd"],
     &["reconcile"],
     &["model"],
+    &["compose"],
     &[
         "controllers",
         "scheduler",

@@ -23,7 +23,7 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ),
     (
         "serde_yaml::",
-        &["object/schema", "config.rs", "cli/commands/", "cli/ctl/"],
+        &["object/schema", "config.rs", "cli/commands/", "cli/ctl/", "compose/"],
         "object::schema::decode::yaml",
     ),
     ("tokio::spawn(", &["stdx/tasks/mod.rs"], "stdx::tasks::Tasks::spawn"),

@@ -7,20 +7,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 
-use crate::cli::ctl::compose::{self, model::Project};
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
-use crate::cli::ctl::stack::convert::{Cluster, Inputs, Manifests, convert};
 use crate::cli::ctl::stack::logs::LogOptions;
-use crate::cli::ctl::stack::proxy::{Refusal, definitions};
-use crate::cli::ctl::stack::routes::{HostFlag, Request, Routes, parse_host_name};
 use crate::cli::ctl::stack::{
-    SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, local_node, objects,
-    progress,
+    SERVICE_LABEL, STACK_LABEL, build, containers, definitions, deploy, files, label, local_node,
+    objects, progress,
 };
 use crate::cli::ctl::view;
 use crate::cli::ctl::view::pod::Pod;
+use crate::compose::convert::{Cluster, Inputs, Manifests, convert};
+use crate::compose::project::{self as compose, model::Project};
+use crate::compose::routes::proxy::Refusal;
+use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
 use crate::model::stack::default_namespace;
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
@@ -253,7 +253,7 @@ impl Source {
             removed: self.remove_host.clone(),
             uses_proxy_routes: self.proxy_routes,
         };
-        let routes = Routes::collect(project, &request, deployed);
+        let routes = Routes::collect(project, &request, deployed, &files::read_proxy_files);
         print_warnings(&project.warnings);
 
         let routes = routes?;
@@ -388,7 +388,7 @@ impl Deploy {
         }
 
         for (name, service, definition) in builds {
-            let image = build::image_name(&inputs.stack, name, service);
+            let image = crate::compose::names::image_name(&inputs.stack, name, service);
             output::print(&format!("{name}: building {image}\n"))?;
             let built = build::build(&image, service, definition, node_platform).await;
             let built = built.with_context(|| project.locate(&["services", name, "build"]))?;

@@ -7,14 +7,9 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
-use crate::cli::ctl::compose::model::{Build, Service};
 use crate::cli::ctl::images;
 use crate::cli::ctl::temp_dir::TempDir;
-
-/// Returns the image that a service names, or else the name that Compose gives to its build.
-pub(crate) fn image_name(stack: &str, name: &str, service: &Service) -> String {
-    service.image.clone().unwrap_or_else(|| format!("{stack}-{name}").to_lowercase())
-}
+use crate::compose::project::model::{Build, Service};
 
 /// Builds `image`, and returns a second name that depends on its content. With that name a changed image is
 /// rolled out, and a rollback gets the previous one.
@@ -145,7 +140,7 @@ mod tests {
     #[test]
     fn a_build_is_for_the_nodes_unless_the_service_has_a_platform() {
         let text = "services: {web: {build: .}, own: {build: ., platform: linux/amd64}}";
-        let services = crate::cli::ctl::compose::from_text(text).unwrap().services;
+        let services = crate::compose::project::from_text(text).unwrap().services;
         let arm = Some("linux/arm64");
         let amd = Some("linux/amd64");
 
@@ -159,7 +154,7 @@ mod tests {
     fn the_dockerfile_is_relative_to_the_context() {
         let text =
             "services: {web: {build: {context: app, dockerfile: D, target: t, args: [A=1]}}}";
-        let project = crate::cli::ctl::compose::from_text(text).unwrap();
+        let project = crate::compose::project::from_text(text).unwrap();
         let service = &project.services["web"];
         assert_eq!(
             arguments("app-web", service, service.build.as_ref().unwrap(), None).join(" "),

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 
-use super::convert::{Inputs, Manifests, convert};
 use super::history::{History, Release, is_restored};
 use super::objects::{Stack, WORKLOADS, display_name};
 use super::rollout::Rollout;
-use super::routes::report;
+use super::sites as report;
 use super::{SERVICE_LABEL, failure, label, updates};
-use crate::cli::ctl::compose::model::Project;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::view;
+use crate::compose::convert::{Inputs, Manifests, convert};
+use crate::compose::project::model::Project;
 use crate::object::Value;
 use crate::stdx::net::ip::join_host_port;
 

@@ -2,14 +2,14 @@
 
 use anyhow::Result;
 
-use super::convert::Workload;
 use super::objects::{Stack, is_same};
-use super::routes::ports;
+use super::ports;
 use super::{SERVICE_LABEL, containers, kind, label};
 use crate::cli::ctl::diagnosis;
 use crate::cli::ctl::diagnosis::text::{line, log_line};
 use crate::cli::ctl::view::{self, pod::Pod};
 use crate::client::http::{object_path, with_query};
+use crate::compose::convert::Workload;
 use crate::object::annotations::{TRIAL, trial_ports};
 use crate::object::{Value, meta};
 

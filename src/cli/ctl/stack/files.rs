@@ -1,46 +1,18 @@
 //! Reads the local files that a project's secrets, configs and relative bind mounts name.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::ctl::compose::model::Project;
-use crate::cli::ctl::compose::read_file;
+use crate::compose::mounted::{BYTES_MAX, CopyError, ENTRIES_MAX, File, Files};
+use crate::compose::project::model::Project;
+use crate::compose::project::read_file;
+use crate::compose::routes::proxy::{LocalFile, file_name};
 use crate::object::annotations::FileAccess;
 use crate::stdx::sort::StableSort;
 
-/// The content of a Secret or ConfigMap is limited to 1 MiB.
-const BYTES_MAX: u64 = 1 << 20;
-/// Each file of a directory is listed in the pod's spec.
-const ENTRIES_MAX: usize = 200;
-
-/// A file or a directory.
-pub(crate) struct File {
-    /// The path below the source, or "" for the source itself.
-    pub path: String,
-    /// `None` for a directory.
-    pub bytes: Option<Vec<u8>>,
-    pub access: FileAccess,
-}
-
-/// Why the files at a source cannot be copied.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyError {
-    #[error("{} is not a plain file", .0.display())]
-    NotPlain(PathBuf),
-    #[error("{} is empty", .0.display())]
-    EmptyDirectory(PathBuf),
-    #[error("it has over {ENTRIES_MAX} files")]
-    TooManyFiles,
-    #[error("it is larger than 1 MiB")]
-    TooLarge,
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
-/// The files at each source.
-pub(crate) type Files = BTreeMap<PathBuf, Result<Vec<File>, CopyError>>;
+/// The most directory entries that are read for a proxy. The limit also ends a cycle of symbolic links.
+const PROXY_ENTRIES_MAX: usize = 500;
 
 pub(crate) fn read(project: &Project) -> Files {
     let data = project.secrets.values().chain(project.configs.values());
@@ -93,6 +65,29 @@ fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {
     }
     files.sort_stable_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
+}
+
+/// Reads from this machine's disk. See [`ReadFiles`].
+pub(crate) fn read_proxy_files(path: &Path) -> io::Result<Vec<LocalFile>> {
+    let mut pending = vec![path.to_owned()];
+    let mut files = Vec::new();
+
+    for _ in 0..PROXY_ENTRIES_MAX {
+        let Some(path) = pending.pop() else { return Ok(files) };
+        let metadata = path.metadata()?;
+        if metadata.is_dir() {
+            let entries = std::fs::read_dir(&path)?.take(PROXY_ENTRIES_MAX);
+            let mut entries =
+                entries.map(|it| Ok(it?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
+            entries.sort_unstable();
+            pending.extend(entries.into_iter().rev());
+        } else if metadata.is_file() {
+            let bytes = read_file(&path, BYTES_MAX)?;
+            let text = String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned();
+            files.push(LocalFile { name: file_name(&path), text });
+        }
+    }
+    Err(io::Error::other(format!("it has over {PROXY_ENTRIES_MAX} files")))
 }
 
 #[cfg(test)]

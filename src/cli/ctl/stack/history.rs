@@ -11,13 +11,13 @@ use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::convert::{Manifests, Workload};
 use super::objects::{RESTARTED_AT, Stack, display_name};
-use super::proxy::definitions::API_VERSION as TRAEFIK_API_VERSION;
 use super::updates::set_template_annotation;
 use super::{STACK_LABEL, items, kind, label};
 use crate::cli::ctl::output::notice;
 use crate::client::Propagation;
+use crate::compose::convert::{Manifests, Workload};
+use crate::compose::routes::proxy::API_VERSION as TRAEFIK_API_VERSION;
 use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
 use crate::object::annotations::{RESTART, TRIAL};
 use crate::object::{Value, meta};

@@ -21,7 +21,7 @@
 
 pub(super) mod build;
 pub(super) mod containers;
-pub(super) mod convert;
+pub(super) mod definitions;
 pub(super) mod deploy;
 mod failure;
 pub(super) mod files;
@@ -30,17 +30,16 @@ pub(super) mod import;
 pub(super) mod local_node;
 pub(super) mod logs;
 pub(super) mod objects;
+mod ports;
 pub(super) mod progress;
-pub(super) mod proxy;
 mod rollout;
-pub(super) mod routes;
+mod sites;
+mod targets;
 mod updates;
 
+use crate::compose::convert::SPEC_HASH;
 pub(super) use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::{Value, meta};
-
-/// The annotation with a hash of a Job's spec, which cannot be updated.
-const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
 
 /// Returns a label of an object, or "".
 pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {

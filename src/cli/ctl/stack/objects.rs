@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::convert::{External, Manifests, label_value};
 use super::updates::set_template_annotation;
 use super::{
     SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, containers, items, kind, label, progress,
@@ -19,6 +18,8 @@ use crate::cli::ctl::view::service::Service;
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
 };
+use crate::compose::convert::{External, Manifests};
+use crate::compose::names::label_value;
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::status::{self, Status};

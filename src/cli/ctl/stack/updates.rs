@@ -12,12 +12,13 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use serde_json::json;
 
-use super::convert::{LiteralForm, Manifests, Workload, set_spec_hash};
 use super::objects::{Stack, WORKLOADS, is_same, template_of};
-use super::routes::ports::{self, FIRST_EPHEMERAL};
-use super::routes::targets::{is_route, targets};
+use super::ports;
+use super::targets::{is_route, targets};
 use super::{SPEC_HASH, annotation, containers, items, kind, progress};
 use crate::cli::ctl::view::{self, pod::Pod};
+use crate::compose::convert::{LiteralForm, Manifests, Workload, set_spec_hash};
+use crate::compose::routes::ports::FIRST_EPHEMERAL;
 use crate::object::annotations::{RESTART, Restart, TRIAL, TRIAL_PORTS_MAX};
 use crate::object::{Value, meta};
 

@@ -8,8 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Converter, append, short_hash};
-use crate::cli::ctl::compose::model::{Device, DeviceRequest};
-use crate::cli::ctl::view;
+use crate::compose::project::model::{Device, DeviceRequest};
 use crate::object::annotations::DEVICES;
 
 /// Devices that every Linux host has, and that several containers can use at once.
@@ -194,7 +193,8 @@ impl Converter<'_> {
         self.template["spec"]["runtimeClassName"] = json!(runtime);
         self.needs_hardware |= runtime == NVIDIA_RUNTIME;
 
-        let nodes = self.inputs.cluster.nodes.iter().map(view::read::<Node>);
+        let nodes =
+            self.inputs.cluster.nodes.iter().filter_map(|node| Node::deserialize(node).ok());
         let mut handlers = nodes.flat_map(|node| node.status.runtime_handlers);
         if handlers.any(|handler| handler.name == runtime) {
             return;

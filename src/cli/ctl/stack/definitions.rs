@@ -14,8 +14,6 @@ use crate::cli::ctl::stack::objects::{POLL_INTERVAL, TRAEFIK_ROUTES};
 use crate::client::{Client, WriteOptions};
 use crate::object::Value;
 
-/// The API version of IngressRoute and Middleware.
-pub(in crate::cli::ctl::stack) const API_VERSION: &str = "traefik.io/v1alpha1";
 const KINDS: [&str; 2] = ["IngressRoute", "Middleware"];
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 

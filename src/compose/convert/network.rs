@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use serde_json::json;
 
 use super::{Converter, append, label_value, object_name, push};
-use crate::cli::ctl::compose::model::{Port, Service};
-use crate::cli::ctl::stack::STACK_LABEL;
-use crate::cli::ctl::stack::routes::{FOUND_PORT, PROXY_ROUTES};
+use crate::compose::project::model::{Port, Service};
+use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES};
 use crate::model::network_policy::{COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT};
+use crate::object::annotations::STACK_LABEL;
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
     PLACEHOLDER_PORT,

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::{Inputs, Output, object_name, push_new};
-use crate::cli::ctl::stack::proxy::definitions::API_VERSION;
-use crate::cli::ctl::stack::proxy::{Middleware, ProxyRoutes, Router};
-use crate::cli::ctl::stack::routes::report::Site;
-use crate::cli::ctl::stack::routes::{Backend, HOST_FLAGS};
+use crate::compose::routes::Site;
+use crate::compose::routes::proxy::API_VERSION;
+use crate::compose::routes::proxy::{Middleware, ProxyRoutes, Router};
+use crate::compose::routes::{Backend, HOST_FLAGS};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::well_known::annotation::{STRICT_TRAEFIK, TLS_ACME};
 use crate::object::{Value, meta};

@@ -11,8 +11,8 @@ use url::Url;
 use self::Shape::{Flag, List, Number, Text};
 use super::settings::{Settings, split_list};
 use super::{Middleware, ProxyRoutes};
-use crate::cli::ctl::compose::model::Project;
-use crate::cli::ctl::stack::routes::Backend;
+use crate::compose::project::model::Project;
+use crate::compose::routes::Backend;
 use crate::object::{Value, meta};
 
 /// The most middlewares of one route. The ingress allows no more, and the limit also ends a chain that names

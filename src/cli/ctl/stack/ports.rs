@@ -8,42 +8,16 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::time::Instant;
 
-use super::Routes;
-use crate::cli::ctl::compose::model::Service;
-use crate::cli::ctl::stack::convert::label_value;
 use crate::cli::ctl::stack::objects::{POLL_INTERVAL, Stack};
 use crate::cli::ctl::stack::{SERVICE_LABEL, label};
 use crate::cli::ctl::view::pod::Pod;
 use crate::cli::ctl::{diagnosis, output, view};
 use crate::client::http::with_query;
+use crate::compose::names::label_value;
+use crate::compose::routes::Routes;
+use crate::compose::routes::ports::{FIRST_EPHEMERAL, for_http};
 use crate::model::finding;
 use crate::object::{Value, meta};
-
-/// The well-known ports of SSH, mail, DNS, HTTPS, databases and debuggers, which take no plain HTTP.
-const NOT_HTTP: [u16; 15] =
-    [22, 25, 53, 143, 443, 465, 587, 993, 1883, 3306, 5005, 5432, 6379, 9229, 27017];
-/// The first port that Linux gives to a program that asks for any port. Such a port changes with each run.
-pub(in crate::cli::ctl::stack) const FIRST_EPHEMERAL: u16 = 32_768;
-
-/// Returns the TCP ports that the file names for a service.
-pub(super) fn declared(service: &Service) -> BTreeSet<u16> {
-    let exposed = service.expose.iter().filter_map(|it| it.trim_end_matches("/tcp").parse().ok());
-    let published = service.ports.iter().filter(|port| port.protocol == "tcp");
-    exposed.chain(published.map(|port| port.target)).collect()
-}
-
-/// Returns the ports that may serve HTTP, in ascending order.
-pub(super) fn for_http(ports: &BTreeSet<u16>) -> Vec<u16> {
-    ports.iter().copied().filter(|port| !NOT_HTTP.contains(port)).collect()
-}
-
-/// Returns the only port that may serve HTTP, or else port 80 if it is among several.
-pub(super) fn obvious(ports: &BTreeSet<u16>) -> Option<u16> {
-    match for_http(ports)[..] {
-        [only] => Some(only),
-        ref several => several.contains(&80).then_some(80),
-    }
-}
 
 /// Returns the TCP ports on which a pod accepts connections, or `None` if the cluster cannot tell.
 pub(in crate::cli::ctl::stack) async fn open_in(
@@ -133,17 +107,4 @@ fn describe(open: Option<&BTreeSet<u16>>) -> String {
 /// Returns a list such as `80, 443`.
 pub(in crate::cli::ctl::stack) fn joined(ports: &BTreeSet<u16>) -> String {
     Vec::from_iter(ports.iter().map(u16::to_string)).join(", ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn among_several_ports_only_80_is_obvious() {
-        assert_eq!(obvious(&[22, 3000].into()), Some(3000));
-        assert_eq!(obvious(&[80, 443, 8080].into()), Some(80));
-        assert_eq!(obvious(&[9000, 9001].into()), None);
-        assert_eq!(obvious(&[5432].into()), None);
-    }
 }

@@ -18,19 +18,17 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 pub(crate) use self::colocation::Cluster;
-use super::files::Files;
-use super::routes::Routes;
-use super::routes::report::Site;
-use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, items, kind};
-use crate::cli::ctl::compose::model::{Pairs, Project, Service};
+use super::mounted::Files;
+use super::names::{external_name, label_value, object_name, short_hash};
+use super::routes::{Routes, Site};
+use crate::compose::project::model::{Pairs, Project, Service};
+use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::{Value, meta, names};
-use crate::stdx::ids;
 
-/// Leaves room for the suffixes of ReplicaSets, pods and published ports within 63 characters.
-const NAME_LENGTH_MAX: usize = 44;
+/// The annotation with a hash of a Job's spec, which cannot be updated.
+pub(crate) const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
 
 /// What a conversion depends on, besides the project.
 #[derive(Default)]
@@ -147,7 +145,7 @@ pub(crate) struct Workload {
 
 impl Workload {
     /// Whether an update stops the only pod before it starts the new one.
-    pub(super) fn stops_first(&self) -> bool {
+    pub(crate) fn stops_first(&self) -> bool {
         self.object["spec"]["strategy"]["type"] == "Recreate"
     }
 }
@@ -201,7 +199,7 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
 }
 
 /// Notes the hash of a Job's spec, by which a later deployment tells whether the Job has changed.
-pub(super) fn set_spec_hash(job: &mut Value) {
+pub(crate) fn set_spec_hash(job: &mut Value) {
     let hash = short_hash(job["spec"].to_string().as_bytes());
     job["metadata"]["annotations"][SPEC_HASH] = json!(hash);
 }
@@ -321,6 +319,15 @@ impl Converter<'_> {
     }
 }
 
+fn kind(object: &Value) -> &str {
+    meta::text(object, &["kind"])
+}
+
+/// Returns the items of a list, or none if the value is something else.
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
 fn push_new(list: &mut Vec<String>, text: String) {
     if !list.contains(&text) {
         list.push(text);
@@ -339,35 +346,6 @@ fn append(list: &mut Value, item: Value) {
     match list {
         Value::Array(items) => items.push(item),
         _ => *list = json!([item]),
-    }
-}
-
-fn short_hash(bytes: &[u8]) -> String {
-    ids::hex(&Sha256::digest(bytes)[..4])
-}
-
-/// Turns a Compose name into a DNS label that starts with a letter.
-pub(super) fn object_name(name: &str) -> String {
-    let plain = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let plain = plain.trim_matches('-');
-    let prefix = if plain.starts_with(|c: char| c.is_ascii_alphabetic()) { "" } else { "x" };
-    let plain = format!("{prefix}{plain}");
-    match plain.len() > NAME_LENGTH_MAX {
-        true => format!("{}-{}", &plain[..NAME_LENGTH_MAX - 9], short_hash(name.as_bytes())),
-        false => plain,
-    }
-}
-
-/// Returns the name of the object that stands for an `external` volume, secret or config.
-pub(super) fn external_name(name: &str) -> String {
-    name.to_lowercase().replace('_', "-")
-}
-
-/// Returns the value of the label that selects the objects of a service.
-pub(super) fn label_value(name: &str) -> String {
-    match names::validate_label_value(name).is_empty() {
-        true => name.to_owned(),
-        false => object_name(name),
     }
 }
 

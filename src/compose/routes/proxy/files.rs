@@ -1,14 +1,9 @@
 //! Reads the files that a proxy's service mounts, under the names that they have in its container.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::cli::ctl::compose::model::{Project, Service};
-use crate::cli::ctl::compose::read_file;
-
-const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The most directory entries that are read. The limit also ends a cycle of symbolic links.
-const ENTRIES_MAX: usize = 500;
+use crate::compose::project::model::{Project, Service};
 
 /// A configuration file of the proxy.
 pub(crate) struct LocalFile {
@@ -20,31 +15,8 @@ pub(crate) struct LocalFile {
 /// Returns the file at a path, or all files below the directory at that path.
 pub(crate) type ReadFiles<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<LocalFile>>;
 
-fn file_name(path: &Path) -> String {
+pub(crate) fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// Reads from this machine's disk. See [`ReadFiles`].
-pub(in crate::cli::ctl::stack) fn read_local(path: &Path) -> io::Result<Vec<LocalFile>> {
-    let mut pending = vec![path.to_owned()];
-    let mut files = Vec::new();
-
-    for _ in 0..ENTRIES_MAX {
-        let Some(path) = pending.pop() else { return Ok(files) };
-        let metadata = path.metadata()?;
-        if metadata.is_dir() {
-            let entries = std::fs::read_dir(&path)?.take(ENTRIES_MAX);
-            let mut entries =
-                entries.map(|it| Ok(it?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
-            entries.sort_unstable();
-            pending.extend(entries.into_iter().rev());
-        } else if metadata.is_file() {
-            let bytes = read_file(&path, FILE_BYTES_MAX)?;
-            let text = String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned();
-            files.push(LocalFile { name: file_name(&path), text });
-        }
-    }
-    Err(io::Error::other(format!("it has over {ENTRIES_MAX} files")))
 }
 
 /// Reads what a service has at a path in its container. Returns `None` if no file of this machine is mounted

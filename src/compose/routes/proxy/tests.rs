@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::*;
-use crate::cli::ctl::compose::from_text;
+use crate::compose::project::from_text;
 
 const TRAEFIK: &str = "image: traefik:v3, ports: ['80:80', '443:443']";
 const ENTRY_POINTS: &str = "--entrypoints.web.address=:80, --entrypoints.websecure.address=:443";

@@ -7,7 +7,7 @@ use std::io;
 
 use super::settings::Settings;
 use super::{ReadFiles, program, read_mounted};
-use crate::cli::ctl::compose::model::{Project, Service};
+use crate::compose::project::model::{Project, Service};
 
 /// Where Traefik looks for its configuration, unless `--configFile` names a file.
 const CONFIG_FILES: [&str; 6] = [

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::{Converter, object_name, push, quantity, seconds};
-use crate::cli::ctl::compose::model::Healthcheck;
-use crate::cli::ctl::stack::build::image_name;
+use crate::compose::names::image_name;
+use crate::compose::project::model::Healthcheck;
 use crate::object::Value;
 use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
 use crate::object::pod_security::SAFE_SYSCTLS;

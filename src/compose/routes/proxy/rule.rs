@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::cli::ctl::stack::routes::parse_host_name;
+use crate::compose::routes::parse_host_name;
 
 /// A matcher with its quoted arguments, such as ``!Path(`/a`, `/b`)``.
 static MATCHER: LazyLock<Regex> = LazyLock::new(|| {

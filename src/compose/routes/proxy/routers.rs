@@ -11,8 +11,8 @@ use super::rule::Rule;
 use super::server::{EntryPoint, Server};
 use super::settings::Settings;
 use super::{ProxyRoutes, ReadFiles, Router, legacy, read_mounted};
-use crate::cli::ctl::compose::model::{Project, Service};
-use crate::cli::ctl::stack::routes::Backend;
+use crate::compose::project::model::{Project, Service};
+use crate::compose::routes::Backend;
 use crate::object::Value;
 
 const PREFIX: &str = "traefik.";
@@ -33,7 +33,7 @@ const ADMITTING_TYPES: [&str; 5] =
     ["addprefix", "compress", "headers", "redirectscheme", "stripprefix"];
 
 /// Whether a label is meant for Traefik.
-pub(in crate::cli::ctl::stack) fn is_label(key: &str) -> bool {
+pub(crate) fn is_label(key: &str) -> bool {
     key.trim().to_lowercase().starts_with(PREFIX)
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::container::escape;
 use super::{Converter, LiteralForm, append, short_hash};
-use crate::cli::ctl::stack::proxy::is_label_of_proxy;
+use crate::compose::routes::proxy::is_label_of_proxy;
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
 };

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{Converter, Workload, object_name, seconds};
-use crate::cli::ctl::compose::model::{Healthcheck, Service, UpdateConfig};
+use crate::compose::project::model::{Healthcheck, Service, UpdateConfig};
 use crate::object::Value;
 use crate::object::annotations::{RESTART, Restart};
 use crate::object::rollout::AUTO_ROLLBACK;

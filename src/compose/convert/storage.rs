@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::json;
 
 use super::{Converter, External, external_name, object_name, push, quantity, short_hash};
-use crate::cli::ctl::compose::model::{Data, FileMount, Mount, Volume};
-use crate::cli::ctl::stack::files::File;
+use crate::compose::mounted::File;
+use crate::compose::project::model::{Data, FileMount, Mount, Volume};
 use crate::object::annotations::{COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable};
 use crate::object::{Value, meta};
 

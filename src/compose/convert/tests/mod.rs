@@ -1,8 +1,8 @@
 //! Tests of the conversion, from Compose text to manifests.
 
 use super::*;
-use crate::cli::ctl::compose::from_text;
-use crate::cli::ctl::stack::files::{CopyError, File};
+use crate::compose::mounted::{CopyError, File};
+use crate::compose::project::from_text;
 use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTable, RESTART};
 
 mod colocation;

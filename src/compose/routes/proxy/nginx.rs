@@ -11,7 +11,7 @@ use super::rule::Rule;
 use super::server::{Server, is_any_address};
 use super::settings::Settings;
 use super::{LocalFile, ProxyRoutes, ReadFiles, program, read_mounted};
-use crate::cli::ctl::compose::model::{Project, Service};
+use crate::compose::project::model::{Project, Service};
 
 const HOSTS: &str = "VIRTUAL_HOST";
 const PASSWORD_DIRECTORY: &str = "/etc/nginx/htpasswd";

@@ -18,6 +18,7 @@ use crate::cli::ctl::stack::objects::Stack;
 use crate::cli::ctl::stack::{items, kind};
 use crate::cli::ctl::{diagnosis, output};
 use crate::client::{Client, PatchKind, WriteOptions};
+use crate::compose::routes::Site;
 use crate::model::finding::{
     CERTIFICATE_STEP, CERTIFICATES_OFF, ENABLE_CERTIFICATES, Explanation, Finding, Outcome,
     Severity, Step,
@@ -36,19 +37,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// More sites than this are not checked, so that a deployment ends in reasonable time.
 const SITES_MAX: usize = 50;
-
-/// A host name that the stack serves.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Site {
-    pub service: String,
-    pub host: String,
-    /// A path that the route takes, such as `/`.
-    pub path: String,
-    /// Whether the route has TLS, now or once its certificate is there.
-    pub has_tls: bool,
-    /// Whether the route serves HTTP, at least while it has no certificate.
-    pub has_http: bool,
-}
 
 /// Where a host name leads.
 #[derive(Debug, PartialEq)]

@@ -1,11 +1,11 @@
 //! Tests of the objects for sites, and for private variables.
 
 use super::*;
-use crate::cli::ctl::stack::routes::{Request, Routes};
+use crate::compose::routes::{Request, Routes};
 
 fn with_routes(text: &str, request: &Request) -> Manifests {
     let mut project = from_text(text).unwrap();
-    let routes = Routes::collect(&mut project, request, &[]).unwrap();
+    let routes = Routes::collect(&mut project, request, &[], &|_| Ok(Vec::new())).unwrap();
     convert(&project, &Inputs { routes, ..inputs() }).unwrap()
 }
 

@@ -7,18 +7,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSpec, PodSpec};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Inputs, Output, Workload, push, push_new, short_hash};
-use crate::cli::ctl::compose::model::Project;
-use crate::cli::ctl::stack::objects::is_same;
-use crate::cli::ctl::stack::{SERVICE_LABEL, annotation, items, kind, label};
-use crate::cli::ctl::view::node::Node;
-use crate::cli::ctl::view::pod::Pod;
-use crate::cli::ctl::view::workload::Workload as WorkloadView;
-use crate::cli::ctl::view::{self, Requirement};
+use super::{Inputs, Output, Workload, items, kind, push, push_new, short_hash};
+use crate::compose::project::model::Project;
 use crate::model::storage::SELECTED_NODE;
+use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::REQUIRED_AFFINITY;
 use crate::object::well_known::label::HOSTNAME;
 use crate::object::{Value, meta, storage_class};
@@ -83,19 +79,22 @@ impl Cluster {
 
     /// Returns the node to which a deployed workload is bound, or else the nodes of its pods.
     fn nodes_of(&self, workload: &Value) -> BTreeSet<String> {
-        let live = self.deployed.iter().find(|live| is_same(live, workload));
+        let live = self
+            .deployed
+            .iter()
+            .find(|live| kind(live) == kind(workload) && meta::name(live) == meta::name(workload));
         let bound = live.and_then(|live| node_term(live)["matchFields"][0]["values"][0].as_str());
         if let Some(node) = bound {
             return [node.to_owned()].into();
         }
 
-        let service = label(workload, SERVICE_LABEL);
-        let own = self.deployed.iter().filter(|object| label(object, SERVICE_LABEL) == service);
+        let service = |object: &Value| object["metadata"]["labels"][SERVICE_LABEL].clone();
+        let own = self.deployed.iter().filter(|object| service(object) == service(workload));
         // An evicted pod has a reason.
-        let pods = own.map(view::read::<Pod>);
-        let present =
-            pods.filter(|pod| !pod.metadata.is_deleting() && pod.status.reason.is_empty());
-        present.map(|pod| pod.spec.node_name).filter(|node| !node.is_empty()).collect()
+        let present = own.filter(|pod| {
+            !meta::is_deleting(pod) && meta::text(pod, &["status", "reason"]).is_empty()
+        });
+        present.filter_map(|pod| pod["spec"]["nodeName"].as_str()).map(str::to_owned).collect()
     }
 
     /// Whether a node meets all constraints. Of an unknown node, only the name can be checked.
@@ -105,9 +104,7 @@ impl Cluster {
         }
 
         let node = json!({"metadata": {"labels": {HOSTNAME: name}}});
-        let mut on_name = constraints
-            .iter()
-            .filter(|constraint| view::read::<Requirement>(constraint).key == HOSTNAME);
+        let mut on_name = constraints.iter().filter(|constraint| constraint["key"] == HOSTNAME);
         on_name.all(|constraint| meets(&node, constraint))
     }
 
@@ -125,10 +122,15 @@ impl Cluster {
     }
 }
 
+fn read<T: Default + serde::de::DeserializeOwned>(value: &Value) -> T {
+    T::deserialize(value).unwrap_or_default()
+}
+
 fn meets(node: &Value, constraint: &Value) -> bool {
-    let Requirement { key, operator, values } = view::read(constraint);
-    let labels = view::read::<Node>(node).metadata.labels;
-    let is_listed = labels.get(&key).is_some_and(|value| values.contains(value));
+    let NodeSelectorRequirement { key, operator, values } = read(constraint);
+    let labels: std::collections::BTreeMap<String, String> = read(&node["metadata"]["labels"]);
+    let is_listed =
+        labels.get(&key).is_some_and(|value| values.unwrap_or_default().contains(value));
 
     match operator.as_str() {
         "In" => is_listed,
@@ -140,8 +142,9 @@ fn meets(node: &Value, constraint: &Value) -> bool {
 
 fn takes_pods(node: &Value) -> bool {
     // A node that is not ready has a taint too.
-    let Node { spec, .. } = view::read(node);
-    !spec.unschedulable && spec.taints.iter().all(|taint| taint.effect == "PreferNoSchedule")
+    let spec: NodeSpec = read(&node["spec"]);
+    spec.unschedulable != Some(true)
+        && spec.taints.iter().flatten().all(|taint| taint.effect == "PreferNoSchedule")
 }
 
 fn node_term(workload: &Value) -> &Value {
@@ -173,17 +176,16 @@ struct Member<'a> {
 
 impl<'a> Member<'a> {
     fn new(workload: &'a mut Workload, project: &Project) -> Self {
-        let template = view::read::<WorkloadView>(&workload.object).spec.template;
-        let Pod { spec, .. } = view::read(&template);
-        let mounts = spec.containers.first().map_or(&[][..], |container| &container.volume_mounts);
+        let spec: PodSpec = read(&workload.object["spec"]["template"]["spec"]);
+        let mounts = spec.containers.first().and_then(|container| container.volume_mounts.clone());
 
         let mut claims = BTreeSet::new();
         let mut paths = Vec::new();
-        for volume in spec.volumes {
+        for volume in spec.volumes.into_iter().flatten() {
             claims.extend(volume.persistent_volume_claim.map(|claim| claim.claim_name));
 
-            let mut own = mounts.iter().filter(|mount| mount.name == volume.name);
-            let is_read_only = own.all(|mount| mount.read_only);
+            let mut own = mounts.iter().flatten().filter(|mount| mount.name == volume.name);
+            let is_read_only = own.all(|mount| mount.read_only == Some(true));
             let path = volume.host_path.map(|host_path| PathBuf::from(host_path.path));
             paths.extend(path.filter(|path| !is_system_path(path, is_read_only)));
         }
@@ -280,7 +282,7 @@ impl Placer<'_> {
         for member in members {
             for name in std::mem::take(&mut member.claims) {
                 let Some(claim) = self.claim(&name) else { continue };
-                let PvcView { spec } = view::read(claim);
+                let PvcView { spec } = read(claim);
                 let class = spec.storage_class_name;
                 let is_for_one_node = spec.access_modes == ["ReadWriteOnce"];
 
@@ -309,7 +311,8 @@ impl Placer<'_> {
     /// Returns the nodes that a member cannot leave: those of its volumes, local files and local image.
     fn fixed_nodes(&self, member: &Member<'_>) -> BTreeSet<String> {
         let claims = member.claims.iter().filter_map(|name| self.inputs.cluster.claim(name));
-        let selected = claims.map(|claim| annotation(claim, SELECTED_NODE));
+        let selected =
+            claims.map(|claim| meta::text(claim, &["metadata", "annotations", SELECTED_NODE]));
         let local = self.inputs.local_node.as_deref().filter(|_| member.is_local());
         selected.chain(local).filter(|node| !node.is_empty()).map(str::to_owned).collect()
     }
@@ -364,7 +367,7 @@ impl Placer<'_> {
 
             let names_node = items(&constraints)
                 .iter()
-                .map(view::read::<Requirement>)
+                .map(read::<NodeSelectorRequirement>)
                 .any(|one| one.key == HOSTNAME && one.operator == "In");
             for member in group.iter().filter(|member| !member.paths.is_empty() && !names_node) {
                 let text = "the service may move to a node that lacks the files of its bind mounts; \

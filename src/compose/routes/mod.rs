@@ -8,30 +8,29 @@
 //! |---|---|
 //! | `host_flag` | the value of `--host` |
 //! | `ports` | finds the port of a service whose route names none |
-//! | `targets` | reads from manifests where their requests go |
-//! | `report` | checks each site after a deployment, and prints its URL or what is missing |
+//! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
 
 mod host_flag;
-pub(super) mod ports;
-pub(crate) mod report;
-pub(super) mod targets;
+pub(crate) mod ports;
+pub(crate) mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
 
 pub(crate) use self::host_flag::{HostFlag, parse_host_name};
-use super::proxy::{self, ProxyRoutes};
-use super::{SERVICE_LABEL, annotation, label};
-use crate::cli::ctl::compose::model::Project;
-use crate::object::Value;
+use self::proxy::{ProxyRoutes, ReadFiles};
+use super::names::label_value;
+use crate::compose::project::model::Project;
+use crate::object::annotations::SERVICE_LABEL;
+use crate::object::{Value, meta};
 
 /// On the Ingress of the sites: the values of `--host` that are in force, separated by commas.
-pub(super) const HOST_FLAGS: &str = "stack.clusterd.io/host-flags";
+pub(crate) const HOST_FLAGS: &str = "stack.clusterd.io/host-flags";
 /// On each service's own Service, "true": the stack was deployed with `--proxy-routes`.
-pub(super) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
+pub(crate) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
 /// On a service's own Service: the port on which the service was found to listen.
-pub(super) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
+pub(crate) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
 
 /// The service and port to which a route leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +39,19 @@ pub(crate) struct Backend {
     pub service: String,
     /// The port, or `None` until it has been found.
     pub port: Option<u16>,
+}
+
+/// A host name that the stack serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Site {
+    pub service: String,
+    pub host: String,
+    /// A path that the route takes, such as `/`.
+    pub path: String,
+    /// Whether the route has TLS, now or once its certificate is there.
+    pub has_tls: bool,
+    /// Whether the route serves HTTP, at least while it has no certificate.
+    pub has_http: bool,
 }
 
 /// What the flags of one command ask for.
@@ -72,12 +84,13 @@ impl Routes {
         project: &mut Project,
         request: &Request,
         deployed: &[Value],
+        read: ReadFiles,
     ) -> Result<Self> {
         let mut routes = Self::default();
 
         let used_proxy_routes = deployed.iter().any(|it| annotation(it, PROXY_ROUTES) == "true");
         if request.uses_proxy_routes.unwrap_or(used_proxy_routes) {
-            routes.proxy = Some(proxy::replace(project, &proxy::read_local)?);
+            routes.proxy = Some(proxy::replace(project, read)?);
         } else if request.uses_proxy_routes.is_none() {
             routes.warnings.extend(proxy::offer(project));
         }
@@ -185,8 +198,10 @@ impl Routes {
                 continue;
             }
 
-            let own_label = super::convert::label_value(&name);
-            let own = deployed.iter().filter(|object| label(object, SERVICE_LABEL) == own_label);
+            let own_label = label_value(&name);
+            let own = deployed.iter().filter(|object| {
+                meta::text(object, &["metadata", "labels", SERVICE_LABEL]) == own_label
+            });
             if let Some(port) = own.filter_map(|it| annotation(it, FOUND_PORT).parse().ok()).next()
             {
                 self.set_found_port(&name, port);
@@ -196,7 +211,7 @@ impl Routes {
 
     /// Chooses among the ports of a service. If no port is the obvious one, a route that was converted from a
     /// proxy's settings takes the lowest, as Traefik does.
-    fn choose_port(&self, service: &str, candidates: &BTreeSet<u16>) -> Option<u16> {
+    pub(crate) fn choose_port(&self, service: &str, candidates: &BTreeSet<u16>) -> Option<u16> {
         let mut routers = self.proxy.iter().flat_map(|proxy| &proxy.routers);
         let takes_lowest = routers.any(|router| router.backend.service == service);
 
@@ -204,7 +219,7 @@ impl Routes {
         ports::obvious(candidates).or(lowest)
     }
 
-    fn set_found_port(&mut self, service: &str, port: u16) {
+    pub(crate) fn set_found_port(&mut self, service: &str, port: u16) {
         self.set_port(service, port);
         self.found_ports.insert(service.to_owned(), port);
     }
@@ -229,12 +244,16 @@ impl Routes {
     }
 }
 
+fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
+    meta::text(object, &["metadata", "annotations", key])
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::ctl::compose::from_text;
+    use crate::compose::project::from_text;
 
     const FILE: &str = "services:
       web: {image: web, ports: ['2222:22', '3000:3000']}
@@ -247,7 +266,7 @@ mod tests {
             uses_proxy_routes: None,
         };
         let ingress = json!({"metadata": {"annotations": {HOST_FLAGS: earlier}}});
-        Routes::collect(&mut from_text(FILE).unwrap(), &request, &[ingress])
+        Routes::collect(&mut from_text(FILE).unwrap(), &request, &[ingress], &|_| Ok(Vec::new()))
     }
 
     #[test]
@@ -281,7 +300,8 @@ mod tests {
         let service = json!({"metadata":
             {"labels": {SERVICE_LABEL: "api"}, "annotations": {FOUND_PORT: "8000"}}});
         let project = &mut from_text(FILE).unwrap();
-        let routes = Routes::collect(project, &Request::default(), &[service]).unwrap();
+        let routes =
+            Routes::collect(project, &Request::default(), &[service], &|_| Ok(Vec::new())).unwrap();
         assert_eq!(routes.sites["api.example.com"].port, Some(8000));
     }
 }

@@ -16,15 +16,13 @@
 //! | `nginx` | the variables of nginx-proxy, as labels of Traefik |
 //! | `middlewares` | the middlewares that a router names |
 //! | `rule` | the host names and the path in a router's rule |
-//! | `definitions` | installs the definitions of IngressRoute and Middleware |
 
-pub(crate) mod definitions;
 mod files;
 mod legacy;
 mod middlewares;
 mod nginx;
 mod routers;
-pub(super) mod rule;
+pub(crate) mod rule;
 mod server;
 mod settings;
 #[cfg(test)]
@@ -34,14 +32,16 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 
-pub(super) use self::files::read_local;
-use self::files::{LocalFile, ReadFiles, read_mounted};
-pub(super) use self::routers::is_label as is_label_of_proxy;
+use self::files::read_mounted;
+pub(crate) use self::files::{LocalFile, ReadFiles, file_name};
+pub(crate) use self::routers::is_label as is_label_of_proxy;
 use self::rule::Rule;
-use super::routes::Backend;
-use crate::cli::ctl::compose::model::{Project, Service};
+use super::Backend;
+use crate::compose::project::model::{Project, Service};
 use crate::object::Value;
 
+/// The API version of IngressRoute and Middleware.
+pub(crate) const API_VERSION: &str = "traefik.io/v1alpha1";
 /// The last parts of the image names of the programs that work beside nginx-proxy.
 const COMPANIONS: [&str; 4] =
     ["acme-companion", "letsencrypt-nginx-proxy-companion", "docker-gen", "nginx-proxy-acme"];

@@ -1,0 +1,17 @@
+//! A Compose project's model, and its conversion to Kubernetes objects.
+//!
+//! `ctl stack` and the stack controller both use this folder, so it makes no request and prints nothing.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`project`] | loads Compose files, and holds the merged project |
+//! | [`mounted`] | the local files that become Secrets and ConfigMaps |
+//! | [`routes`] | decides which host names lead to which services |
+//! | [`convert`] | turns a project into manifests |
+//! | [`names`] | the names of a project's objects and images |
+
+pub(crate) mod convert;
+pub(crate) mod mounted;
+pub(crate) mod names;
+pub(crate) mod project;
+pub(crate) mod routes;

@@ -1,0 +1,46 @@
+//! Chooses the port of a service whose route names none.
+//!
+//! Among several ports, none is guessed. The wrong one could be an administration page.
+
+use std::collections::BTreeSet;
+
+use crate::compose::project::model::Service;
+
+/// The well-known ports of SSH, mail, DNS, HTTPS, databases and debuggers, which take no plain HTTP.
+const NOT_HTTP: [u16; 15] =
+    [22, 25, 53, 143, 443, 465, 587, 993, 1883, 3306, 5005, 5432, 6379, 9229, 27017];
+/// The first port that Linux gives to a program that asks for any port. Such a port changes with each run.
+pub(crate) const FIRST_EPHEMERAL: u16 = 32_768;
+
+/// Returns the TCP ports that the file names for a service.
+pub(crate) fn declared(service: &Service) -> BTreeSet<u16> {
+    let exposed = service.expose.iter().filter_map(|it| it.trim_end_matches("/tcp").parse().ok());
+    let published = service.ports.iter().filter(|port| port.protocol == "tcp");
+    exposed.chain(published.map(|port| port.target)).collect()
+}
+
+/// Returns the ports that may serve HTTP, in ascending order.
+pub(crate) fn for_http(ports: &BTreeSet<u16>) -> Vec<u16> {
+    ports.iter().copied().filter(|port| !NOT_HTTP.contains(port)).collect()
+}
+
+/// Returns the only port that may serve HTTP, or else port 80 if it is among several.
+pub(crate) fn obvious(ports: &BTreeSet<u16>) -> Option<u16> {
+    match for_http(ports)[..] {
+        [only] => Some(only),
+        ref several => several.contains(&80).then_some(80),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn among_several_ports_only_80_is_obvious() {
+        assert_eq!(obvious(&[22, 3000].into()), Some(3000));
+        assert_eq!(obvious(&[80, 443, 8080].into()), Some(80));
+        assert_eq!(obvious(&[9000, 9001].into()), None);
+        assert_eq!(obvious(&[5432].into()), None);
+    }
+}
