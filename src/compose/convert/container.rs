@@ -61,7 +61,7 @@ impl Healthcheck {
     }
 }
 
-impl<'a> Converter<'a> {
+impl Converter<'_> {
     pub(super) fn convert_container(&mut self) {
         let service = self.service;
         self.container = json!({"name": object_name(self.name)});
@@ -94,21 +94,11 @@ impl<'a> Converter<'a> {
         self.convert_namespaces();
     }
 
-    /// Returns the build of the service whose image this one names, as a worker does that of its server.
-    fn image_built_by_another(&self) -> Option<&'a String> {
-        let project = self.project;
-        let inputs = self.inputs;
-        let wanted = self.service.image.as_deref()?.trim_end_matches(":latest");
-        inputs.images.iter().find_map(|(name, built)| {
-            let image = image_name(&inputs.stack, name, project.services.get(name)?);
-            (image.trim_end_matches(":latest") == wanted).then_some(built)
-        })
-    }
-
     fn convert_image(&mut self) {
         let service = self.service;
         let inputs = self.inputs;
-        let built = inputs.images.get(self.name).or_else(|| self.image_built_by_another());
+        let built =
+            inputs.images.get(self.name).or_else(|| self.index.build_of(service.image.as_ref()?));
         self.needs_local_image = built.is_some() && !inputs.is_pushed;
 
         let policy = match service.pull_policy.as_deref() {
@@ -151,7 +141,8 @@ impl<'a> Converter<'a> {
     /// Returns the service's check. That of the image counts only if the file relies on it: it may not fit
     /// the service's settings, and in Compose an unhealthy container still gets traffic.
     pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
-        let of_image = || self.is_awaited("service_healthy").then(Healthcheck::default);
+        let of_image =
+            || self.index.is_awaited(self.name, "service_healthy").then(Healthcheck::default);
         self.service.healthcheck.clone().or_else(of_image).filter(|check| !check.is_disabled())
     }
 

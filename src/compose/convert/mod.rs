@@ -4,7 +4,9 @@ mod colocation;
 mod container;
 mod devices;
 mod environment;
+mod index;
 mod network;
+mod paths;
 mod placement;
 mod routes;
 mod storage;
@@ -20,6 +22,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 pub(crate) use self::colocation::Cluster;
+use self::index::Index;
 use super::mounted::Files;
 use super::names::{external_name, label_value, object_name, short_hash};
 use super::routes::{Routes, Site};
@@ -161,11 +164,13 @@ pub(crate) struct External {
 
 /// Converts a project, or names everything in it that a cluster cannot do.
 pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Manifests> {
+    let index = Index::new(project, inputs);
     let mut output = Output::default();
     let convert_service = |(name, service): (&String, &Service)| {
         let mut converter = Converter {
             project,
             inputs,
+            index: &index,
             name,
             service,
             output: &mut output,
@@ -231,6 +236,7 @@ impl Output {
 struct Converter<'a> {
     project: &'a Project,
     inputs: &'a Inputs,
+    index: &'a Index<'a>,
     name: &'a str,
     service: &'a Service,
     output: &'a mut Output,
@@ -299,7 +305,7 @@ impl Converter<'_> {
 
     /// Whether a route leads to the service.
     fn has_route(&self) -> bool {
-        self.inputs.routes.backends().any(|backend| backend.service == self.name)
+        self.index.routed_ports.contains_key(self.name)
     }
 
     /// Adds Docker labels to an object. One that cannot be a Kubernetes label becomes an annotation.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use serde_json::json;
 
 use super::{Converter, append, label_value, object_name, push};
-use crate::compose::project::model::{Port, Service};
+use crate::compose::project::model::Port;
 use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES};
 use crate::model::network_policy::{COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT};
 use crate::object::annotations::STACK_LABEL;
@@ -84,8 +84,8 @@ impl Converter<'_> {
 
         // A route reaches only the ports that its Service lists.
         let routes = &self.inputs.routes;
-        let backends = routes.backends().filter(|backend| backend.service == self.name);
-        let routed = backends.filter_map(|backend| Some((backend.port?, "tcp")));
+        let routed = self.index.routed_ports.get(self.name).into_iter().flatten();
+        let routed = routed.map(|port| (*port, "tcp"));
         let mut ports =
             BTreeSet::from_iter(declared.into_iter().take(LISTED_PORTS_MAX).chain(routed));
 
@@ -135,8 +135,7 @@ impl Converter<'_> {
         let service = self.service;
         let attached = service.networks.values().flat_map(|network| &network.aliases);
         let own = attached.chain(&service.container_name).chain(&service.hostname);
-        let links = self.project.services.values().flat_map(|other| &other.links);
-        let linked = links.filter_map(|link| link.strip_prefix(self.name)?.strip_prefix(':'));
+        let linked = self.index.link_aliases.get(self.name).into_iter().flatten().copied();
         let all = own.map(String::as_str).chain(linked).chain([self.name]);
         all.map(str::to_lowercase).filter(|alias| *alias != object_name(self.name)).collect()
     }
@@ -325,12 +324,7 @@ impl Converter<'_> {
         }
 
         let is_offline = service.network_mode.as_deref() == Some("none");
-        let is_separate = |other: &Service| {
-            !other.networks.is_empty()
-                && !service.networks.is_empty()
-                && other.networks.keys().all(|name| !service.networks.contains_key(name))
-        };
-        if !is_offline && !is_internal && !project.services.values().any(is_separate) {
+        if !is_offline && !is_internal && !self.index.separate_services.contains(self.name) {
             return;
         }
 

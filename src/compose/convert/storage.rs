@@ -168,9 +168,8 @@ impl Converter<'_> {
     }
 
     fn is_mounted_by_other_pods(&self, mount: &Mount) -> bool {
-        let others = self.project.services.iter().filter(|(name, _)| *name != self.name);
-        let mut mounts = others.flat_map(|(_, service)| &service.volumes);
-        self.service.deploy.replicas > Some(1) || mounts.any(|other| other.source == mount.source)
+        self.service.deploy.replicas > Some(1)
+            || mount.source.as_ref().is_some_and(|volume| self.index.is_shared(volume))
     }
 
     /// Returns the source of a named volume, and adds its PVC if it needs one.
@@ -230,7 +229,7 @@ impl Converter<'_> {
         let source = mount.source.as_deref().unwrap_or("");
         if mount.bind.relative {
             let files = inputs.files.get(Path::new(source));
-            let is_written = self.is_written(Path::new(source));
+            let is_written = self.index.written_paths.overlaps(Path::new(source));
             match (files, &inputs.local_node) {
                 (Some(Ok(files)), _) if !is_written => return self.copy_bind(key, mount, files),
                 (_, Some(_)) => self.needs_local_files = true,
@@ -269,14 +268,6 @@ impl Converter<'_> {
         }
         let fields = json!({"readOnly": mount.read_only, "mountPropagation": propagation});
         self.mount(None, volume, &mount.target, fields);
-    }
-
-    /// Whether any service can write to a path or to something below it.
-    fn is_written(&self, path: &Path) -> bool {
-        let mounts = self.project.services.values().flat_map(|service| &service.volumes);
-        let writable = mounts.filter(|mount| mount.kind == "bind" && !mount.read_only);
-        let mut sources = writable.filter_map(|mount| mount.source.as_deref());
-        sources.any(|source| path.starts_with(source) || Path::new(source).starts_with(path))
     }
 
     /// Copies files to a Secret, because they may include keys.

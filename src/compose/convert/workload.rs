@@ -47,8 +47,8 @@ impl Converter<'_> {
         self.check_dependencies();
 
         let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
-        let runs_to_completion =
-            mode.ends_with("-job") || self.is_awaited("service_completed_successfully");
+        let runs_to_completion = mode.ends_with("-job")
+            || self.index.is_awaited(self.name, "service_completed_successfully");
         let restart = restart_policy(service);
         let is_reached = !service.ports.is_empty() || self.has_route();
         let runs_once = restart == Some(Restart::Never) && !is_reached;
@@ -89,13 +89,6 @@ impl Converter<'_> {
         if restart != Restart::Always(None) {
             self.template["metadata"]["annotations"][RESTART] = json!(restart.to_string());
         }
-    }
-
-    /// Whether another service depends on this one with this condition.
-    pub(super) fn is_awaited(&self, condition: &str) -> bool {
-        let dependents = self.project.services.values();
-        let mut dependencies = dependents.filter_map(|other| other.depends_on.get(self.name));
-        dependencies.any(|dependency| dependency.condition == condition)
     }
 
     fn check_dependencies(&mut self) {

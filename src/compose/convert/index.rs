@@ -1,0 +1,119 @@
+//! Collects what the conversion of one service needs to know about the other services.
+//!
+//! The index is built once, because a search for each service would take quadratic time.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path;
+
+use super::Inputs;
+use super::paths::Paths;
+use crate::compose::names::image_name;
+use crate::compose::project::model::{Project, Service};
+
+#[derive(Default)]
+pub(super) struct Index<'a> {
+    /// The conditions in the `depends_on` of other services, by the service that they wait for.
+    conditions: HashMap<&'a str, HashSet<&'a str>>,
+    /// The aliases in the `links` of other services, by the service that they name.
+    pub link_aliases: HashMap<&'a str, Vec<&'a str>>,
+    /// The known ports of the routes, by service. Each service that has a route has an entry.
+    pub routed_ports: HashMap<&'a str, Vec<u16>>,
+    /// The services that mount each source, such as a volume.
+    mounted_by: HashMap<&'a str, HashSet<&'a str>>,
+    /// The sources of the bind mounts to which a service can write.
+    pub written_paths: Paths<()>,
+    /// The images that were built, by their name in the file without `:latest`.
+    built_images: HashMap<String, &'a String>,
+    /// The services that share no network with some other service.
+    pub separate_services: HashSet<&'a str>,
+}
+
+impl<'a> Index<'a> {
+    pub(super) fn new(project: &'a Project, inputs: &'a Inputs) -> Self {
+        let mut index = Self { separate_services: separate_services(project), ..Self::default() };
+        for (name, service) in &project.services {
+            index.add_service(name, service);
+
+            if let Some(built) = inputs.images.get(name) {
+                let image = image_name(&inputs.stack, name, service);
+                index.built_images.entry(without_latest(&image).to_owned()).or_insert(built);
+            }
+        }
+
+        for backend in inputs.routes.backends() {
+            index.routed_ports.entry(&backend.service).or_default().extend(backend.port);
+        }
+        index
+    }
+
+    fn add_service(&mut self, name: &'a str, service: &'a Service) {
+        for (other, dependency) in &service.depends_on {
+            self.conditions.entry(other).or_default().insert(&dependency.condition);
+        }
+
+        for (other, alias) in service.links.iter().filter_map(|link| link.split_once(':')) {
+            self.link_aliases.entry(other).or_default().push(alias);
+        }
+
+        for mount in &service.volumes {
+            let Some(source) = &mount.source else { continue };
+            self.mounted_by.entry(source).or_default().insert(name);
+            if mount.kind == "bind" && !mount.read_only {
+                self.written_paths.insert(Path::new(source), ());
+            }
+        }
+    }
+
+    /// Whether another service depends on this one with this condition.
+    pub(super) fn is_awaited(&self, service: &str, condition: &str) -> bool {
+        self.conditions.get(service).is_some_and(|conditions| conditions.contains(condition))
+    }
+
+    /// Whether several services mount a volume.
+    pub(super) fn is_shared(&self, volume: &str) -> bool {
+        self.mounted_by.get(volume).is_some_and(|services| services.len() > 1)
+    }
+
+    /// Returns the build of the service that has this image. For example, a worker may name the image that
+    /// its server builds.
+    pub(super) fn build_of(&self, image: &str) -> Option<&'a String> {
+        self.built_images.get(without_latest(image)).copied()
+    }
+}
+
+fn without_latest(image: &str) -> &str {
+    image.trim_end_matches(":latest")
+}
+
+/// Returns the services that share no network with some other service. Those without a network do not count.
+fn separate_services(project: &Project) -> HashSet<&str> {
+    // The services that have the same networks form a class, and get the same answer.
+    let mut classes: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
+    for (name, service) in &project.services {
+        let networks = BTreeSet::from_iter(service.networks.keys().map(String::as_str));
+        if !networks.is_empty() {
+            classes.entry(networks).or_default().push(name);
+        }
+    }
+
+    let mut classes_in: HashMap<&str, usize> = HashMap::new();
+    for network in classes.keys().flatten() {
+        *classes_in.entry(network).or_default() += 1;
+    }
+
+    let mut separate = HashSet::new();
+    for (networks, services) in &classes {
+        // Counting usually decides: one network has all classes, or all networks together have too few.
+        // Only the remaining classes are compared with every other class.
+        let counts = Vec::from_iter(networks.iter().map(|network| classes_in[network]));
+        if counts.contains(&classes.len()) {
+            continue;
+        }
+
+        let reaches_too_few = counts.iter().sum::<usize>() < classes.len();
+        if reaches_too_few || classes.keys().any(|other| other.is_disjoint(networks)) {
+            separate.extend(services);
+        }
+    }
+    separate
+}
