@@ -1,11 +1,14 @@
 //! Converts a service's process: image, command, environment, health check, resources and privileges.
 
-use serde_json::json;
+use k8s_openapi::api::core::v1::{
+    AppArmorProfile, Capabilities, ExecAction, Lifecycle, LifecycleHandler, PodOS, Probe,
+    SeccompProfile, SecurityContext, Sysctl,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::{Converter, object_name, push, quantity, seconds};
+use super::{Converter, annotate, non_empty, object_name, quantity, seconds, unique};
 use crate::compose::names::image_name;
-use crate::compose::project::model::Healthcheck;
-use crate::object::Value;
+use crate::compose::project::model::{Amounts, Healthcheck, Hook};
 use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
 use crate::object::pod_security::SAFE_SYSCTLS;
 use crate::object::well_known::NAMESPACED_SYSCTLS;
@@ -27,18 +30,75 @@ pub(super) fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
-fn escape_all(words: &[String]) -> Value {
+fn escape_all(words: &[String]) -> Vec<String> {
     words.iter().map(|word| escape(word)).collect()
 }
 
+/// Returns the amounts that are set and not zero, by the names of their resources.
+fn quantities(amounts: &Amounts) -> impl Iterator<Item = (String, Quantity)> {
+    let cpus = amounts.cpus.filter(|cpus| *cpus > 0.0);
+    let cpu = cpus.map(|cpus| Quantity(format!("{}m", (cpus * 1000.0).round().max(1.0))));
+    let memory = amounts.memory.filter(|bytes| *bytes > 0).map(quantity);
+
+    let all = [("cpu", cpu), ("memory", memory)].into_iter();
+    all.filter_map(|(resource, amount)| Some((resource.to_owned(), amount?)))
+}
+
+fn capability_names(names: &[String]) -> Option<Vec<String>> {
+    let names = names.iter().map(|name| name.to_uppercase().trim_start_matches("CAP_").to_owned());
+    non_empty(unique(names))
+}
+
+fn seccomp_profile(kind: &str) -> SeccompProfile {
+    SeccompProfile { type_: kind.to_owned(), localhost_profile: None }
+}
+
+/// Applies an entry of `security_opt`, and returns whether a pod has a setting for it.
+fn apply_security_option(context: &mut SecurityContext, option: &str) -> bool {
+    let words: Vec<&str> = option.splitn(3, [':', '=']).collect();
+    match words[..] {
+        ["no-new-privileges"] | ["no-new-privileges", "true"] => {
+            context.allow_privilege_escalation = Some(false);
+        }
+        ["no-new-privileges", "false"] => {}
+        ["seccomp", "unconfined"] => context.seccomp_profile = Some(seccomp_profile("Unconfined")),
+        ["apparmor", name] => {
+            let is_confined = name != "unconfined";
+            context.app_armor_profile = Some(AppArmorProfile {
+                type_: if is_confined { "Localhost" } else { "Unconfined" }.to_owned(),
+                localhost_profile: is_confined.then(|| name.to_owned()),
+            });
+        }
+        ["label", "disable"] => return apply_security_option(context, "label:type:spc_t"),
+        ["label", part, value] => {
+            let options = context.se_linux_options.get_or_insert_default();
+            let field = match part {
+                "user" => &mut options.user,
+                "role" => &mut options.role,
+                "type" => &mut options.type_,
+                "level" => &mut options.level,
+                _ => return false,
+            };
+            *field = Some(value.to_owned());
+        }
+        _ => return false,
+    }
+    true
+}
+
 impl Healthcheck {
-    pub(super) fn is_disabled(&self) -> bool {
+    /// Whether the file turns off the check, and also that of the image.
+    pub(crate) fn is_disabled(&self) -> bool {
         self.disable || self.test.first().is_some_and(|form| form == "NONE")
     }
 
     /// Returns the command, unless the check is disabled or left to the image.
     fn command(&self) -> Option<Vec<String>> {
-        let (form, words) = self.test.split_first().filter(|_| !self.disable)?;
+        if self.disable {
+            return None;
+        }
+
+        let (form, words) = self.test.split_first()?;
         match form.as_str() {
             "CMD" => Some(words.to_vec()),
             "CMD-SHELL" => Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), words.join(" ")]),
@@ -50,13 +110,13 @@ impl Healthcheck {
         seconds(self.interval.filter(|time| *time > 0).unwrap_or(INTERVAL))
     }
 
-    fn failures_max(&self) -> u32 {
-        self.retries.filter(|count| *count > 0).unwrap_or(RETRIES)
+    fn failures_max(&self) -> u64 {
+        self.retries.filter(|count| *count > 0).unwrap_or(RETRIES).into()
     }
 
     /// Returns the seconds after which Docker calls a container unhealthy that never passed the check.
-    pub(super) fn start_seconds(&self) -> u64 {
-        let checks = self.interval_seconds().saturating_mul(self.failures_max().into());
+    pub(crate) fn start_seconds(&self) -> u64 {
+        let checks = self.interval_seconds().saturating_mul(self.failures_max());
         checks.saturating_add(seconds(self.start_period.unwrap_or(0)))
     }
 }
@@ -64,25 +124,19 @@ impl Healthcheck {
 impl Converter<'_> {
     pub(super) fn convert_container(&mut self) {
         let service = self.service;
-        self.container = json!({"name": object_name(self.name)});
+        self.container.name = object_name(self.name);
         self.convert_image();
         self.convert_command();
         self.convert_environment();
 
-        if let Some(directory) = &service.working_dir {
-            self.container["workingDir"] = json!(directory);
-        }
-        for (field, is_set) in [("stdin", service.stdin_open), ("tty", service.tty)] {
-            if is_set {
-                self.container[field] = json!(true);
-            }
-        }
+        self.container.working_dir = service.working_dir.clone();
+        self.container.stdin = service.stdin_open.then_some(true);
+        self.container.tty = service.tty.then_some(true);
 
-        let mut template = self.template.take();
-        self.add_labels(&self.locate("labels"), &mut template, &service.labels);
-        self.template = template;
+        let location = self.locate("labels");
+        self.output.add_labels(&location, &mut self.pod_metadata, &service.labels);
         for (key, value) in &service.annotations {
-            self.template["metadata"]["annotations"][key] = json!(value);
+            annotate(&mut self.pod_metadata, key, value);
         }
 
         self.convert_healthcheck();
@@ -114,26 +168,24 @@ impl Converter<'_> {
         };
 
         let named = || image_name(&inputs.stack, self.name, service);
-        self.container["image"] = json!(built.cloned().unwrap_or_else(named));
-        self.container["imagePullPolicy"] = json!(policy);
+        self.container.image = Some(built.cloned().unwrap_or_else(named));
+        self.container.image_pull_policy = Some(policy.to_owned());
     }
 
     fn convert_command(&mut self) {
-        let service = self.service;
-        let (command, args) = match (service.entrypoint.as_deref(), service.command.as_deref()) {
+        let entrypoint = self.service.entrypoint.as_deref();
+        let command = self.service.command.as_deref();
+        match (entrypoint, command) {
             (Some([]), None | Some([])) => {
-                return self.refuse("entrypoint", "an empty entrypoint needs a command");
+                self.refuse("entrypoint", "an empty entrypoint needs a command");
             }
-            (Some([]), command) => (command, None),
+            (Some([]), Some(command)) => self.container.command = Some(escape_all(command)),
             (None, Some([])) => {
-                return self.warn("command", "set entrypoint too, or the image's command is used");
+                self.warn("command", "set entrypoint too, or the image's command is used");
             }
-            both => both,
-        };
-
-        for (field, words) in [("command", command), ("args", args)] {
-            if let Some(words) = words.filter(|words| !words.is_empty()) {
-                self.container[field] = escape_all(words);
+            _ => {
+                self.container.command = entrypoint.map(escape_all);
+                self.container.args = command.map(escape_all).and_then(non_empty);
             }
         }
     }
@@ -150,7 +202,7 @@ impl Converter<'_> {
     fn convert_healthcheck(&mut self) {
         let Some(check) = self.healthcheck() else { return };
         let Some(command) = check.command() else {
-            self.template["metadata"]["annotations"][IMAGE_HEALTHCHECK] = json!("true");
+            annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "true");
             if self.service.healthcheck.is_some() {
                 let text =
                     "without a test, that of the image runs every 5s, until it has passed once";
@@ -160,60 +212,71 @@ impl Converter<'_> {
         };
 
         let timeout = seconds(check.timeout.filter(|time| *time > 0).unwrap_or(TIMEOUT));
-        let probe = |period: u64, failures: u32| {
-            json!({"exec": {"command": escape_all(&command)}, "periodSeconds": period,
-                "timeoutSeconds": timeout, "failureThreshold": failures})
+        let interval = check.interval_seconds();
+        let liveness = Probe {
+            exec: Some(ExecAction { command: Some(escape_all(&command)) }),
+            period_seconds: Some(self.int32("healthcheck.interval", interval, "s")),
+            timeout_seconds: Some(self.int32("healthcheck.timeout", timeout, "s")),
+            failure_threshold: Some(self.int32("healthcheck.retries", check.failures_max(), "")),
+            ..Probe::default()
         };
 
-        let interval = check.interval_seconds();
         let start_interval = check.start_interval.filter(|time| *time > 0).map(seconds);
         let start_interval = start_interval.unwrap_or(interval.min(seconds(START_INTERVAL)));
-        // Compose never kills a container that starts slowly.
-        self.container["startupProbe"] = probe(start_interval, 1_000_000);
-        self.container["livenessProbe"] = probe(interval, check.failures_max());
+        self.container.startup_probe = Some(Probe {
+            period_seconds: Some(self.int32("healthcheck.start_interval", start_interval, "s")),
+            // Compose never kills a container that starts slowly.
+            failure_threshold: Some(1_000_000),
+            ..liveness.clone()
+        });
+        self.container.liveness_probe = Some(liveness);
     }
 
     fn convert_lifecycle(&mut self) {
         let service = self.service;
+        // Any number of milliseconds fits, once it is divided by 1000.
         let grace = seconds(service.stop_grace_period.unwrap_or(STOP_GRACE_PERIOD));
-        self.template["spec"]["terminationGracePeriodSeconds"] = json!(grace);
+        self.pod.termination_grace_period_seconds = Some(grace as i64);
 
+        let mut lifecycle = Lifecycle {
+            post_start: self.hook("post_start", &service.post_start),
+            pre_stop: self.hook("pre_stop", &service.pre_stop),
+            stop_signal: None,
+        };
         if let Some(signal) = &service.stop_signal {
             let number = signal.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
             let name = number.and_then(|index| SIGNALS.get(index).copied()).unwrap_or(signal);
             let name = format!("SIG{}", name.to_uppercase().trim_start_matches("SIG"));
-            self.container["lifecycle"]["stopSignal"] = json!(name);
-            self.template["spec"]["os"] = json!({"name": "linux"});
+            lifecycle.stop_signal = Some(name);
+            self.pod.os = Some(PodOS { name: "linux".to_owned() });
         }
 
-        for (key, field, hooks) in [
-            ("post_start", "postStart", &service.post_start),
-            ("pre_stop", "preStop", &service.pre_stop),
-        ] {
-            match hooks.as_slice() {
-                [] => {}
-                [hook] => {
-                    self.container["lifecycle"][field] = json!({"exec": {"command": hook.command}});
-                }
-                _ => self.refuse(key, "a container has one such hook; join the commands"),
-            }
+        if lifecycle != Lifecycle::default() {
+            self.container.lifecycle = Some(lifecycle);
         }
     }
 
+    fn hook(&mut self, key: &str, hooks: &[Hook]) -> Option<LifecycleHandler> {
+        if hooks.len() > 1 {
+            self.refuse(key, "a container has one such hook; join the commands");
+        }
+
+        let exec = ExecAction { command: Some(hooks.first()?.command.clone()) };
+        Some(LifecycleHandler { exec: Some(exec), ..LifecycleHandler::default() })
+    }
+
     fn convert_resources(&mut self) {
-        let resources = &self.service.deploy.resources;
-        for (field, amounts) in
-            [("limits", &resources.limits), ("requests", &resources.reservations)]
-        {
-            let cpu = amounts.cpus.filter(|cpus| *cpus > 0.0);
-            let cpu = cpu.map(|cpus| format!("{}m", (cpus * 1000.0).round().max(1.0)));
-            let memory = amounts.memory.filter(|bytes| *bytes > 0).map(quantity);
-            for (resource, amount) in [("cpu", cpu), ("memory", memory)] {
-                let Some(amount) = amount else { continue };
-                // Without a request, Kubernetes would reserve the whole limit.
-                self.container["resources"]["requests"][resource] = json!("0");
-                self.container["resources"][field][resource] = json!(amount);
-            }
+        let given = &self.service.deploy.resources;
+        for (resource, limit) in quantities(&given.limits) {
+            let resources = self.container.resources.get_or_insert_default();
+            resources.limits.get_or_insert_default().insert(resource.clone(), limit);
+            // Without a request, Kubernetes would reserve the whole limit.
+            resources.requests.get_or_insert_default().insert(resource, quantity(0));
+        }
+
+        for (resource, request) in quantities(&given.reservations) {
+            let resources = self.container.resources.get_or_insert_default();
+            resources.requests.get_or_insert_default().insert(resource, request);
         }
     }
 
@@ -222,76 +285,59 @@ impl Converter<'_> {
         if let Some(text) = service.user.as_deref().filter(|user| !user.is_empty()) {
             let ids: Result<Vec<u32>, _> = text.splitn(2, ':').map(str::parse).collect();
             if let Ok(ids) = ids {
-                for (field, id) in ["runAsUser", "runAsGroup"].into_iter().zip(ids) {
-                    self.container["securityContext"][field] = json!(id);
-                }
+                let context = self.container.security_context.get_or_insert_default();
+                context.run_as_user = ids.first().copied().map(i64::from);
+                context.run_as_group = ids.get(1).copied().map(i64::from);
             } else {
                 let key = format!("{USER_PREFIX}{}", object_name(self.name));
-                self.template["metadata"]["annotations"][key] = json!(text);
+                annotate(&mut self.pod_metadata, &key, text);
             }
         }
 
+        let mut groups = Vec::new();
         for group in &service.group_add {
-            let Ok(id) = group.parse::<u32>() else {
-                self.refuse("group_add", &format!("give the number of the group {group:?}"));
-                continue;
-            };
-            push(&mut self.template["spec"]["securityContext"]["supplementalGroups"], json!(id));
+            match group.parse::<u32>() {
+                Ok(id) => groups.push(i64::from(id)),
+                Err(_) => {
+                    self.refuse("group_add", &format!("give the number of the group {group:?}"));
+                }
+            }
+        }
+        if !groups.is_empty() {
+            let context = self.pod.security_context.get_or_insert_default();
+            context.supplemental_groups = Some(unique(groups));
         }
     }
 
     fn convert_privileges(&mut self) {
         let service = self.service;
-        let mut context = self.container["securityContext"].take();
+        let mut context = self.container.security_context.take().unwrap_or_default();
+        context.privileged = service.privileged.then_some(true);
+        context.read_only_root_filesystem = service.read_only.then_some(true);
         // Docker's default. That of Kubernetes is no profile.
-        context["seccompProfile"] = json!({"type": "RuntimeDefault"});
+        context.seccomp_profile = Some(seccomp_profile("RuntimeDefault"));
 
-        for (field, names) in [("add", &service.cap_add), ("drop", &service.cap_drop)] {
-            for name in names {
-                let name = json!(name.to_uppercase().trim_start_matches("CAP_"));
-                push(&mut context["capabilities"][field], name);
-            }
-        }
-        if service.privileged {
-            context["privileged"] = json!(true);
-        }
-        if service.read_only {
-            context["readOnlyRootFilesystem"] = json!(true);
+        let add = capability_names(&service.cap_add);
+        let drop = capability_names(&service.cap_drop);
+        if add.is_some() || drop.is_some() {
+            context.capabilities = Some(Capabilities { add, drop });
         }
 
         for option in &service.security_opt {
-            let words: Vec<&str> = option.splitn(3, [':', '=']).collect();
-            match words[..] {
-                ["no-new-privileges"] | ["no-new-privileges", "true"] => {
-                    context["allowPrivilegeEscalation"] = json!(false);
-                }
-                ["no-new-privileges", "false"] => {}
-                ["seccomp", "unconfined"] => {
-                    context["seccompProfile"]["type"] = json!("Unconfined")
-                }
-                ["apparmor", "unconfined"] => {
-                    context["appArmorProfile"] = json!({"type": "Unconfined"});
-                }
-                ["apparmor", name] => {
-                    context["appArmorProfile"] =
-                        json!({"type": "Localhost", "localhostProfile": name});
-                }
-                ["label", "disable"] => context["seLinuxOptions"]["type"] = json!("spc_t"),
-                ["label", part @ ("user" | "role" | "type" | "level"), value] => {
-                    context["seLinuxOptions"][part] = json!(value);
-                }
-                _ => self.refuse("security_opt", &format!("a pod has no setting for {option:?}")),
+            if !apply_security_option(&mut context, option) {
+                self.refuse("security_opt", &format!("a pod has no setting for {option:?}"));
             }
         }
-        self.container["securityContext"] = context;
+        self.container.security_context = Some(context);
     }
 
     fn convert_sysctls(&mut self) {
         let service = self.service;
         let mut not_safe = Vec::new();
         for (name, value) in &service.sysctls {
-            let sysctl = json!({"name": name, "value": value});
-            push(&mut self.template["spec"]["securityContext"]["sysctls"], sysctl);
+            let sysctl = Sysctl { name: name.clone(), value: value.clone() };
+            let context = self.pod.security_context.get_or_insert_default();
+            context.sysctls.get_or_insert_default().push(sysctl);
 
             if !NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix)) {
                 let text =
@@ -313,19 +359,19 @@ impl Converter<'_> {
 
     fn convert_namespaces(&mut self) {
         let service = self.service;
-        for (key, field, mode) in
-            [("pid", "hostPID", &service.pid), ("ipc", "hostIPC", &service.ipc)]
-        {
-            match mode.as_deref() {
-                None | Some("" | "private" | "shareable") => {}
-                Some("host") => self.template["spec"][field] = json!(true),
-                Some(_) => self.refuse(key, "a pod has its own namespace or that of the host"),
-            }
-        }
+        self.pod.host_pid = self.uses_host_namespace("pid", service.pid.as_deref()).then_some(true);
+        self.pod.host_ipc = self.uses_host_namespace("ipc", service.ipc.as_deref()).then_some(true);
 
         // The pod's sandbox then is process 1, and reaps orphans.
-        if service.init && service.pid.as_deref() != Some("host") {
-            self.template["spec"]["shareProcessNamespace"] = json!(true);
+        if service.init && self.pod.host_pid.is_none() {
+            self.pod.share_process_namespace = Some(true);
         }
+    }
+
+    fn uses_host_namespace(&mut self, key: &str, mode: Option<&str>) -> bool {
+        if !matches!(mode, None | Some("" | "private" | "shareable" | "host")) {
+            self.refuse(key, "a pod has its own namespace or that of the host");
+        }
+        mode == Some("host")
     }
 }

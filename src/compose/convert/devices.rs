@@ -4,10 +4,11 @@
 
 use std::path::Path;
 
-use serde::Deserialize;
-use serde_json::json;
+use k8s_openapi::api::core::v1::VolumeMount;
 
-use super::{Converter, append, short_hash};
+use super::environment::literal_variable;
+use super::storage::{host_path, mount_at};
+use super::{Converter, annotate, short_hash};
 use crate::compose::project::model::{Device, DeviceRequest};
 use crate::object::annotations::DEVICES;
 
@@ -44,24 +45,6 @@ enum RequestError {
     InvalidCount,
     #[error("`{0}` is not a capability of an NVIDIA GPU")]
     UnknownCapability(String),
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Node {
-    status: NodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeStatus {
-    runtime_handlers: Vec<RuntimeHandler>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RuntimeHandler {
-    name: String,
 }
 
 /// The GPUs of a service.
@@ -105,10 +88,7 @@ impl Gpus {
     }
 
     fn visible(&self) -> String {
-        match self.ids.iter().any(|id| id == "all") {
-            true => "all".to_owned(),
-            false => self.ids.join(","),
-        }
+        if self.ids.iter().any(|id| id == "all") { "all".to_owned() } else { self.ids.join(",") }
     }
 }
 
@@ -128,7 +108,7 @@ impl Converter<'_> {
             }
         }
         if !volumes.is_empty() {
-            self.template["metadata"]["annotations"][DEVICES] = json!(volumes.join(","));
+            annotate(&mut self.pod_metadata, DEVICES, &volumes.join(","));
         }
 
         let reserved = &service.deploy.resources.reservations.devices;
@@ -162,9 +142,9 @@ impl Converter<'_> {
         let is_read_only =
             device.permissions.as_ref().is_some_and(|letters| !letters.contains('w'));
 
-        let source = json!({"hostPath": {"path": device.source}});
         self.needs_hardware |= !VIRTUAL_DEVICES.contains(&device.source.as_str());
-        self.mount(Some(name), source, target, json!({"readOnly": is_read_only}))
+        let mount = VolumeMount { name, ..mount_at(target, is_read_only) };
+        self.mount(host_path(&device.source, None), mount)
     }
 
     /// Sets the variables that Docker sets for `--gpus`.
@@ -178,25 +158,18 @@ impl Converter<'_> {
     }
 
     fn set_variable(&mut self, name: &str, value: &str) {
-        let variables = &mut self.container["env"];
-        let own = json!({"name": name, "value": value});
-
-        // The service's own variables were added in the order of their names.
-        let position = self.service.environment.keys().position(|known| known == name);
-        match position.and_then(|position| variables.get_mut(position)) {
+        let variables = self.container.env.get_or_insert_default();
+        let own = literal_variable(name, value.to_owned());
+        match variables.iter_mut().find(|variable| variable.name == name) {
             Some(earlier) => *earlier = own,
-            None => append(variables, own),
+            None => variables.push(own),
         }
     }
 
     fn use_runtime(&mut self, runtime: &str) {
-        self.template["spec"]["runtimeClassName"] = json!(runtime);
+        self.pod.runtime_class_name = Some(runtime.to_owned());
         self.needs_hardware |= runtime == NVIDIA_RUNTIME;
-
-        let nodes =
-            self.inputs.cluster.nodes.iter().filter_map(|node| Node::deserialize(node).ok());
-        let mut handlers = nodes.flat_map(|node| node.status.runtime_handlers);
-        if handlers.any(|handler| handler.name == runtime) {
+        if self.cluster.runtimes.contains(runtime) {
             return;
         }
 

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, SecretKeySelector};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::container::escape;
-use super::{Converter, LiteralForm, append, short_hash};
+use super::output::Manifest;
+use super::{Converter, LiteralForm, annotate, non_empty, short_hash};
 use crate::compose::routes::proxy::is_label_of_proxy;
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
 };
-use crate::object::{Value, meta, names};
+use crate::object::{Value, names};
 
 /// The keys of a service whose values viewers can read in its workload.
 const VISIBLE_KEYS: [&str; 8] = [
@@ -33,30 +36,28 @@ const NOTED_VARIABLES_MAX: usize = 500;
 
 impl<'a> Converter<'a> {
     pub(super) fn convert_environment(&mut self) {
+        let environment = &self.service.environment;
+        let mut variables = Vec::from_iter(
+            environment.iter().map(|(name, value)| literal_variable(name, escape(value))),
+        );
+
         let private = self.private_variables();
-        let service = self.service;
-        let content =
-            private.iter().map(|&name| (secret_key(name), service.environment[name].as_bytes()));
-        let content = Vec::from_iter(content);
-        let secret = self.inputs.data_object("Secret", &format!("{}-env", self.name), &content);
-
-        let mut literals = Value::Null;
-        for (name, value) in &service.environment {
-            let literal = json!({"name": name, "value": escape(value)});
-            let entry = match private.contains(name.as_str()) {
-                true => json!({"name": name, "valueFrom":
-                    {"secretKeyRef": {"name": meta::name(&secret), "key": secret_key(name)}}}),
-                false => literal.clone(),
-            };
-            append(&mut self.container["env"], entry);
-            append(&mut literals, literal);
-        }
-
         if !private.is_empty() {
-            let form = LiteralForm { variables: literals, secret: meta::name(&secret).to_owned() };
+            let content =
+                private.iter().map(|&name| (secret_key(name), environment[name].as_bytes()));
+            let secret = self.secrets.build(&format!("{}-env", self.name), content);
+            let secret = self.output.add(&self.locate("environment"), Manifest::Secret(secret));
+
+            let form = LiteralForm { variables: json!(variables), secret: secret.clone() };
             self.output.literal_forms.insert(self.name.to_owned(), form);
-            self.add(&self.locate("environment"), secret);
+
+            for variable in &mut variables {
+                if private.contains(variable.name.as_str()) {
+                    *variable = private_variable(&variable.name, &secret);
+                }
+            }
         }
+        self.container.env = non_empty(variables);
     }
 
     fn private_variables(&self) -> BTreeSet<&'a str> {
@@ -70,7 +71,7 @@ impl<'a> Converter<'a> {
 
     /// Warns about private values in commands and labels. It also lists the private and the exposed variables
     /// in annotations of the workload, which `ctl status` reads.
-    pub(super) fn note_private_values(&mut self, workload: &mut Value) {
+    pub(super) fn note_private_values(&mut self, workload: &mut ObjectMeta) {
         let mut exposed = BTreeSet::new();
         let in_keys = VISIBLE_KEYS.map(|key| (key, self.variables_visible_in(key)));
         for (key, variables) in
@@ -92,7 +93,7 @@ impl<'a> Converter<'a> {
         {
             if !names.is_empty() {
                 let names = Vec::from_iter(names.into_iter().take(NOTED_VARIABLES_MAX));
-                workload["metadata"]["annotations"][key] = json!(names.join(","));
+                annotate(workload, key, &names.join(","));
             }
         }
     }
@@ -126,8 +127,9 @@ impl<'a> Converter<'a> {
         let credentials = service.environment.iter().filter(|(name, value)| {
             value.len() >= SEARCHED_LENGTH_MIN && is_credential(name, value)
         });
-        let repeated =
-            credentials.take(NOTED_VARIABLES_MAX).filter(|(_, it)| text.contains(&escape(it)));
+        let repeated = credentials
+            .take(NOTED_VARIABLES_MAX)
+            .filter(|(_, value)| text.contains(&escape(value)));
         variables.extend(repeated.map(|(name, _)| name.as_str()));
         variables
     }
@@ -162,10 +164,21 @@ impl<'a> Converter<'a> {
     }
 }
 
+pub(super) fn literal_variable(name: &str, value: String) -> EnvVar {
+    EnvVar { name: name.to_owned(), value: Some(value), value_from: None }
+}
+
+fn private_variable(name: &str, secret: &str) -> EnvVar {
+    let key = SecretKeySelector { name: secret.to_owned(), key: secret_key(name), optional: None };
+    let source = EnvVarSource { secret_key_ref: Some(key), ..EnvVarSource::default() };
+    EnvVar { name: name.to_owned(), value: None, value_from: Some(source) }
+}
+
 /// Returns the key of a variable in the Secret, which allows fewer characters than a variable's name.
 fn secret_key(name: &str) -> String {
-    match names::validate_config_map_key(name).is_empty() {
-        true => name.to_owned(),
-        false => format!("variable-{}", short_hash(name.as_bytes())),
+    if names::validate_config_map_key(name).is_empty() {
+        name.to_owned()
+    } else {
+        format!("variable-{}", short_hash(name.as_bytes()))
     }
 }

@@ -1,34 +1,48 @@
 //! Converts a Compose project to manifests. A pure function, which reports all errors at once.
+//!
+//! The JSON of a project must stay the same in every release. For example, an empty list in place of an absent
+//! one would restart the pods of a deployed stack, or run its Jobs again.
 
+mod cluster;
 mod colocation;
 mod container;
+mod data;
 mod devices;
 mod environment;
 mod index;
 mod network;
+mod output;
 mod paths;
 mod placement;
+mod policy;
 mod routes;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod traefik;
 mod workload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::api::core::v1::{Container, NodeSelectorTerm, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use serde::Serialize;
 use serde_json::json;
 
-pub(crate) use self::colocation::Cluster;
+pub(crate) use self::cluster::Cluster;
+use self::cluster::ClusterState;
+use self::data::Secrets;
 use self::index::Index;
+use self::output::Output;
+use self::workload::Draft;
 use super::mounted::Files;
 use super::names::{external_name, label_value, object_name, short_hash};
 use super::routes::{Routes, Site};
 use crate::compose::project::model::{Pairs, Project, Service};
+use crate::object::Value;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
-use crate::object::{Value, meta, names};
 
 /// The annotation with a hash of a Job's spec, which cannot be updated.
 pub(crate) const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
@@ -58,38 +72,14 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    /// Returns an object that belongs to the stack.
-    fn stack_object(&self, api_version: &str, kind: &str, name: &str) -> Value {
-        let labels = json!({STACK_LABEL: self.stack});
-        let metadata = json!({"name": name, "namespace": self.namespace, "labels": labels});
-        json!({"apiVersion": api_version, "kind": kind, "metadata": metadata})
-    }
-
-    /// Returns a Secret or ConfigMap whose name changes with its content. A change then replaces the pods,
-    /// and a rollback gets the previous content.
-    fn data_object(&self, kind: &str, name: &str, content: &[(String, &[u8])]) -> Value {
-        let mut object = self.stack_object("v1", kind, "");
-        for (key, bytes) in content {
-            match std::str::from_utf8(bytes) {
-                _ if kind == "Secret" => object["data"][key] = json!(STANDARD.encode(bytes)),
-                Ok(text) => object["data"][key] = json!(text),
-                Err(_) => object["binaryData"][key] = json!(STANDARD.encode(bytes)),
-            }
+    /// Returns the metadata of an object that belongs to the stack.
+    fn metadata(&self, name: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: Some(self.namespace.clone()),
+            labels: Some(pairs([(STACK_LABEL, &self.stack)])),
+            ..ObjectMeta::default()
         }
-
-        let base = object_name(name);
-        let (existing, salt) = match kind {
-            "Secret" => (self.secrets.as_slice(), self.salt.as_str()),
-            _ => (&[][..], ""),
-        };
-
-        let same = existing.iter().filter(|live| live["data"] == object["data"]).map(meta::name);
-        let mut same =
-            same.filter(|it| it.rsplit_once('-').is_some_and(|(start, _)| start == base));
-        let new = || format!("{base}-{}", short_hash(format!("{salt}{object}").as_bytes()));
-        let name = same.next().map_or_else(new, str::to_owned);
-        object["metadata"]["name"] = json!(name);
-        object
     }
 }
 
@@ -164,39 +154,44 @@ pub(crate) struct External {
 
 /// Converts a project, or names everything in it that a cluster cannot do.
 pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Manifests> {
-    let index = Index::new(project, inputs);
+    let index = &Index::new(project, inputs);
+    let cluster = &ClusterState::new(&inputs.cluster)?;
+    let secrets = &Secrets::new(inputs);
     let mut output = Output::default();
-    let convert_service = |(name, service): (&String, &Service)| {
-        let mut converter = Converter {
+
+    let mut drafts = Vec::new();
+    for (name, service) in &project.services {
+        let converter = Converter {
             project,
             inputs,
-            index: &index,
+            index,
+            cluster,
+            secrets,
             name,
             service,
             output: &mut output,
-            template: Value::Null,
-            container: Value::Null,
+            pod_metadata: ObjectMeta::default(),
+            pod: PodSpec::default(),
+            container: Container::default(),
+            node_term: NodeSelectorTerm::default(),
             needs_local_image: false,
             needs_local_files: false,
             needs_hardware: false,
             is_exclusive: false,
         };
-        converter.convert()
-    };
-    let mut workloads: Vec<Workload> = project.services.iter().map(convert_service).collect();
-    colocation::keep_with_data(project, inputs, &mut workloads, &mut output);
+        drafts.push(converter.convert());
+    }
 
-    let objects = workloads.iter_mut().map(|workload| &mut workload.object);
-    objects.filter(|object| kind(object) == "Job").for_each(set_spec_hash);
-    let sites = routes::convert(inputs, &mut output);
+    colocation::keep_with_data(project, inputs, cluster, &mut drafts, &mut output);
+    let sites = routes::convert(inputs, secrets, &mut output);
 
-    let errors = [project.unsupported.clone(), output.errors].concat();
+    let errors = [project.unsupported.clone(), unique(output.errors)].concat();
     anyhow::ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {}", errors.join("\n  "));
     Ok(Manifests {
-        objects: output.objects.into_values().collect(),
-        workloads,
+        objects: output.objects.into_values().map(|object| json!(object)).collect(),
+        workloads: drafts.into_iter().map(Draft::finish).collect(),
         external: output.external,
-        warnings: output.warnings,
+        warnings: unique(output.warnings),
         sites,
         lacks_ports: !inputs.routes.services_without_port().is_empty(),
         literal_forms: output.literal_forms,
@@ -209,40 +204,22 @@ pub(crate) fn set_spec_hash(job: &mut Value) {
     job["metadata"]["annotations"][SPEC_HASH] = json!(hash);
 }
 
-#[derive(Default)]
-struct Output {
-    /// By kind and name.
-    objects: BTreeMap<(String, String), Value>,
-    external: Vec<External>,
-    warnings: Vec<String>,
-    errors: Vec<String>,
-    literal_forms: BTreeMap<String, LiteralForm>,
-}
-
-impl Output {
-    /// Adds an object. Several services may add the same one.
-    fn add(&mut self, location: &str, object: Value) {
-        let key = (kind(&object).to_owned(), meta::name(&object).to_owned());
-        if *self.objects.entry(key.clone()).or_insert_with(|| object.clone()) != object {
-            let (kind, name) = key;
-            let text =
-                format!("{location}: another entry also becomes the {kind} {name:?}; rename one");
-            push_new(&mut self.errors, text);
-        }
-    }
-}
-
 /// The conversion of one service.
 struct Converter<'a> {
     project: &'a Project,
     inputs: &'a Inputs,
     index: &'a Index<'a>,
+    cluster: &'a ClusterState,
+    secrets: &'a Secrets<'a>,
     name: &'a str,
     service: &'a Service,
     output: &'a mut Output,
-    /// The pod template, without its container.
-    template: Value,
-    container: Value,
+    pod_metadata: ObjectMeta,
+    /// The pod, without its container and its node affinity.
+    pod: PodSpec,
+    container: Container,
+    /// Selects the nodes on which the pod may run.
+    node_term: NodeSelectorTerm,
     /// Whether the pods need an image that only the local node has.
     needs_local_image: bool,
     needs_local_files: bool,
@@ -252,12 +229,12 @@ struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    fn convert(&mut self) -> Workload {
-        self.template = json!({
-            "metadata": {"labels": self.selector()},
-            // Variables such as DB_PORT=tcp://… would override the defaults of many images.
-            "spec": {"enableServiceLinks": false, "automountServiceAccountToken": false},
-        });
+    fn convert(mut self) -> Draft {
+        self.pod_metadata.labels = Some(self.labels());
+        // Variables such as DB_PORT=tcp://… would override the defaults of many images.
+        self.pod.enable_service_links = Some(false);
+        self.pod.automount_service_account_token = Some(false);
+
         self.convert_container();
         self.convert_storage();
         self.convert_devices();
@@ -274,85 +251,61 @@ impl Converter<'_> {
     }
 
     fn warn(&mut self, key: &str, text: &str) {
-        let location = self.locate(key);
-        push_new(&mut self.output.warnings, format!("{location}: {text}"));
+        self.output.warn(&self.locate(key), text);
     }
 
     fn refuse(&mut self, key: &str, text: &str) {
-        self.refuse_at(&self.locate(key), text);
+        self.output.refuse(&self.locate(key), text);
     }
 
-    fn refuse_at(&mut self, location: &str, text: &str) {
-        push_new(&mut self.output.errors, format!("{location}: {text}"));
+    /// Returns a key's number for a field of 32 bits, and refuses the key if the number does not fit.
+    /// `unit` follows the limit in the message.
+    fn int32(&mut self, key: &str, number: u64, unit: &str) -> i32 {
+        i32::try_from(number).unwrap_or_else(|_| {
+            let text = format!("it is too large for Kubernetes; give at most {}{unit}", i32::MAX);
+            self.refuse(key, &text);
+            i32::MAX
+        })
     }
 
     /// Returns the labels that select the service's pods.
-    fn selector(&self) -> Value {
-        json!({STACK_LABEL: self.inputs.stack, SERVICE_LABEL: label_value(self.name)})
+    fn labels(&self) -> Pairs {
+        pairs([(STACK_LABEL, &self.inputs.stack), (SERVICE_LABEL, &label_value(self.name))])
     }
 
-    /// Returns an object that belongs to the service, and is named after it.
-    fn service_object(&self, api_version: &str, kind: &str, suffix: &str) -> Value {
-        let mut object =
-            self.inputs.stack_object(api_version, kind, &(object_name(self.name) + suffix));
-        object["metadata"]["labels"] = self.selector();
-        object
-    }
-
-    fn add(&mut self, location: &str, object: Value) {
-        self.output.add(location, object);
+    /// Returns the metadata of an object that belongs to the service, and is named after it.
+    fn metadata(&self, suffix: &str) -> ObjectMeta {
+        let name = object_name(self.name) + suffix;
+        ObjectMeta { labels: Some(self.labels()), ..self.inputs.metadata(&name) }
     }
 
     /// Whether a route leads to the service.
     fn has_route(&self) -> bool {
         self.index.routed_ports.contains_key(self.name)
     }
-
-    /// Adds Docker labels to an object. One that cannot be a Kubernetes label becomes an annotation.
-    fn add_labels(&mut self, location: &str, object: &mut Value, labels: &Pairs) {
-        for (key, value) in labels {
-            if !names::validate_qualified_name(key).is_empty() || key.contains("stack.clusterd.io/")
-            {
-                let text = format!("{location}: {key:?} is not a valid key, and is left out");
-                push_new(&mut self.output.warnings, text);
-                continue;
-            }
-            let is_label =
-                names::validate_label_value(value).is_empty() && !key.starts_with("clusterd.io/");
-            let field = if is_label { "labels" } else { "annotations" };
-            object["metadata"][field][key] = json!(value);
-        }
-    }
 }
 
-fn kind(object: &Value) -> &str {
-    meta::text(object, &["kind"])
+fn pairs<const N: usize>(entries: [(&str, &str); N]) -> Pairs {
+    entries.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// Returns the items of a list, or none if the value is something else.
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
+fn selector(labels: Pairs) -> LabelSelector {
+    LabelSelector { match_labels: Some(labels), match_expressions: None }
 }
 
-fn push_new(list: &mut Vec<String>, text: String) {
-    if !list.contains(&text) {
-        list.push(text);
-    }
+fn annotate(metadata: &mut ObjectMeta, key: &str, value: &str) {
+    metadata.annotations.get_or_insert_default().insert(key.to_owned(), value.to_owned());
 }
 
-/// Appends to a list, which is created if it is missing. An item that it has is not added again.
-fn push(list: &mut Value, item: Value) {
-    if !items(list).contains(&item) {
-        append(list, item);
-    }
+/// Returns the value for a list field, which is absent if it has no items.
+fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
+    (!items.is_empty()).then_some(items)
 }
 
-/// Like [`push`], in constant time, for an item that is known to be new.
-fn append(list: &mut Value, item: Value) {
-    match list {
-        Value::Array(items) => items.push(item),
-        _ => *list = json!([item]),
-    }
+/// Keeps the first of equal items. It compares their JSON, because Kubernetes' types have no hash or order.
+fn unique<T: Serialize>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut seen = HashSet::new();
+    items.into_iter().filter(|item| seen.insert(json!(item))).collect()
 }
 
 /// Rounds milliseconds up to seconds.
@@ -361,8 +314,8 @@ fn seconds(milliseconds: u64) -> u64 {
 }
 
 /// Formats bytes as a quantity, in the largest unit that divides them.
-fn quantity(bytes: u64) -> String {
+fn quantity(bytes: u64) -> Quantity {
     let mut units = [("Gi", 30), ("Mi", 20), ("Ki", 10)].into_iter();
     let unit = units.find(|(_, shift)| bytes > 0 && bytes.trailing_zeros() >= *shift);
-    unit.map_or(bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
+    Quantity(unit.map_or(bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift)))
 }

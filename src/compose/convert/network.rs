@@ -1,41 +1,64 @@
-//! Converts a service's names, ports and networks.
+//! Converts a service's names and ports, and the settings of its resolver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use serde_json::json;
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{
+    ContainerPort, HostAlias, PodDNSConfigOption, Service, ServicePort, ServiceSpec,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Converter, append, label_value, object_name, push};
+use super::output::{Key, Manifest};
+use super::{Converter, annotate, non_empty, object_name, unique};
 use crate::compose::project::model::Port;
 use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES};
-use crate::model::network_policy::{COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT};
-use crate::object::annotations::STACK_LABEL;
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
     PLACEHOLDER_PORT,
 };
-use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::object::well_known::label::NAMESPACE_NAME;
-use crate::object::{Value, names};
+use crate::object::names;
 use crate::stdx::limits::RESERVED_PORTS;
 
-/// Followed by a network's name, the label of the pods in it.
-const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
 /// A service is reached on all its ports, so its Service need not list those of a large range.
 const LISTED_PORTS_MAX: usize = 100;
 /// A Service with twice as many ports is too large to be stored.
 const PUBLISHED_PORTS_MAX: usize = 5000;
-/// Ends the name of the Service that has the fixed published ports.
-const PUBLISHED_SUFFIX: &str = "-published";
 
-fn service_port(number: u16, target: u16, protocol: &str) -> Value {
-    json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
-        "protocol": protocol.to_uppercase()})
+fn service_port(number: u16, target: u16, protocol: &str) -> ServicePort {
+    ServicePort {
+        name: Some(format!("{protocol}-{number}")),
+        port: number.into(),
+        target_port: Some(IntOrString::Int(target.into())),
+        protocol: Some(protocol.to_uppercase()),
+        ..ServicePort::default()
+    }
 }
 
-fn component_peer(component: &str) -> Value {
-    json!({"namespaceSelector": {"matchLabels": {NAMESPACE_NAME: SYSTEM_NAMESPACE}},
-        "podSelector": {"matchLabels": {COMPONENT_LABEL: component}}})
+fn published_port(number: u16, port: &Port) -> ServicePort {
+    let mut entry = service_port(number, port.target, &port.protocol);
+    entry.app_protocol = port.app_protocol.clone();
+    if let Some(name) = &port.name {
+        entry.name = Some(format!("{}-{number}", object_name(name)));
+    }
+    entry
+}
+
+fn host_port(number: u16, port: &Port) -> ContainerPort {
+    ContainerPort {
+        container_port: port.target.into(),
+        protocol: Some(port.protocol.to_uppercase()),
+        host_port: Some(number.into()),
+        host_ip: host_ip(port).map(str::to_owned),
+        name: None,
+    }
+}
+
+/// Converts an entry of `dns_opt`, such as `ndots:2`.
+fn resolver_option(option: &str) -> PodDNSConfigOption {
+    let mut parts = option.splitn(2, ':').map(str::to_owned);
+    PodDNSConfigOption { name: parts.next(), value: parts.next() }
 }
 
 /// Returns the only address on which a port is published, if there is one.
@@ -51,8 +74,8 @@ impl Converter<'_> {
             None | Some("bridge" | "default" | "none") => self.publish_ports(),
             Some("host") => {
                 self.is_exclusive = true;
-                self.template["spec"]["hostNetwork"] = json!(true);
-                self.template["spec"]["dnsPolicy"] = json!("ClusterFirstWithHostNet");
+                self.pod.host_network = Some(true);
+                self.pod.dns_policy = Some("ClusterFirstWithHostNet".to_owned());
                 if !service.ports.is_empty() {
                     self.warn("ports", "has no effect on the network of the host");
                 }
@@ -60,8 +83,9 @@ impl Converter<'_> {
             Some(_) => self.refuse("network_mode", "a pod cannot join the network of another"),
         }
 
-        self.add_service();
+        self.add_internal_service();
         self.convert_resolver();
+        self.convert_extra_hosts();
         if mode != Some("host") {
             self.convert_hostname();
             self.add_policy();
@@ -69,12 +93,8 @@ impl Converter<'_> {
     }
 
     /// Adds the Service through which the other services reach this one.
-    fn add_service(&mut self) {
+    fn add_internal_service(&mut self) {
         let service = self.service;
-        let mut object = self.service_object("v1", "Service", "");
-        object["spec"]["selector"] = self.selector();
-        self.set_ip_family_policy(&mut object["spec"]);
-
         let exposed = service.expose.iter().filter_map(|text| {
             let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             Some((number.parse().ok()?, protocol))
@@ -83,51 +103,67 @@ impl Converter<'_> {
         let declared: BTreeSet<(u16, &str)> = targets.chain(exposed).collect();
 
         // A route reaches only the ports that its Service lists.
-        let routes = &self.inputs.routes;
         let routed = self.index.routed_ports.get(self.name).into_iter().flatten();
         let routed = routed.map(|port| (*port, "tcp"));
         let mut ports =
             BTreeSet::from_iter(declared.into_iter().take(LISTED_PORTS_MAX).chain(routed));
 
+        let routes = &self.inputs.routes;
+        let mut metadata = self.metadata("");
         if let Some(port) = routes.found_ports.get(self.name) {
-            object["metadata"]["annotations"][FOUND_PORT] = json!(port.to_string());
+            annotate(&mut metadata, FOUND_PORT, &port.to_string());
         }
         if routes.proxy.is_some() {
-            object["metadata"]["annotations"][PROXY_ROUTES] = json!("true");
+            annotate(&mut metadata, PROXY_ROUTES, "true");
         }
 
+        let mut spec = ServiceSpec::default();
         if service.deploy.endpoint_mode.as_deref() == Some("dnsrr") {
-            object["spec"]["clusterIP"] = json!("None");
+            spec.cluster_ip = Some("None".to_owned());
         } else {
-            object["metadata"]["annotations"][ALL_PORTS] = json!("true");
+            annotate(&mut metadata, ALL_PORTS, "true");
             if ports.is_empty() {
                 ports.insert((PLACEHOLDER_PORT, "tcp"));
             }
         }
-        for (number, protocol) in ports {
-            append(&mut object["spec"]["ports"], service_port(number, number, protocol));
-        }
+        let ports = ports.into_iter().map(|(port, protocol)| service_port(port, port, protocol));
+        spec.ports = non_empty(ports.collect());
 
         let aliases: Vec<String> = self.aliases().into_iter().collect();
         if aliases.len() > DNS_ALIASES_MAX {
             self.refuse("networks", &format!("a service has at most {DNS_ALIASES_MAX} aliases"));
         } else if !aliases.is_empty() {
-            object["metadata"]["annotations"][DNS_ALIASES] = json!(aliases.join(","));
+            annotate(&mut metadata, DNS_ALIASES, &aliases.join(","));
         }
-        self.add(&self.locate(""), object);
+        self.add_service("", metadata, spec);
     }
 
-    /// Gives a Service both families if the file asks for IPv6. That is not the default, because many images
-    /// listen only on 0.0.0.0.
-    fn set_ip_family_policy(&self, spec: &mut Value) {
+    /// Lets the other services reach this one before it is ready.
+    pub(super) fn publish_not_ready_addresses(&mut self) {
+        let key = Key { kind: Service::KIND, name: object_name(self.name) };
+        if let Some(Manifest::Service(internal)) = self.output.objects.get_mut(&key) {
+            internal.spec.get_or_insert_default().publish_not_ready_addresses = Some(true);
+        }
+    }
+
+    /// Adds a Service that selects the service's pods. `key` locates a conflict between names.
+    fn add_service(&mut self, key: &str, metadata: ObjectMeta, mut spec: ServiceSpec) {
+        spec.selector = Some(self.labels());
+        spec.ip_family_policy = self.asks_for_ipv6().then(|| "PreferDualStack".to_owned());
+
+        let service = Service { metadata, spec: Some(spec), status: None };
+        self.output.add(&self.locate(key), Manifest::Service(service));
+    }
+
+    /// Whether the Services get both families. That is not the default, because many images listen only on
+    /// 0.0.0.0.
+    fn asks_for_ipv6(&self) -> bool {
         let service = self.service;
         let mut networks =
             service.networks.keys().filter_map(|name| self.project.networks.get(name));
         let has_ipv6_port = service.ports.iter().any(|port| port.host_ip.as_deref() == Some("::"));
 
-        if has_ipv6_port || networks.any(|network| network.enable_ipv6) {
-            spec["ipFamilyPolicy"] = json!("PreferDualStack");
-        }
+        has_ipv6_port || networks.any(|network| network.enable_ipv6)
     }
 
     /// Returns the names of the service, except that of its Service.
@@ -147,8 +183,8 @@ impl Converter<'_> {
             return self.refuse("ports", &text);
         }
 
-        let mut fixed = Value::Null;
-        let mut random = Value::Null;
+        let mut fixed = Vec::new();
+        let mut random = Vec::new();
         let mut targets = BTreeMap::new();
         for (index, port) in service.ports.iter().enumerate() {
             let key = format!("ports.{index}");
@@ -173,42 +209,45 @@ impl Converter<'_> {
                 self.refuse(&key, "Linux cannot forward from ::1; publish on 127.0.0.1");
             } else if host_ip(port).is_some() || (port.mode == "host" && is_fixed) {
                 self.is_exclusive = true;
-                let mut entry =
-                    json!({"containerPort": port.target, "protocol": protocol, "hostPort": number});
-                if let Some(address) = host_ip(port) {
-                    entry["hostIP"] = json!(address);
-                }
-                append(&mut self.container["ports"], entry);
+                self.container.ports.get_or_insert_default().push(host_port(number, port));
+            } else if is_fixed {
+                fixed.push(published_port(number, port));
             } else {
-                let mut entry = service_port(number, port.target, &port.protocol);
-                if let Some(name) = &port.name {
-                    entry["name"] = json!(format!("{}-{number}", object_name(name)));
-                }
-                if let Some(protocol) = &port.app_protocol {
-                    entry["appProtocol"] = json!(protocol);
-                }
-                append(if is_fixed { &mut fixed } else { &mut random }, entry);
+                random.push(published_port(number, port));
             }
         }
 
-        // Node ports would open more ports than the file names, and a large range would use them up.
-        let balancer = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
-        for (suffix, mut spec, ports) in [
-            (PUBLISHED_SUFFIX, balancer, fixed),
-            ("-node-ports", json!({"type": "NodePort"}), random),
-        ] {
-            if !ports.is_null() {
-                spec["selector"] = self.selector();
-                spec["ports"] = ports;
-                self.set_ip_family_policy(&mut spec);
-                let mut object = self.service_object("v1", "Service", suffix);
-                if suffix == PUBLISHED_SUFFIX {
-                    object["metadata"]["annotations"][LOCALHOST] = json!("true");
-                }
-                object["spec"] = spec;
-                self.add(&self.locate("ports"), object);
-            }
+        self.add_load_balancer(fixed);
+        self.add_node_ports(random);
+    }
+
+    /// Adds the Service for the ports that are published under a fixed number.
+    fn add_load_balancer(&mut self, ports: Vec<ServicePort>) {
+        if ports.is_empty() {
+            return;
         }
+
+        let mut metadata = self.metadata("-published");
+        annotate(&mut metadata, LOCALHOST, "true");
+        let spec = ServiceSpec {
+            type_: Some("LoadBalancer".to_owned()),
+            // Node ports would open more ports than the file names, and a large range would use them up.
+            allocate_load_balancer_node_ports: Some(false),
+            ports: Some(ports),
+            ..ServiceSpec::default()
+        };
+        self.add_service("ports", metadata, spec);
+    }
+
+    /// Adds the Service for the ports that are published under any free number.
+    fn add_node_ports(&mut self, ports: Vec<ServicePort>) {
+        if ports.is_empty() {
+            return;
+        }
+
+        let type_ = Some("NodePort".to_owned());
+        let spec = ServiceSpec { type_, ports: Some(ports), ..ServiceSpec::default() };
+        self.add_service("ports", self.metadata("-node-ports"), spec);
     }
 
     /// A single pod is named after its service, so that it can bind to that name, and reach it before it is
@@ -224,9 +263,9 @@ impl Converter<'_> {
         };
 
         if names::validate_dns_label(&name).is_empty() {
-            self.template["spec"]["hostname"] = json!(name);
+            self.pod.hostname = Some(name);
         } else if names::validate_dns_subdomain(&name).is_empty() {
-            self.template["spec"]["hostnameOverride"] = json!(name);
+            self.pod.hostname_override = Some(name);
         } else {
             let text = "the name resolves, but a pod's own host name must be a DNS name";
             self.warn("hostname", text);
@@ -240,7 +279,7 @@ impl Converter<'_> {
         let mut servers = Vec::new();
         for server in &service.dns {
             match server.parse::<IpAddr>() {
-                Ok(_) => servers.push(server.as_str()),
+                Ok(_) => servers.push(server.clone()),
                 Err(_) => self.refuse("dns", &format!("`{server}` is not an IP address")),
             }
         }
@@ -253,104 +292,49 @@ impl Converter<'_> {
         }
 
         if service.network_mode.as_deref() == Some("host") {
-            self.template["spec"]["dnsPolicy"] = json!("None");
-            self.template["spec"]["dnsConfig"]["nameservers"] = json!(servers);
+            self.pod.dns_policy = Some("None".to_owned());
+            self.pod.dns_config.get_or_insert_default().nameservers = Some(servers);
             self.warn(
                 "dns",
                 "on the network of the host, the names of services then do not resolve",
             );
         } else {
-            self.template["metadata"]["annotations"][DNS_SERVERS] = json!(servers.join(","));
+            annotate(&mut self.pod_metadata, DNS_SERVERS, &servers.join(","));
         }
     }
 
     fn convert_resolver(&mut self) {
         let service = self.service;
         self.convert_name_servers();
-        if !service.dns_search.is_empty() {
-            self.template["spec"]["dnsConfig"]["searches"] = json!(service.dns_search);
+        if service.dns_search.is_empty() && service.dns_opt.is_empty() {
+            return;
         }
 
-        for option in &service.dns_opt {
-            let option = match option.split_once(':') {
-                Some((name, value)) => json!({"name": name, "value": value}),
-                None => json!({"name": option}),
-            };
-            push(&mut self.template["spec"]["dnsConfig"]["options"], option);
+        let options = service.dns_opt.iter().map(|option| resolver_option(option));
+        let config = self.pod.dns_config.get_or_insert_default();
+        config.searches = non_empty(service.dns_search.clone());
+        config.options = non_empty(unique(options));
+    }
+
+    fn convert_extra_hosts(&mut self) {
+        let mut hosts_by_address: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for (host, addresses) in &self.service.extra_hosts {
+            for address in addresses {
+                hosts_by_address.entry(address).or_default().insert(host);
+            }
         }
 
-        let addresses: BTreeSet<&String> = service.extra_hosts.values().flatten().collect();
-        for address in addresses {
-            let hosts = service.extra_hosts.iter().filter(|(_, all)| all.contains(address));
-            let hosts: Vec<String> = hosts.map(|(host, _)| host.to_lowercase()).collect();
+        let mut aliases = Vec::new();
+        for (address, hosts) in hosts_by_address {
+            let hosts = Vec::from_iter(hosts.into_iter().map(str::to_lowercase));
             if address == "host-gateway" {
                 let text = format!("{} will not resolve; give a host's address", hosts.join(", "));
                 self.warn("extra_hosts", &text);
             } else {
-                let alias = json!({"ip": address.trim_matches(['[', ']']), "hostnames": hosts});
-                push(&mut self.template["spec"]["hostAliases"], alias);
+                let ip = address.trim_matches(['[', ']']).to_owned();
+                aliases.push(HostAlias { ip, hostnames: Some(hosts) });
             }
         }
-    }
-
-    /// Lets only the pods of the service's networks and its namespace's routes reach it, unless the whole
-    /// stack is in one plain network.
-    fn add_policy(&mut self) {
-        let project = self.project;
-        let service = self.service;
-        let mut peers = Vec::new();
-        let mut is_internal = !service.networks.is_empty();
-        for name in service.networks.keys() {
-            let Some(network) = project.networks.get(name) else { continue };
-            let key = format!("{NETWORK_PREFIX}{}", label_value(name));
-            self.template["metadata"]["labels"][&key] = json!("true");
-            is_internal &= network.internal;
-
-            let location = project.locate(&["networks", name]);
-            if !matches!(network.driver.as_deref(), None | Some("bridge" | "overlay")) {
-                self.refuse_at(
-                    &location,
-                    "pods have one network; use the driver bridge or overlay",
-                );
-            }
-            peers.push(if network.external {
-                let text = format!("{location}: other stacks have names such as SERVICE.STACK");
-                super::push_new(&mut self.output.warnings, text);
-                json!({"namespaceSelector": {}})
-            } else {
-                let labels = json!({STACK_LABEL: self.inputs.stack, key: "true"});
-                json!({"podSelector": {"matchLabels": labels}})
-            });
-        }
-
-        let is_offline = service.network_mode.as_deref() == Some("none");
-        if !is_offline && !is_internal && !self.index.separate_services.contains(self.name) {
-            return;
-        }
-
-        let mut spec =
-            json!({"podSelector": {"matchLabels": self.selector()}, "policyTypes": ["Ingress"]});
-        if !is_offline {
-            push(&mut spec["ingress"], json!({"from": peers}));
-            let open =
-                |it: &Port| json!({"port": it.target, "protocol": it.protocol.to_uppercase()});
-            if !service.ports.is_empty() {
-                let ports: Value = service.ports.iter().map(open).collect();
-                append(&mut spec["ingress"], json!({"ports": ports}));
-            }
-            append(&mut spec["ingress"], json!({"from": [component_peer(ROUTES_COMPONENT)]}));
-        }
-
-        if is_offline || is_internal {
-            push(&mut spec["policyTypes"], json!("Egress"));
-        }
-        if is_internal {
-            peers.push(component_peer(DNS_COMPONENT));
-            spec["egress"] = json!([{"to": peers}]);
-        }
-
-        let mut policy = self.service_object("networking.k8s.io/v1", "NetworkPolicy", "");
-        policy["spec"] = spec;
-        self.add(&self.locate("networks"), policy);
+        self.pod.host_aliases = non_empty(unique(aliases));
     }
 }

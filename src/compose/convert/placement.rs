@@ -1,9 +1,11 @@
 //! Converts a service's platform and `deploy.placement` to node affinity and topology spread.
 
-use serde_json::json;
+use k8s_openapi::api::core::v1::{
+    Affinity, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+    TopologySpreadConstraint,
+};
 
-use super::{Converter, push};
-use crate::object::Value;
+use super::{Converter, non_empty, selector, unique};
 use crate::object::well_known::label::{ARCH, CONTROL_PLANE, HOSTNAME, OS};
 
 fn architecture(name: &str) -> &str {
@@ -24,8 +26,35 @@ fn node_label(attribute: &str) -> Option<&str> {
     }
 }
 
+fn requirement(key: &str, operator: &str, value: Option<&str>) -> NodeSelectorRequirement {
+    NodeSelectorRequirement {
+        key: key.to_owned(),
+        operator: operator.to_owned(),
+        values: value.map(|value| vec![value.to_owned()]),
+    }
+}
+
+/// Returns the `matchFields` that select only this node.
+pub(super) fn only_node(name: &str) -> Vec<NodeSelectorRequirement> {
+    vec![requirement("metadata.name", "In", Some(name))]
+}
+
+/// Returns the affinity that requires a term, unless the term is empty.
+pub(super) fn affinity(term: NodeSelectorTerm) -> Option<Affinity> {
+    if term == NodeSelectorTerm::default() {
+        return None;
+    }
+
+    let required = NodeSelector { node_selector_terms: vec![term] };
+    let nodes = NodeAffinity {
+        required_during_scheduling_ignored_during_execution: Some(required),
+        ..NodeAffinity::default()
+    };
+    Some(Affinity { node_affinity: Some(nodes), ..Affinity::default() })
+}
+
 /// Converts a constraint such as `node.labels.disk == ssd`.
-fn requirement(constraint: &str) -> Option<Value> {
+fn parse_constraint(constraint: &str) -> Option<NodeSelectorRequirement> {
     let is_equal = !constraint.contains("!=");
     let (attribute, value) = constraint.split_once(if is_equal { "==" } else { "!=" })?;
     let attribute = attribute.trim();
@@ -33,21 +62,21 @@ fn requirement(constraint: &str) -> Option<Value> {
 
     if attribute == "node.role" && matches!(value, "manager" | "worker") {
         let operator = if is_equal == (value == "manager") { "Exists" } else { "DoesNotExist" };
-        return Some(json!({"key": CONTROL_PLANE, "operator": operator}));
+        return Some(requirement(CONTROL_PLANE, operator, None));
     }
 
     let key = node_label(attribute)?;
     let value = if key == ARCH { architecture(value) } else { value };
-    Some(json!({"key": key, "operator": if is_equal { "In" } else { "NotIn" }, "values": [value]}))
+    Some(requirement(key, if is_equal { "In" } else { "NotIn" }, Some(value)))
 }
 
 impl Converter<'_> {
     pub(super) fn convert_placement(&mut self) {
         let service = self.service;
-        let mut term = Value::Null;
+        let mut requirements = Vec::new();
         for (index, constraint) in service.deploy.placement.constraints.iter().enumerate() {
-            match requirement(constraint) {
-                Some(requirement) => push(&mut term["matchExpressions"], requirement),
+            match parse_constraint(constraint) {
+                Some(requirement) => requirements.push(requirement),
                 None => self.refuse(
                     &format!("deploy.placement.constraints.{index}"),
                     "compare node.role, node.hostname, node.platform.os, node.platform.arch or \
@@ -61,51 +90,47 @@ impl Converter<'_> {
             if parts.next() != Some("linux") {
                 self.refuse("platform", &format!("nodes run Linux containers, not {platform}"));
             } else if let Some(name) = parts.next() {
-                let values = [architecture(name)];
-                let requirement = json!({"key": ARCH, "operator": "In", "values": values});
-                push(&mut term["matchExpressions"], requirement);
+                requirements.push(requirement(ARCH, "In", Some(architecture(name))));
             }
         }
 
-        let is_local = self.needs_local_image || self.needs_local_files;
-        if let Some(node) = self.inputs.local_node.as_ref().filter(|_| is_local) {
-            term["matchFields"] =
-                json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
-        }
-
-        if !term.is_null() {
-            self.template["spec"]["affinity"]["nodeAffinity"] = json!({
-                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]},
-            });
+        self.node_term.match_expressions = non_empty(unique(requirements));
+        if self.needs_local_image || self.needs_local_files {
+            self.node_term.match_fields = self.inputs.local_node.as_deref().map(only_node);
         }
         self.convert_spread();
     }
 
     fn convert_spread(&mut self) {
         let placement = &self.service.deploy.placement;
-        let selector = json!({"matchLabels": self.selector()});
-        let mut spread = Value::Null;
+        let mut spread = Vec::new();
         for preference in placement.preferences.iter().filter_map(|entry| entry.get("spread")) {
-            let Some(key) = node_label(preference) else {
-                self.refuse("deploy.placement.preferences", "spread over node.labels.NAME");
-                continue;
-            };
-            let constraint = json!({"topologyKey": key, "maxSkew": 1, "labelSelector": selector,
-                "whenUnsatisfiable": "ScheduleAnyway"});
-            push(&mut spread, constraint);
+            match node_label(preference) {
+                Some(key) => spread.push(self.spread_over(key, 1, "ScheduleAnyway")),
+                None => self.refuse("deploy.placement.preferences", "spread over node.labels.NAME"),
+            }
         }
 
         if let Some(limit) = placement.max_replicas_per_node.filter(|limit| *limit > 0) {
-            // With fewer nodes than minDomains, the skew is measured from zero, and so is a limit.
-            let constraint = json!({"topologyKey": HOSTNAME, "maxSkew": limit,
-                "minDomains": 1_000_000, "labelSelector": selector,
-                "whenUnsatisfiable": "DoNotSchedule"});
-            push(&mut spread, constraint);
+            let limit = self.int32("deploy.placement.max_replicas_per_node", limit.into(), "");
+            spread.push(TopologySpreadConstraint {
+                // With fewer nodes than minDomains, the skew is measured from zero, and so is a limit.
+                min_domains: Some(1_000_000),
+                ..self.spread_over(HOSTNAME, limit, "DoNotSchedule")
+            });
             self.is_exclusive = true;
         }
 
-        if !spread.is_null() {
-            self.template["spec"]["topologySpreadConstraints"] = spread;
+        self.pod.topology_spread_constraints = non_empty(unique(spread));
+    }
+
+    fn spread_over(&self, key: &str, max_skew: i32, otherwise: &str) -> TopologySpreadConstraint {
+        TopologySpreadConstraint {
+            topology_key: key.to_owned(),
+            max_skew,
+            label_selector: Some(selector(self.labels())),
+            when_unsatisfiable: otherwise.to_owned(),
+            ..TopologySpreadConstraint::default()
         }
     }
 }

@@ -4,24 +4,29 @@
 //! certificates of the IngressRoutes. Each host name has a certificate of its own, so that a missing DNS
 //! record holds up no other site.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
+use k8s_openapi::api::networking::v1::{
+    HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressBackend, IngressRule,
+    IngressServiceBackend, IngressSpec, IngressTLS, ServiceBackendPort,
+};
 use serde_json::json;
 
-use super::{Inputs, Output, object_name, push_new};
-use crate::compose::routes::Site;
-use crate::compose::routes::proxy::API_VERSION;
+use super::data::Secrets;
+use super::output::{Manifest, Output};
+use super::traefik::{self, IngressRoute, MiddlewareReference, Route, RouteService};
+use super::{Inputs, annotate, non_empty, object_name};
 use crate::compose::routes::proxy::{Middleware, ProxyRoutes, Router};
-use crate::compose::routes::{Backend, HOST_FLAGS};
+use crate::compose::routes::{Backend, HOST_FLAGS, Site};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
+use crate::object::meta;
 use crate::object::well_known::annotation::{STRICT_TRAEFIK, TLS_ACME};
-use crate::object::{Value, meta};
 
 /// The location of a conflict between the names of two routes or middlewares.
 const LOCATION: &str = "--proxy-routes";
 
 /// Adds the objects of all routes, and returns the sites to check after the deployment.
-pub(super) fn convert(inputs: &Inputs, output: &mut Output) -> Vec<Site> {
+pub(super) fn convert(inputs: &Inputs, secrets: &Secrets<'_>, output: &mut Output) -> Vec<Site> {
     let routes = &inputs.routes;
     let mut sites = Vec::from_iter(routes.sites.iter().map(|(host, backend)| Site {
         service: backend.service.clone(),
@@ -32,11 +37,16 @@ pub(super) fn convert(inputs: &Inputs, output: &mut Output) -> Vec<Site> {
     }));
 
     if let Some(proxy) = &routes.proxy {
-        add_proxy_routes(inputs, proxy, output);
+        output.warnings.extend_from_slice(&proxy.warnings);
+        for (key, middleware) in &proxy.middlewares {
+            add_middleware(inputs, secrets, key, middleware, output);
+        }
+
+        add_routers(inputs, proxy, output);
         sites.extend(sites_of_routers(&proxy.routers));
     }
     if !sites.is_empty() {
-        output.add("--host", ingress(inputs, &sites));
+        output.add("--host", Manifest::Ingress(ingress(inputs, &sites)));
     }
     sites
 }
@@ -64,69 +74,69 @@ fn sites_of_routers(routers: &[Router]) -> Vec<Site> {
     sites
 }
 
-fn ingress(inputs: &Inputs, sites: &[Site]) -> Value {
+fn ingress(inputs: &Inputs, sites: &[Site]) -> Ingress {
     let routes = &inputs.routes;
     let hosts = BTreeSet::from_iter(sites.iter().map(|site| &site.host));
-    let rules = hosts.into_iter().map(|host| match routes.sites.get(host) {
-        Some(Backend { service, port: Some(port) }) => {
-            let backend =
-                json!({"service": {"name": object_name(service), "port": {"number": port}}});
-            let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
-            json!({"host": host, "http": {"paths": [path]}})
-        }
-        // An IngressRoute serves the host, or its port is still to be found.
-        _ => json!({"host": host}),
+    let rules = hosts.into_iter().map(|host| IngressRule {
+        host: Some(host.clone()),
+        // A host has no paths if an IngressRoute serves it, or if its port is still to be found.
+        http: routes.sites.get(host).and_then(all_paths_to),
     });
 
-    let name = format!("{}-sites", object_name(&inputs.stack));
-    let mut ingress = inputs.stack_object("networking.k8s.io/v1", "Ingress", &name);
-    ingress["spec"]["rules"] = Value::from_iter(rules);
+    let secure = sites.iter().filter(|site| site.has_tls).map(|site| &site.host);
+    let certificates = BTreeSet::from_iter(secure).into_iter().map(|host| IngressTLS {
+        hosts: Some(vec![host.clone()]),
+        secret_name: Some(format!("tls.{}", host.replace('*', "wildcard"))),
+    });
+    let tls = non_empty(certificates.collect());
 
-    let with_tls = BTreeSet::from_iter(sites.iter().filter(|it| it.has_tls).map(|it| &it.host));
-    if !with_tls.is_empty() {
-        let entry = |host: &String| json!({"hosts": [host], "secretName": certificate_name(host)});
-        ingress["spec"]["tls"] = with_tls.into_iter().map(entry).collect();
-        ingress["metadata"]["annotations"] =
-            json!({TLS_ACME: "true", HTTP_UNTIL_CERTIFICATE: "true"});
+    let mut metadata = inputs.metadata(&format!("{}-sites", object_name(&inputs.stack)));
+    if tls.is_some() {
+        annotate(&mut metadata, TLS_ACME, "true");
+        annotate(&mut metadata, HTTP_UNTIL_CERTIFICATE, "true");
     }
     if !routes.flags.is_empty() {
         let flags = Vec::from_iter(routes.flags.iter().map(ToString::to_string));
-        ingress["metadata"]["annotations"][HOST_FLAGS] = json!(flags.join(","));
+        annotate(&mut metadata, HOST_FLAGS, &flags.join(","));
     }
-    ingress
+
+    let spec = IngressSpec { rules: Some(rules.collect()), tls, ..IngressSpec::default() };
+    Ingress { metadata, spec: Some(spec), status: None }
 }
 
-fn certificate_name(host: &str) -> String {
-    format!("tls.{}", host.replace('*', "wildcard"))
+fn all_paths_to(backend: &Backend) -> Option<HTTPIngressRuleValue> {
+    let port = ServiceBackendPort { number: Some(backend.port?.into()), name: None };
+    let service = IngressServiceBackend { name: object_name(&backend.service), port: Some(port) };
+    let path = HTTPIngressPath {
+        path: Some("/".to_owned()),
+        path_type: "Prefix".to_owned(),
+        backend: IngressBackend { service: Some(service), resource: None },
+    };
+    Some(HTTPIngressRuleValue { paths: vec![path] })
 }
 
-fn add_proxy_routes(inputs: &Inputs, proxy: &ProxyRoutes, output: &mut Output) {
-    for warning in &proxy.warnings {
-        push_new(&mut output.warnings, warning.clone());
-    }
-    for (key, middleware) in &proxy.middlewares {
-        add_middleware(inputs, key, middleware, output);
-    }
+fn add_routers(inputs: &Inputs, proxy: &ProxyRoutes, output: &mut Output) {
+    let plain = proxy.routers.iter().filter(|router| router.serves_http);
+    let plain_rules: HashSet<&String> = plain.map(|router| &router.rule.text).collect();
 
     for router in proxy.routers.iter().filter(|router| router.backend.port.is_some()) {
         if router.rule.hosts.is_empty() {
             let Router { name, rule, .. } = router;
             let warning =
                 format!("the route {name} is not limited to one host name: {}", rule.text);
-            push_new(&mut output.warnings, warning);
+            output.warnings.push(warning);
         }
 
         let name = object_name(&router.name);
         let middlewares = Vec::from_iter(router.middlewares.iter().map(|key| object_name(key)));
-        let route = route(router, &middlewares, router.priority);
+        let route = route(router, middlewares, router.priority);
 
         if router.serves_https {
             output.add(LOCATION, ingress_route(inputs, &format!("{name}-https"), true, &route));
         }
         if router.serves_http {
             output.add(LOCATION, ingress_route(inputs, &format!("{name}-http"), false, &route));
-        } else if !proxy.routers.iter().any(|it| it.serves_http && it.rule.text == router.rule.text)
-        {
+        } else if !plain_rules.contains(&router.rule.text) {
             // Without its own priority, a protected path would fall to an open route of its host over HTTP.
             let is_protected = proxy.has_access_control(&router.middlewares);
             let priority = if is_protected { router.priority } else { Some(1) };
@@ -143,51 +153,51 @@ fn add_redirect(
     priority: Option<i64>,
     output: &mut Output,
 ) {
-    let redirect_name = format!("{}-to-https", object_name(&inputs.stack));
-    let mut redirect = inputs.stack_object(API_VERSION, "Middleware", &redirect_name);
-    redirect["spec"] = json!({"redirectScheme": {"scheme": "https", "permanent": true}});
-    output.add(LOCATION, redirect);
+    let metadata = inputs.metadata(&format!("{}-to-https", object_name(&inputs.stack)));
+    let settings = json!({"scheme": "https", "permanent": true});
+    let redirect = traefik::Middleware::new(metadata, "redirectScheme", settings);
+    let redirect = output.add(LOCATION, Manifest::Middleware(redirect));
 
-    let route = route(router, &[redirect_name], priority);
+    let route = route(router, vec![redirect], priority);
     output.add(LOCATION, ingress_route(inputs, &format!("{name}-redirect"), false, &route));
 }
 
-fn route(router: &Router, middlewares: &[String], priority: Option<i64>) -> Value {
-    let mut backend = router.backend_settings.clone();
-    backend["name"] = json!(object_name(&router.backend.service));
-    backend["port"] = json!(router.backend.port);
-
-    let mut route = json!({"kind": "Rule", "match": router.rule.text, "services": [backend]});
-    if !middlewares.is_empty() {
-        route["middlewares"] = middlewares.iter().map(|name| json!({"name": name})).collect();
-    }
-    if let Some(priority) = priority {
-        route["priority"] = json!(priority);
-    }
-    if router.rule.is_version_2 {
-        route["syntax"] = json!("v2");
-    }
-    route
-}
-
-fn ingress_route(inputs: &Inputs, name: &str, has_tls: bool, route: &Value) -> Value {
-    let mut object = inputs.stack_object(API_VERSION, "IngressRoute", name);
-    // The ingress then chooses among the routes by their priority alone, as Traefik does.
-    object["metadata"]["annotations"][STRICT_TRAEFIK] = json!("true");
-    object["spec"] = match has_tls {
-        true => json!({"entryPoints": ["websecure"], "tls": {}, "routes": [route]}),
-        false => json!({"entryPoints": ["web"], "routes": [route]}),
+fn route(router: &Router, middlewares: Vec<String>, priority: Option<i64>) -> Route {
+    let service = RouteService {
+        settings: router.backend_settings.clone(),
+        name: object_name(&router.backend.service),
+        port: router.backend.port,
     };
-    object
+
+    Route {
+        kind: "Rule",
+        rule: router.rule.text.clone(),
+        services: [service],
+        middlewares: middlewares.into_iter().map(|name| MiddlewareReference { name }).collect(),
+        priority,
+        syntax: router.rule.is_version_2.then_some("v2"),
+    }
 }
 
-fn add_middleware(inputs: &Inputs, key: &str, middleware: &Middleware, output: &mut Output) {
+fn ingress_route(inputs: &Inputs, name: &str, has_tls: bool, route: &Route) -> Manifest {
+    let mut metadata = inputs.metadata(name);
+    // The ingress then chooses among the routes by their priority alone, as Traefik does.
+    annotate(&mut metadata, STRICT_TRAEFIK, "true");
+    Manifest::IngressRoute(IngressRoute::new(metadata, has_tls, route.clone()))
+}
+
+fn add_middleware(
+    inputs: &Inputs,
+    secrets: &Secrets<'_>,
+    key: &str,
+    middleware: &Middleware,
+    output: &mut Output,
+) {
     let mut settings = middleware.settings.clone();
     if let Some(users) = &middleware.users {
         let content = [("users".to_owned(), users.as_bytes())];
-        let secret = inputs.data_object("Secret", &format!("{key}-users"), &content);
-        settings["secret"] = json!(meta::name(&secret));
-        output.add(LOCATION, secret);
+        let secret = secrets.build(&format!("{key}-users"), content);
+        settings["secret"] = output.add(LOCATION, Manifest::Secret(secret)).into();
     }
 
     // The ingress is not in the stack's network, so it needs the full name of the Service.
@@ -200,7 +210,7 @@ fn add_middleware(inputs: &Inputs, key: &str, middleware: &Middleware, output: &
         }
     }
 
-    let mut object = inputs.stack_object(API_VERSION, "Middleware", &object_name(key));
-    object["spec"][middleware.kind] = settings;
-    output.add(LOCATION, object);
+    let metadata = inputs.metadata(&object_name(key));
+    let object = traefik::Middleware::new(metadata, middleware.kind, settings);
+    output.add(LOCATION, Manifest::Middleware(object));
 }

@@ -2,25 +2,72 @@
 
 use std::path::Path;
 
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{
+    ConfigMap, ConfigMapVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource,
+    ImageVolumeSource, KeyToPath, NFSVolumeSource, PersistentVolumeClaim,
+    PersistentVolumeClaimSpec, PersistentVolumeClaimVolumeSource, Secret, SecretVolumeSource,
+    Volume, VolumeMount, VolumeResourceRequirements,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
-use super::{Converter, External, external_name, object_name, push, quantity, short_hash};
+use super::data::{CONTENT, config_map};
+use super::output::Manifest;
+use super::{
+    Converter, External, Inputs, annotate, external_name, object_name, quantity, short_hash,
+};
 use crate::compose::mounted::File;
-use crate::compose::project::model::{Data, FileMount, Mount, Volume};
+use crate::compose::project::model::{self, Data, FileMount, Mount};
 use crate::object::annotations::{COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable};
-use crate::object::{Value, meta};
 
-/// The key of a Secret or ConfigMap that holds one file.
-const CONTENT: &str = "content";
 /// The annotation with a PVC's name in the Compose file.
 const VOLUME_NAME: &str = "stack.clusterd.io/volume";
 
-fn tmpfs(size: Option<String>) -> Value {
-    let mut source = json!({"emptyDir": {"medium": "Memory"}});
-    if let Some(size) = size {
-        source["emptyDir"]["sizeLimit"] = json!(size);
+/// Where the content of a secret or a config is.
+struct StoredData {
+    /// The name of the Secret or ConfigMap.
+    name: String,
+    key: String,
+    /// The owner and mode of the local file, if the content is from one.
+    access: Option<FileAccess>,
+}
+
+/// Returns a mount whose volume is named after the target.
+pub(super) fn mount_at(target: &str, is_read_only: bool) -> VolumeMount {
+    VolumeMount {
+        name: format!("mount-{}", short_hash(target.as_bytes())),
+        mount_path: target.to_owned(),
+        read_only: is_read_only.then_some(true),
+        ..VolumeMount::default()
     }
-    source
+}
+
+pub(super) fn host_path(path: &str, kind: Option<&str>) -> Volume {
+    let source = HostPathVolumeSource { path: path.to_owned(), type_: kind.map(str::to_owned) };
+    Volume { host_path: Some(source), ..Volume::default() }
+}
+
+pub(super) fn claim_volume(claim_name: String) -> Volume {
+    let source = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
+    Volume { persistent_volume_claim: Some(source), ..Volume::default() }
+}
+
+fn tmpfs(size_limit: Option<Quantity>) -> Volume {
+    let source = EmptyDirVolumeSource { medium: Some("Memory".to_owned()), size_limit };
+    Volume { empty_dir: Some(source), ..Volume::default() }
+}
+
+/// Returns the volume for the `items` of a Secret or ConfigMap.
+fn data_volume(kind: &str, name: String, items: Vec<KeyToPath>) -> Volume {
+    let items = Some(items);
+    if kind == Secret::KIND {
+        let source = SecretVolumeSource { secret_name: Some(name), items, ..Default::default() };
+        Volume { secret: Some(source), ..Volume::default() }
+    } else {
+        let source = ConfigMapVolumeSource { name, items, ..Default::default() };
+        Volume { config_map: Some(source), ..Volume::default() }
+    }
 }
 
 /// Finds a value in mount options such as `rw,size=64m`.
@@ -28,23 +75,32 @@ fn option<'a>(options: &'a str, name: &str) -> Option<&'a str> {
     options.split(',').find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
 }
 
-fn size_option(options: &str) -> Option<String> {
+fn size_option(options: &str) -> Option<Quantity> {
     option(options, "size").map(size_quantity)
 }
 
 /// Turns a size such as `64m` or `2GiB` into a quantity. Docker's units are binary.
-fn size_quantity(size: &str) -> String {
+fn size_quantity(size: &str) -> Quantity {
     let size = size.to_uppercase();
     let size = size.trim_end_matches(['B', 'I']);
-    if size.ends_with(['K', 'M', 'G', 'T']) { format!("{size}i") } else { size.to_owned() }
+    let has_unit = size.ends_with(['K', 'M', 'G', 'T']);
+    Quantity(if has_unit { format!("{size}i") } else { size.to_owned() })
 }
 
-/// Returns the volume source for the `items` of a Secret or ConfigMap.
-fn data_source(kind: &str, name: &str, items: Value) -> Value {
-    match kind {
-        "Secret" => json!({"secret": {"secretName": name, "items": items}}),
-        _ => json!({"configMap": {"name": name, "items": items}}),
-    }
+fn new_claim(inputs: &Inputs, name: &str, volume: &model::Volume) -> PersistentVolumeClaim {
+    let size = volume.driver_opts.get("size").map(|size| size_quantity(size));
+    let size = size.unwrap_or_else(|| Quantity(inputs.volume_size.clone()));
+    let requests = Some([("storage".to_owned(), size)].into());
+    let driver = volume.driver.as_ref().filter(|driver| *driver != "local");
+
+    let spec = PersistentVolumeClaimSpec {
+        access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
+        resources: Some(VolumeResourceRequirements { requests, limits: None }),
+        storage_class_name: driver.or(inputs.storage_class.as_ref()).cloned(),
+        ..PersistentVolumeClaimSpec::default()
+    };
+    let metadata = inputs.metadata(&object_name(name));
+    PersistentVolumeClaim { metadata, spec: Some(spec), status: None }
 }
 
 impl Converter<'_> {
@@ -53,23 +109,14 @@ impl Converter<'_> {
         let service = self.service;
         for (index, mount) in service.volumes.iter().enumerate() {
             let key = format!("volumes.{index}");
-            let fields = json!({"readOnly": mount.read_only});
             match mount.kind.as_str() {
                 "volume" => self.convert_volume(&key, mount),
                 "bind" => self.convert_bind(&key, mount),
                 "tmpfs" => {
                     let size = mount.tmpfs.size.filter(|size| *size > 0).map(quantity);
-                    self.mount(None, tmpfs(size), &mount.target, fields);
+                    self.mount(tmpfs(size), mount_at(&mount.target, mount.read_only));
                 }
-                "image" => {
-                    let source = json!({"image": {"reference": mount.source}});
-                    self.mount(
-                        None,
-                        source,
-                        &mount.target,
-                        json!({"subPath": mount.image.subpath}),
-                    );
-                }
+                "image" => self.convert_image_mount(mount),
                 other => self.refuse(&key, &format!("a pod has no mount of the type {other:?}")),
             }
         }
@@ -80,49 +127,38 @@ impl Converter<'_> {
             {
                 self.warn("tmpfs", "of the options, only size has an effect");
             }
-            self.mount(None, tmpfs(size_option(options)), target, Value::Null);
+            self.mount(tmpfs(size_option(options)), mount_at(target, false));
         }
         if let Some(size) = service.shm_size.filter(|size| *size > 0) {
-            self.mount(None, tmpfs(Some(quantity(size))), "/dev/shm", Value::Null);
+            self.mount(tmpfs(Some(quantity(size))), mount_at("/dev/shm", false));
         }
 
         for (section, kind, mounts, all) in [
-            ("secrets", "Secret", &service.secrets, &project.secrets),
-            ("configs", "ConfigMap", &service.configs, &project.configs),
+            ("secrets", Secret::KIND, &service.secrets, &project.secrets),
+            ("configs", ConfigMap::KIND, &service.configs, &project.configs),
         ] {
             for mount in mounts {
                 if let Some(data) = all.get(&mount.source) {
-                    self.convert_data(
-                        &project.locate(&[section, &mount.source]),
-                        kind,
-                        data,
-                        mount,
-                    );
+                    let location = project.locate(&[section, &mount.source]);
+                    self.convert_data(&location, kind, data, mount);
                 }
             }
         }
     }
 
-    /// Adds a volume and its mount with those `fields` that are set, and returns the volume's name.
-    pub(super) fn mount(
-        &mut self,
-        name: Option<String>,
-        mut source: Value,
-        target: &str,
-        fields: Value,
-    ) -> String {
-        let name = name.unwrap_or_else(|| format!("mount-{}", short_hash(target.as_bytes())));
-        source["name"] = json!(name);
-        push(&mut self.template["spec"]["volumes"], source);
-
-        let mut mount = json!({"name": name, "mountPath": target});
-        for (field, value) in fields.as_object().into_iter().flatten() {
-            if !matches!(value, Value::Null | Value::Bool(false)) {
-                mount[field] = value.clone();
-            }
-        }
-        push(&mut self.container["volumeMounts"], mount);
+    /// Adds a mount and its volume, which gets the mount's name. Returns that name.
+    pub(super) fn mount(&mut self, volume: Volume, mount: VolumeMount) -> String {
+        let name = mount.name.clone();
+        self.pod.volumes.get_or_insert_default().push(Volume { name: name.clone(), ..volume });
+        self.container.volume_mounts.get_or_insert_default().push(mount);
         name
+    }
+
+    fn convert_image_mount(&mut self, mount: &Mount) {
+        let image = ImageVolumeSource { reference: mount.source.clone(), pull_policy: None };
+        let volume = Volume { image: Some(image), ..Volume::default() };
+        let sub_path = mount.image.subpath.clone();
+        self.mount(volume, VolumeMount { sub_path, ..mount_at(&mount.target, false) });
     }
 
     fn convert_volume(&mut self, key: &str, mount: &Mount) {
@@ -130,10 +166,12 @@ impl Converter<'_> {
         let named = mount.source.as_ref().and_then(|name| project.volumes.get_key_value(name));
         let source = match named {
             Some((name, volume)) => self.volume_source(name, volume),
-            None => json!({"emptyDir": {}}),
+            None => {
+                Volume { empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() }
+            }
         };
-        let is_claim = source.get("persistentVolumeClaim").is_some();
-        let is_new = is_claim || source.get("emptyDir").is_some();
+        let is_claim = source.persistent_volume_claim.is_some();
+        let is_new = is_claim || source.empty_dir.is_some();
         self.is_exclusive |= named.is_some() && !mount.read_only;
 
         let is_ours = named.is_some_and(|(_, volume)| !volume.external);
@@ -151,19 +189,24 @@ impl Converter<'_> {
                 key,
                 "an anonymous volume is emptied by each update; name it to keep its data",
             );
-        } else if source.get("emptyDir").is_some() && self.is_mounted_by_other_pods(mount) {
+        } else if source.empty_dir.is_some() && self.is_mounted_by_other_pods(mount) {
             self.warn(
                 key,
                 "each pod gets a tmpfs of its own; remove driver_opts to share the volume",
             );
         }
 
-        let fields = json!({"readOnly": mount.read_only, "subPath": mount.volume.subpath});
-        let name =
-            self.mount(named.map(|(name, _)| object_name(name)), source, &mount.target, fields);
+        let mut entry = mount_at(&mount.target, mount.read_only);
+        entry.sub_path = mount.volume.subpath.clone();
+        if let Some((name, _)) = named {
+            entry.name = object_name(name);
+        }
+
+        let name = self.mount(source, entry);
         if is_new && !mount.volume.nocopy && mount.volume.subpath.is_none() {
-            let list = &mut self.template["metadata"]["annotations"][COPY_FROM_IMAGE];
-            *list = json!(list.as_str().map_or(name.clone(), |others| format!("{others},{name}")));
+            let annotations = self.pod_metadata.annotations.get_or_insert_default();
+            let list = annotations.entry(COPY_FROM_IMAGE.to_owned());
+            list.and_modify(|others| others.extend([",", &name])).or_insert(name);
         }
     }
 
@@ -173,15 +216,14 @@ impl Converter<'_> {
     }
 
     /// Returns the source of a named volume, and adds its PVC if it needs one.
-    fn volume_source(&mut self, key: &str, volume: &Volume) -> Value {
+    fn volume_source(&mut self, key: &str, volume: &model::Volume) -> Volume {
         let location = self.project.locate(&["volumes", key]);
         let name = volume.name.as_deref().unwrap_or(key);
-        let kind = "PersistentVolumeClaim";
         if volume.external {
+            let kind = PersistentVolumeClaim::KIND;
             let name = external_name(name);
-            let source = json!({"persistentVolumeClaim": {"claimName": name}});
-            self.output.external.push(External { kind, name, key: None, location });
-            return source;
+            self.output.external.push(External { kind, name: name.clone(), key: None, location });
+            return claim_volume(name);
         }
 
         let setting = |name: &str| volume.driver_opts.get(name).map_or("", String::as_str);
@@ -190,37 +232,29 @@ impl Converter<'_> {
         match (setting("type"), option(options, "addr")) {
             ("nfs" | "nfs4", Some(server)) => {
                 if options.contains(',') {
-                    let text = format!("{location}: of the NFS options, only addr has an effect");
-                    super::push_new(&mut self.output.warnings, text);
+                    self.output.warn(&location, "of the NFS options, only addr has an effect");
                 }
-                let path = device.rsplit(':').next();
-                return json!({"nfs": {"server": server, "path": path}});
+
+                let path = device.rsplit(':').next().unwrap_or_default().to_owned();
+                let nfs = NFSVolumeSource { server: server.to_owned(), path, read_only: None };
+                return Volume { nfs: Some(nfs), ..Volume::default() };
             }
             ("tmpfs", _) => return tmpfs(size_option(options)),
             _ if options.split(',').any(|one| one == "bind") && device.starts_with('/') => {
-                return json!({"hostPath": {"path": device, "type": "Directory"}});
+                return host_path(device, Some("Directory"));
             }
             _ if volume.driver_opts.keys().all(|key| key == "size") => {}
-            _ => self.refuse_at(
+            _ => self.output.refuse(
                 &location,
                 "driver_opts can give a size, an NFS export, a tmpfs or a bind of an absolute path; \
                  for other storage, create a PersistentVolumeClaim and set external",
             ),
         }
 
-        let size = volume.driver_opts.get("size").map(|size| size_quantity(size));
-        let mut claim = self.inputs.stack_object("v1", kind, &object_name(name));
-        self.add_labels(&location, &mut claim, &volume.labels);
-        claim["metadata"]["annotations"][VOLUME_NAME] = json!(name);
-        claim["spec"] = json!({"accessModes": ["ReadWriteOnce"], "resources":
-            {"requests": {"storage": size.as_ref().unwrap_or(&self.inputs.volume_size)}}});
-        let driver = volume.driver.as_ref().filter(|driver| *driver != "local");
-        if let Some(class) = driver.or(self.inputs.storage_class.as_ref()) {
-            claim["spec"]["storageClassName"] = json!(class);
-        }
-
-        self.add(&location, claim);
-        json!({"persistentVolumeClaim": {"claimName": object_name(name)}})
+        let mut claim = new_claim(self.inputs, name, volume);
+        self.output.add_labels(&location, &mut claim.metadata, &volume.labels);
+        annotate(&mut claim.metadata, VOLUME_NAME, name);
+        claim_volume(self.output.add(&location, Manifest::Pvc(claim)))
     }
 
     /// A path of the project is copied if nothing writes to it. Otherwise only the local node has it.
@@ -262,19 +296,20 @@ impl Converter<'_> {
             self.refuse(key, "shared propagation needs privileged: true; or use rslave");
         }
 
-        let volume = json!({"hostPath": {"path": source}});
         if mount.bind.create_host_path == Some(false) {
             self.warn(key, "a node that lacks this path creates it as a directory");
         }
-        let fields = json!({"readOnly": mount.read_only, "mountPropagation": propagation});
-        self.mount(None, volume, &mount.target, fields);
+
+        let mut entry = mount_at(&mount.target, mount.read_only);
+        entry.mount_propagation = propagation.map(str::to_owned);
+        self.mount(host_path(source, None), entry);
     }
 
     /// Copies files to a Secret, because they may include keys.
     fn copy_bind(&mut self, key: &str, mount: &Mount, files: &[File]) {
         let is_one_file = files.iter().all(|file| file.path.is_empty());
         let mut content = Vec::new();
-        let mut items = Value::Null;
+        let mut items = Vec::new();
         let mut table = FileTable::new();
         for file in files {
             let path = if is_one_file { CONTENT } else { &file.path };
@@ -285,17 +320,17 @@ impl Converter<'_> {
                 if is_one_file { CONTENT.to_owned() } else { format!("file-{}", content.len()) };
             // A node that does not know the table gives the file to root, so all must be able to read it.
             let mode = if file.access.mode & 0o100 != 0 { 0o555 } else { 0o444 };
-            push(&mut items, json!({"key": key, "path": path, "mode": mode}));
+            items.push(KeyToPath { key: key.clone(), path: path.to_owned(), mode: Some(mode) });
             content.push((key, bytes.as_slice()));
         }
 
         let base = mount.source.as_deref().and_then(|source| source.rsplit('/').next());
-        let secret =
-            self.inputs.data_object("Secret", &format!("bind-{}", base.unwrap_or("")), &content);
-        let source = data_source("Secret", meta::name(&secret), items);
-        self.add(&self.locate(key), secret);
-        let fields = json!({"readOnly": true, "subPath": is_one_file.then_some(CONTENT)});
-        let volume = self.mount(None, source, &mount.target, fields);
+        let secret = self.secrets.build(&format!("bind-{}", base.unwrap_or("")), content);
+        let name = self.output.add(&self.locate(key), Manifest::Secret(secret));
+
+        let sub_path = is_one_file.then(|| CONTENT.to_owned());
+        let entry = VolumeMount { sub_path, ..mount_at(&mount.target, true) };
+        let volume = self.mount(data_volume(Secret::KIND, name, items), entry);
         self.set_file_table(&volume, &table);
 
         if let Some(source) = files.first() {
@@ -312,74 +347,102 @@ impl Converter<'_> {
         let may_be_owner = user.parse().map_or(access.uid != 0, |uid: u32| uid == access.uid);
         if access.mode & 0o044 == 0 && !may_be_owner {
             let text = format!(
-                "{location}: only the user {} can read it, and {} runs as {user}; change its owner or mode",
+                "only the user {} can read it, and {} runs as {user}; change its owner or mode",
                 access.uid, self.name
             );
-            super::push_new(&mut self.output.warnings, text);
+            self.output.warn(location, &text);
         }
     }
 
     fn set_file_table(&mut self, volume: &str, table: &FileTable) {
         let key = format!("{FILES_PREFIX}{volume}");
-        self.template["metadata"]["annotations"][key] = json!(json!(table).to_string());
+        annotate(&mut self.pod_metadata, &key, &json!(table).to_string());
     }
 
     fn owner_id(&mut self, location: &str, given: Option<&str>) -> u32 {
         let text = given.unwrap_or("0");
         text.parse().unwrap_or_else(|_| {
-            let warning =
-                format!("{location}: uid and gid must be numbers, so root replaces {text:?}");
-            super::push_new(&mut self.output.warnings, warning);
+            let warning = format!("uid and gid must be numbers, so root replaces {text:?}");
+            self.output.warn(location, &warning);
             0
         })
     }
 
+    /// Mounts a secret or a config.
     fn convert_data(&mut self, location: &str, kind: &'static str, data: &Data, mount: &FileMount) {
         let name = data.name.as_deref().unwrap_or(&mount.source);
-        let mut access_of_file = None;
-        let (name, key) = if data.external {
-            let key = name.to_owned();
-            let name = external_name(name);
-            let location = location.to_owned();
-            let external = External { kind, name: name.clone(), key: Some(key.clone()), location };
-            self.output.external.push(external);
-            (name, key)
+        let stored = if data.external {
+            Some(self.use_external_data(location, kind, name))
         } else {
-            let inputs = self.inputs;
-            let bytes = match data.file.as_ref().map(|path| (path, inputs.files.get(path))) {
-                None => data.content.as_deref().unwrap_or("").as_bytes(),
-                Some((_, Some(Ok(files)))) if files.len() == 1 && files[0].path.is_empty() => {
-                    access_of_file = Some(files[0].access);
-                    files[0].bytes.as_deref().unwrap_or_default()
-                }
-                Some((path, files)) => {
-                    let reason = files.and_then(|files| files.as_ref().err());
-                    let reason = reason.map_or("it is not a file".to_owned(), ToString::to_string);
-                    let text = format!("cannot read {}: {reason}", path.display());
-                    return self.refuse_at(location, &text);
-                }
-            };
-            let mut object = self.inputs.data_object(kind, name, &[(CONTENT.to_owned(), bytes)]);
-            self.add_labels(location, &mut object, &data.labels);
-            let name = meta::name(&object).to_owned();
-            self.add(location, object);
-            (name, CONTENT.to_owned())
+            self.store_data(location, kind, name, data)
         };
+        let Some(stored) = stored else { return };
 
         let mode = mount.mode.unwrap_or(0o444) & 0o555;
-        let source = data_source(kind, &name, json!([{"key": key, "path": CONTENT, "mode": mode}]));
-        let fields = json!({"readOnly": true, "subPath": CONTENT});
-        let volume = self.mount(None, source, &mount.target, fields);
+        let item = KeyToPath { key: stored.key, path: CONTENT.to_owned(), mode: Some(mode as i32) };
+        let sub_path = Some(CONTENT.to_owned());
+        let entry = VolumeMount { sub_path, ..mount_at(&mount.target, true) };
+        let volume = self.mount(data_volume(kind, stored.name, vec![item]), entry);
 
         // Docker Compose binds a file, so it keeps its owner and mode.
         let is_given = mount.uid.is_some() || mount.gid.is_some() || mount.mode.is_some();
         let uid = self.owner_id(location, mount.uid.as_deref());
         let gid = self.owner_id(location, mount.gid.as_deref());
-        let given = FileAccess { uid, gid, mode };
-        let access = access_of_file.filter(|_| !is_given).unwrap_or(given);
+        let access = match stored.access {
+            Some(of_file) if !is_given => of_file,
+            _ => FileAccess { uid, gid, mode },
+        };
+
         self.warn_if_unreadable(location, access);
         if access != FileAccess::of_root(mode) {
             self.set_file_table(&volume, &[(CONTENT.to_owned(), access)].into());
         }
+    }
+
+    fn use_external_data(&mut self, location: &str, kind: &'static str, name: &str) -> StoredData {
+        self.output.external.push(External {
+            kind,
+            name: external_name(name),
+            key: Some(name.to_owned()),
+            location: location.to_owned(),
+        });
+        StoredData { name: external_name(name), key: name.to_owned(), access: None }
+    }
+
+    /// Adds the Secret or ConfigMap of a secret or a config, unless its file cannot be read.
+    fn store_data(
+        &mut self,
+        location: &str,
+        kind: &str,
+        name: &str,
+        data: &Data,
+    ) -> Option<StoredData> {
+        let inputs = self.inputs;
+        let mut access = None;
+        let bytes = match data.file.as_ref().map(|path| (path, inputs.files.get(path))) {
+            None => data.content.as_deref().unwrap_or("").as_bytes(),
+            Some((_, Some(Ok(files)))) if files.len() == 1 && files[0].path.is_empty() => {
+                access = Some(files[0].access);
+                files[0].bytes.as_deref().unwrap_or_default()
+            }
+            Some((path, files)) => {
+                let reason = files.and_then(|files| files.as_ref().err());
+                let reason = reason.map_or("it is not a file".to_owned(), ToString::to_string);
+                self.output.refuse(location, &format!("cannot read {}: {reason}", path.display()));
+                return None;
+            }
+        };
+
+        let object = if kind == Secret::KIND {
+            let mut secret = self.secrets.build(name, [(CONTENT.to_owned(), bytes)]);
+            self.output.add_labels(location, &mut secret.metadata, &data.labels);
+            Manifest::Secret(secret)
+        } else {
+            let mut map = config_map(inputs, name, bytes);
+            self.output.add_labels(location, &mut map.metadata, &data.labels);
+            Manifest::ConfigMap(map)
+        };
+        let name = self.output.add(location, object);
+        Some(StoredData { name, key: CONTENT.to_owned(), access })
     }
 }

@@ -1,17 +1,92 @@
 //! Selects the kind of a service's workload, and converts its restart and update policies.
 
-use serde_json::json;
+use k8s_openapi::Resource;
+use k8s_openapi::api::apps::v1::{
+    DaemonSet, DaemonSetSpec, DaemonSetUpdateStrategy, Deployment, DeploymentSpec,
+    DeploymentStrategy, RollingUpdateDaemonSet, RollingUpdateDeployment,
+};
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::api::core::v1::{NodeSelectorTerm, PodSpec, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Converter, Workload, object_name, seconds};
+use super::output::Key;
+use super::placement::affinity;
+use super::{Converter, Workload, annotate, seconds, selector, set_spec_hash, unique};
 use crate::compose::project::model::{Healthcheck, Service, UpdateConfig};
-use crate::object::Value;
 use crate::object::annotations::{RESTART, Restart};
 use crate::object::rollout::AUTO_ROLLBACK;
+use crate::reconcile::Object;
 
 /// Swarm's default for `update_config.monitor`, in milliseconds.
 const MONITOR: u64 = 5_000;
 /// Kubernetes' default for `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: u64 = 600;
+const FAILURE_ACTION: &str = "deploy.update_config.failure_action";
+
+/// The parts of a workload. They stay apart until it is decided on which nodes the pods run.
+pub(super) struct Draft {
+    /// The result, without its object.
+    pub workload: Workload,
+    metadata: ObjectMeta,
+    pub spec: Spec,
+    pod_metadata: ObjectMeta,
+    /// The pod, without its node affinity.
+    pub pod: PodSpec,
+    pub node_term: NodeSelectorTerm,
+}
+
+/// The spec of a workload, without its pod template.
+pub(super) enum Spec {
+    Deployment(DeploymentSpec),
+    DaemonSet(DaemonSetSpec),
+    Job(JobSpec),
+}
+
+impl Draft {
+    pub(super) fn key(&self) -> Key {
+        let kind = match self.spec {
+            Spec::Deployment(_) => Deployment::KIND,
+            Spec::DaemonSet(_) => DaemonSet::KIND,
+            Spec::Job(_) => Job::KIND,
+        };
+        Key::new(kind, &self.metadata)
+    }
+
+    pub(super) fn finish(self) -> Workload {
+        let metadata = self.metadata;
+        let pod = PodSpec { affinity: affinity(self.node_term), ..self.pod };
+        let template = PodTemplateSpec { metadata: Some(self.pod_metadata), spec: Some(pod) };
+
+        let object = match self.spec {
+            Spec::Deployment(spec) => {
+                let spec = Some(DeploymentSpec { template, ..spec });
+                Deployment { metadata, spec, status: None }.to_value()
+            }
+            Spec::DaemonSet(spec) => {
+                let spec = Some(DaemonSetSpec { template, ..spec });
+                DaemonSet { metadata, spec, status: None }.to_value()
+            }
+            Spec::Job(spec) => {
+                let spec = Some(JobSpec { template, ..spec });
+                let mut job = Job { metadata, spec, status: None }.to_value();
+                set_spec_hash(&mut job);
+                job
+            }
+        };
+        Workload { object, ..self.workload }
+    }
+}
+
+/// How the pods of a Deployment or DaemonSet are replaced.
+struct Update {
+    stops_first: bool,
+    rolls_back: bool,
+    /// How long a new pod must stay ready.
+    ready_seconds: Option<i32>,
+    max_surge: Option<IntOrString>,
+    max_unavailable: Option<IntOrString>,
+}
 
 /// Returns the policy that the file gives. As in Compose, `deploy.restart_policy` takes precedence.
 fn restart_policy(service: &Service) -> Option<Restart> {
@@ -41,9 +116,8 @@ fn is_server(service: &Service) -> bool {
 }
 
 impl Converter<'_> {
-    pub(super) fn convert_workload(&mut self) -> Workload {
+    pub(super) fn convert_workload(mut self) -> Draft {
         let service = self.service;
-        self.template["spec"]["containers"] = json!([self.container.take()]);
         self.check_dependencies();
 
         let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
@@ -52,42 +126,53 @@ impl Converter<'_> {
         let restart = restart_policy(service);
         let is_reached = !service.ports.is_empty() || self.has_route();
         let runs_once = restart == Some(Restart::Never) && !is_reached;
-        let mut object = if runs_to_completion || (runs_once && mode == "replicated") {
+
+        let mut metadata = self.metadata("");
+        let spec = if runs_to_completion || (runs_once && mode == "replicated") {
             if mode.starts_with("global") {
                 self.refuse("deploy.mode", "a Job cannot run once on every node; give replicas");
             }
-            self.job(restart)
+            Spec::Job(self.job(restart))
+        } else if mode == "global" {
+            self.limit_restarts(restart);
+            Spec::DaemonSet(self.daemon_set())
         } else {
             self.limit_restarts(restart);
-            self.long_running(mode == "global")
+            Spec::Deployment(self.deployment(&mut metadata))
         };
 
-        self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
-        self.note_private_values(&mut object);
-        Workload {
+        let location = self.locate("deploy.labels");
+        self.output.add_labels(&location, &mut metadata, &service.deploy.labels);
+        self.note_private_values(&mut metadata);
+
+        let workload = Workload {
             service: self.name.to_owned(),
-            object,
             runs_to_completion,
             has_restart_policy: restart.is_some(),
-            data_node: None,
             needs_local_files: self.needs_local_files,
             needs_local_image: self.needs_local_image,
             needs_hardware: self.needs_hardware,
             wait_for_ports: service.extension.wait_for_ports.clone(),
-        }
+            ..Workload::default()
+        };
+
+        // A volume that is mounted at several paths has been added for each.
+        let Self { pod_metadata, mut pod, mut container, node_term, .. } = self;
+        container.volume_mounts = container.volume_mounts.map(unique);
+        pod.volumes = pod.volumes.map(unique);
+        pod.containers = vec![container];
+        Draft { workload, metadata, spec, pod_metadata, pod, node_term }
     }
 
     /// Without a policy, nothing tells a task that runs once from a server, which must survive a crash. So
     /// the service has ended when it exits with 0.
     fn limit_restarts(&mut self, restart: Option<Restart>) {
-        let implied = match is_server(self.service) || self.has_route() {
-            true => Restart::Always(None),
-            false => Restart::OnFailure(None),
-        };
+        let keeps_running = is_server(self.service) || self.has_route();
+        let implied = if keeps_running { Restart::Always(None) } else { Restart::OnFailure(None) };
 
         let restart = restart.unwrap_or(implied);
         if restart != Restart::Always(None) {
-            self.template["metadata"]["annotations"][RESTART] = json!(restart.to_string());
+            annotate(&mut self.pod_metadata, RESTART, &restart.to_string());
         }
     }
 
@@ -106,100 +191,124 @@ impl Converter<'_> {
         }
     }
 
-    fn job(&mut self, restart: Option<Restart>) -> Value {
-        let deploy = &self.service.deploy;
-        if deploy.update_config.is_some() {
+    fn replicas(&mut self) -> Option<i32> {
+        Some(self.int32("deploy.replicas", self.service.deploy.replicas?.into(), ""))
+    }
+
+    fn job(&mut self, restart: Option<Restart>) -> JobSpec {
+        if self.service.deploy.update_config.is_some() {
             self.warn("deploy.update_config", "has no effect on a service that runs once");
         }
 
         let retries = match restart {
             None | Some(Restart::Never) => 0,
             Some(Restart::OnFailure(limit) | Restart::Always(limit)) => {
-                limit.unwrap_or(u32::MAX).min(i32::MAX as u32)
+                limit.and_then(|limit| limit.try_into().ok()).unwrap_or(i32::MAX)
             }
         };
+        self.pod.restart_policy = Some(if retries == 0 { "Never" } else { "OnFailure" }.to_owned());
 
-        let mut template = self.template.take();
-        template["spec"]["restartPolicy"] = json!(if retries == 0 { "Never" } else { "OnFailure" });
-        let replicas = deploy.replicas.unwrap_or(1);
-        let spec = json!({"completions": replicas, "parallelism": replicas,
-            "backoffLimit": retries, "template": template});
-
-        let mut job = self.service_object("batch/v1", "Job", "");
-        job["spec"] = spec;
-        job
+        let replicas = self.replicas().unwrap_or(1);
+        JobSpec {
+            completions: Some(replicas),
+            parallelism: Some(replicas),
+            backoff_limit: Some(retries),
+            ..JobSpec::default()
+        }
     }
 
-    /// Returns a Deployment, or a DaemonSet for a global service.
-    fn long_running(&mut self, is_global: bool) -> Value {
-        let service = self.service;
+    fn update(&mut self) -> Update {
         let default = UpdateConfig::default();
-        let update = service.deploy.update_config.as_ref().unwrap_or(&default);
-        let rolls_back = update.failure_action.as_deref() == Some("rollback");
-        let action = "deploy.update_config.failure_action";
-        if update.failure_action.as_deref() == Some("continue") {
-            self.warn(action, "an update stops while its new pods fail");
+        let config = self.service.deploy.update_config.as_ref().unwrap_or(&default);
+        let rolls_back = config.failure_action.as_deref() == Some("rollback");
+        if config.failure_action.as_deref() == Some("continue") {
+            self.warn(FAILURE_ACTION, "an update stops while its new pods fail");
         }
 
-        let kind = if is_global { "DaemonSet" } else { "Deployment" };
-        let mut object = self.service_object("apps/v1", kind, "");
-        let mut spec = json!({"selector": {"matchLabels": self.selector()}});
-        spec["template"] = self.template.take();
+        let monitor = config.monitor.unwrap_or(if rolls_back { MONITOR } else { 0 });
+        let monitor = self.int32("deploy.update_config.monitor", seconds(monitor), "s");
+        let delay = seconds(config.delay.unwrap_or(0));
+        let delay = self.int32("deploy.update_config.delay", delay, "s");
 
-        let monitor = update.monitor.or(rolls_back.then_some(MONITOR));
-        let ready_seconds = seconds(monitor.max(update.delay).unwrap_or(0));
-        if ready_seconds > 0 {
-            spec["minReadySeconds"] = json!(ready_seconds);
-        }
+        let parallelism = config.parallelism.unwrap_or(1).into();
+        let step = match self.int32("deploy.update_config.parallelism", parallelism, "") {
+            0 => IntOrString::String("100%".to_owned()),
+            count => IntOrString::Int(count),
+        };
 
         let stops_first =
-            update.order.as_deref().map_or(self.is_exclusive, |it| it == "stop-first");
-        let step = match update.parallelism.unwrap_or(1) {
-            0 => json!("100%"),
-            count => json!(count),
-        };
-        let (surge, unavailable) = if stops_first { (json!(0), step) } else { (step, json!(0)) };
-        let rolling = json!({"type": "RollingUpdate",
-            "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+            config.order.as_deref().map_or(self.is_exclusive, |order| order == "stop-first");
+        Update {
+            stops_first,
+            rolls_back,
+            ready_seconds: Some(monitor.max(delay)).filter(|time| *time > 0),
+            max_surge: Some(if stops_first { IntOrString::Int(0) } else { step.clone() }),
+            max_unavailable: Some(if stops_first { step } else { IntOrString::Int(0) }),
+        }
+    }
 
-        if is_global {
-            if service.deploy.replicas.is_some() {
-                self.warn("deploy.replicas", "has no effect on a global service");
-            }
-            if rolls_back {
-                self.warn(action, "a failed update of a global service stops, and is not undone");
-            }
-            spec["updateStrategy"] = rolling;
-        } else {
-            // A rolling update starts the new pod while the old one terminates, and may still write.
-            let recreates = stops_first && service.deploy.replicas.unwrap_or(1) <= 1;
-            spec["strategy"] = if recreates { json!({"type": "Recreate"}) } else { rolling };
-            let key = ("Service".to_owned(), object_name(self.name));
-            if let Some(internal) = self.output.objects.get_mut(&key).filter(|_| recreates) {
-                // There is no other pod to prefer, and peers may need each other to become healthy.
-                internal["spec"]["publishNotReadyAddresses"] = json!(true);
-            }
-
-            // Without the field, `scale` and an autoscaler keep their number.
-            if let Some(replicas) = service.deploy.replicas {
-                spec["replicas"] = json!(replicas);
-            }
-            spec["progressDeadlineSeconds"] = json!(self.deadline(rolls_back, ready_seconds));
-            if rolls_back {
-                object["metadata"]["annotations"][AUTO_ROLLBACK] = json!("true");
-            }
+    fn daemon_set(&mut self) -> DaemonSetSpec {
+        let Update { rolls_back, ready_seconds, max_surge, max_unavailable, .. } = self.update();
+        if self.service.deploy.replicas.is_some() {
+            self.warn("deploy.replicas", "has no effect on a global service");
+        }
+        if rolls_back {
+            let text = "a failed update of a global service stops, and is not undone";
+            self.warn(FAILURE_ACTION, text);
         }
 
-        object["spec"] = spec;
-        object
+        DaemonSetSpec {
+            selector: selector(self.labels()),
+            min_ready_seconds: ready_seconds,
+            update_strategy: Some(DaemonSetUpdateStrategy {
+                type_: Some("RollingUpdate".to_owned()),
+                rolling_update: Some(RollingUpdateDaemonSet { max_surge, max_unavailable }),
+            }),
+            ..DaemonSetSpec::default()
+        }
+    }
+
+    fn deployment(&mut self, metadata: &mut ObjectMeta) -> DeploymentSpec {
+        let update = self.update();
+        let deadline = self.deadline(&update);
+        if update.rolls_back {
+            annotate(metadata, AUTO_ROLLBACK, "true");
+        }
+
+        // A rolling update starts the new pod while the old one terminates, and may still write.
+        let strategy = if update.stops_first && self.service.deploy.replicas.unwrap_or(1) <= 1 {
+            // There is no other pod to prefer, and peers may need each other to become healthy.
+            self.publish_not_ready_addresses();
+            DeploymentStrategy { type_: Some("Recreate".to_owned()), rolling_update: None }
+        } else {
+            let Update { max_surge, max_unavailable, .. } = update;
+            DeploymentStrategy {
+                type_: Some("RollingUpdate".to_owned()),
+                rolling_update: Some(RollingUpdateDeployment { max_surge, max_unavailable }),
+            }
+        };
+
+        DeploymentSpec {
+            selector: selector(self.labels()),
+            // Without the field, `scale` and an autoscaler keep their number.
+            replicas: self.replicas(),
+            min_ready_seconds: update.ready_seconds,
+            progress_deadline_seconds: Some(deadline),
+            strategy: Some(strategy),
+            ..DeploymentSpec::default()
+        }
     }
 
     /// Returns the seconds in which a new pod must start, pass its health check and stay ready.
-    fn deadline(&self, rolls_back: bool, ready_seconds: u64) -> u64 {
-        let start = if rolls_back { self.inputs.start_timeout.as_secs() } else { DEADLINE_SECONDS };
-        let check = self.healthcheck();
+    fn deadline(&self, update: &Update) -> i32 {
+        let timeout = self.inputs.start_timeout.as_secs();
+        let start = if update.rolls_back { timeout.max(1) } else { DEADLINE_SECONDS };
+        let check = self.healthcheck().map_or(0, |check| check.start_seconds());
+        let ready = update.ready_seconds.unwrap_or(0).unsigned_abs().into();
         let stop = seconds(self.service.stop_grace_period.unwrap_or(0));
-        let parts = [start.max(1), check.map_or(0, |it| it.start_seconds()), ready_seconds, stop];
-        parts.into_iter().fold(0, u64::saturating_add).min(i32::MAX as u64 - 1)
+
+        // Kubernetes takes the largest number to mean that there is no deadline.
+        let sum = [start, check, ready, stop].into_iter().fold(0, u64::saturating_add);
+        sum.min(i32::MAX as u64 - 1) as i32
     }
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::compose::mounted::{CopyError, File};
 use crate::compose::project::from_text;
 use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTable, RESTART};
+use crate::object::{meta, names};
 
 mod colocation;
 mod devices;
@@ -40,8 +41,17 @@ fn web(keys: &str) -> Manifests {
     converted(&format!("services: {{web: {{image: web, {keys}}}}}"))
 }
 
+fn kind(object: &Value) -> &str {
+    meta::text(object, &["kind"])
+}
+
+/// Returns the items of a list, or none if the value is something else.
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
 fn find<'a>(manifests: &'a Manifests, wanted: &str, name: &str) -> &'a Value {
-    let found = manifests.all().find(|it| kind(it) == wanted && meta::name(it) == name);
+    let found = manifests.all().find(|object| kind(object) == wanted && meta::name(object) == name);
     found.unwrap_or(&Value::Null)
 }
 

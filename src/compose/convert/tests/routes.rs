@@ -1,5 +1,8 @@
 //! Tests of the objects for sites, and for private variables.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
 use super::*;
 use crate::compose::routes::{Request, Routes};
 

@@ -1,0 +1,107 @@
+//! Collects the objects, warnings and errors of a conversion.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret, Service};
+use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Serialize;
+
+use super::traefik::{IngressRoute, Middleware};
+use super::{External, LiteralForm, annotate};
+use crate::compose::project::model::Pairs;
+use crate::object::names;
+
+/// An object of a stack that is not a workload.
+#[derive(PartialEq, Serialize)]
+#[serde(untagged)]
+pub(super) enum Manifest {
+    ConfigMap(ConfigMap),
+    Ingress(Ingress),
+    IngressRoute(IngressRoute),
+    Middleware(Middleware),
+    NetworkPolicy(NetworkPolicy),
+    Pvc(PersistentVolumeClaim),
+    Secret(Secret),
+    Service(Service),
+}
+
+impl Manifest {
+    fn key(&self) -> Key {
+        match self {
+            Self::ConfigMap(object) => Key::new(ConfigMap::KIND, &object.metadata),
+            Self::Ingress(object) => Key::new(Ingress::KIND, &object.metadata),
+            Self::IngressRoute(object) => Key::new(object.kind, &object.metadata),
+            Self::Middleware(object) => Key::new(object.kind, &object.metadata),
+            Self::NetworkPolicy(object) => Key::new(NetworkPolicy::KIND, &object.metadata),
+            Self::Pvc(object) => Key::new(PersistentVolumeClaim::KIND, &object.metadata),
+            Self::Secret(object) => Key::new(Secret::KIND, &object.metadata),
+            Self::Service(object) => Key::new(Service::KIND, &object.metadata),
+        }
+    }
+}
+
+/// Identifies an object in the stack's namespace.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub kind: &'static str,
+    pub name: String,
+}
+
+impl Key {
+    pub(super) fn new(kind: &'static str, metadata: &ObjectMeta) -> Self {
+        Self { kind, name: metadata.name.clone().unwrap_or_default() }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Output {
+    pub objects: BTreeMap<Key, Manifest>,
+    pub external: Vec<External>,
+    /// May have duplicates, as may `errors`.
+    pub warnings: Vec<String>,
+    pub errors: Vec<String>,
+    pub literal_forms: BTreeMap<String, LiteralForm>,
+}
+
+impl Output {
+    pub(super) fn warn(&mut self, location: &str, text: &str) {
+        self.warnings.push(format!("{location}: {text}"));
+    }
+
+    pub(super) fn refuse(&mut self, location: &str, text: &str) {
+        self.errors.push(format!("{location}: {text}"));
+    }
+
+    /// Adds an object, and returns its name. Several services may add the same one.
+    pub(super) fn add(&mut self, location: &str, object: Manifest) -> String {
+        let key = object.key();
+        match self.objects.get(&key) {
+            None => drop(self.objects.insert(key.clone(), object)),
+            Some(earlier) if *earlier == object => {}
+            Some(_) => {
+                let Key { kind, name } = &key;
+                let text = format!("another entry also becomes the {kind} {name:?}; rename one");
+                self.refuse(location, &text);
+            }
+        }
+        key.name
+    }
+
+    /// Adds Docker labels to an object. One that cannot be a Kubernetes label becomes an annotation.
+    pub(super) fn add_labels(&mut self, location: &str, metadata: &mut ObjectMeta, labels: &Pairs) {
+        for (key, value) in labels {
+            if !names::validate_qualified_name(key).is_empty() || key.contains("stack.clusterd.io/")
+            {
+                self.warn(location, &format!("{key:?} is not a valid key, and is left out"));
+            } else if names::validate_label_value(value).is_empty()
+                && !key.starts_with("clusterd.io/")
+            {
+                metadata.labels.get_or_insert_default().insert(key.clone(), value.clone());
+            } else {
+                annotate(metadata, key, value);
+            }
+        }
+    }
+}
