@@ -4,7 +4,7 @@
 //! a local image is bound to one node. In any other, each pod lists all of the group's PVCs: the first pod
 //! to be scheduled then places them on one node, and the others follow.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, LinkedList};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::Resource;
@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::cluster::ClusterState;
 use super::output::{Key, Manifest, Output};
+use super::paths::Paths;
 use super::placement::only_node;
 use super::storage::claim_volume;
 use super::workload::{Draft, Spec};
@@ -105,13 +106,6 @@ impl<'a> Member<'a> {
         self.draft.node_term.match_expressions.as_deref().unwrap_or_default()
     }
 
-    fn shares_data_with(&self, other: &Self) -> bool {
-        let overlaps = self.paths.iter().any(|own| {
-            other.paths.iter().any(|path| path.starts_with(own) || own.starts_with(path))
-        });
-        overlaps || !self.claims.is_disjoint(&other.claims)
-    }
-
     fn bind_to(&mut self, node: &str) {
         self.draft.node_term.match_fields = Some(only_node(node));
         self.draft.workload.data_node = Some(node.to_owned());
@@ -146,16 +140,45 @@ pub(super) fn keep_with_data(
     }
 }
 
-fn groups(members: Vec<Member<'_>>) -> Vec<Vec<Member<'_>>> {
-    let mut groups: Vec<Vec<Member>> = Vec::new();
-    for member in members {
-        let connected = groups
-            .extract_if(.., |group| group.iter().any(|other| other.shares_data_with(&member)));
-        let mut group: Vec<Member> = connected.flatten().collect();
-        group.push(member);
+/// Returns the groups of members that share data.
+///
+/// Each member starts a group, which takes over the earlier groups that share data with the member. The
+/// resulting order is also that of the constraints in the pod templates, so it must not change.
+fn groups(members: Vec<Member<'_>>) -> impl Iterator<Item = Vec<Member<'_>>> {
+    // A group has the position of the member that started it.
+    let mut groups: Vec<LinkedList<Member>> = Vec::new();
+    let mut successors = Vec::from_iter(0..members.len());
+    let mut claim_users = HashMap::new();
+    let mut path_users = Paths::default();
+
+    for (position, member) in members.into_iter().enumerate() {
+        let by_claim =
+            member.claims.iter().filter_map(|name| claim_users.insert(name.clone(), position));
+        let by_path = member.paths.iter().flat_map(|path| path_users.insert(path, position));
+        let others = by_claim.chain(by_path).filter(|other| *other != position);
+        let connected = BTreeSet::from_iter(others.map(|other| group_of(other, &mut successors)));
+
+        let mut group = LinkedList::new();
+        for earlier in connected {
+            group.append(&mut groups[earlier]);
+            successors[earlier] = position;
+        }
+        group.push_back(member);
         groups.push(group);
     }
-    groups
+
+    groups.into_iter().filter(|group| !group.is_empty()).map(Vec::from_iter)
+}
+
+/// Returns the group that has a member now. A group's successor is one that has taken it over, or else the
+/// group itself. The search shortens the chain for the next search.
+fn group_of(member: usize, successors: &mut [usize]) -> usize {
+    let mut group = member;
+    while successors[group] != group {
+        successors[group] = successors[successors[group]];
+        group = successors[group];
+    }
+    group
 }
 
 struct Placer<'a> {

@@ -1,6 +1,6 @@
 //! Collects the objects, warnings and errors of a conversion.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret, Service};
@@ -55,6 +55,23 @@ impl Key {
     }
 }
 
+/// The entry of a project that an object is made of.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) enum Origin {
+    /// A top-level volume, secret or config, by its location.
+    Definition(String),
+    /// The source of a bind mount.
+    Bind(String),
+}
+
+/// The result of adding an object.
+#[derive(Clone)]
+struct Added {
+    key: Key,
+    /// Whether a different object already had the key.
+    is_conflict: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Output {
     pub objects: BTreeMap<Key, Manifest>,
@@ -63,6 +80,7 @@ pub(super) struct Output {
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
     pub literal_forms: BTreeMap<String, LiteralForm>,
+    added: HashMap<Origin, Added>,
 }
 
 impl Output {
@@ -76,17 +94,43 @@ impl Output {
 
     /// Adds an object, and returns its name. Several services may add the same one.
     pub(super) fn add(&mut self, location: &str, object: Manifest) -> String {
-        let key = object.key();
-        match self.objects.get(&key) {
-            None => drop(self.objects.insert(key.clone(), object)),
-            Some(earlier) if *earlier == object => {}
-            Some(_) => {
-                let Key { kind, name } = &key;
-                let text = format!("another entry also becomes the {kind} {name:?}; rename one");
-                self.refuse(location, &text);
-            }
+        let added = self.insert(object);
+        self.report(location, added)
+    }
+
+    /// Like [`Self::add`], but builds the object only for the first mount of its origin. Otherwise a large
+    /// file would be encoded and hashed again for each service.
+    pub(super) fn add_once(
+        &mut self,
+        location: &str,
+        origin: Origin,
+        build: impl FnOnce(&mut Self) -> Manifest,
+    ) -> String {
+        if let Some(added) = self.added.get(&origin) {
+            return self.report(location, added.clone());
         }
-        key.name
+
+        let object = build(self);
+        let added = self.insert(object);
+        self.added.insert(origin, added.clone());
+        self.report(location, added)
+    }
+
+    fn insert(&mut self, object: Manifest) -> Added {
+        let key = object.key();
+        let is_conflict = self.objects.get(&key).is_some_and(|earlier| *earlier != object);
+        self.objects.entry(key.clone()).or_insert(object);
+        Added { key, is_conflict }
+    }
+
+    /// Refuses the location if there was a conflict, and returns the object's name.
+    fn report(&mut self, location: &str, added: Added) -> String {
+        let Key { kind, name } = added.key;
+        if added.is_conflict {
+            let text = format!("another entry also becomes the {kind} {name:?}; rename one");
+            self.refuse(location, &text);
+        }
+        name
     }
 
     /// Adds Docker labels to an object. One that cannot be a Kubernetes label becomes an annotation.

@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
 use super::data::{CONTENT, config_map};
-use super::output::Manifest;
+use super::output::{Manifest, Origin};
 use super::{
     Converter, External, Inputs, annotate, external_name, object_name, quantity, short_hash,
 };
@@ -251,10 +251,13 @@ impl Converter<'_> {
             ),
         }
 
-        let mut claim = new_claim(self.inputs, name, volume);
-        self.output.add_labels(&location, &mut claim.metadata, &volume.labels);
-        annotate(&mut claim.metadata, VOLUME_NAME, name);
-        claim_volume(self.output.add(&location, Manifest::Pvc(claim)))
+        let origin = Origin::Definition(location.clone());
+        claim_volume(self.output.add_once(&location, origin, |output| {
+            let mut claim = new_claim(self.inputs, name, volume);
+            output.add_labels(&location, &mut claim.metadata, &volume.labels);
+            annotate(&mut claim.metadata, VOLUME_NAME, name);
+            Manifest::Pvc(claim)
+        }))
     }
 
     /// A path of the project is copied if nothing writes to it. Otherwise only the local node has it.
@@ -324,17 +327,20 @@ impl Converter<'_> {
             content.push((key, bytes.as_slice()));
         }
 
-        let base = mount.source.as_deref().and_then(|source| source.rsplit('/').next());
-        let secret = self.secrets.build(&format!("bind-{}", base.unwrap_or("")), content);
-        let name = self.output.add(&self.locate(key), Manifest::Secret(secret));
+        let location = self.locate(key);
+        let source = mount.source.as_deref().unwrap_or("");
+        let base = source.rsplit('/').next().unwrap_or("");
+        let name = self.output.add_once(&location, Origin::Bind(source.to_owned()), |_| {
+            Manifest::Secret(self.secrets.build(&format!("bind-{base}"), content))
+        });
 
         let sub_path = is_one_file.then(|| CONTENT.to_owned());
         let entry = VolumeMount { sub_path, ..mount_at(&mount.target, true) };
         let volume = self.mount(data_volume(Secret::KIND, name, items), entry);
         self.set_file_table(&volume, &table);
 
-        if let Some(source) = files.first() {
-            self.warn_if_unreadable(&self.locate(key), source.access);
+        if let Some(top) = files.first() {
+            self.warn_if_unreadable(&location, top.access);
         }
     }
 
@@ -433,16 +439,18 @@ impl Converter<'_> {
             }
         };
 
-        let object = if kind == Secret::KIND {
-            let mut secret = self.secrets.build(name, [(CONTENT.to_owned(), bytes)]);
-            self.output.add_labels(location, &mut secret.metadata, &data.labels);
-            Manifest::Secret(secret)
-        } else {
-            let mut map = config_map(inputs, name, bytes);
-            self.output.add_labels(location, &mut map.metadata, &data.labels);
-            Manifest::ConfigMap(map)
-        };
-        let name = self.output.add(location, object);
+        let name =
+            self.output.add_once(location, Origin::Definition(location.to_owned()), |output| {
+                if kind == Secret::KIND {
+                    let mut secret = self.secrets.build(name, [(CONTENT.to_owned(), bytes)]);
+                    output.add_labels(location, &mut secret.metadata, &data.labels);
+                    Manifest::Secret(secret)
+                } else {
+                    let mut map = config_map(inputs, name, bytes);
+                    output.add_labels(location, &mut map.metadata, &data.labels);
+                    Manifest::ConfigMap(map)
+                }
+            });
         Some(StoredData { name, key: CONTENT.to_owned(), access })
     }
 }
