@@ -123,3 +123,37 @@ fn volumes_that_are_already_apart_stop_no_running_service() {
     assert_eq!(claims_of(&manifests, "db"), ["db"]);
     assert!(manifests.warnings[0].contains("the data is on away and here"));
 }
+
+#[test]
+fn nested_paths_connect_services_in_a_stable_order() {
+    let service = |name: &str, paths: &[&str]| {
+        let volumes = Vec::from_iter(paths.iter().map(|path| format!("{path}:{path}")));
+        let constraints = [format!("node.labels.{name} == yes")];
+        json!({"image": "x", "volumes": volumes,
+            "deploy": {"placement": {"constraints": constraints}}})
+    };
+    let project = json!({"services": {
+        "a": service("a", &["/srv/shop/files"]),
+        "b": service("b", &["/opt"]),
+        "c": service("c", &["/srv/shop"]),
+        "d": service("d", &["/srv/shop/logs", "/opt/blog"]),
+        "e": service("e", &["/srv/shop-old"]),
+    }});
+    let manifests = convert_on(Cluster::default(), &project.to_string());
+
+    let keys = |name| {
+        let constraints = items(&term(&manifests, name)["matchExpressions"]);
+        Vec::from_iter(constraints.iter().map(|constraint| meta::text(constraint, &["key"])))
+    };
+    assert_eq!(keys("a"), ["b", "a", "c", "d"]);
+    assert_eq!(keys("e"), ["e"]);
+}
+
+#[test]
+fn a_malformed_object_of_the_cluster_is_named() {
+    let claims = vec![json!({"metadata": {"name": "db"}, "spec": {"accessModes": 1}})];
+    let inputs = Inputs { cluster: Cluster { claims, ..two_nodes() }, ..inputs() };
+
+    let error = try_convert(&with_bind(""), &inputs).err().unwrap();
+    assert_eq!(error, "cannot decode the PersistentVolumeClaim \"db\"");
+}

@@ -442,3 +442,46 @@ fn a_file_that_the_user_cannot_read_gets_a_warning() {
         assert_eq!(manifests.warnings.len(), warnings, "{user}");
     }
 }
+
+/// The hashes are those of release 0.4.0. Other hashes would restart pods and run Jobs again.
+#[test]
+fn hashes_are_the_same_in_every_release() {
+    let manifests = converted(
+        "{configs: {site: {content: text}}, volumes: {data: {}}, services: {migrate: {
+           image: x, restart: 'no', environment: {MODE: fast, PASSWORD: walnut-42}, configs: [site],
+           volumes: ['data:/data', 'data:/again:ro'], healthcheck: {test: check}, mem_limit: 1g}}}",
+    );
+
+    assert!(!find(&manifests, "ConfigMap", "site-4559e00d").is_null());
+    assert!(!find(&manifests, "Secret", "migrate-env-e614e985").is_null());
+    let job = find(&manifests, "Job", "migrate");
+    assert_eq!(job["metadata"]["annotations"][SPEC_HASH], "fe3ad5c8");
+}
+
+#[test]
+fn a_time_that_does_not_fit_its_field_is_refused_at_its_key() {
+    for (keys, key) in [
+        ("healthcheck: {test: x, interval: TIME}", "healthcheck.interval"),
+        ("healthcheck: {test: x, timeout: TIME}", "healthcheck.timeout"),
+        ("healthcheck: {test: x, start_interval: TIME}", "healthcheck.start_interval"),
+        ("deploy: {update_config: {monitor: TIME}}", "deploy.update_config.monitor"),
+        ("deploy: {mode: global, update_config: {delay: TIME}}", "deploy.update_config.delay"),
+    ] {
+        let text = format!("services: {{web: {{image: x, {keys}}}}}");
+        assert!(try_convert(&text.replace("TIME", "2147483647s"), &inputs()).is_ok(), "{key}");
+
+        let error = try_convert(&text.replace("TIME", "2147483648s"), &inputs()).err().unwrap();
+        let expected = format!("{key}: it is too large for Kubernetes; give at most 2147483647s");
+        assert!(error.ends_with(&expected), "{error}");
+    }
+}
+
+#[test]
+fn a_count_that_does_not_fit_its_field_is_refused_at_its_key() {
+    // The loader refuses such a count, but a project can also be deserialized.
+    let service = json!({"image": "x", "deploy": {"replicas": u32::MAX}});
+    let project = serde_json::from_value(json!({"services": {"web": service}})).unwrap();
+
+    let error = convert(&project, &inputs()).err().unwrap().to_string();
+    assert!(error.contains("services.web.deploy.replicas: it is too large"), "{error}");
+}
