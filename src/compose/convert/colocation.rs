@@ -220,8 +220,8 @@ impl Placer<'_> {
                     member.claims.insert(name);
                 } else if user_counts[&name] > 1 {
                     let text = format!(
-                        "one node at a time can use {name}; give the services that share it the same \
-                         node.hostname constraint"
+                        "one node at a time can use {name}; give the services that share it the \
+                         same node.hostname constraint"
                     );
                     self.warn(member, &text);
                 }
@@ -292,8 +292,8 @@ impl Placer<'_> {
             let names_node =
                 constraints.iter().any(|one| one.key == HOSTNAME && one.operator == "In");
             for member in group.iter().filter(|member| !member.paths.is_empty() && !names_node) {
-                let text = "the service may move to a node that lacks the files of its bind mounts; \
-                            pass --local-node, or add a node.hostname constraint";
+                let text = "the service may move to a node that lacks the files of its bind \
+                            mounts; pass --local-node, or add a node.hostname constraint";
                 self.warn(member, text);
             }
         }
@@ -312,8 +312,8 @@ impl Placer<'_> {
             group.iter().map(|member| &*member.draft.workload.service).collect();
         let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
         let text = format!(
-            "no single node suits {}: the data is on {}. A service that needs data of two nodes, or \
-             whose constraints exclude its data's node, cannot start or sees other files",
+            "no single node suits {}: the data is on {}. A service that needs data of two nodes, \
+             or whose constraints exclude its data's node, cannot start or sees other files",
             services.join(", "),
             nodes.join(" and "),
         );

@@ -351,7 +351,8 @@ impl Converter<'_> {
         if !not_safe.is_empty() {
             let names = not_safe.join(",");
             let text = format!(
-                "the service runs only on a node that was started with --allowed-unsafe-sysctls={names}"
+                "the service runs only on a node that was started with \
+                 --allowed-unsafe-sysctls={names}"
             );
             self.warn("sysctls", &text);
         }

@@ -29,6 +29,7 @@ struct Identity {
 impl<'a> Secrets<'a> {
     pub(super) fn new(inputs: &'a Inputs) -> Self {
         let mut live_names = BTreeMap::new();
+        // A Secret that cannot be decoded does not have the wanted content.
         for secret in inputs.secrets.iter().cloned().flat_map(Secret::from_value) {
             let name = secret.metadata.name.unwrap_or_default();
             let Some((base, _)) = name.rsplit_once('-') else { continue };

@@ -79,8 +79,8 @@ impl<'a> Converter<'a> {
         {
             if !variables.is_empty() {
                 let text = format!(
-                    "viewers of the namespace can read the value of {} here; if it is secret, pass it \
-                     in `environment`, and let a shell in the container read it, as in $$NAME",
+                    "viewers of the namespace can read the value of {} here; if it is secret, pass \
+                     it in `environment`, and let a shell in the container read it, as in $$NAME",
                     Vec::from_iter(variables.iter().copied()).join(", ")
                 );
                 self.warn(key, &text);

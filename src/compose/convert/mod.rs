@@ -1,7 +1,7 @@
 //! Converts a Compose project to manifests. A pure function, which reports all errors at once.
 //!
-//! The JSON of a project must stay the same in every release. For example, an empty list in place of an absent
-//! one would restart the pods of a deployed stack, or run its Jobs again.
+//! The JSON of a project must stay the same in every release. For example, an empty list in place of an
+//! absent one would restart the pods of a deployed stack, or run its Jobs again.
 
 mod cluster;
 mod colocation;

@@ -80,6 +80,7 @@ pub(super) struct Output {
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
     pub literal_forms: BTreeMap<String, LiteralForm>,
+    /// What [`Self::add_once`] has built.
     added: HashMap<Origin, Added>,
 }
 

@@ -246,8 +246,8 @@ impl Converter<'_> {
             _ if volume.driver_opts.keys().all(|key| key == "size") => {}
             _ => self.output.refuse(
                 &location,
-                "driver_opts can give a size, an NFS export, a tmpfs or a bind of an absolute path; \
-                 for other storage, create a PersistentVolumeClaim and set external",
+                "driver_opts can give a size, an NFS export, a tmpfs or a bind of an absolute \
+                 path; for other storage, create a PersistentVolumeClaim and set external",
             ),
         }
 
@@ -282,8 +282,9 @@ impl Converter<'_> {
                     return self.refuse(key, &text);
                 }
                 (None, None) => {
-                    let text = "this machine is not a node, so no pod can write to its directories; \
-                                add :ro to mount a copy, use a named volume, or deploy from a node";
+                    let text = "this machine is not a node, so no pod can write to its \
+                                directories; add :ro to mount a copy, use a named volume, or \
+                                deploy from a node";
                     return self.refuse(key, text);
                 }
             }
