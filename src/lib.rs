@@ -33,6 +33,7 @@
 //! | | [`scheduler`] | scheduling queue, plugins, preemption, devices, gangs |
 //! | | [`runtime`] | the kubelet: pods on Docker, images, volumes, cgroups, eviction, exec |
 //! | | [`net`] | pod network, Service proxy, network policy, DNS, floating addresses, health checks |
+//! | | [`stacks`] | deploys, rolls back and removes Compose stacks |
 //! | | [`federation`] | member clusters, propagation of objects, aggregated status |
 //! | | [`ingress`] | Ingress and Gateway API: route table, HTTP proxy, filters, ACME |
 //! | | [`ingress::ownership`] | which namespace has reserved a host name, port or address |
@@ -110,6 +111,7 @@ mod recovery;
 pub mod roles;
 pub mod runtime;
 pub mod scheduler;
+mod stacks;
 pub mod stdx;
 pub mod store;
 mod volume_worker;

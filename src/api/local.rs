@@ -25,7 +25,7 @@ use crate::api::pacer::{Account, Paced};
 use crate::client::http::{delete_body, list_path, path_with_write_options};
 use crate::client::request_metrics::{IN_PROCESS, method_label};
 use crate::client::{
-    Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
+    Applied, Client, DeleteOptions, List, ListOptions, PatchKind, Target, User, Watch, WriteOptions,
 };
 use crate::object::Value;
 use crate::object::status::{Result, Status};
@@ -40,12 +40,6 @@ pub struct LocalClient {
     term: Option<u64>,
     allows_stale_watches: bool,
     account: Arc<Account>,
-}
-
-/// An object after server-side apply, and the warnings that a client would have got.
-pub(crate) struct Applied {
-    pub object: Value,
-    pub warnings: Vec<String>,
 }
 
 /// A request that is not authorized yet.
@@ -225,24 +219,6 @@ impl LocalClient {
         Call::new(self.api.clone(), kind, attributes, context)
     }
 
-    /// Applies an object, which is decoded like the body of a request from the network.
-    pub(super) async fn apply(
-        &self,
-        target: &Target,
-        object: &Value,
-        options: &WriteOptions,
-    ) -> Result<Applied> {
-        let (request, scope) = self.begin_request(target, "patch", RequestQuery::Write(options));
-        let handler = pin!(async move {
-            let call = self.authorize_call(target, request, None).await?;
-            let body = patch::read(&call, PatchKind::Apply, &body::to_bytes(object), options)?;
-            let written = patch::patch(&call, PatchKind::Apply, &body, options).await?;
-
-            Ok(Applied { object: written.value, warnings: call.warnings.into_inner() })
-        });
-        scope.run(200, handler).await
-    }
-
     fn is_scale(call: &Call) -> bool {
         let found = call.kind.subresource(&call.attributes.subresource);
         matches!(found, Some(Subresource::Scale { .. }))
@@ -271,6 +247,24 @@ fn check_against_schema(call: &Call, mut body: Value, options: &WriteOptions) ->
 
 #[async_trait]
 impl Client for LocalClient {
+    /// Applies an object, which is decoded like the body of a request from the network.
+    async fn apply(
+        &self,
+        target: &Target,
+        object: &Value,
+        options: &WriteOptions,
+    ) -> Result<Applied> {
+        let (request, scope) = self.begin_request(target, "patch", RequestQuery::Write(options));
+        let handler = pin!(async move {
+            let call = self.authorize_call(target, request, None).await?;
+            let body = patch::read(&call, PatchKind::Apply, &body::to_bytes(object), options)?;
+            let written = patch::patch(&call, PatchKind::Apply, &body, options).await?;
+
+            Ok(Applied { object: written.value, warnings: call.warnings.into_inner() })
+        });
+        scope.run(200, handler).await
+    }
+
     async fn get(&self, target: &Target) -> Result<Value> {
         let (request, scope) = self.begin_request(target, "get", RequestQuery::Empty);
         let handler = pin!(async move {

@@ -234,6 +234,17 @@ pub trait Client: Send + Sync + 'static {
         options: &DeleteOptions,
         list_options: &ListOptions,
     ) -> Result<()>;
+    /// Applies an object. A client in the server's process also returns the server's warnings.
+    async fn apply(
+        &self,
+        target: &Target,
+        object: &Value,
+        options: &WriteOptions,
+    ) -> Result<Applied> {
+        let object = self.patch(target, PatchKind::Apply, object.clone(), options).await?;
+        Ok(Applied { object, warnings: Vec::new() })
+    }
+
     /// Reads from an aggregated API with its own query parameters, such as `metricLabelSelector`. Not
     /// every client supports this.
     #[doc(hidden)]
@@ -248,6 +259,14 @@ pub trait Client: Send + Sync + 'static {
 
 /// A reference-counted [`Client`].
 pub type SharedClient = Arc<dyn Client>;
+
+/// An object after server-side apply, and the warnings about it.
+pub struct Applied {
+    /// The object as it is stored, or would be after a dry run.
+    pub object: Value,
+    /// What a client over HTTP would get in `Warning` headers.
+    pub warnings: Vec<String>,
+}
 
 /// An authenticated user, like upstream's `user.Info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

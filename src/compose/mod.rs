@@ -9,9 +9,13 @@
 //! | [`routes`] | decides which host names lead to which services |
 //! | [`convert`] | turns a project into manifests |
 //! | [`names`] | the names of a project's objects and images |
+//! | [`submission`] | what a client submits, and its conversion to a record |
+//! | [`record`] | what a stack keeps of one revision |
 
 pub(crate) mod convert;
 pub(crate) mod mounted;
 pub(crate) mod names;
 pub(crate) mod project;
+pub(crate) mod record;
 pub(crate) mod routes;
+pub(crate) mod submission;

@@ -21,8 +21,10 @@ use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::pods::{self, is_active, time_until_available};
 use super::common::workload::{LocalWorkload, WorkloadController};
 use super::common::{BURST_PODS, handlers, pod_budget};
+use crate::object::annotations::{ENDED, ended_mark};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
+use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::reconcile::batching::BATCH_PERIOD;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::Action;
@@ -228,6 +230,12 @@ fn plan(
     Plan::Delete(active)
 }
 
+/// Whether the set's pods were a task that has done its work. A new pod would do that work again.
+fn has_ended<T: ReplicatedWorkload>(set: &T) -> bool {
+    let marked = set.annotation(ENDED).zip(set.label(POD_TEMPLATE_HASH));
+    marked.is_some_and(|(mark, hash)| mark == ended_mark(hash, set.replicas()))
+}
+
 /// Computes the status of a ReplicaSet or ReplicationController. `failure` is the error from creating or
 /// deleting pods, if any.
 fn compute_status<T: ReplicatedWorkload>(
@@ -338,7 +346,7 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
 
         match plan {
             Plan::Nothing => Ok(()),
-            Plan::Create(_) if delayed => Ok(()),
+            Plan::Create(_) if delayed || has_ended(set) => Ok(()),
             Plan::Create(number) => {
                 let Some(template) = set.template() else { return Ok(()) };
                 let pod = pods::from_template(template, set);

@@ -1,5 +1,5 @@
 //! Annotations that give Services and pods behaviour of Docker for which Kubernetes has no field.
-//! `ctl stack` writes them, and the nodes act on them.
+//! Stacks have them, and the nodes act on them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,6 +19,16 @@ pub(crate) const ALL_PORTS: &str = "clusterd.io/all-ports";
 pub(crate) const PLACEHOLDER_PORT: u16 = 9;
 /// On a LoadBalancer Service, "true": each node also forwards its ports on 127.0.0.1.
 pub(crate) const LOCALHOST: &str = "clusterd.io/localhost";
+/// On a Service: the [`FormerPort`]s, separated by commas.
+pub(crate) const FORMER_PORTS: &str = "clusterd.io/former-ports";
+/// The number of [`FORMER_PORTS`] that are used.
+pub(crate) const FORMER_PORTS_MAX: usize = 64;
+/// On a Deployment and its ReplicaSet: the [`ended_mark`] of a task that has done its work. The ReplicaSet
+/// then replaces no pod.
+pub(crate) const ENDED: &str = "clusterd.io/ended";
+/// The condition of a pod whose containers have exited with 0, although nobody asked them to, and which its
+/// [`RESTART`] policy leaves stopped. The node never starts them again.
+pub(crate) const ENDED_CONDITION: &str = "clusterd.io/Ended";
 /// On a pod: the `hostPath` volumes, separated by commas, that its containers get as devices.
 pub(crate) const DEVICES: &str = "clusterd.io/devices";
 /// On a pod: the volumes, separated by commas, that get the image's files at their mount path while they are
@@ -51,6 +61,40 @@ pub(crate) const FILES_PREFIX: &str = "files.clusterd.io/";
 pub(crate) const STACK_LABEL: &str = "stack.clusterd.io/name";
 /// The label with the name of an object's service. Volumes, secrets, configs and routes belong to no service.
 pub(crate) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
+
+/// On the ServiceAccount of `ctl access grant`: when its token expires.
+pub(crate) const ACCESS_EXPIRES: &str = "clusterd.io/access-expires";
+
+/// Sends the requests for a target port to another port of the pods of one revision. It is written as
+/// `REVISION:TARGET=PORT`, and lets two versions that listen on different ports serve together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FormerPort<'a> {
+    /// The pods' label `pod-template-hash` or `controller-revision-hash`.
+    pub revision: &'a str,
+    pub target: u16,
+    pub port: u16,
+}
+
+impl std::fmt::Display for FormerPort<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}:{}={}", self.revision, self.target, self.port)
+    }
+}
+
+/// Parses the value of [`FORMER_PORTS`], without the entries that are malformed.
+pub(crate) fn former_ports(text: &str) -> impl Iterator<Item = FormerPort<'_>> {
+    text.split(',').take(FORMER_PORTS_MAX).filter_map(|entry| {
+        let (revision, ports) = entry.trim().split_once(':')?;
+        let (target, port) = ports.split_once('=')?;
+        let port = port.parse::<std::num::NonZeroU16>().ok()?.get();
+        Some(FormerPort { revision, target: target.parse().ok()?, port })
+    })
+}
+
+/// Returns the value of [`ENDED`]. It has no effect once the template or the number of replicas changes.
+pub(crate) fn ended_mark(template_hash: &str, replicas: i32) -> String {
+    format!("{template_hash}/{replicas}")
+}
 
 /// One of Docker's restart policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,7 +221,12 @@ pub(crate) fn service_warnings(service: &Value) -> Vec<String> {
         }
     });
 
-    [(ALL_PORTS, all_ports), (DNS_ALIASES, aliases.as_deref())]
+    let former = annotation(FORMER_PORTS).and_then(|text| {
+        let is_malformed = former_ports(text).count() != text.split_terminator(',').count();
+        is_malformed.then_some("only 64 entries such as 5d4f8b6c7:9000=8000 are used")
+    });
+
+    [(ALL_PORTS, all_ports), (DNS_ALIASES, aliases.as_deref()), (FORMER_PORTS, former)]
         .into_iter()
         .filter_map(|(key, warning)| Some(format!("metadata.annotations[{key}]: {}", warning?)))
         .collect()

@@ -55,6 +55,7 @@ pub mod schedule;
 pub mod schema;
 pub(crate) mod secret_token;
 pub mod selector;
+pub(crate) mod stack;
 pub mod status;
 pub(crate) mod storage_class;
 pub(crate) mod structural;

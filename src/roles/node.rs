@@ -14,6 +14,7 @@ use crate::client::User;
 use crate::interfaces::fan_out::{NodeService, NodeServices, StreamingNodeService};
 use crate::interfaces::node::SharedNodeStreams;
 use crate::model::request_path::{ROUTE_SERVICE, SOCKET_SERVICE};
+use crate::model::stack::node_calls;
 use crate::model::volume_copies;
 use crate::net::options::PodNetworkBackend;
 use crate::object::Value;
@@ -59,6 +60,7 @@ pub struct Started {
     pub(super) images: ImageSharing,
     volumes: Arc<dyn StreamingNodeService>,
     sockets: Arc<dyn NodeService>,
+    stacks: Arc<dyn NodeService>,
     traffic: Arc<Traffic>,
 }
 
@@ -68,10 +70,11 @@ impl Started {
         services.insert_streaming(volume_copies::NODE_SERVICE, self.volumes.clone());
     }
 
-    /// Lets the masters' diagnosis read this node's routes and its pods' sockets.
-    pub(super) fn serve_request_path(&self, services: &NodeServices) {
+    /// Lets the masters read this node's routes and its pods' sockets, and prepare the deployment of stacks.
+    pub(super) fn serve_questions(&self, services: &NodeServices) {
         services.insert(ROUTE_SERVICE, Arc::new(self.traffic.ingress.clone()));
         services.insert(SOCKET_SERVICE, self.sockets.clone());
+        services.insert(node_calls::NODE_SERVICE, self.stacks.clone());
     }
 
     /// Waits until the Service proxy has programmed its rules.
@@ -169,6 +172,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let pods = node.pods();
     let volumes = node.volume_service();
     let sockets = node.socket_service();
+    let stacks = node.stack_service();
     let images = node.share_images();
     super::scrape_targets::add_network_metrics(&node, traffic.ingress.clone());
     if let Some(listener) = options.kubelet {
@@ -176,7 +180,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     }
 
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&base.data_dir)).start();
-    Ok(Started { streams, pods, images, volumes, sockets, traffic })
+    Ok(Started { streams, pods, images, volumes, sockets, stacks, traffic })
 }
 
 /// Defaults and validates a static pod by the API server's rules, without a master.

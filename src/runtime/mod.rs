@@ -49,6 +49,7 @@ pub mod pod;
 pub mod server;
 pub(crate) mod shutdown;
 mod spans;
+mod stack_service;
 pub(crate) mod static_pods;
 pub mod stats;
 pub mod volumes;

@@ -132,7 +132,7 @@ export const APPLICATION_STEPS: Record<string, (page: Page) => Promise<void>> = 
     await problems(page).getByText(CAUSE).first().waitFor();
     await screenshot(page, "the cause of a broken application");
     await click(button(page, "Roll back"));
-    await page.getByRole("dialog").getByText("This workload writes to").waitFor();
+    await page.getByRole("dialog").getByText("This stack writes to").waitFor();
     await screenshot(page, "the rollback of an application");
     await click(dialogButton(page, "Roll back"));
 
@@ -235,6 +235,7 @@ export const APPLICATION_STEPS: Record<string, (page: Page) => Promise<void>> = 
   },
 
   "application: the stack's commands are right after a rollback in the browser": async (page) => {
+    assert.match(ctl("stack history journal"), /rollback to 1/);
     deploy(SERVE, { NEXT: "1" }, " --detach");
     assert.equal(variables(), "NEXT");
 

@@ -24,6 +24,7 @@ mod priority;
 pub(crate) mod review;
 mod runtime_class;
 mod service_account;
+mod stack;
 mod storage_class;
 mod storage_protection;
 mod toleration_seconds;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{
     Plugin, backup_hooks, certificates, device_claims, federation, helm, ingress_class,
     limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
-    pod_topology, priority, runtime_class, service_account, storage_class, storage_protection,
-    toleration_seconds,
+    pod_topology, priority, runtime_class, service_account, stack, storage_class,
+    storage_protection, toleration_seconds,
 };
 use crate::api::authz::Authorizer;
 use crate::api::authz::rbac::Rbac;
@@ -50,6 +50,7 @@ pub fn plugins(
         Arc::new(federation::PropagatedWorkloads(objects())),
         Arc::new(backup_hooks::BackupHookAccess(authorizer.clone())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
+        Arc::new(stack::StackAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
 }

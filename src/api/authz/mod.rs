@@ -19,8 +19,9 @@ use super::context::Attributes;
 use super::objects::SharedObjects;
 use crate::client::User;
 use crate::interfaces::service::{AccessReview, Namespaces, Permission};
-use crate::object::Status;
 use crate::object::selector::parse_fields;
+use crate::object::stack::is_stack;
+use crate::object::{Gvr, Status};
 use crate::stdx::tasks::Tasks;
 
 /// An authorizer's decision, with its reason.
@@ -86,6 +87,12 @@ impl Authorizer for Authorization {
                 decided => return decided,
             }
         }
+
+        if let Some(implying) = as_request_for_deployments(attrs)
+            && let allowed @ Decision::Allow(_) = self.rbac.authorize(&implying).await
+        {
+            return allowed;
+        }
         Decision::NoOpinion(reasons.join("\n"))
     }
 }
@@ -108,6 +115,25 @@ fn with_selected_name(attrs: &Attributes) -> Option<Attributes> {
     let fields = parse_fields(&attrs.field_selector).ok()?;
     let name = fields.into_iter().find(|one| one.field == "metadata.name" && !one.negated)?.value;
     Some(Attributes { name, ..attrs.clone() })
+}
+
+/// Returns the request for Deployments whose permission implies that for a request for Stacks.
+///
+/// A Stack acts with the rights of its author, so it gives nobody a new right. Roles that were written for a
+/// stack's objects therefore need no rule for the Stack itself.
+fn as_request_for_deployments(attrs: &Attributes) -> Option<Attributes> {
+    if !attrs.gvr.as_ref().is_some_and(is_stack) || !attrs.subresource.is_empty() {
+        return None;
+    }
+
+    let verb = match attrs.verb.as_str() {
+        "get" | "list" | "watch" => "list",
+        "create" | "update" | "patch" => "patch",
+        "delete" => "delete",
+        _ => return None,
+    };
+    let gvr = Some(Gvr::new("apps", "v1", "deployments"));
+    Some(Attributes { verb: verb.to_owned(), gvr, name: String::new(), ..attrs.clone() })
 }
 
 /// No authorizer allowed the request. The reason may be empty.

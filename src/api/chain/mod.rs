@@ -21,6 +21,7 @@ mod audit;
 mod constrained;
 pub mod identity;
 pub mod impersonate;
+mod old_client;
 pub(super) mod revocation;
 mod service;
 
@@ -235,6 +236,7 @@ async fn run_filters(
     authorize_and_audit(api, &attributes).await?;
 
     let agent = parts.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
+    old_client::refuse_stack_commands(agent.unwrap_or(""), &attributes, &query)?;
     let context = RequestContext {
         id: id.to_owned(),
         source: peer.address,

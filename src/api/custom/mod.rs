@@ -12,6 +12,7 @@ mod decode;
 pub(crate) mod definition;
 pub(crate) mod openapi;
 pub(super) mod refresh;
+mod stack;
 mod version;
 mod webhook;
 mod writes;

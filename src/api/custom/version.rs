@@ -8,12 +8,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::columns::Columns;
 use super::definition::{DeclaredSpec, DeclaredVersion, DefinitionSummary, EstablishedSpec};
+use super::stack;
 use crate::api::kind::{Kind, Strategy, Subresource, Write, version_rank};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
 use crate::object::schema::{self, Root, Schemas};
+use crate::object::stack::is_stack;
 use crate::object::status::FieldError;
 use crate::object::well_known::MANAGED_FIELDS;
-use crate::object::{Gvk, Value, jsonpath, meta};
+use crate::object::{Gvk, Gvr, Value, jsonpath, meta};
 
 /// The verbs of a custom resource, in the order that upstream's discovery lists them.
 const VERBS: [&str; 8] =
@@ -33,6 +35,7 @@ pub(crate) struct Version {
     /// The JSON paths of desired replicas, observed replicas and the selector; "" where unset.
     scale: [String; 3],
     has_status: bool,
+    is_stack: bool,
     merge_types: OnceLock<Schemas>,
 }
 
@@ -106,6 +109,7 @@ impl Version {
         };
 
         Self {
+            is_stack: is_stack(&Gvr::new(&gvk.group, &gvk.version, &summary.spec.names.plural)),
             spec,
             api_version: gvk.api_version(),
             gvk,
@@ -206,13 +210,20 @@ impl Strategy for Version {
         self.spec.apply_defaults(object);
     }
 
-    fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
+    fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
         if self.has_status {
             meta::remove(object, &["status"]);
         }
+        if self.is_stack {
+            stack::record_submission(write, object, 1);
+        }
     }
 
-    fn prepare_update(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+    fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
+        if self.is_stack && new.get("spec") != old.get("spec") {
+            stack::record_submission(write, new, meta::generation(old) + 1);
+        }
+
         // Without a status subresource, a change of `status` increments the generation too.
         if !self.has_status && new.get("status") != old.get("status") {
             meta::set(new, &["metadata", "generation"], meta::generation(old) + 1);
@@ -226,6 +237,16 @@ impl Strategy for Version {
             Some(managed) => meta::set(new, &MANAGED_FIELDS, managed),
             None => drop(meta::remove(new, &MANAGED_FIELDS)),
         }
+    }
+
+    fn prepare_delete(&self, write: &Write<'_>, object: &mut Value) {
+        if self.is_stack {
+            stack::prepare_removal(write, object);
+        }
+    }
+
+    fn may_vanish(&self, object: &Value) -> bool {
+        !self.is_stack || meta::is_deleting(object)
     }
 
     fn allows_unconditional_update(&self) -> bool {

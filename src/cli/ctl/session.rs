@@ -26,6 +26,7 @@ use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::object::schema::decisions::{awaited_version, version_advice};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};
+use crate::stdx::build_info::{Commit, RELEASE};
 use crate::stdx::encoding::format;
 
 /// Page size of list requests, as in kubectl.
@@ -211,7 +212,7 @@ impl Session {
         // Treat an empty `--namespace` (`-n "$NS"` with NS unset) as absent. It must not mean all
         // namespaces.
         let explicit = namespace.filter(|name| !name.is_empty());
-        let agent = concat!("clusterd-ctl/", env!("CARGO_PKG_VERSION"));
+        let agent = &format!("clusterd-ctl/{RELEASE} ({})", Commit::current().short());
         Ok(Self {
             http: Http::for_command(access, source, agent, Some(warn))?,
             namespace: explicit.unwrap_or(&access.namespace).to_owned(),

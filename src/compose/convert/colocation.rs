@@ -52,6 +52,10 @@ const READ_ONLY_SYSTEM_PATHS: [&str; 9] = [
 /// The same, but the directories below them may be an application's.
 const READ_ONLY_SYSTEM_DIRECTORIES: [&str; 4] = ["/", "/etc/ssl", "/var/log", "/var/run"];
 
+/// The most PVCs and constraints that all pods together may take over from the other services of their groups.
+/// That number grows with the square of a group's size.
+const SHARED_ENTRIES_MAX: usize = 100_000;
+
 fn is_system_path(path: &Path, is_read_only: bool) -> bool {
     let is_read = READ_ONLY_SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
         || READ_ONLY_SYSTEM_DIRECTORIES.iter().any(|system| path == Path::new(system));
@@ -129,7 +133,7 @@ pub(super) fn keep_with_data(
     drafts: &mut [Draft],
     output: &mut Output,
 ) {
-    let mut placer = Placer { inputs, cluster, output };
+    let mut placer = Placer { inputs, cluster, output, shared_entries: 0 };
 
     let movable = drafts.iter_mut().filter(|draft| !matches!(draft.spec, Spec::DaemonSet(_)));
     let mut members: Vec<Member> = movable.map(|draft| Member::new(draft, project)).collect();
@@ -185,6 +189,7 @@ struct Placer<'a> {
     inputs: &'a Inputs,
     cluster: &'a ClusterState,
     output: &'a mut Output,
+    shared_entries: usize,
 }
 
 impl Placer<'_> {
@@ -299,7 +304,14 @@ impl Placer<'_> {
         }
 
         // The first pod selects the node for all, so it must meet the constraints of all.
-        let claims = group.iter().flat_map(|member| member.claims.clone()).collect();
+        let claims: BTreeSet<_> = group.iter().flat_map(|member| member.claims.clone()).collect();
+        self.shared_entries += (group.len() - 1) * (claims.len() + constraints.len());
+        if self.shared_entries > SHARED_ENTRIES_MAX {
+            let text =
+                "too many services and volumes are connected by shared volumes; split the stack";
+            return self.output.refuse(&group[0].location, text);
+        }
+
         for member in group {
             member.list_claims(&claims);
             member.draft.node_term.match_expressions = non_empty(constraints.clone());

@@ -160,11 +160,8 @@ impl Converter<'_> {
             _ if built.is_some() => "IfNotPresent",
             None | Some("missing" | "if_not_present" | "build") => "IfNotPresent",
             Some("never") => "Never",
-            Some("always") => "Always",
-            Some(_) => {
-                self.warn("pull_policy", "the image is pulled whenever a container starts");
-                "Always"
-            }
+            // This has no effect once a deployment has pinned the image.
+            Some(_) => "Always",
         };
 
         let named = || image_name(&inputs.stack, self.name, service);

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::container::escape;
 use super::output::Manifest;
-use super::{Converter, LiteralForm, annotate, non_empty, short_hash};
+use super::{Converter, annotate, non_empty, short_hash};
 use crate::compose::routes::proxy::is_label_of_proxy;
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
@@ -48,8 +48,7 @@ impl<'a> Converter<'a> {
             let secret = self.secrets.build(&format!("{}-env", self.name), content);
             let secret = self.output.add(&self.locate("environment"), Manifest::Secret(secret));
 
-            let form = LiteralForm { variables: json!(variables), secret: secret.clone() };
-            self.output.literal_forms.insert(self.name.to_owned(), form);
+            self.output.literal_forms.insert(self.name.to_owned(), json!(variables));
 
             for variable in &mut variables {
                 if private.contains(variable.name.as_str()) {

@@ -92,18 +92,8 @@ pub(crate) struct Manifests {
     pub warnings: Vec<String>,
     /// The host names to check once the services run.
     pub sites: Vec<Site>,
-    /// Whether some routes are missing, because their services' ports are still to be found.
-    pub lacks_ports: bool,
-    /// For each service with private variables, by its name.
-    pub literal_forms: BTreeMap<String, LiteralForm>,
-}
-
-/// The variables of a service as releases up to 0.3.0 wrote them, with all values in the pod template.
-pub(crate) struct LiteralForm {
-    /// The container's `env`.
-    pub variables: Value,
-    /// The name of the Secret that this form does not need.
-    pub secret: String,
+    /// The `env` of each service with private variables, as releases up to 0.3.0 wrote it: with all values.
+    pub literal_forms: BTreeMap<String, Value>,
 }
 
 impl Manifests {
@@ -136,16 +126,10 @@ pub(crate) struct Workload {
     pub wait_for_ports: Option<Vec<u16>>,
 }
 
-impl Workload {
-    /// Whether an update stops the only pod before it starts the new one.
-    pub(crate) fn stops_first(&self) -> bool {
-        self.object["spec"]["strategy"]["type"] == "Recreate"
-    }
-}
-
 /// An object that the stack uses and does not create.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct External {
-    pub kind: &'static str,
+    pub kind: String,
     pub name: String,
     /// The key that a Secret or ConfigMap must have.
     pub key: Option<String>,
@@ -193,7 +177,6 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
         external: output.external,
         warnings: unique(output.warnings),
         sites,
-        lacks_ports: !inputs.routes.services_without_port().is_empty(),
         literal_forms: output.literal_forms,
     })
 }

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::{ByteString, Resource};
 use serde::Serialize;
 
 use super::traefik::{IngressRoute, Middleware};
-use super::{External, LiteralForm, annotate};
+use super::{External, annotate};
 use crate::compose::project::model::Pairs;
-use crate::object::names;
+use crate::model::stack::parts::{DATA_BYTES_MAX, PartsError};
+use crate::object::{Value, names};
 
 /// An object of a stack that is not a workload.
 #[derive(PartialEq, Serialize)]
@@ -28,6 +29,21 @@ pub(super) enum Manifest {
 }
 
 impl Manifest {
+    fn data_bytes(&self) -> usize {
+        let binary = |data: &Option<BTreeMap<String, ByteString>>| {
+            data.iter().flatten().map(|(_, bytes)| bytes.0.len()).sum()
+        };
+        match self {
+            Self::Secret(secret) => binary(&secret.data),
+            Self::ConfigMap(map) => map
+                .data
+                .iter()
+                .flatten()
+                .fold(binary(&map.binary_data), |sum, (_, text)| sum + text.len()),
+            _ => 0,
+        }
+    }
+
     fn key(&self) -> Key {
         match self {
             Self::ConfigMap(object) => Key::new(ConfigMap::KIND, &object.metadata),
@@ -79,9 +95,11 @@ pub(super) struct Output {
     /// May have duplicates, as may `errors`.
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
-    pub literal_forms: BTreeMap<String, LiteralForm>,
+    pub literal_forms: BTreeMap<String, Value>,
     /// What [`Self::add_once`] has built.
     added: HashMap<Origin, Added>,
+    /// The content of the Secrets and ConfigMaps. Many of them may be copies of one file.
+    data_bytes: usize,
 }
 
 impl Output {
@@ -111,7 +129,13 @@ impl Output {
             return self.report(location, added.clone());
         }
 
+        if self.data_bytes > DATA_BYTES_MAX {
+            self.errors.push(PartsError::TooLarge.to_string());
+            return String::new();
+        }
+
         let object = build(self);
+        self.data_bytes += object.data_bytes();
         let added = self.insert(object);
         self.added.insert(origin, added.clone());
         self.report(location, added)

@@ -155,7 +155,7 @@ fn add_redirect(
 ) {
     let metadata = inputs.metadata(&format!("{}-to-https", object_name(&inputs.stack)));
     let settings = json!({"scheme": "https", "permanent": true});
-    let redirect = traefik::Middleware::new(metadata, "redirectScheme", settings);
+    let redirect = traefik::Middleware::new(metadata, "redirectScheme".to_owned(), settings);
     let redirect = output.add(LOCATION, Manifest::Middleware(redirect));
 
     let route = route(router, vec![redirect], priority);
@@ -211,6 +211,6 @@ fn add_middleware(
     }
 
     let metadata = inputs.metadata(&object_name(key));
-    let object = traefik::Middleware::new(metadata, middleware.kind, settings);
+    let object = traefik::Middleware::new(metadata, middleware.kind.clone(), settings);
     output.add(LOCATION, Manifest::Middleware(object));
 }

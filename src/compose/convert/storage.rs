@@ -220,7 +220,7 @@ impl Converter<'_> {
         let location = self.project.locate(&["volumes", key]);
         let name = volume.name.as_deref().unwrap_or(key);
         if volume.external {
-            let kind = PersistentVolumeClaim::KIND;
+            let kind = PersistentVolumeClaim::KIND.to_owned();
             let name = external_name(name);
             self.output.external.push(External { kind, name: name.clone(), key: None, location });
             return claim_volume(name);
@@ -408,7 +408,7 @@ impl Converter<'_> {
 
     fn use_external_data(&mut self, location: &str, kind: &'static str, name: &str) -> StoredData {
         self.output.external.push(External {
-            kind,
+            kind: kind.to_owned(),
             name: external_name(name),
             key: Some(name.to_owned()),
             location: location.to_owned(),

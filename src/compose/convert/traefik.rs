@@ -10,7 +10,7 @@ use crate::object::Value;
 
 pub(super) type IngressRoute = Custom<IngressRouteSpec>;
 /// The spec has one entry, with the middleware's type and its settings.
-pub(super) type Middleware = Custom<BTreeMap<&'static str, Value>>;
+pub(super) type Middleware = Custom<BTreeMap<String, Value>>;
 
 #[derive(PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -34,7 +34,7 @@ impl IngressRoute {
 
 impl Middleware {
     /// `kind` is the middleware's type, such as `basicAuth`.
-    pub(super) fn new(metadata: ObjectMeta, kind: &'static str, settings: Value) -> Self {
+    pub(super) fn new(metadata: ObjectMeta, kind: String, settings: Value) -> Self {
         let spec = [(kind, settings)].into();
         Self { api_version: API_VERSION, kind: "Middleware", metadata, spec }
     }

@@ -53,6 +53,8 @@ pub(super) enum ValueError {
     MissingKey(&'static str),
     #[error("`~` needs the variable HOME")]
     NoHome,
+    #[error("`{0}` is relative, and this project has no directory: give an absolute path")]
+    NoDirectory(String),
     #[error("the path in the container must be absolute, not `{0}`")]
     RelativeTarget(String),
     #[error("a pod cannot mount `{0}`: use volume, bind or tmpfs")]

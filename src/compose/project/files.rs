@@ -4,15 +4,14 @@ use super::merge::{merge, settle};
 use super::model::Pairs;
 use super::normalize::{self, Scope, clean};
 use super::source::{self, Node};
-use super::variables::{Lookup, Shared};
+use super::stored::{Disk, Source};
+use super::variables::{Environment, Lookup, Shared};
 use crate::stdx::encoding::text;
 use anyhow::{Result, anyhow, bail};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-const FILE_BYTES_MAX: u64 = 4 << 20;
 /// What opening a file takes from the budget, which so bounds the number of files.
 const OPEN_BYTES: usize = 16 << 10;
 /// The longest chain of `include` or of `extends`.
@@ -26,49 +25,71 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// Reads a file, and fails if it is larger than `limit` bytes.
-pub(crate) fn read_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-    read_bounded(&mut std::fs::File::open(path)?, limit)
-}
-
-fn read_bounded(input: &mut dyn Read, limit: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    input.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > limit {
-        let message = format!("the file is larger than {} KiB", limit >> 10);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-    }
-    Ok(bytes)
-}
-
-/// The Compose file in `start` or the nearest directory above it, and its override file.
-pub(super) fn find_default(start: &Path) -> Result<Vec<PathBuf>> {
-    for directory in start.ancestors() {
-        let find = |names: [&str; 4]| {
-            names.iter().map(|name| directory.join(name)).find(|path| path.is_file())
-        };
-        if let Some(file) = find(DEFAULT_NAMES) {
-            return Ok([file].into_iter().chain(find(OVERRIDE_NAMES)).collect());
-        }
-    }
-    bail!("there is no compose.yaml in {} or above it: name a file with -c", start.display())
-}
-
 pub(super) fn parent(file: &Path) -> &Path {
     file.parent().unwrap_or(file)
 }
 
-pub(super) struct Reader {
+/// Names a file as seen from a directory, as in `../shared.env`.
+fn relative_path(file: &Path, directory: &Path) -> String {
+    let mut steps_up = directory.ancestors().enumerate();
+    let found = steps_up.find_map(|(steps, base)| Some((steps, file.strip_prefix(base).ok()?)));
+
+    let (steps, rest) = found.unwrap_or((0, file));
+    format!("{}{}", "../".repeat(steps), rest.display())
+}
+
+/// An entry of a service's `env_file` or `label_file`.
+pub(super) struct EnvFile {
+    pub path: PathBuf,
+    /// The place that names the file, with a separator.
+    pub origin: String,
+    pub is_raw: bool,
+    pub is_required: bool,
+}
+
+pub(super) struct Reader<'a> {
     pub shared: Shared,
+    /// What has been read so far.
+    pub source: Source,
+    /// The directory from which the stack's `env_file`s are named, so that they are the same on each machine.
+    pub project_directory: PathBuf,
+    disk: &'a dyn Disk,
     /// Messages name files relative to this directory.
     working_directory: PathBuf,
     /// The files whose `include` is being read.
     including: Vec<PathBuf>,
+    /// The files that have given variables for interpolation, such as `.env`.
+    variable_files: BTreeSet<PathBuf>,
 }
 
-impl Reader {
-    pub(super) fn new(working_directory: PathBuf) -> Self {
-        Self { shared: Shared::new(), working_directory, including: Vec::new() }
+impl<'a> Reader<'a> {
+    pub(super) fn new(disk: &'a dyn Disk, working_directory: PathBuf) -> Self {
+        Self {
+            shared: Shared::new(),
+            source: Source::default(),
+            project_directory: working_directory.clone(),
+            disk,
+            working_directory,
+            including: Vec::new(),
+            variable_files: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the Compose file in `start` or the nearest directory above it, and its override file.
+    pub(super) fn find_default(&self, start: &Path) -> Result<Vec<PathBuf>> {
+        for directory in start.ancestors() {
+            let find = |names: [&str; 4]| {
+                names.iter().map(|name| directory.join(name)).find(|path| self.disk.is_file(path))
+            };
+            if let Some(file) = find(DEFAULT_NAMES) {
+                return Ok([file].into_iter().chain(find(OVERRIDE_NAMES)).collect());
+            }
+        }
+        bail!("there is no compose.yaml in {} or above it: name a file with -c", start.display())
+    }
+
+    pub(super) fn has_file(&self, path: &Path) -> bool {
+        self.disk.is_file(path)
     }
 
     /// Makes a path from the command line absolute. `-` stands for standard input.
@@ -85,20 +106,19 @@ impl Reader {
     }
 
     /// `origin` is the place that names the file, with a separator, or empty.
-    fn read(&self, path: &Path, origin: &str) -> Result<String> {
+    fn read(&mut self, path: &Path, origin: &str) -> Result<String> {
         let failed =
             |error: &dyn Display| anyhow!("{origin}cannot read {}: {error}", self.name(path));
-        let bytes = match path == Path::new("-") {
-            true => read_bounded(&mut io::stdin(), FILE_BYTES_MAX),
-            false => read_file(path, FILE_BYTES_MAX),
-        };
 
-        let text = bytes.and_then(|bytes| text::read_utf8_or_utf16(bytes.as_slice()));
+        let text = self.disk.read(path).and_then(|bytes| text::read_utf8_or_utf16(&bytes[..]));
         let text = text.map_err(|error| failed(&error))?;
         self.shared.budget.spend(OPEN_BYTES + text.len()).map_err(|error| failed(&error))?;
+
+        self.source.texts.insert(path.to_owned(), text.clone());
         Ok(text)
     }
 
+    /// Adds the entries of an environment file to `into`, and returns those entries.
     pub(super) fn read_env(
         &mut self,
         path: &Path,
@@ -106,27 +126,65 @@ impl Reader {
         raw: bool,
         outer: Lookup,
         into: &mut Pairs,
-    ) -> Result<()> {
+    ) -> Result<Pairs> {
         let text = self.read(path, origin)?;
         self.shared.read_env(&self.name(path), &text, raw, outer, into)
+    }
+
+    /// Like [`Self::read_env`], for a service's `env_file`. The stack keeps the variables that the file has
+    /// had before, also if this machine lacks the whole file.
+    pub(super) fn read_service_env(
+        &mut self,
+        file: &EnvFile,
+        outer: Lookup,
+        into: &mut Pairs,
+    ) -> Result<()> {
+        let EnvFile { path, origin, is_raw, is_required } = file;
+        let name = relative_path(path, &self.project_directory);
+        let stored = self.shared.stored.files.get(&name).cloned();
+        let is_needed = *is_required && stored.is_none();
+
+        // The stored values come first, because the file's lines may refer to them.
+        let mut kept = stored.unwrap_or_default();
+        self.shared.edit(&mut kept);
+        into.extend(kept.clone());
+
+        let mut entries = Pairs::new();
+        if self.has_file(path) || is_needed {
+            entries = self.read_env(path, origin, *is_raw, outer, into)?;
+        }
+        if self.variable_files.contains(path) {
+            entries.extend(self.shared.set_by_edits());
+            into.extend(entries.clone());
+        }
+
+        kept.retain(|name, _| !entries.contains_key(name));
+        entries.extend(kept.clone());
+        self.source.used.extend(entries.keys().cloned());
+        self.source.kept.files.insert(name.clone(), kept);
+        self.source.variables.files.insert(name, entries);
+        Ok(())
     }
 
     /// Returns `outer` over the variables of `files`, or without any over those of `.env`.
     pub(super) fn environment(
         &mut self,
-        outer: &Pairs,
+        outer: &Environment,
         files: &[PathBuf],
         directory: &Path,
         origin: &str,
-    ) -> Result<Pairs> {
-        let default = Some(directory.join(".env"));
-        let default = default.filter(|path| files.is_empty() && path.exists() && !path.is_dir());
+    ) -> Result<Environment> {
+        let default = [directory.join(".env")];
+        let is_optional = files.is_empty();
+
         let mut variables = Pairs::new();
-        for file in files.iter().chain(&default) {
-            self.read_env(file, origin, false, &|key| outer.get(key).cloned(), &mut variables)?;
+        for file in if is_optional { &default } else { files } {
+            self.variable_files.insert(file.clone());
+            if self.has_file(file) || !is_optional {
+                self.read_env(file, origin, false, &|key| outer.get(key).cloned(), &mut variables)?;
+            }
         }
-        variables.extend(outer.clone());
-        Ok(variables)
+        Ok(outer.over(variables))
     }
 
     /// Merges files into one tree, with everything that they extend and include.
@@ -159,36 +217,46 @@ impl Reader {
         text: &str,
         scope: Scope,
     ) -> Result<()> {
-        for mut document in self.documents(file, text, scope)? {
-            self.including.push(file.to_owned());
-            let mut layer = self.includes(&document, scope)?;
-            self.including.pop();
-            document.take("include");
-
-            let mut bases = BTreeMap::new();
-            // A service may extend one that its file includes.
-            let mut own = layer.clone();
-            merge(&mut own, document.clone());
-            bases.insert(file.to_owned(), own);
-            for (name, service) in document.entries_mut("services") {
-                let mut chain = vec![(file.to_owned(), name.clone())];
-                self.extend(service, &mut chain, &mut bases, scope)?;
-            }
-
-            merge(&mut layer, document);
-            merge(root, layer);
+        for document in self.parse(file, text)? {
+            self.add_document(root, file, document, scope)?;
         }
         Ok(())
     }
 
-    fn documents(&mut self, file: &Path, text: &str, scope: Scope) -> Result<Vec<Node>> {
+    /// Checks one document, and merges it into `root`.
+    pub(super) fn add_document(
+        &mut self,
+        root: &mut Node,
+        file: &Path,
+        mut document: Node,
+        scope: Scope,
+    ) -> Result<()> {
+        normalize::document(&mut document, scope, &mut self.shared)?;
+
+        self.including.push(file.to_owned());
+        let mut layer = self.includes(&document, scope)?;
+        self.including.pop();
+        document.take("include");
+
+        let mut bases = BTreeMap::new();
+        // A service may extend one that its file includes.
+        let mut own = layer.clone();
+        merge(&mut own, document.clone());
+        bases.insert(file.to_owned(), own);
+        for (name, service) in document.entries_mut("services") {
+            let mut chain = vec![(file.to_owned(), name.clone())];
+            self.extend(service, &mut chain, &mut bases, scope)?;
+        }
+
+        merge(&mut layer, document);
+        merge(root, layer);
+        Ok(())
+    }
+
+    fn parse(&self, file: &Path, text: &str) -> Result<Vec<Node>> {
         // Line numbers count line feeds, and YAML reads every line ending as one.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
-        let mut documents = source::parse(&self.name(file), &text, &self.shared.budget)?;
-        for document in &mut documents {
-            normalize::document(document, scope, &mut self.shared)?;
-        }
-        Ok(documents)
+        source::parse(&self.name(file), &text, &self.shared.budget)
     }
 
     fn includes(&mut self, document: &Node, scope: Scope) -> Result<Node> {
@@ -237,7 +305,8 @@ impl Reader {
             let text = self.read(&file, &origin)?;
             let mut root = Node::default();
             let scope = Scope { directory: parent(&file), ..scope };
-            for document in self.documents(&file, &text, scope)? {
+            for mut document in self.parse(&file, &text)? {
+                normalize::document(&mut document, scope, &mut self.shared)?;
                 merge(&mut root, document);
             }
             bases.insert(file.clone(), root);

@@ -1,10 +1,12 @@
 //! Short forms and units: from one string to the long form.
 
 use super::error::FormError;
+use crate::stdx::encoding::duration::parse_with_days;
 use crate::stdx::encoding::duration::split_while;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// A size such as `512m` or `1.5GB`. Every unit is a power of 1,024.
 pub(super) fn bytes(text: &str) -> Option<u64> {
@@ -191,4 +193,11 @@ pub(super) fn mount(text: &str) -> Result<Value, FormError> {
 pub(super) fn host(text: &str) -> Result<(&str, &str), FormError> {
     let pair = text.split_once('=').or_else(|| text.split_once(':'));
     pair.ok_or_else(|| FormError::InvalidHost(text.to_owned()))
+}
+
+/// Parses the period of a pull policy, such as `1w2d` or `12h`.
+pub(crate) fn period(text: &str) -> Option<Duration> {
+    let Some((weeks, rest)) = text.split_once('w') else { return parse_with_days(text) };
+    let rest = if rest.is_empty() { Duration::ZERO } else { parse_with_days(rest)? };
+    Some(Duration::from_secs(7 * 86_400) * weeks.parse::<u32>().ok()? + rest)
 }

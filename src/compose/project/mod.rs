@@ -11,32 +11,48 @@
 //! | `support` | warnings and refusals |
 //! | `error` | what can be wrong with a value |
 //! | `model` | the result |
+//! | `stored` | the files and variables that a stack keeps, so that it can be loaded again |
+//! | `public` | the project without its private values, as the Stack object has it |
 
 mod error;
 mod files;
-mod forms;
+pub(super) mod forms;
 mod merge;
 pub(crate) mod model;
 mod normalize;
+pub(crate) mod public;
 mod resolve;
 mod schema;
 mod source;
+pub(crate) mod stored;
 mod support;
 #[cfg(test)]
 mod tests;
 mod variables;
 
-use anyhow::{Context as _, Result};
-pub(crate) use files::read_file;
-use files::{Reader, parent};
-use model::{Pairs, Project};
-use normalize::Scope;
-use source::{Locations, Node};
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use self::files::{Reader, parent};
+use self::model::{Pairs, Project};
+use self::normalize::Scope;
+use self::source::{Locations, Node};
+use self::stored::{Disk, Edits, Source, Variables};
+use self::variables::{Environment, PROJECT_NAME};
+
+const FILES_VARIABLE: &str = "COMPOSE_FILE";
+const ENV_FILES_VARIABLE: &str = "COMPOSE_ENV_FILES";
+/// The variables that describe the deploying machine, and that a stack therefore does not keep.
+const MACHINE_VARIABLES: [&str; 4] = [PROJECT_NAME, FILES_VARIABLE, ENV_FILES_VARIABLE, "HOME"];
+
 /// Which project to load.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Options {
+    /// The absolute path against which the other paths are resolved.
+    pub working_directory: PathBuf,
     /// The value of `COMPOSE_PROJECT_NAME`.
     pub name: String,
     /// `-` is standard input. Without any: `COMPOSE_FILE`, or the nearest `compose.yaml`.
@@ -51,63 +67,133 @@ pub(crate) struct Options {
     pub environment: Pairs,
 }
 
-/// The variables of this process that are valid UTF-8.
-pub(crate) fn process_environment() -> Pairs {
-    let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((key.into_string().ok()?, value.into_string().ok()?))
-    };
-    std::env::vars_os().filter_map(text).collect()
+/// Loads a project. A variable that neither `options` nor the files set gets its value from `stored`.
+pub(crate) fn load(
+    options: &Options,
+    disk: &dyn Disk,
+    stored: &Variables,
+) -> Result<(Project, Source)> {
+    load_with_edits(options, disk, stored, Edits::new())
 }
 
-/// Reads the project's files. It blocks.
-pub(crate) fn load(options: &Options) -> Result<Project> {
-    load_in(&std::env::current_dir().context("cannot find the working directory")?, options)
+/// Loads a project again from what its stack has stored, with some variables changed.
+pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source)> {
+    let mut edits = source.edits.clone();
+    edits.extend(changes);
+
+    // The stack also keeps the variables that its project does not use now.
+    let mut stored = source.kept.clone();
+    let all = source.variables.project.clone().into_iter();
+    stored.project.extend(all.filter(|(name, _)| !source.used.contains(name)));
+
+    load_with_edits(&source.options, &source.texts, &stored, edits)
 }
 
-fn listed(environment: &Pairs, variable: &str, separator: char) -> Vec<String> {
+/// Reads an environment file. A relative `path` starts at `directory`.
+pub(crate) fn read_variables(directory: &Path, path: &Path, disk: &dyn Disk) -> Result<Pairs> {
+    let mut reader = Reader::new(disk, directory.to_owned());
+    let path = reader.absolute(path);
+    let variables = reader.read_env(&path, "", false, &|_name| None, &mut Pairs::new())?;
+
+    // In a password, `$word` would silently become nothing.
+    let is_whole = reader.shared.unset_warnings().is_empty();
+    anyhow::ensure!(
+        is_whole,
+        "a value refers to a variable that is not set; put a value with $ in single quotes"
+    );
+    Ok(variables)
+}
+
+fn listed(environment: &Environment, variable: &str, separator: char) -> Vec<String> {
     let items = environment.get(variable).into_iter().flat_map(|list| list.split(separator));
     items.map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-fn load_in(working_directory: &Path, options: &Options) -> Result<Project> {
-    let mut reader = Reader::new(working_directory.to_owned());
+fn load_with_edits(
+    options: &Options,
+    disk: &dyn Disk,
+    stored: &Variables,
+    edits: Edits,
+) -> Result<(Project, Source)> {
+    let mut reader = Reader::new(disk, options.working_directory.clone());
+    reader.shared.edits = edits;
+    reader.shared.stored = stored.clone();
+    reader.shared.stored.project.retain(|name, _| !reader.shared.edits.contains_key(name));
+
+    let (files, own) = find_files(options, &mut reader)?;
+    let environment = own.over(reader.shared.stored.project.clone());
+    let directory = reader.project_directory.clone();
+
+    let root =
+        reader.project(&files, Scope { directory: &directory, environment: &environment }, "")?;
+    let profiles = match options.profiles.as_slice() {
+        [] => listed(&environment, "COMPOSE_PROFILES", ','),
+        given => given.to_vec(),
+    };
+    let project = finish(root, &profiles, &environment, &mut reader)?;
+
+    let mut source = std::mem::take(&mut reader.source);
+    source.used.extend(environment.asked());
+    source.options = options.clone();
+    source.options.environment.retain(|name, _| source.used.contains(name));
+    source.edits = std::mem::take(&mut reader.shared.edits);
+
+    source.kept.project = reader.shared.stored.project.clone();
+    source.kept.project.retain(|name, _| source.used.contains(name) && !own.has(name));
+
+    source.variables.project = reader.shared.stored.project;
+    for name in environment.asked().iter().chain(source.edits.keys()) {
+        let value = environment.get(name).cloned();
+        source.variables.project.extend(value.map(|value| (name.clone(), value)));
+    }
+    source.variables.project.retain(|name, _| !MACHINE_VARIABLES.contains(&name.as_str()));
+    Ok((project, source))
+}
+
+/// Returns the project's Compose files, and the variables that this machine has for them.
+fn find_files(options: &Options, reader: &mut Reader) -> Result<(Vec<PathBuf>, Environment)> {
     let paths = |reader: &Reader, given: &[PathBuf], fallback: Vec<String>| -> Vec<PathBuf> {
         let fallback = fallback.iter().filter(|_| given.is_empty()).map(Path::new);
         given.iter().map(PathBuf::as_path).chain(fallback).map(|p| reader.absolute(p)).collect()
     };
 
-    let mut environment = options.environment.clone();
-    environment.insert(variables::PROJECT_NAME.to_owned(), options.name.clone());
+    let mut given = options.environment.clone();
+    reader.shared.edit(&mut given);
+    given.extend(reader.shared.set_by_edits());
+    given.insert(PROJECT_NAME.to_owned(), options.name.clone());
+    let mut environment = Environment::default().over(given);
+
     let env_files =
-        paths(&reader, &options.env_files, listed(&environment, "COMPOSE_ENV_FILES", ','));
+        paths(reader, &options.env_files, listed(&environment, ENV_FILES_VARIABLE, ','));
     let chosen = options.project_directory.as_ref().map(|path| reader.absolute(path));
     let directory_of = |files: &[PathBuf]| {
         let first = files.iter().find(|file| file.is_absolute()).map(|file| parent(file));
-        chosen.as_deref().or(first).unwrap_or(working_directory).to_owned()
+        chosen.as_deref().or(first).unwrap_or(&options.working_directory).to_owned()
     };
 
     // The variables may name the files, whose directory may then have variables of its own.
-    let start = directory_of(&paths(&reader, &options.files, Vec::new()));
+    let start = directory_of(&paths(reader, &options.files, Vec::new()));
     environment = reader.environment(&environment, &env_files, &start, "")?;
-    let mut files = paths(&reader, &options.files, listed(&environment, "COMPOSE_FILE", ':'));
+    let mut files = paths(reader, &options.files, listed(&environment, FILES_VARIABLE, ':'));
     if files.is_empty() {
-        files = files::find_default(&start)?;
+        files = reader.find_default(&start)?;
     }
+
     let directory = directory_of(&files);
     if directory != start && env_files.is_empty() {
         environment = reader.environment(&environment, &[], &directory, "")?;
     }
-
-    let scope = Scope { directory: &directory, environment: &environment };
-    let root = reader.project(&files, scope, "")?;
-    match options.profiles.as_slice() {
-        [] => finish(root, &listed(&environment, "COMPOSE_PROFILES", ','), &environment, reader),
-        profiles => finish(root, profiles, &environment, reader),
-    }
+    reader.project_directory = directory;
+    Ok((files, environment))
 }
 
-fn finish(mut root: Node, profiles: &[String], env: &Pairs, mut reader: Reader) -> Result<Project> {
-    resolve::project(&mut root, profiles, env, &mut reader)?;
+fn finish(
+    mut root: Node,
+    profiles: &[String],
+    env: &Environment,
+    reader: &mut Reader,
+) -> Result<Project> {
+    resolve::project(&mut root, profiles, env, reader)?;
 
     // The stack's name replaces `name`, and `version` is only informative.
     root.take("name");
@@ -125,14 +211,15 @@ fn finish(mut root: Node, profiles: &[String], env: &Pairs, mut reader: Reader) 
 /// Loads `text` as the file `/project/compose.yaml` of the stack `app`.
 #[cfg(test)]
 pub(crate) fn from_text(text: &str) -> Result<Project> {
-    let environment = &Pairs::from([
+    let environment = &Environment::default().over(Pairs::from([
         ("COMPOSE_PROJECT_NAME".to_owned(), "app".to_owned()),
         ("HOME".to_owned(), "/home/user".to_owned()),
         ("FROM_DOT_ENV".to_owned(), "walnut-41".to_owned()),
-    ]);
+    ]));
     let scope = Scope { directory: Path::new("/project"), environment };
-    let mut reader = Reader::new(scope.directory.to_owned());
+    let no_files = std::collections::BTreeMap::<PathBuf, String>::new();
+    let mut reader = Reader::new(&no_files, scope.directory.to_owned());
     let mut root = Node::default();
     reader.add(&mut root, Path::new("/project/compose.yaml"), text, scope)?;
-    finish(files::complete(root, scope), &[], environment, reader)
+    finish(files::complete(root, scope), &[], environment, &mut reader)
 }

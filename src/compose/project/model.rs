@@ -4,7 +4,7 @@
 //! A key of the specification that has no field here is refused or warned about in `schema`.
 
 use super::source::Locations;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -47,6 +47,11 @@ impl Project {
         self.locations.variables(path)
     }
 
+    /// Returns the variables that a key's value refers to, and that are not set.
+    pub(crate) fn variables_lacking_in(&self, path: &[&str]) -> Vec<&str> {
+        self.locations.lacking(path)
+    }
+
     /// Removes a service, the references of other services to it, and the messages about its keys.
     pub(crate) fn remove_service(&mut self, name: &str) {
         self.services.remove(name);
@@ -74,6 +79,7 @@ pub(crate) struct Service {
     pub image: Option<String>,
     pub build: Option<Build>,
     pub pull_policy: Option<String>,
+    pub pull_refresh_after: Option<String>,
     pub platform: Option<String>,
     pub runtime: Option<String>,
     /// `None` keeps the image's; an empty list clears it.
@@ -245,7 +251,7 @@ pub(crate) struct Healthcheck {
     pub retries: Option<u32>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Dependency {
     /// `service_started`, `service_healthy` or `service_completed_successfully`.

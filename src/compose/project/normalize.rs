@@ -1,10 +1,9 @@
 //! Checks one document against the schema and rewrites it to the long forms.
 
 use super::error::ValueError;
-use super::model::Pairs;
 use super::schema::{EXTENSION, PROJECT, Shape};
 use super::source::{Content, Node, Tag, join};
-use super::variables::Shared;
+use super::variables::{Environment, Shared};
 use super::{forms, merge};
 use crate::stdx::encoding::duration;
 use crate::stdx::encoding::text::closest_name;
@@ -20,7 +19,7 @@ const ERRORS_MAX: usize = 20;
 #[derive(Clone, Copy)]
 pub(super) struct Scope<'a> {
     pub directory: &'a Path,
-    pub environment: &'a Pairs,
+    pub environment: &'a Environment,
 }
 
 impl Scope<'_> {
@@ -33,6 +32,9 @@ impl Scope<'_> {
             }
             _ => self.directory.join(path),
         };
+        if !full.is_absolute() {
+            return Err(ValueError::NoDirectory(path.to_owned()));
+        }
         Ok(clean(&full).to_string_lossy().into())
     }
 }
@@ -149,7 +151,7 @@ impl Normalizer<'_> {
             let child = join(path, key);
             if let Some((_, shape)) = fields.iter().find(|(name, _)| name == key) {
                 // The content of a config may well be empty.
-                if key != "content" {
+                if !key.ends_with("content") {
                     self.unset_if_empty(value, shape, &child);
                 }
                 self.visit(value, shape, &child);
@@ -349,7 +351,7 @@ fn list_to_map(
     Ok(())
 }
 
-fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), ValueError> {
+fn pairs(node: &mut Node, environment: Option<&Environment>) -> Result<(), ValueError> {
     list_to_map(node, &|text| {
         Ok(match text.split_once('=') {
             Some((key, value)) => (key.to_owned(), value.into()),
@@ -368,6 +370,7 @@ fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), ValueError>
         };
         if value.is_null() && environment.is_some() {
             value.at.variables = Some(key.as_str().into());
+            value.at.lacking = text.is_none().then(|| key.as_str().into());
         }
         // A variable without a value also hides that of an earlier file.
         *value = Node { tag: Tag::Override, ..Node::new(text.into(), &value.at) };
@@ -449,7 +452,7 @@ pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
         "bind" => {
             let source = required(node, "source")?;
             node.set("source", scope.resolve(&source)?);
-            node.entry("bind").set("x-relative", (!source.starts_with(['/', '~'])).into());
+            node.entry("bind").set_default("x-relative", (!source.starts_with(['/', '~'])).into());
         }
         "image" => drop(required(node, "source")?),
         "volume" if required(node, "source").is_err() => drop(node.take("source")),
@@ -486,7 +489,7 @@ pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
 
 pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
     if let Some(variable) = node.text_of("environment") {
-        node.set("x-content", scope.environment.get(&variable).cloned().into());
+        node.set_default("x-content", scope.environment.get(&variable).cloned().into());
     }
     Ok(())
 }
@@ -509,11 +512,21 @@ pub(super) fn pull_policy(node: &mut Node, _: &Scope) -> Result<(), ValueError> 
     match node.text().unwrap_or_default().as_str() {
         "always" | "never" | "missing" | "if_not_present" | "build" => Ok(()),
         "refresh" | "daily" | "weekly" => Ok(()),
-        other if other.starts_with("every_") => Ok(()),
+        other if other.strip_prefix("every_").and_then(forms::period).is_some() => Ok(()),
         other => Err(ValueError::WrongScalar {
-            expected: "always, never, missing or build",
+            expected: "always, never, missing, build, daily, weekly or a period such as every_12h",
             found: other.to_owned(),
         }),
+    }
+}
+
+pub(super) fn period(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    let text = node.text().unwrap_or_default();
+    match forms::period(&text) {
+        Some(_) => Ok(()),
+        None => {
+            Err(ValueError::WrongScalar { expected: "a period such as 12h or 1w2d", found: text })
+        }
     }
 }
 

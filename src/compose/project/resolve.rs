@@ -1,14 +1,14 @@
 //! Turns the merged tree into the project that runs: profiles, defaults, environment files, and
 //! references between services and resources.
 
-use super::files::Reader;
+use super::files::{EnvFile, Reader};
 use super::model::Pairs;
 use super::source::{Node, Position, join};
+use super::variables::Environment;
 use crate::stdx::encoding::text::closest_name;
 use anyhow::{Result, bail};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 /// Keys of a service that mean the same as a key below `deploy`.
 const DEPLOY_SYNONYMS: [(&str, &[&str]); 4] = [
@@ -21,7 +21,7 @@ const DEPLOY_SYNONYMS: [(&str, &[&str]); 4] = [
 pub(super) fn project(
     root: &mut Node,
     profiles: &[String],
-    environment: &Pairs,
+    environment: &Environment,
     reader: &mut Reader,
 ) -> Result<()> {
     let disabled = select_profiles(root, profiles)?;
@@ -122,7 +122,12 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
 }
 
 /// Adds `env_file` to `environment` and `label_file` to `labels`, whose own entries win.
-fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader) -> Result<()> {
+fn add_files(
+    service: &mut Node,
+    path: &str,
+    outer: &Environment,
+    reader: &mut Reader,
+) -> Result<()> {
     for (files, key) in [("env_file", "environment"), ("label_file", "labels")] {
         let mut values = Pairs::new();
         let lookup =
@@ -134,13 +139,18 @@ fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader)
                 }
                 return Err(entry.error(&format!("{path}.{files}[{index}]"), "`path` is missing"));
             };
-            if entry.is("required", false) && !Path::new(&file).exists() {
-                continue;
-            }
 
-            let origin = format!("{}: ", entry.at.describe(&format!("{path}.{files}[{index}]")));
-            let raw = entry.get("format").is_some();
-            reader.read_env(Path::new(&file), &origin, raw, &lookup, &mut values)?;
+            let file = EnvFile {
+                path: file.into(),
+                origin: format!("{}: ", entry.at.describe(&format!("{path}.{files}[{index}]"))),
+                is_raw: entry.get("format").is_some(),
+                is_required: !entry.is("required", false),
+            };
+            if key == "environment" {
+                reader.read_service_env(&file, &lookup, &mut values)?;
+            } else {
+                reader.read_env(&file.path, &file.origin, false, &lookup, &mut values)?;
+            }
         }
 
         let Some(Node { at, .. }) = service.take(files) else { continue };

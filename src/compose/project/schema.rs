@@ -146,7 +146,7 @@ const SERVICE: Shape = Fields(&[
     ("profiles", List(&Text)),
     ("provider", Refuse("it runs a plugin of Docker Compose, not a container")),
     ("pull_policy", Then(&Text, normalize::pull_policy)),
-    ("pull_refresh_after", Warn("an image is pulled only when a container starts")),
+    ("pull_refresh_after", Then(&Text, normalize::period)),
     ("read_only", Flag),
     ("restart", Then(&Text, normalize::restart)),
     ("runtime", Text),
@@ -272,6 +272,7 @@ const BIND: Shape = Fields(&[
     ("propagation", OneOf(forms::PROPAGATIONS)),
     ("recursive", Warn("a bind includes the mounts below it")),
     ("selinux", Warn("the node does not relabel a bind")),
+    ("x-relative", Flag),
 ]);
 
 const VOLUME_MOUNT: Shape = Fields(&[
@@ -381,4 +382,5 @@ const DATA: Shape = Fields(&[
     ("labels", Pairs),
     ("name", Text),
     ("template_driver", DATA_DRIVER),
+    ("x-content", Text),
 ]);

@@ -4,6 +4,7 @@ use crate::object::schema::decode::yaml_guard;
 use crate::stdx::encoding::duration;
 use anyhow::{Result, anyhow};
 use serde::de::{self, DeserializeSeed, Deserializer, VariantAccess as _};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,19 +39,26 @@ impl Budget {
     }
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Position {
     pub file: Arc<str>,
     pub line: usize,
     /// The names of the variables that have supplied a part of the value, separated by commas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variables: Option<Arc<str>>,
+    /// The same for the variables that the value refers to, and that are not set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacking: Option<Arc<str>>,
 }
 
 impl Position {
     /// `compose.yaml:12: PATH`.
     pub(super) fn describe(&self, path: &str) -> String {
         let separator = if path.is_empty() { "" } else { ": " };
-        format!("{}:{}{separator}{path}", self.file, self.line.max(1))
+        match self.line {
+            0 => format!("{}{separator}{path}", self.file),
+            line => format!("{}:{line}{separator}{path}", self.file),
+        }
     }
 }
 
@@ -251,6 +259,16 @@ impl Locations {
         names
     }
 
+    /// Returns the variables that the value of a key refers to, and that are not set.
+    pub(super) fn lacking(&self, keys: &[&str]) -> Vec<&str> {
+        let node = keys.iter().try_fold(&self.0, |node, key| match &node.content {
+            Content::Map(map) => map.get(*key),
+            _ => None,
+        });
+        let names = node.and_then(|node| node.at.lacking.as_deref());
+        names.into_iter().flat_map(|list| list.split(',')).collect()
+    }
+
     pub(super) fn describe(&self, keys: &[&str]) -> String {
         let mut node = Some(&self.0);
         let mut at = &self.0.at;
@@ -331,7 +349,8 @@ impl Seed<'_> {
     fn node<E: de::Error>(self, content: Content) -> Result<Node, E> {
         let text = if let Content::Scalar(Value::String(text)) = &content { text.len() } else { 0 };
         self.source.budget.spend(NODE_BYTES + text).map_err(E::custom)?;
-        let at = Position { file: self.source.file.clone(), line: self.line, variables: None };
+        let at =
+            Position { file: self.source.file.clone(), line: self.line, ..Position::default() };
         Ok(Node { content, at, tag: Tag::Merge })
     }
 }

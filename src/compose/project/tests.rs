@@ -1,7 +1,8 @@
 //! Loads small projects from text and from files.
 
 use super::model::{Pairs, Project};
-use super::{Options, forms, from_text, load_in};
+use super::stored::Variables;
+use super::{Options, forms, from_text, load};
 use anyhow::Result;
 use serde_json::{Value, json};
 
@@ -9,16 +10,15 @@ fn pairs(entries: &[(&str, &str)]) -> Pairs {
     entries.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Writes the files and loads them. Paths in the document start with `ROOT`.
+/// Loads the files as a project in one directory. Paths in the document start with `ROOT`.
 fn load_files(files: &[(&str, &[u8])], options: Options) -> Result<Project> {
-    let directory = tempfile::tempdir()?;
-    for (name, bytes) in files {
-        let path = directory.path().join(name);
-        std::fs::create_dir_all(path.parent().unwrap())?;
-        std::fs::write(path, bytes)?;
-    }
-    let mut project = load_in(directory.path(), &Options { name: "app".into(), ..options })?;
-    let document = project.document.to_string().replace(directory.path().to_str().unwrap(), "ROOT");
+    let directory = std::path::Path::new("/home/ann/app");
+    let disk = files.iter().map(|(name, bytes)| (directory.join(name), *bytes));
+    let options = Options { name: "app".into(), working_directory: directory.into(), ..options };
+
+    let disk = std::collections::BTreeMap::from_iter(disk);
+    let (mut project, _) = load(&options, &disk, &Variables::default())?;
+    let document = project.document.to_string().replace("/home/ann/app", "ROOT");
     project.document = serde_json::from_str(&document)?;
     Ok(project)
 }

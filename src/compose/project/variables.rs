@@ -2,11 +2,14 @@
 
 use super::model::Pairs;
 use super::source::{Budget, Content, Node, Position, TooLarge, join};
+use super::stored::{Edits, Variables};
 use crate::stdx::encoding::duration::split_while;
 use anyhow::{Result, anyhow};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
 
 const NESTING_MAX: usize = 32;
 /// The variable that holds the name of the stack.
@@ -15,17 +18,70 @@ pub(super) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// Gives the value of a variable.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
+/// The variables that a file can refer to. It notes which ones are asked for, because a stack stores only
+/// those.
+#[derive(Default)]
+pub(super) struct Environment {
+    values: Pairs,
+    asked: Rc<RefCell<BTreeSet<String>>>,
+}
+
+impl Environment {
+    pub(super) fn get(&self, name: &str) -> Option<&String> {
+        self.asked.borrow_mut().insert(name.to_owned());
+        self.values.get(name)
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.values.contains_key(name)
+    }
+
+    /// Returns these variables together with `weaker` ones, which they override.
+    pub(super) fn over(&self, mut weaker: Pairs) -> Self {
+        weaker.extend(self.values.clone());
+        Self { values: weaker, asked: self.asked.clone() }
+    }
+
+    /// Returns the names that were asked for, here or in an environment that is derived from this one.
+    pub(super) fn asked(&self) -> BTreeSet<String> {
+        self.asked.borrow().clone()
+    }
+}
+
 /// What all the files of a project share while they are read.
 pub(super) struct Shared {
     pub budget: Budget,
     pub warnings: Vec<String>,
+    /// The stack's values for the variables that this machine lacks.
+    pub stored: Variables,
+    pub edits: Edits,
     /// The first use of each variable that has neither a value nor a default.
     unset: BTreeMap<String, String>,
 }
 
 impl Shared {
     pub(super) fn new() -> Self {
-        Self { budget: Budget::new(), warnings: Vec::new(), unset: BTreeMap::new() }
+        Self {
+            budget: Budget::new(),
+            warnings: Vec::new(),
+            stored: Variables::default(),
+            edits: Edits::new(),
+            unset: BTreeMap::new(),
+        }
+    }
+
+    /// Changes or removes those of the variables that `stack env` has edited.
+    pub(super) fn edit(&self, variables: &mut Pairs) {
+        for (name, edit) in &self.edits {
+            if let (Some(_), Some(value)) = (variables.remove(name), edit) {
+                variables.insert(name.clone(), value.clone());
+            }
+        }
+    }
+
+    /// Returns the variables that `stack env` has set.
+    pub(super) fn set_by_edits(&self) -> Pairs {
+        self.edits.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect()
     }
 
     pub(super) fn unset_warnings(&self) -> Vec<String> {
@@ -35,21 +91,29 @@ impl Shared {
     }
 
     /// Interpolates the values of a tree. Keys stay as they are.
-    pub(super) fn interpolate(&mut self, node: &mut Node, path: &str, env: &Pairs) -> Result<()> {
+    pub(super) fn interpolate(
+        &mut self,
+        node: &mut Node,
+        path: &str,
+        env: &Environment,
+    ) -> Result<()> {
         match &mut node.content {
             Content::Scalar(Value::String(text)) if text.contains('$') => {
-                let used = RefCell::new(BTreeSet::new());
+                let asked = RefCell::new(BTreeSet::new());
                 let lookup = |key: &str| {
-                    let value = env.get(key)?;
-                    if !value.is_empty() && key != PROJECT_NAME {
-                        used.borrow_mut().insert(key.to_owned());
-                    }
-                    Some(value.clone())
+                    asked.borrow_mut().insert(key.to_owned());
+                    env.get(key).cloned()
                 };
                 *text = self.expand(text, &node.at.describe(path), &lookup)?;
 
-                let used = Vec::from_iter(used.into_inner());
-                node.at.variables = (!used.is_empty()).then(|| used.join(",").into());
+                let mut asked = asked.into_inner();
+                asked.remove(PROJECT_NAME);
+                if !asked.is_empty() {
+                    let is_used =
+                        |key: &&String| env.get(key).is_some_and(|value| !value.is_empty());
+                    node.at.variables = joined(asked.iter().filter(is_used));
+                    node.at.lacking = joined(asked.iter().filter(|key| !env.has(key)));
+                }
             }
             Content::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
@@ -71,8 +135,8 @@ impl Shared {
         template.read(0, true).map_err(|error| anyhow!("{place}: {error}"))
     }
 
-    /// Adds the variables of an environment file to `into`. In values, `outer` takes precedence
-    /// over `into`. A `raw` file has no quotes, inline comments or variables.
+    /// Adds the variables of an environment file to `into`, and returns them. In values, `outer` takes
+    /// precedence over `into`. A `raw` file has no quotes, inline comments or variables.
     pub(super) fn read_env(
         &mut self,
         file: &str,
@@ -80,10 +144,11 @@ impl Shared {
         raw: bool,
         outer: Lookup,
         into: &mut Pairs,
-    ) -> Result<()> {
+    ) -> Result<Pairs> {
+        let mut entries = Pairs::new();
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let mut rest = text.as_str();
-        let mut at = Position { file: file.into(), line: 1, variables: None };
+        let mut at = Position { file: file.into(), line: 1, ..Position::default() };
         let mut counted = 0;
         loop {
             rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
@@ -92,7 +157,7 @@ impl Shared {
             counted = offset;
 
             if rest.is_empty() {
-                return Ok(());
+                return Ok(entries);
             }
             if rest.starts_with('#') {
                 rest = split_line(rest).1;
@@ -113,17 +178,28 @@ impl Shared {
                 Some(after) => {
                     let template;
                     (template, rest) = env_value(after).map_err(|e| anyhow!("{place}: {e}"))?;
-                    let lookup = |key: &str| outer(key).or_else(|| into.get(key).cloned());
-                    Some(self.expand(&template, &place, &lookup)?)
+                    let stored = std::mem::take(&mut self.stored.project);
+                    let lookup = |key: &str| {
+                        outer(key).or_else(|| into.get(key).or(stored.get(key)).cloned())
+                    };
+                    let value = self.expand(&template, &place, &lookup)?;
+                    self.stored.project = stored;
+                    Some(value)
                 }
             };
 
-            if let Some(value) = value {
+            if let Some(value) = self.edits.get(key).cloned().unwrap_or(value) {
                 self.budget.spend(128 + value.len()).map_err(|e| anyhow!("{place}: {e}"))?;
-                into.insert(key.to_owned(), value);
+                into.insert(key.to_owned(), value.clone());
+                entries.insert(key.to_owned(), value);
             }
         }
     }
+}
+
+fn joined<'a>(names: impl Iterator<Item = &'a String>) -> Option<Arc<str>> {
+    let names = Vec::from_iter(names.map(String::as_str));
+    (!names.is_empty()).then(|| names.join(",").into())
 }
 
 fn split_line(text: &str) -> (&str, &str) {

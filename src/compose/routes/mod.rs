@@ -16,7 +16,8 @@ pub(crate) mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::host_flag::{HostFlag, parse_host_name};
 use self::proxy::{ProxyRoutes, ReadFiles};
@@ -33,7 +34,7 @@ pub(crate) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
 pub(crate) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
 
 /// The service and port to which a route leads.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Backend {
     /// The name in the Compose file.
     pub service: String,
@@ -42,7 +43,8 @@ pub(crate) struct Backend {
 }
 
 /// A host name that the stack serves.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Site {
     pub service: String,
     pub host: String,
@@ -97,6 +99,29 @@ impl Routes {
 
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, request, deployed)?;
+        routes.check_sites_bypass_nothing()?;
+        Ok(routes)
+    }
+
+    /// Returns the routes that a client has collected, with the ports that the project or `deployed` tell.
+    pub(crate) fn submitted(
+        project: &mut Project,
+        flags: &[String],
+        proxy: Option<ProxyRoutes>,
+        deployed: &[Value],
+    ) -> Result<Self> {
+        if let Some(proxy) = &proxy {
+            proxy.remove_from(project);
+        }
+        let parse = |text: &String| text.parse().with_context(|| format!("spec.sites: {text:?}"));
+        let request = Request {
+            added: flags.iter().map(parse).collect::<Result<_>>()?,
+            ..Request::default()
+        };
+
+        let mut routes = Self { proxy, ..Self::default() };
+        routes.add_sites_of_file(project)?;
+        routes.add_sites_of_flags(project, &request, &[])?;
         routes.check_sites_bypass_nothing()?;
         routes.fill_in_ports(project, deployed);
         Ok(routes)
@@ -266,7 +291,14 @@ mod tests {
             uses_proxy_routes: None,
         };
         let ingress = json!({"metadata": {"annotations": {HOST_FLAGS: earlier}}});
-        Routes::collect(&mut from_text(FILE).unwrap(), &request, &[ingress], &|_| Ok(Vec::new()))
+        let project = &mut from_text(FILE).unwrap();
+        let flags = Routes::collect(project, &request, &[ingress], &|_| Ok(Vec::new()))?.flags;
+        Routes::submitted(
+            project,
+            &Vec::from_iter(flags.iter().map(ToString::to_string)),
+            None,
+            &[],
+        )
     }
 
     #[test]
@@ -300,8 +332,7 @@ mod tests {
         let service = json!({"metadata":
             {"labels": {SERVICE_LABEL: "api"}, "annotations": {FOUND_PORT: "8000"}}});
         let project = &mut from_text(FILE).unwrap();
-        let routes =
-            Routes::collect(project, &Request::default(), &[service], &|_| Ok(Vec::new())).unwrap();
+        let routes = Routes::submitted(project, &[], None, &[service]).unwrap();
         assert_eq!(routes.sites["api.example.com"].port, Some(8000));
     }
 }

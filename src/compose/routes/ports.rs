@@ -32,6 +32,11 @@ pub(crate) fn obvious(ports: &BTreeSet<u16>) -> Option<u16> {
     }
 }
 
+/// Returns a list such as `80, 443`.
+pub(crate) fn joined(ports: &BTreeSet<u16>) -> String {
+    Vec::from_iter(ports.iter().map(u16::to_string)).join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

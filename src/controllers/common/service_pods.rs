@@ -10,7 +10,9 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::pods::{is_ready, is_terminal, on_node};
 use crate::model::{health_checks, host_reachability, service_budget};
+use crate::object::annotations::{FORMER_PORTS, former_ports};
 use crate::object::selector::Selector;
+use crate::object::well_known::label::{POD_TEMPLATE_HASH, REVISION_HASH};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
@@ -158,6 +160,16 @@ pub struct Port {
 
 /// Resolves the Service's target ports on a pod. Named ports that the pod lacks are omitted.
 pub fn ports(service: &Service, pod: &CachedPod) -> Vec<Port> {
+    let revision = pod.label(POD_TEMPLATE_HASH).or(pod.label(REVISION_HASH));
+    let former = former_ports(service.annotation(FORMER_PORTS).unwrap_or(""));
+    let former = Vec::from_iter(former.filter(|former| Some(former.revision) == revision));
+    let port_of_pod = |wanted: &ServicePort| {
+        let target = find_port(pod, wanted)?;
+        let is_tcp = protocol(wanted) == "TCP";
+        let found = former.iter().find(|former| is_tcp && i32::from(former.target) == target);
+        Some(found.map_or(target, |former| former.port.into()))
+    };
+
     let spec = service.spec.as_ref();
     let mut ports: Vec<Port> = spec
         .and_then(|spec| spec.ports.as_ref())
@@ -166,7 +178,7 @@ pub fn ports(service: &Service, pod: &CachedPod) -> Vec<Port> {
         .filter_map(|wanted| {
             Some(Port {
                 name: wanted.name.clone().unwrap_or_default(),
-                port: find_port(pod, wanted)?,
+                port: port_of_pod(wanted)?,
                 protocol: protocol(wanted).to_owned(),
                 app_protocol: wanted.app_protocol.clone(),
             })

@@ -128,6 +128,19 @@ impl SharedImage {
     }
 }
 
+/// The resource whose permissions govern pushed images.
+pub(crate) const RBAC_GROUP: &str = "clusterd.io";
+pub(crate) const RBAC_RESOURCE: &str = "images";
+
+/// The list of pushed images, for the components of a master. It checks no permission.
+#[async_trait::async_trait]
+pub(crate) trait PushedImages: Send + Sync + 'static {
+    /// Returns the images that a namespace's pods can use, without the earlier builds.
+    async fn usable_in(&self, namespace: &str) -> crate::object::status::Result<Vec<SharedImage>>;
+
+    async fn remove(&self, namespace: &str, name: &str) -> crate::object::status::Result<()>;
+}
+
 /// A short hash that identifies a revision of a workload, or a pod that belongs to none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UserKey(pub String);

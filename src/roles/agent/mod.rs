@@ -235,7 +235,7 @@ async fn start_node(
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
     fencing.answer_rivals(&name, &served, recorder);
     clocks::serve(&served);
-    started.serve_request_path(&served);
+    started.serve_questions(&served);
     started.serve_volumes(&served);
     started.images.connect(&served, Arc::new(masters));
     super::upgrade::serve(&served, &flags.upgrade, &flags.data_dir, None, tasks)?;

@@ -220,6 +220,18 @@ pub(in crate::roles) fn component_client_factory(api: &Arc<Api>) -> components::
     })
 }
 
+/// Returns the clients with which the stack controller acts as the users who have submitted Stacks.
+pub(super) fn user_client_factory(api: &Arc<Api>) -> components::UserClients {
+    let api = api.clone();
+    Arc::new(move |user, term| {
+        let client = LocalClient::new(api.clone(), user, "stacks");
+        match term {
+            Some(term) => Arc::new(client.in_term(term)),
+            None => Arc::new(client),
+        }
+    })
+}
+
 /// Lists each stored resource once, in the version that comes first in discovery.
 pub(in crate::roles) fn served_kinds(api: &Arc<Api>) -> Kinds {
     let api = api.clone();

@@ -18,8 +18,8 @@ use crate::api::bootstrap;
 use crate::api::masters::records;
 use crate::api::objects::SharedObjects;
 use crate::certificates::Pki;
-use crate::client::SharedClient;
 use crate::client::detour::Detour;
+use crate::client::{SharedClient, User};
 use crate::cluster::membership::discovery::MasterUrls;
 use crate::cluster::membership::store_health::endpoints::serving_masters;
 use crate::cluster::membership::tunnel::directory::ClusterDirectory;
@@ -29,14 +29,17 @@ use crate::cluster::upgrades;
 use crate::config::cluster_settings::node_ports;
 use crate::config::cluster_settings::{self, families};
 use crate::config::{ServerOptions, disable};
+use crate::controllers::common::definition::{DefinitionController, OwnKind};
 use crate::controllers::{
     self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests,
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
+use crate::interfaces::fan_out::FanOut;
 use crate::model::cluster_identity::Addresses;
+use crate::object::stack;
 use crate::object::storage_class::DATA_CONTROLLER;
-use crate::reconcile::{Informers, Recorder, job_events};
+use crate::reconcile::{Informers, Recorder, driver, job_events};
 use crate::recovery::snapshots;
 use crate::recovery::snapshots::identity::{self, Lookout};
 use crate::recovery::volumes;
@@ -47,7 +50,7 @@ use crate::stdx::net::ip::IpCidr;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::background_job::Registry;
 use crate::store::Store;
-use crate::{federation, runtime, scheduler};
+use crate::{federation, runtime, scheduler, stacks};
 
 pub const ROLE_AGGREGATOR: &str =
     "system:serviceaccount:kube-system:clusterrole-aggregation-controller";
@@ -55,6 +58,9 @@ pub const ROLE_AGGREGATOR: &str =
 /// Creates an API client for the named user. If a Raft term is given, the client's writes are fenced:
 /// they fail once that term has ended.
 pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
+
+/// Like [`Clients`], for a user with the groups that an authenticator has found.
+pub type UserClients = Arc<dyn Fn(User, Option<u64>) -> SharedClient + Send + Sync>;
 
 /// The clients, stores and configuration that a master's components need.
 #[derive(Clone)]
@@ -66,6 +72,7 @@ pub struct Dependencies {
     pub scheduler: scheduler::config::SchedulerConfig,
 
     pub clients: Clients,
+    pub user_clients: UserClients,
     /// The Raft term that fences the writes of leader components.
     pub term: Option<u64>,
 
@@ -129,7 +136,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 27] = [
+const ALL: [(&str, Placement, Start); 28] = [
     ("identity", Placement::Leader, |deps, tasks| Box::pin(start_identity(deps, tasks))),
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
@@ -148,6 +155,7 @@ const ALL: [(&str, Placement, Start); 27] = [
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
     ("volume data", Placement::Leader, |deps, tasks| Box::pin(start_volume_data(deps, tasks))),
     ("Helm charts", Placement::Leader, |deps, tasks| Box::pin(start_helm(deps, tasks))),
+    ("stacks", Placement::Leader, |deps, tasks| Box::pin(start_stacks(deps, tasks))),
     ("upgrades", Placement::Leader, |deps, tasks| Box::pin(start_upgrade_driver(deps, tasks))),
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
@@ -462,6 +470,32 @@ async fn start_helm(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
         data_dir: options.data_dir.clone(),
     };
     helm::start(context, tasks);
+    Ok(())
+}
+
+async fn start_stacks(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let directory = ClusterDirectory { store: deps.store.clone(), registry: deps.nodes.clone() };
+    let user_clients = deps.user_clients.clone();
+    let term = deps.term;
+    let context = stacks::Context {
+        client: deps.client(stack::CONTROLLER),
+        client_of: Arc::new(move |user| user_clients(user, term)),
+        nodes: FanOut::new(Arc::new(directory)).probing(),
+        pushed_images: deps.telemetry.images.clone(),
+        clock: deps.clock.clone(),
+    };
+    let executor = stacks::start(context, &deps.informers, tasks);
+
+    let kind = OwnKind {
+        controller: "stack-definition",
+        name: stacks::DEFINITION_NAME,
+        definition: stacks::DEFINITION,
+    };
+    driver::start(
+        tasks,
+        Arc::new(DefinitionController::new(kind, &deps.informers, tasks)),
+        executor,
+    );
     Ok(())
 }
 

@@ -467,6 +467,7 @@ fn component_dependencies(
         options: options.clone(),
         settings: master.settings.clone(),
         clients,
+        user_clients: self::api::user_client_factory(api),
         term: None,
         scheduler: options.scheduler.load()?,
         acme: options

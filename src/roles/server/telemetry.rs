@@ -49,7 +49,7 @@ pub struct Telemetry {
     monitoring: Option<Monitoring>,
     querier: ClusterQuerier,
     fan_out: FanOut,
-    images: Arc<ImageService>,
+    pub(super) images: Arc<ImageService>,
     diagnosis: Arc<Diagnosis>,
     pki: Arc<certificates::Pki>,
 }
@@ -223,7 +223,7 @@ impl Telemetry {
     /// Adds the kubelet and the pods of this master's node.
     pub(super) fn add_node(&self, name: &str, node: &Started, tasks: &Tasks) {
         self.node_services.set_kubelet(node.streams.clone());
-        node.serve_request_path(&self.node_services);
+        node.serve_questions(&self.node_services);
         node.serve_volumes(&self.node_services);
         node.images.connect(&self.node_services, self.images.clone());
         if let Some(monitoring) = &self.monitoring {

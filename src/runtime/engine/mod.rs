@@ -314,6 +314,8 @@ pub struct EngineEvent {
 pub enum EventKind {
     /// The container started.
     Started,
+    /// Somebody has sent a signal to the container, as `docker stop` does.
+    Signalled,
     /// The container exited.
     Died,
     /// The container was removed.

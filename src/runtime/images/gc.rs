@@ -159,9 +159,11 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
         records.adopt_staged(&images, now);
 
         for image in &images {
+            let is_kept = records.is_kept(image);
             let Some(record) = records.images.get_mut(&image.id) else { continue };
             let mut names = image.tags.iter().chain(&image.digests).chain([&image.id]);
-            let is_used = ids_in_use.contains(&image.id)
+            let is_used = is_kept
+                || ids_in_use.contains(&image.id)
                 || names.any(|name| wanted.contains(&canonical_name(name)));
 
             let last_used =

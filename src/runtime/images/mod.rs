@@ -8,6 +8,7 @@
 //! | `pull`, `registries`, `credentials` | pulls, mirrors, pull secrets and the node's logins |
 //! | `registry_tls`, `providers` | the certificates of registries; credential providers |
 //! | `shared` | images that are pushed to the cluster, or come from other nodes |
+//! | `pinned`, `ahead` | the exact image that a pod names, and finding it before the pod exists |
 //! | `records` | which images this node pulled, and which pods may use them |
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |
@@ -18,6 +19,7 @@
 
 pub(super) mod account_cache;
 pub(in crate::runtime) mod accounts;
+pub(super) mod ahead;
 mod credentials;
 pub(crate) mod declared_volumes;
 pub mod embedded;
@@ -26,6 +28,7 @@ pub(crate) mod gc;
 mod import;
 mod manager;
 pub(crate) mod options;
+mod pinned;
 pub(crate) mod populate;
 mod providers;
 mod pull;
@@ -112,6 +115,10 @@ struct ImageRequest<'a> {
     /// The registry credentials from the pod's `imagePullSecrets`.
     logins: Vec<Login>,
     missing_secrets: Vec<&'a str>,
+    /// The pod whose token a credential provider gets.
+    token_pod: &'a core::Pod,
+    /// Whether `model` is a pod that does not exist yet. It then has no events and no back-off.
+    is_ahead: bool,
 }
 
 impl<'a> ImageRequest<'a> {
@@ -131,7 +138,8 @@ impl<'a> ImageRequest<'a> {
                 None => missing_secrets.push(wanted.name.as_str()),
             }
         }
-        Self { host, model, unit, reference, logins, missing_secrets }
+        let token_pod = &model.pod;
+        Self { host, model, unit, reference, logins, missing_secrets, token_pod, is_ahead: false }
     }
 
     async fn ensure(&self, policy: Option<&str>) -> Result<Image, ImageError> {
@@ -151,6 +159,15 @@ impl<'a> ImageRequest<'a> {
         let sample = embedded::sample_name_in_docker(&name);
         let name = sample.map_or(name, str::to_owned);
 
+        let pushed = match self.pin(pushed.is_some()) {
+            Some(pin) if pin.pushed.is_empty() => {
+                return Box::pin(self.ensure_pinned(&name, &pin, policy)).await;
+            }
+            Some(pin) => shared::with_id(self.host, self.model.pod.namespace(), &name, &pin.pushed)
+                .or(pushed),
+            None => pushed,
+        };
+
         let found = match &pushed {
             Some(PushedImage { images, id }) => images.find(self.host, id).await,
             None if policy == "Always" => return self.pull(&name, Origin::Registry).await,
@@ -158,30 +175,38 @@ impl<'a> ImageRequest<'a> {
         };
 
         match found {
-            Ok(Some(image)) => {
-                let message = format!(
-                    "Container image {reference:?} already present on machine and can be accessed \
-                     by the pod"
-                );
-                self.record_event(EventType::Normal, "Pulled", message);
-                Ok(image)
-            }
+            Ok(Some(image)) => Ok(self.already_present(image)),
             // As upstream, an image that the pod lacks credentials for is reported as not present.
             Ok(None) if policy == "Never" && pushed.is_none() && sample.is_none() => {
-                let reason = "ErrImageNeverPull";
-                let message = format!(
-                    "Container image {reference:?} is not present with pull policy of Never"
-                );
-                self.record_event(EventType::Warning, reason, message.clone());
-                self.record_event(EventType::Warning, "Failed", format!("Error: {reason}"));
-                let retry = Some(self.host.clock.now() + PULL_DELAY);
-                Err(ImageError { waiting: waiting_state(reason, message), retry })
+                Err(self.never_pulled())
             }
             Ok(None) => {
                 self.pull(&name, pushed.map_or(Origin::NodeOrRegistry, Origin::Pushed)).await
             }
             Err(error) => Err(self.inspection_error(&name, &error)),
         }
+    }
+
+    fn already_present(&self, image: Image) -> Image {
+        let message = format!(
+            "Container image {:?} already present on machine and can be accessed by the pod",
+            self.reference
+        );
+        self.record_event(EventType::Normal, "Pulled", message);
+        image
+    }
+
+    fn never_pulled(&self) -> ImageError {
+        let reason = "ErrImageNeverPull";
+        let message = format!(
+            "Container image {:?} is not present with pull policy of Never",
+            self.reference
+        );
+        self.record_event(EventType::Warning, reason, message.clone());
+        self.record_event(EventType::Warning, "Failed", format!("Error: {reason}"));
+
+        let retry = Some(self.host.clock.now() + PULL_DELAY);
+        ImageError { waiting: waiting_state(reason, message), retry }
     }
 
     fn inspection_error(&self, name: &str, error: &anyhow::Error) -> ImageError {
@@ -203,6 +228,12 @@ impl<'a> ImageRequest<'a> {
         }
 
         let Some(image) = found else { return Ok(None) };
+        self.if_allowed(image, name).await
+    }
+
+    /// Returns the image if the pod may use it under this name without a pull.
+    async fn if_allowed(&self, image: Image, name: &str) -> anyhow::Result<Option<Image>> {
+        let host = self.host;
         let records = host.images.records.load(&host.config.data_dir).await?;
         if records.lock().authorize_use(&image, name, &self.logins, host.clock.now()) {
             return Ok(Some(image));
@@ -215,7 +246,7 @@ impl<'a> ImageRequest<'a> {
     }
 
     fn requester(&self) -> Option<Requester<'a>> {
-        Requester::new(&self.host.client, &self.model.pod)
+        Requester::new(&self.host.client, self.token_pod)
     }
 
     async fn pull(&self, name: &str, origin: Origin<'_>) -> Result<Image, ImageError> {
@@ -256,7 +287,9 @@ impl<'a> ImageRequest<'a> {
                 let message = format!("Failed to pull image {reference:?}: {error}");
                 self.record_event(EventType::Warning, "Failed", message);
                 self.record_event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-                host.images.record_failure(key, format!("ErrImagePull: {error}"));
+                if !self.is_ahead {
+                    host.images.record_failure(key, format!("ErrImagePull: {error}"));
+                }
                 // Sync the pod again shortly, to change the waiting reason from ErrImagePull to
                 // ImagePullBackOff.
                 let retry = Some(host.clock.now() + PULL_ERROR_SHOWN);
@@ -283,7 +316,7 @@ impl<'a> ImageRequest<'a> {
     }
 
     fn report_missing_secrets(&self) {
-        if self.missing_secrets.is_empty() {
+        if self.missing_secrets.is_empty() || self.is_ahead {
             return;
         }
         let message = format!(
@@ -297,6 +330,7 @@ impl<'a> ImageRequest<'a> {
 
     fn record_event(&self, kind: EventType, reason: &str, message: String) {
         match self.unit {
+            _ if self.is_ahead => {}
             Some(unit) => self.host.record_container_event(self.model, unit, kind, reason, message),
             None => self.host.pod_event(self.model, kind, reason, message),
         }

@@ -46,7 +46,7 @@ struct Pulled<'a> {
 }
 
 /// Reads the registries file. It is read for each pull, so a change needs no restart.
-async fn read_registries(host: &Host) -> Result<Registries> {
+pub(super) async fn read_registries(host: &Host) -> Result<Registries> {
     let path = host.images.options.private_registry.clone();
     run_on_blocking_thread(move || Ok(Registries::load(path.as_deref())?)).await
 }
@@ -236,6 +236,11 @@ pub(super) async fn account_logins(
     }
     logins.retain(|login| login.owner_uid.is_some());
     Ok(logins)
+}
+
+/// Whether a credential provider of this node gives logins for the token of a pod.
+pub(super) async fn needs_pod_token(host: &Host) -> Result<bool> {
+    Ok(load_providers(host).await?.use_service_accounts())
 }
 
 async fn load_providers(host: &Host) -> Result<&Providers> {

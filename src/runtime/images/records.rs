@@ -21,6 +21,7 @@ use tokio::sync::OnceCell;
 use super::credentials::Login;
 use super::reference::{Reference, canonical_name};
 use crate::model::shared_images::ImageId;
+use crate::model::stack::images::familiar_name;
 use crate::runtime::engine::Image;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::ids;
@@ -109,6 +110,12 @@ pub(super) struct Records {
     /// The pulled images, by image id.
     pub images: BTreeMap<String, ImageRecord>,
     intents: Vec<PullIntent>,
+    /// The IDs, digests and names of the images that stacks need, also for a rollback.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept: BTreeSet<String>,
+    /// The names under which images were pinned, by image id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pinned_names: BTreeMap<String, BTreeSet<String>>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -298,6 +305,23 @@ impl Records {
             let record = ImageRecord { pulled_at_seconds: now.as_second(), ..Default::default() };
             self.images.entry(image.id.clone()).or_insert(record).names.insert(name.clone());
         }
+    }
+
+    pub(super) fn has_had_name(&self, id: &str, name: &str) -> bool {
+        self.pinned_names.get(id).is_some_and(|names| names.contains(name))
+    }
+
+    /// Records a name of an image, and forgets the images that are not `present`.
+    pub(super) fn remember_name(&mut self, id: &str, name: String, present: &[Image]) {
+        self.pinned_names.retain(|id, _| present.iter().any(|image| image.id == *id));
+        self.pinned_names.entry(id.to_owned()).or_default().insert(name);
+    }
+
+    /// Whether a stack needs the image.
+    pub(super) fn is_kept(&self, image: &Image) -> bool {
+        let digests = image.digests.iter().filter_map(|digest| Some(digest.split_once('@')?.1));
+        let tags = image.tags.iter().map(|tag| familiar_name(tag));
+        digests.chain(tags).chain([image.id.as_str()]).any(|identity| self.kept.contains(identity))
     }
 
     pub(super) fn is_empty(&self) -> bool {

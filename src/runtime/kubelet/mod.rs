@@ -30,6 +30,7 @@ use super::options::KubeletOptions;
 use super::pod::config_cache::{ConfigCache, OnChange};
 use super::server;
 use super::server::listener::{self, Listener};
+use super::stack_service::StackService;
 use super::static_pods::{self, ManifestSource};
 use super::volumes::copies::service::VolumeService;
 use super::worker::Event;
@@ -199,6 +200,11 @@ impl Node {
     /// Returns the service that lists the sockets on which pods listen.
     pub(crate) fn socket_service(&self) -> Arc<dyn NodeService> {
         Arc::new(SocketService(self.kubelet.host.clone()))
+    }
+
+    /// Returns the service that answers the stack controller.
+    pub(crate) fn stack_service(&self) -> Arc<dyn NodeService> {
+        Arc::new(StackService(self.kubelet.clone()))
     }
 
     /// Lets pods use the images that are pushed to the cluster, once the result has been connected.

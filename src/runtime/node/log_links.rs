@@ -56,7 +56,7 @@ impl LogLinks {
                 self.warn_on_error(self.add_container_links(docker, &event.id, &event.labels))
             }
             EventKind::Removed => self.warn_on_error(self.remove(&event.id)),
-            EventKind::Died => {}
+            EventKind::Signalled | EventKind::Died => {}
         }
     }
 

@@ -79,17 +79,24 @@ impl Worker {
 
     fn try_admit(&self, node: &core::Node) -> Result<(), Rejection> {
         let pod = &self.model.pod;
-        if let Some(field) = container_spec::unsupported(&self.model) {
-            let message = format!("{field} is not supported by this node");
-            return Err(Rejection::new("UnsupportedField", message));
-        }
-        if let Some((reason, message)) = check_node_admission(&self.kubelet, pod) {
-            return Err(Rejection::new(reason, message));
-        }
-
-        sysctls::check(pod, &self.kubelet.options.allowed_unsafe_sysctls)?;
+        check_pod_alone(&self.kubelet, &self.model)?;
         self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
     }
+}
+
+/// Makes the checks of admission that do not depend on the node's other pods.
+pub(in crate::runtime) fn check_pod_alone(
+    kubelet: &Kubelet,
+    model: &PodModel,
+) -> Result<(), Rejection> {
+    if let Some(field) = container_spec::unsupported(model) {
+        let message = format!("{field} is not supported by this node");
+        return Err(Rejection::new("UnsupportedField", message));
+    }
+    if let Some((reason, message)) = check_node_admission(kubelet, &model.pod) {
+        return Err(Rejection::new(reason, message));
+    }
+    sysctls::check(&model.pod, &kubelet.options.allowed_unsafe_sysctls)
 }
 
 /// Returns the reason and message if a shutdown, resource pressure or a lack of devices forbids a new pod.

@@ -140,6 +140,10 @@ impl Worker {
             self.forget_container(&name, &event.id);
             return;
         }
+        if event.kind == EventKind::Signalled {
+            self.signalled.insert(name, event.id);
+            return;
+        }
 
         match self.kubelet.engine().inspect(&event.id).await {
             Ok(container) => self.update_container(&name, container),

@@ -57,6 +57,7 @@ mod setup;
 pub mod start_limiter;
 pub mod status;
 mod stopping;
+mod task;
 mod termination_message;
 mod trial;
 
@@ -91,6 +92,7 @@ use crate::object::Value;
 use crate::reconcile::{CacheEntry, EventType, Object};
 use crate::stdx::tasks::retry::Retry;
 
+pub(super) use admit::check_pod_alone;
 pub use event::{Event, OperationResult, ReadySandbox, StartError};
 pub(crate) use registry::Termination;
 
@@ -174,6 +176,8 @@ pub struct Worker {
     attempts: BTreeMap<String, Vec<Container>>,
     /// Probe results, by container id.
     health: BTreeMap<String, Health>,
+    /// The id of the last instance that was sent a signal, by container name.
+    signalled: BTreeMap<String, String>,
     probers: BTreeMap<(String, ProbeKind), DropGuard>,
     waiting: BTreeMap<String, Waiting>,
     restarts: BTreeMap<String, RestartBackoff>,
@@ -252,6 +256,7 @@ impl Worker {
             renew_at: None,
             attempts: BTreeMap::new(),
             health: BTreeMap::new(),
+            signalled: BTreeMap::new(),
             probers: BTreeMap::new(),
             waiting: BTreeMap::new(),
             restarts: BTreeMap::new(),
@@ -509,8 +514,16 @@ impl Worker {
 
         // Retry if the containers could not be listed.
         let relist_retry = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
-        let times =
-            [wake, deadline, self.renew_at, self.write_retry_at, relist_retry, resize_retry];
+        let task_end = self.time_of_task_end();
+        let times = [
+            wake,
+            deadline,
+            self.renew_at,
+            self.write_retry_at,
+            relist_retry,
+            resize_retry,
+            task_end,
+        ];
         times.into_iter().flatten().filter(|time| *time > now).min()
     }
 

@@ -28,6 +28,7 @@ impl Worker {
 
         self.add_resize_status(&mut status);
         super::trial::record_if_passed(&self.model.pod, &mut status, self.kubelet.clock.now());
+        self.record_if_task_ended(&mut status);
         devices::complete_status(&self.kubelet, &self.model, &mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination

@@ -25,6 +25,7 @@ const LAYERS: &[&[&str]] = &[
         "net",
         "ingress",
         "federation",
+        "stacks",
         "observability/monitoring",
         "observability/logging",
         "observability/dashboard",

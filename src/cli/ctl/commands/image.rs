@@ -4,10 +4,11 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 
-use crate::cli::ctl::images::{Images, familiar_name};
+use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::Session;
 use crate::model::shared_images::SharedImage;
+use crate::model::stack::images::familiar_name;
 
 /// Arguments of `ctl image`.
 #[derive(Args, Debug)]

@@ -22,6 +22,7 @@ use crate::client::http::{object_path, with_query};
 use crate::model::finding::{Explanation, Finding, Outcome, STACK_KIND, Severity, Step, Subject};
 use crate::model::stack::default_namespace;
 use crate::object::changes::Action;
+use crate::object::stack::is_stack;
 use crate::object::{Gvr, Value, time};
 
 const LOG_LINES: &str = "10";
@@ -80,7 +81,10 @@ impl Why {
         }
 
         ensure!(!name.is_empty(), USAGE);
-        if kind.is_err() && ["stack", "stacks"].contains(&type_name) {
+        if kind
+            .as_ref()
+            .map_or(["stack", "stacks"].contains(&type_name), |kind| is_stack(&kind.gvr))
+        {
             return ask_about_stack(session, name).await;
         }
 

@@ -3,7 +3,6 @@
 //! A push leaves out the layers that the cluster says it has. If the cluster then cannot complete the image,
 //! the push sends all of it.
 
-mod builds;
 mod platform;
 
 use std::process::Stdio;
@@ -200,10 +199,4 @@ pub(super) async fn docker(arguments: &[&str]) -> Result<String> {
 
     ensure!(output.status.success(), "docker: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Returns a fully qualified name as Docker shows it.
-pub(super) fn familiar_name(name: &str) -> &str {
-    let official = name.strip_prefix("docker.io/library/").filter(|rest| !rest.contains('/'));
-    official.or_else(|| name.strip_prefix("docker.io/")).unwrap_or(name)
 }

@@ -6,7 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::fields::{self, group_kind, items_mut, remove_from_spec};
 use super::request::Request;
 use crate::cli::ctl::names::LAST_APPLIED;
-use crate::object::{Value, federation, helm, meta};
+use crate::model::stack::parts;
+use crate::object::{Value, federation, helm, meta, stack};
 
 const RELEASE_NAMESPACE: [&str; 3] = ["metadata", "annotations", "meta.helm.sh/release-namespace"];
 const LOAD_BALANCER_FIELDS: [&str; 4] = [
@@ -30,11 +31,14 @@ const PRIVATE_SOURCES: [&str; 9] = [
 
 pub(super) fn reason_to_omit(object: &Value) -> Option<&'static str> {
     const ROUTE: &str = "its host names and ports stay with the original";
+    const HISTORY: &str = "a stack's revisions have the host names and ports of the original";
 
     match group_kind(object) {
         ("networking.k8s.io", "Ingress") | ("gateway.networking.k8s.io", _) => Some(ROUTE),
         (_, kind) if kind.starts_with("IngressRoute") => Some(ROUTE),
         (helm::GROUP | federation::GROUP, _) => Some("it would act outside the copy"),
+        (stack::GROUP, _) => Some(HISTORY),
+        ("", "Secret") if object["type"] == parts::SECRET_TYPE => Some(HISTORY),
         _ => None,
     }
 }

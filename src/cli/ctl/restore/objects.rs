@@ -10,10 +10,11 @@ use crate::cli::ctl::idle;
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::model::confinement_rules::LIMITS_NAME;
 use crate::model::saved_namespace::SavedNamespace;
+use crate::model::stack::kind::RESTORING;
 use crate::model::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER};
 use crate::model::volume_operations::{CREATED_BY, IMPORTING, RESTORE_FROM};
 use crate::object::well_known::{annotation, label, secret_type};
-use crate::object::{Gvr, Value, federation, meta};
+use crate::object::{Gvr, Value, federation, meta, stack};
 
 const KEPT_METADATA: [&str; 5] = ["annotations", "finalizers", "labels", "name", "namespace"];
 /// Prefixes of the annotations and labels that are dropped, because they were true only of the former object.
@@ -209,6 +210,8 @@ pub(super) fn stage(object: &Value) -> Stage {
         ("" | "rbac.authorization.k8s.io" | "networking.k8s.io" | federation::GROUP, _) => {
             Stage::Configuration
         }
+        // It comes before its workloads, or the stack controller would take them over as another stack.
+        (stack::GROUP, _) => Stage::Configuration,
         // It needs its author's RoleBinding, and its chart must not be installed without it.
         ("helm.cattle.io", "HelmChartConfig") => Stage::Workloads,
         _ => Stage::Custom,
@@ -245,6 +248,10 @@ pub(super) fn manifest(request: &Request, saved: &Value) -> Value {
             if !managers.any(|entry| entry["fieldsV1"]["f:spec"]["f:nodeName"].is_object()) {
                 remove_from_spec(&mut object, &["nodeName"]);
             }
+        }
+        // Without its status, the controller would deploy it again, with the rights of whoever restores it.
+        (stack::GROUP, _) => {
+            meta::set(&mut object, &["metadata", "annotations", RESTORING], "true")
         }
         // If it were left out, the next `apply` or `helm upgrade` would run it again.
         ("batch", "Job") => {

@@ -6,6 +6,7 @@
 use anyhow::{Context as _, Result, ensure};
 use http::{Method, header};
 use http_body_util::Full;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::fields::{self, group_kind};
@@ -15,10 +16,11 @@ use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::client::http::{list_path, object_path, path_with_write_options};
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
+use crate::model::stack::kind::{RESTORING, StackStatus};
 use crate::model::volume_operations::RESTORE_FROM;
 use crate::object::helm::{self, Author};
 use crate::object::well_known::RBAC_GROUP;
-use crate::object::{Status, Value, meta};
+use crate::object::{Status, Value, meta, stack};
 use crate::stdx::encoding::percent;
 
 const MANAGER: &str = "clusterd-restore";
@@ -45,6 +47,20 @@ pub(super) async fn restore_managers(
     // A list with an empty entry removes all managers.
     let managers = saved["metadata"].get("managedFields").cloned().unwrap_or_else(|| json!([{}]));
     merge(client, target, json!({"metadata": {"managedFields": managers}})).await
+}
+
+/// Gives a Stack its history, and only then lets the controller see it.
+async fn restore_stack_status(
+    client: &dyn Client,
+    target: &Target,
+    saved: &Value,
+    mut present: Value,
+) -> Result<()> {
+    let status = Option::<StackStatus>::deserialize(&saved["status"])?.unwrap_or_default();
+    present["status"] = json!(status.restored(meta::generation(&present)));
+
+    client.update(&target.clone().sub("status"), present, &options()).await?;
+    merge(client, target, json!({"metadata": {"annotations": {RESTORING: null}}})).await
 }
 
 pub(super) struct Writer<'a> {
@@ -182,6 +198,10 @@ impl Writer<'_> {
             }
             let spec = json!({"spec": {"suspend": item.saved["spec"]["suspend"]}});
             merge(client, &target, spec).await?;
+        }
+
+        if stack::is_stack(&item.gvr) {
+            restore_stack_status(client, &target, &item.saved, present).await?;
         }
 
         // On an exported copy of the PVC, the annotation would repeat the restore.

@@ -1,6 +1,7 @@
 //! Builds the images of services with the `docker` command, which knows `.dockerignore`, BuildKit and the
 //! user's logins.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -10,22 +11,27 @@ use tokio::process::Command;
 use crate::cli::ctl::images;
 use crate::cli::ctl::temp_dir::TempDir;
 use crate::compose::project::model::{Build, Service};
+use crate::model::stack::images::{BUILD_TAG, familiar_name, repository_of_build};
+use crate::stdx::ids;
 
 /// Builds `image`, and returns a second name that depends on its content. With that name a changed image is
 /// rolled out, and a rollback gets the previous one.
 ///
 /// The build is for `node_platform`, such as `linux/arm64`, unless the service has a `platform`.
-pub(crate) async fn build(
+pub(super) async fn build(
     image: &str,
     service: &Service,
     build: &Build,
     node_platform: Option<&str>,
 ) -> Result<String> {
     let dir = TempDir::new("clusterd-build")?;
-    let id_file = dir.path().join("id");
     let inline = build.dockerfile_inline.as_ref().map(|text| dir.write("Dockerfile", text));
     let mut arguments = arguments(image, service, build, inline.transpose()?.as_deref());
-    arguments.insert(1, format!("--iidfile={}", id_file.display()));
+
+    // Another build may take `image` at any moment. The ID from `--iidfile` is of no use either, because
+    // Docker's containerd store does not know it.
+    let own_name = format!("{}:building-{}", repository(image), ids::suffix(10));
+    arguments.insert(1, format!("--tag={own_name}"));
 
     match foreign_platform(service, node_platform, default_platform().await.as_deref()) {
         Some(platform) => {
@@ -35,10 +41,42 @@ pub(crate) async fn build(
         None => docker(&arguments).await?,
     }
 
-    let id = std::fs::read_to_string(&id_file).context("docker reported no image ID")?;
-    let unique = name_with_id(image, id.trim());
-    docker(&["tag", "--", id.trim(), &unique].map(str::to_owned)).await?;
+    let id = images::docker(&["image", "inspect", "--format={{.Id}}", "--", &own_name]).await?;
+    let unique = name_with_id(image, &id);
+    images::docker(&["tag", "--", &own_name, &unique]).await?;
+    images::docker(&["rmi", "--", &own_name]).await?;
     Ok(unique)
+}
+
+/// Returns the names of all builds of stacks that the local Docker has.
+pub(super) async fn local_builds() -> BTreeSet<String> {
+    let names =
+        images::docker(&["images", "--format={{.Repository}}:{{.Tag}}"]).await.unwrap_or_default();
+    names.lines().filter(|name| repository_of_build(name).is_some()).map(str::to_owned).collect()
+}
+
+/// Removes those of the `earlier` builds that are older versions of the `current` ones, and are not needed.
+pub(super) async fn remove_builds(
+    earlier: &BTreeSet<String>,
+    current: impl Iterator<Item = &String>,
+    is_needed: impl Fn(&str) -> bool,
+) {
+    let current = BTreeSet::from_iter(current.map(|name| familiar_name(name)));
+    let repositories = BTreeSet::from_iter(current.iter().map(|name| repository_of_build(name)));
+    let old = earlier.iter().map(|name| familiar_name(name));
+    let old = old.filter(|name| {
+        repositories.contains(&repository_of_build(name))
+            && !current.contains(name)
+            && !is_needed(name)
+    });
+
+    // Docker refuses to remove an image that a container still uses. The next deployment tries again.
+    let arguments = Vec::from_iter(["rmi", "--"].into_iter().chain(old));
+    if arguments.len() > 2
+        && let Err(error) = images::docker(&arguments).await
+    {
+        tracing::debug!("failed to remove earlier builds: {error:#}");
+    }
 }
 
 /// Returns the nodes' platform if the build must ask for it.
@@ -70,7 +108,7 @@ fn advice_for_foreign_build(platform: &str) -> String {
     )
 }
 
-pub(crate) async fn push(image: &str) -> Result<()> {
+pub(super) async fn push(image: &str) -> Result<()> {
     docker(&["push", "--", image].map(str::to_owned)).await
 }
 
@@ -105,17 +143,25 @@ fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path
     arguments
 }
 
-fn name_with_id(image: &str, id: &str) -> String {
+fn repository(image: &str) -> &str {
     let tagged = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    let repository = tagged.map_or(image, |(repository, _)| repository);
+    tagged.map_or(image, |(repository, _)| repository)
+}
+
+fn name_with_id(image: &str, id: &str) -> String {
     let short: String = id.trim_start_matches("sha256:").chars().take(12).collect();
-    format!("{repository}:build-{short}")
+    format!("{}{BUILD_TAG}{short}", repository(image))
 }
 
 async fn docker(arguments: &[String]) -> Result<()> {
     let mut command = Command::new("docker");
     // An attestation holds the time of the build, and would give an unchanged image a new ID.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdin(Stdio::null());
+    // Older releases of Docker take the classic builder otherwise, which ignores `Dockerfile.dockerignore`.
+    if std::env::var_os("DOCKER_BUILDKIT").is_none_or(|choice| choice.is_empty()) {
+        command.env("DOCKER_BUILDKIT", "1");
+    }
+
     let status = command.status().await.context(
         "cannot run docker: install it, or build the images elsewhere and pass --no-build",
     )?;

@@ -39,11 +39,10 @@ async fn are_served(session: &Session) -> bool {
     session.kind(routes).await.is_ok() && session.kind(middlewares).await.is_ok()
 }
 
-/// Returns a session that knows both kinds. A session lists the server's kinds only once, so it may be a new
-/// one.
-pub(crate) async fn install(global: &GlobalFlags, session: Session) -> Result<Session> {
-    if are_served(&session).await {
-        return Ok(session);
+/// Returns a new session that knows both kinds, unless `session` knows them.
+pub(super) async fn install(global: &GlobalFlags, session: &Session) -> Result<Option<Session>> {
+    if are_served(session).await {
+        return Ok(None);
     }
 
     for definition in KINDS.map(definition) {
@@ -65,7 +64,7 @@ pub(crate) async fn install(global: &GlobalFlags, session: Session) -> Result<Se
         loop {
             let session = Session::open(global)?;
             if are_served(&session).await {
-                return anyhow::Ok(session);
+                return anyhow::Ok(Some(session));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -1,198 +1,250 @@
-//! The steps of a deployment and of a rollback.
-//!
-//! Nothing changes until the server has accepted every object in a dry run. A failure says its cause, what
-//! serves now, and how to go back.
+//! `stack deploy` and `stack rollback`: submit a request, and follow it.
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
 
-use super::history::{History, Release, is_restored};
-use super::objects::{Stack, WORKLOADS, display_name};
-use super::rollout::Rollout;
-use super::sites as report;
-use super::{SERVICE_LABEL, failure, label, updates};
+use super::files::LocalDisk;
+use super::follow::{self, Waiting, Warnings};
+use super::objects::{self, Stack, empty_if_unreadable, namespace_of, parse_name};
+use super::project::{ProjectFlags, Submission, report_refused_routes};
+use super::{build, definitions, local_node, sites, variables};
+use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, notice};
-use crate::cli::ctl::view;
-use crate::compose::convert::{Inputs, Manifests, convert};
+use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::compose::names::image_name;
 use crate::compose::project::model::Project;
-use crate::object::Value;
-use crate::stdx::net::ip::join_host_port;
+use crate::compose::submission::Draft;
+use crate::model::stack::SHARE_IMAGES;
+use crate::model::stack::kind::{Rollback, Stack as StackObject, StackSpec};
+use crate::object::meta;
 
-const REPORTED_PORTS_MAX: usize = 20;
-
-pub(crate) struct Options {
-    pub prune: bool,
-    /// Whether to return once all services are applied.
-    pub detach: bool,
-    /// How long to wait for the services, or zero for no limit.
-    pub timeout: Duration,
-    /// How long a container that runs may take to open its ports.
-    pub start_timeout: Duration,
+#[derive(Args, Debug)]
+pub(crate) struct Deploy {
+    #[command(flatten)]
+    project: ProjectFlags,
+    /// Remove the services that are no longer in the files
+    #[arg(long)]
+    prune: bool,
+    /// When to pull the images that are not built, whatever their pull_policy; alone, it means always
+    #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "always")]
+    #[arg(value_parser = ["always", "missing", "never"])]
+    pull: Option<String>,
+    /// Push built images to their registries instead of the cluster
+    #[arg(long, conflicts_with = "no_build")]
+    push: bool,
+    /// Build nothing: the nodes have the images, or can pull them
+    #[arg(long)]
+    no_build: bool,
+    #[command(flatten)]
+    waiting: Waiting,
 }
 
-/// Deploys a project. Fails if a service does.
-pub(crate) async fn run(
-    stack: &Stack<'_>,
-    project: &Project,
-    inputs: &mut Inputs,
-    options: &Options,
-) -> Result<History> {
-    stack.create_namespace().await?;
-    inputs.routes.find_ports_of_running_services(stack).await?;
-    let mut manifests = prepare(stack, convert(project, inputs)?).await?;
-
-    let mut history = History::read(stack).await?;
-    history.begin_deployment(&manifests, &stack.list(&WORKLOADS).await?);
-    history.write(stack).await?;
-
-    let replaced = inputs.routes.proxy.as_ref().map_or(&[][..], |proxy| &proxy.left_out[..]);
-    stack.delete_obsolete(&manifests, options.prune, replaced).await?;
-    apply(stack, Some(project), &manifests, &history, options).await?;
-
-    // The port of a new service is known only once the service runs.
-    if manifests.lacks_ports {
-        inputs.routes.find_ports(stack, options.start_timeout).await?;
-        manifests = prepare(stack, convert(project, inputs)?).await?;
-
-        for object in &manifests.objects {
-            stack.apply(object).await?;
-        }
-        stack.delete_obsolete_routes(&manifests).await?;
-        history.amend_deployment(&manifests);
-    }
-
-    history.has_succeeded = true;
-    history.write(stack).await?;
-
-    if !options.detach {
-        report_ports(&stack.list(&["services"]).await?)?;
-        report::print(stack, &manifests.sites).await?;
-    }
-    Ok(history)
+/// The images that one deployment has built.
+#[derive(Default)]
+struct Builds {
+    /// By service.
+    names: BTreeMap<String, String>,
+    are_local: bool,
+    /// The builds of the same images that the local Docker had before.
+    earlier: BTreeSet<String>,
 }
 
-/// Adapts manifests to what runs now, and fails if the server would refuse one of them.
-async fn prepare(stack: &Stack<'_>, mut manifests: Manifests) -> Result<Manifests> {
-    updates::adapt(stack, &mut manifests).await?;
-    stack.validate(&manifests).await?;
-    Ok(manifests)
-}
+impl Deploy {
+    pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<()> {
+        let name = &self.project.name;
+        let namespace = &namespace_of(global, name);
+        let session = &Session::open(global)?;
+        let stack = &Stack { session, name, namespace };
+        let disk = &LocalDisk::default();
+        let warnings = &mut Warnings::default();
 
-/// Deploys what the stack had before its latest deployment. Changes nothing unless all of it can be applied.
-pub(crate) async fn roll_back(stack: &Stack<'_>, options: &Options) -> Result<()> {
-    let mut history = History::read(stack).await?;
-    let Release { objects, workloads } = history.begin_rollback()?;
-    for object in objects.iter().filter(|object| !is_restored(object)) {
-        let exists = stack.get(object).await?.is_some();
-        ensure!(exists, "{} is gone; deploy the earlier files", display_name(object));
-    }
+        let mut basis = stack.find().await?;
+        let (project, mut submission) = self.load(stack, basis.as_ref(), disk, warnings).await?;
+        // Convert before building, so that an unsupported key is reported at once.
+        let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
+        let (record, _) = draft.render()?;
 
-    let restored = Manifests {
-        objects: objects.iter().filter(|object| is_restored(object)).cloned().collect(),
-        workloads: workloads.iter().filter(|it| is_restored(&it.object)).cloned().collect(),
-        ..Manifests::default()
-    };
-    let restored = prepare(stack, restored).await?;
-    history.write(stack).await?;
+        // A session lists the server's kinds only once, so a new one may be needed.
+        let has_routers =
+            submission.data.proxy.as_ref().is_some_and(|proxy| !proxy.routers.is_empty());
+        let newer = if has_routers { definitions::install(global, session).await? } else { None };
+        let stack = &Stack { session: newer.as_ref().unwrap_or(session), name, namespace };
 
-    for job in workloads.iter().filter(|it| !is_restored(&it.object)) {
-        output::print(&format!("{}: is a job, and does not run again\n", job.service))?;
-    }
-
-    let before = stack.specs().await?;
-    let all = Manifests { objects, workloads, ..Manifests::default() };
-    stack.delete_obsolete(&all, options.prune, &[]).await?;
-
-    for workload in &restored.workloads {
-        if let Some(time) = history.restart_time(&workload.object) {
-            stack.undo_restarts(&workload.object, time).await?;
-        }
-    }
-    apply(stack, None, &restored, &history, options).await?;
-
-    if !options.detach {
-        report_ports(&stack.list(&["services"]).await?)?;
-    }
-    if stack.specs().await? == before {
-        notice!("Warning: no service changed; to go further back, deploy the earlier files");
-    }
-    Ok(())
-}
-
-/// Applies the manifests, and waits for the services. Without a project, none waits for another.
-async fn apply(
-    stack: &Stack<'_>,
-    project: Option<&Project>,
-    manifests: &Manifests,
-    history: &History,
-    options: &Options,
-) -> Result<()> {
-    let mut rollout = Rollout::begin(stack, project, manifests, options).await?;
-    stack.delete_obsolete_routes(manifests).await?;
-
-    let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
-    let problem = match tokio::time::timeout(limit, rollout.run()).await {
-        Err(_) => format!("timed out waiting for {}", rollout.unsettled().join(", ")),
-        Ok(result) => {
-            result?;
-            // The routes that have waited no longer need their old Middlewares.
-            stack.delete_obsolete_routes(manifests).await?;
-
-            let mut needed = history.needed_objects(stack);
-            needed.extend_from_slice(&manifests.objects);
-            stack.delete_unused_data(&needed).await?;
-
-            if rollout.failed().is_empty() {
-                return Ok(());
+        stack.create_namespace().await?;
+        let builds = self.build(stack, &project, &submission.spec).await?;
+        let submitted = loop {
+            // Another deployment may have changed the stored variables during the build.
+            let latest = stack.find_or_create().await?;
+            if variables::stored_in(Some(&latest)) != variables::stored_in(basis.as_ref()) {
+                (_, submission) = self.load(stack, Some(&latest), disk, warnings).await?;
             }
-            format!("failed to deploy {}", rollout.failed().join(", "))
-        }
-    };
 
-    let mut details = rollout.describe_failures().await.unwrap_or_default();
-    if history.can_undo_deployment() {
-        details += &format!("To go back: {}\n", failure::rollback_command(stack));
+            let spec = StackSpec {
+                builds: builds.names.clone(),
+                builds_are_local: builds.are_local,
+                ..submission.spec.clone()
+            };
+            match stack.submit(&latest, spec, Some(&submission.data)).await? {
+                Some(submitted) => break submitted,
+                None => basis = Some(latest),
+            }
+        };
+
+        let deployed = follow::run(stack, &submitted, &self.waiting, warnings).await;
+        builds.remove_earlier(stack, &submitted).await;
+        if deployed.is_ok() && !self.waiting.detach {
+            sites::print(stack, &record.sites).await?;
+        }
+        report_refused_routes(&draft.inputs.routes);
+        deployed.map(drop)
     }
-    if !details.is_empty() {
-        output::print(&format!("\n{details}"))?;
+
+    async fn load(
+        &self,
+        stack: &Stack<'_>,
+        object: Option<&StackObject>,
+        disk: &LocalDisk,
+        warnings: &mut Warnings,
+    ) -> Result<(Project, Submission)> {
+        let (mut project, source) =
+            variables::load(stack, object, |stored| self.project.load(disk, stored)).await?;
+        let deployed = [stack.routes().await?, stack.list(&["services"]).await?].concat();
+        let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
+
+        // A user who may not list nodes can pass --local-node.
+        let spec = &mut submission.spec;
+        let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
+        if let Some(name) = &spec.local_node {
+            let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
+            ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
+        } else {
+            spec.local_node = local_node::find(&nodes);
+        }
+
+        spec.prune = self.prune;
+        spec.pull.clone_from(&self.pull);
+        Ok((project, submission))
     }
-    bail!("{problem}; see `ctl stack ps {}` and `ctl events -n {}`", stack.name, stack.namespace)
+
+    async fn build(
+        &self,
+        stack: &Stack<'_>,
+        project: &Project,
+        spec: &StackSpec,
+    ) -> Result<Builds> {
+        let services = project.services.iter();
+        let wanted = Vec::from_iter(
+            services.filter_map(|(name, service)| Some((name, service, service.build.as_ref()?))),
+        );
+        if self.no_build || wanted.is_empty() {
+            return Ok(Builds::default());
+        }
+
+        let images = Images { session: stack.session, namespace: stack.namespace };
+        let shares_images = !self.push && may_push(&images).await?;
+        let mut builds = Builds { are_local: !self.push && !shares_images, ..Builds::default() };
+        ensure!(
+            !builds.are_local || spec.local_node.is_some(),
+            "this machine is not a node, so the cluster cannot run the images that it builds. {SHARE_IMAGES}"
+        );
+        for &(name, service, _) in &wanted {
+            let location = project.locate(&["services", name, "build"]);
+            ensure!(
+                !self.push || service.image.is_some(),
+                "{location}: --push needs a name such as `image: registry.example/{name}`"
+            );
+        }
+
+        builds.earlier = build::local_builds().await;
+        let platform = images.node_platform().await;
+        for (name, service, definition) in wanted {
+            let image = image_name(stack.name, name, service);
+            output::print(&format!("{name}: building {image}\n"))?;
+            let built = build::build(&image, service, definition, platform.as_deref()).await;
+            let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
+
+            if self.push {
+                build::push(&image).await?;
+                build::push(&built).await?;
+            } else if shares_images {
+                output::print(&format!("{name}: {}\n", images.push(&built).await?))?;
+            }
+            builds.names.insert(name.clone(), built);
+        }
+        Ok(builds)
+    }
 }
 
-/// Prints where the published ports are.
-fn report_ports(services: &[Value]) -> Result<()> {
-    for service in services {
-        let name = label(service, SERVICE_LABEL);
-        let view::service::Service { metadata, spec, status } = view::read(service);
-        if spec.kind == "ClusterIP" {
-            continue;
+impl Builds {
+    /// Removes the builds that no revision needs from the local Docker.
+    async fn remove_earlier(&self, stack: &Stack<'_>, submitted: &StackObject) {
+        if self.earlier.is_empty() {
+            return;
         }
+        let Ok(Some(latest)) = stack.find().await else { return };
 
-        let address = status.load_balancer.ingress.first().map_or("", |ingress| &ingress.ip);
-        let is_node_port = spec.kind == "NodePort";
-        if address.is_empty() && !is_node_port {
-            notice!(
-                "Warning: {name} does not have its ports yet; see `ctl describe -n {} service/{}`",
-                metadata.namespace,
-                metadata.name
-            );
-            continue;
-        }
-
-        let ports = &spec.ports;
-        for port in ports.iter().take(REPORTED_PORTS_MAX) {
-            let place = match is_node_port {
-                true => format!("port {} of each node", Value::from(port.node_port)),
-                false => join_host_port(address, port.port),
-            };
-            let target = &port.target_port.0;
-            let protocol = &port.protocol;
-            output::print(&format!("{name}: {target}/{protocol} is published on {place}\n"))?;
-        }
-        if ports.len() > REPORTED_PORTS_MAX {
-            output::print(&format!("{name}: {} ports are published in all\n", ports.len()))?;
-        }
+        // A build that was never pushed exists only here, and a stack in another namespace may need it.
+        let was_own = |name: &str| !self.are_local || submitted.status.kept_images.contains(name);
+        let is_needed = |name: &str| latest.status.kept_images.contains(name) || !was_own(name);
+        build::remove_builds(&self.earlier, self.names.values(), is_needed).await;
     }
-    Ok(())
+}
+
+/// Whether the cluster takes images, and the user has been given access to them.
+async fn may_push(images: &Images<'_>) -> Result<bool> {
+    match images.list().await {
+        Ok(_) => Ok(true),
+        Err(status) if matches!(status.code, 403 | 404) => Ok(false),
+        Err(status) => Err(status.into()),
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct RollBack {
+    /// Name of the stack
+    #[arg(value_parser = parse_name)]
+    pub name: String,
+    /// The revision to restore, from `stack history` [default: the last successful one before the latest]
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u32).range(1..))]
+    to: Option<u32>,
+    /// Remove the services that the restored revision does not have
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl RollBack {
+    pub(crate) async fn run(&self, stack: &Stack<'_>) -> Result<()> {
+        let Stack { name, namespace, .. } = stack;
+        let result = self.submit_and_follow(stack).await;
+        result.with_context(|| {
+            format!("cannot roll back the stack {name:?} in the namespace {namespace}")
+        })
+    }
+
+    async fn submit_and_follow(&self, stack: &Stack<'_>) -> Result<()> {
+        let spec = StackSpec {
+            rollback: Some(Rollback { to: self.to }),
+            prune: self.prune,
+            ..StackSpec::default()
+        };
+        let submitted = stack.submit(&stack.find_with_history().await?, spec, None).await?;
+        let submitted = submitted
+            .context("somebody else has just changed the stack; see `ctl stack history`")?;
+
+        let restored =
+            follow::run(stack, &submitted, &self.waiting, &mut Warnings::default()).await?;
+        let has_changed = |rollout: &crate::model::stack::kind::Rollout| {
+            !rollout.is_repeat || rollout.services.values().any(|progress| progress.is_changed)
+        };
+        if !restored.status.deployment.as_ref().is_some_and(has_changed) {
+            notice!(
+                "Warning: no service changed; to go further back, see `ctl stack history` and pass --to"
+            );
+        }
+        Ok(())
+    }
 }

@@ -1,12 +1,15 @@
-//! Reads the local files that a project's secrets, configs and relative bind mounts name.
+//! Reads a project's files from this machine: its Compose files, and those that its services mount.
 
-use std::io;
+use std::collections::HashMap;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 use crate::compose::mounted::{BYTES_MAX, CopyError, ENTRIES_MAX, File, Files};
 use crate::compose::project::model::Project;
-use crate::compose::project::read_file;
+use crate::compose::project::stored::Disk;
 use crate::compose::routes::proxy::{LocalFile, file_name};
 use crate::object::annotations::FileAccess;
 use crate::stdx::sort::StableSort;
@@ -14,7 +17,49 @@ use crate::stdx::sort::StableSort;
 /// The most directory entries that are read for a proxy. The limit also ends a cycle of symbolic links.
 const PROXY_ENTRIES_MAX: usize = 500;
 
-pub(crate) fn read(project: &Project) -> Files {
+/// The limit for a Compose file or an environment file.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// This machine's files. It keeps what it has read, because a project may be loaded more than once, and a
+/// file may be a pipe.
+#[derive(Default)]
+pub(super) struct LocalDisk(Mutex<HashMap<PathBuf, Vec<u8>>>);
+
+impl Disk for LocalDisk {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        if let Some(bytes) = self.0.lock().get(path) {
+            return Ok(bytes.clone());
+        }
+
+        let bytes = match path == Path::new("-") {
+            true => read_bounded(&mut io::stdin(), FILE_BYTES_MAX)?,
+            false => read_file(path, FILE_BYTES_MAX)?,
+        };
+        self.0.lock().insert(path.to_owned(), bytes.clone());
+        Ok(bytes)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|metadata| !metadata.is_dir())
+    }
+}
+
+/// Reads a file, and fails if it is larger than `limit` bytes.
+fn read_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    read_bounded(&mut std::fs::File::open(path)?, limit)
+}
+
+fn read_bounded(input: &mut dyn Read, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        let message = format!("the file is larger than {} KiB", limit >> 10);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(bytes)
+}
+
+pub(super) fn read(project: &Project) -> Files {
     let data = project.secrets.values().chain(project.configs.values());
     let mounts = project.services.values().flat_map(|service| &service.volumes);
     let binds = mounts.filter(|mount| mount.kind == "bind" && mount.bind.relative);
@@ -38,7 +83,7 @@ fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {
         let metadata = if is_top { path.metadata()? } else { path.symlink_metadata()? };
         let relative = path.strip_prefix(source).ok().and_then(Path::to_str);
         let Some(relative) = relative.filter(|_| metadata.is_file() || metadata.is_dir()) else {
-            return Err(CopyError::NotPlain(path));
+            return Err(CopyError::NotPlain(path.display().to_string()));
         };
         let mode = metadata.mode() & 0o777;
         let access = FileAccess { uid: metadata.uid(), gid: metadata.gid(), mode };
@@ -53,7 +98,7 @@ fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {
                 pending.push(entry?.path());
             }
             if entries == before {
-                return Err(CopyError::EmptyDirectory(path));
+                return Err(CopyError::EmptyDirectory(path.display().to_string()));
             }
             files.push(File { path: relative.to_owned(), bytes: None, access });
             continue;
@@ -67,8 +112,8 @@ fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {
     Ok(files)
 }
 
-/// Reads from this machine's disk. See [`ReadFiles`].
-pub(crate) fn read_proxy_files(path: &Path) -> io::Result<Vec<LocalFile>> {
+/// Returns the file at a path, or all files below the directory at that path.
+pub(super) fn read_proxy_files(path: &Path) -> io::Result<Vec<LocalFile>> {
     let mut pending = vec![path.to_owned()];
     let mut files = Vec::new();
 

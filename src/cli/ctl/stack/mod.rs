@@ -1,53 +1,45 @@
-//! Runs a Compose project on a cluster.
+//! The client's part of a Compose stack: it loads the files, builds, submits a Stack and shows its status.
+//!
+//! The controller in [`crate::stacks`] does the rest, also if the client ends.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `files` | reads the local files that become Secrets and ConfigMaps |
-//! | `build` | builds images with the local Docker |
-//! | `routes` | decides which host names lead to services, and checks the sites |
-//! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
-//! | `convert` | turns a project into manifests, without I/O |
-//! | `objects` | finds, validates, applies and deletes the objects of a stack |
-//! | `updates` | keeps unchanged services running, and puts changed ones on trial |
-//! | `deploy` | the steps of a deployment and of a rollback |
-//! | `rollout` | follows the services of one deployment until they have settled |
-//! | `failure` | describes a service whose deployment has failed |
-//! | `history` | records deployments for a rollback |
-//! | `logs` | prints the logs of all services |
-//! | `progress` | derives the state of a service from its workload and pods |
-//! | `containers` | tells whether the containers of a service have ended, crash or keep running |
+//! | `files` | reads the project's files from this machine |
+//! | `project` | turns a loaded project into a submission |
+//! | `variables` | the stored variables, and `stack env` |
+//! | `build` | builds images with the local Docker, and removes its old builds |
+//! | `deploy` | `stack deploy` and `stack rollback` |
+//! | `request` | finds, writes and watches the Stack object |
+//! | `follow`, `failure` | print a deployment's progress, and describe a service that has failed |
+//! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
+//! | `listing`, `logs`, `remove` | `stack ls`, `ps` and `history`; `stack logs`; `stack rm` |
+//! | `objects` | lists the objects of a stack |
 //! | `import` | copies a Docker volume into a PVC |
 //! | `local_node` | finds the node that runs on this machine |
 
-pub(super) mod build;
-pub(super) mod containers;
-pub(super) mod definitions;
+mod build;
+mod definitions;
 pub(super) mod deploy;
 mod failure;
-pub(super) mod files;
-mod history;
+mod files;
+mod follow;
 pub(super) mod import;
-pub(super) mod local_node;
+pub(super) mod listing;
+mod local_node;
 pub(super) mod logs;
 pub(super) mod objects;
-mod ports;
-pub(super) mod progress;
-mod rollout;
+pub(super) mod project;
+pub(super) mod remove;
+mod request;
 mod sites;
-mod targets;
-mod updates;
+pub(super) mod variables;
 
-use crate::compose::convert::SPEC_HASH;
-pub(super) use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
+use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::{Value, meta};
 
 /// Returns a label of an object, or "".
-pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {
+fn label<'a>(object: &'a Value, key: &str) -> &'a str {
     meta::text(object, &["metadata", "labels", key])
-}
-
-fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
-    meta::text(object, &["metadata", "annotations", key])
 }
 
 fn kind(object: &Value) -> &str {

@@ -12,7 +12,5 @@ pub(super) mod pod;
 pub(super) mod service;
 pub(super) mod workload;
 
-pub(super) use common::{
-    Condition, LabelSelector, Metadata, OwnerReference, Quantities, Requirement, Strings, condition,
-};
+pub(super) use common::{Condition, LabelSelector, Metadata, Quantities, Strings, condition};
 pub(super) use lenient::{read, read_all};

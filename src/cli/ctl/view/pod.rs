@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::common::{Condition, Metadata, Quantities, Scalar, Strings, condition};
+use super::common::{Condition, Metadata, Quantities, Scalar, Strings};
 use crate::object::Map;
 
 #[derive(Debug, Default, Deserialize)]
@@ -17,15 +17,6 @@ pub(crate) struct Pod {
 impl Pod {
     pub(crate) fn is_finished(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
-    }
-
-    pub(crate) fn is_ready(&self) -> bool {
-        condition(&self.status.conditions, "Ready").is_some_and(|ready| ready.status == "True")
-    }
-
-    /// Returns the image of the first container, or "".
-    pub(crate) fn first_image(&self) -> &str {
-        self.spec.containers.first().map_or("", |container| &container.image)
     }
 }
 

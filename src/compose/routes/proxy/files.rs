@@ -3,9 +3,12 @@
 use std::io;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 use crate::compose::project::model::{Project, Service};
 
 /// A configuration file of the proxy.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct LocalFile {
     /// The last part of its path.
     pub name: String,

@@ -238,7 +238,7 @@ impl Definitions<'_> {
         }
 
         let mut middleware =
-            Middleware { kind: known.name, settings, users: None, authenticator: None };
+            Middleware { kind: known.name.to_owned(), settings, users: None, authenticator: None };
         match known.name {
             "basicAuth" => middleware.users = Some(self.users(given)?),
             "forwardAuth" => middleware.authenticator = self.authenticator(&middleware.settings)?,

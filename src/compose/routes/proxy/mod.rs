@@ -31,6 +31,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
 
 use self::files::read_mounted;
 pub(crate) use self::files::{LocalFile, ReadFiles, file_name};
@@ -47,7 +48,8 @@ const COMPANIONS: [&str; 4] =
     ["acme-companion", "letsencrypt-nginx-proxy-companion", "docker-gen", "nginx-proxy-acme"];
 
 /// A route, as Traefik describes it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Router {
     pub name: String,
     pub rule: Rule,
@@ -62,10 +64,11 @@ pub(crate) struct Router {
 }
 
 /// A step that the requests of a route pass, such as authentication.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Middleware {
     /// The type, such as `basicAuth`.
-    pub kind: &'static str,
+    pub kind: String,
     pub settings: Value,
     /// Of `basicAuth`: the lines of the htpasswd file, which belong in a Secret.
     pub users: Option<String>,
@@ -74,7 +77,8 @@ pub(crate) struct Middleware {
 }
 
 /// A route that is not published.
-#[derive(Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Refusal {
     pub service: String,
     pub router: String,
@@ -86,7 +90,8 @@ pub(crate) struct Refusal {
 }
 
 /// What replaces a reverse proxy.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct ProxyRoutes {
     pub routers: Vec<Router>,
     /// The middlewares, by their names in the labels.
@@ -108,8 +113,24 @@ impl ProxyRoutes {
     pub(crate) fn has_access_control(&self, middlewares: &[String]) -> bool {
         let mut found = middlewares.iter().filter_map(|key| self.middlewares.get(key));
         found.any(|it| {
-            matches!(it.kind, "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList")
+            matches!(it.kind.as_str(), "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList")
         })
+    }
+
+    /// Removes the proxy and its labels from a project.
+    pub(super) fn remove_from(&self, project: &mut Project) {
+        for name in &self.left_out {
+            project.remove_service(name);
+        }
+        // Viewers can read labels, and these may hold password hashes. Changing a route also restarts no pod.
+        // A service without a route keeps its labels, because removing `traefik.enable=false` would restart a
+        // database.
+        for service in
+            project.services.values_mut().filter(|service| routers::describes_route(service))
+        {
+            service.labels.retain(|key, _| !routers::is_label(key));
+            service.deploy.labels.retain(|key, _| !routers::is_label(key));
+        }
     }
 
     fn refuse(
@@ -249,16 +270,6 @@ pub(super) fn replace(project: &mut Project, read: ReadFiles) -> Result<ProxyRou
     routes.merge_routers_of_one_name();
     routes.withhold_overlapping_routes();
 
-    for name in &routes.left_out {
-        project.remove_service(name);
-    }
-    // Viewers can read labels, and these may hold password hashes. Changing a route also restarts no pod.
-    // A service without a route keeps its labels, because removing `traefik.enable=false` would restart a
-    // database.
-    for service in project.services.values_mut().filter(|service| routers::describes_route(service))
-    {
-        service.labels.retain(|key, _| !routers::is_label(key));
-        service.deploy.labels.retain(|key, _| !routers::is_label(key));
-    }
+    routes.remove_from(project);
     Ok(routes)
 }

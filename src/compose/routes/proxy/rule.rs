@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use regex::Regex;
+use serde::{Deserialize, Serialize};
 
 use crate::compose::routes::parse_host_name;
 
@@ -15,7 +16,8 @@ static ARGUMENT: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r#"`([^`]*)`|"([^"]*)""#).expect("it is valid"));
 
 /// An expression such as ``Host(`shop.example.com`) && PathPrefix(`/api`)``.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Rule {
     pub text: String,
     /// The names that `Host` matchers ask for.
@@ -31,7 +33,7 @@ pub(crate) struct Rule {
 }
 
 impl Rule {
-    pub(super) fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let mut rule = Self { text: text.trim().to_owned(), ..Self::default() };
         for matcher in MATCHER.captures_iter(text) {
             let arguments = ARGUMENT.captures_iter(&matcher[3]);

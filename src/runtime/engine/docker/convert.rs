@@ -156,6 +156,7 @@ fn container_state(state: models::ContainerState, created_at: Timestamp) -> Stat
 pub(super) fn to_engine_event(event: models::EventMessage) -> Option<EngineEvent> {
     let kind = match event.action.as_deref()? {
         "start" => EventKind::Started,
+        "kill" => EventKind::Signalled,
         "die" => EventKind::Died,
         "destroy" => EventKind::Removed,
         _ => return None,

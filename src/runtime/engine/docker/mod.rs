@@ -323,7 +323,7 @@ impl ContainerEngine for DockerEngine {
         let client = self.client().await?;
         let mut filters = label_filter(label, value);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
-        let kinds = ["start", "die", "destroy"];
+        let kinds = ["start", "kill", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
 
         // bollard subscribes only when the stream is first polled, so ask Docker to replay the events

@@ -26,7 +26,7 @@ use crate::interfaces::service::{
 };
 use crate::model::shared_images::{
     API_PATH, ARCHIVE, COMMIT, ImageId, LAYERS_MAX, LayerDigest, PLATFORMS, PULLED, PulledImage,
-    Pushed, SharedImage, UPLOADS, Upload, platform,
+    Pushed, PushedImages, RBAC_GROUP, RBAC_RESOURCE, SharedImage, UPLOADS, Upload, platform,
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
@@ -35,8 +35,6 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::encoding::format::LAYERED_IMAGES;
 use crate::stdx::ids;
 
-const RBAC_GROUP: &str = "clusterd.io";
-const RBAC_RESOURCE: &str = "images";
 const NAME_BYTES_MAX: usize = 255;
 
 /// Returns the current cluster version.
@@ -82,17 +80,6 @@ impl ImageService {
             "" => Ok(catalog.images),
             _ => Ok(catalog.usable_in(namespace).cloned().collect()),
         }
-    }
-
-    async fn remove(&self, namespace: &str, name: &str) -> Result<()> {
-        let canonical = parse_name(name)?;
-        let message = format!("the image {name:?} has not been pushed to {}", describe(namespace));
-
-        Catalog::update(&*self.client, |catalog| match catalog.remove(namespace, &canonical) {
-            true => Ok(()),
-            false => Err(Status::failure(404, "NotFound", message.clone())),
-        })
-        .await
     }
 
     async fn parse_push(&self, namespace: &str, parameters: &Parameters) -> Result<Push> {
@@ -192,6 +179,24 @@ impl ArchiveSource for ImageService {
 
     async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody> {
         relay::read(&self.peers, wanted).await
+    }
+}
+
+#[async_trait]
+impl PushedImages for ImageService {
+    async fn usable_in(&self, namespace: &str) -> Result<Vec<SharedImage>> {
+        self.list(namespace, false).await
+    }
+
+    async fn remove(&self, namespace: &str, name: &str) -> Result<()> {
+        let canonical = parse_name(name)?;
+        let message = format!("the image {name:?} has not been pushed to {}", describe(namespace));
+
+        Catalog::update(&*self.client, |catalog| match catalog.remove(namespace, &canonical) {
+            true => Ok(()),
+            false => Err(Status::failure(404, "NotFound", message.clone())),
+        })
+        .await
     }
 }
 

@@ -75,6 +75,22 @@ pub(in crate::runtime) fn enable(kubelet: &SharedKubelet) -> ImageSharing {
     sharing
 }
 
+/// Returns the pushed image with this ID, if `name` stands for it in the namespace, now or as an earlier build.
+pub(super) fn with_id<'a>(
+    host: &'a Host,
+    namespace: &str,
+    name: &str,
+    id: &str,
+) -> Option<PushedImage<'a>> {
+    let images = host.images.shared.get()?;
+    let catalog = images.catalog.get().ok()??;
+
+    let name = canonical_name(name);
+    let mut usable = catalog.usable_in(namespace);
+    let found = usable.find(|image| image.id.as_str() == id && image.pushed_name() == name)?;
+    Some(PushedImage { images, id: found.id.clone() })
+}
+
 /// Returns the pushed image that `name` stands for in the pod's namespace and revision.
 pub(super) async fn resolve<'a>(
     host: &'a Host,

@@ -68,6 +68,7 @@ impl CriLogs {
         if is_reader(&event.labels) {
             self.readers.send_if_modified(|readers| match event.kind {
                 EventKind::Started => readers.insert(event.id.clone()),
+                EventKind::Signalled => false,
                 EventKind::Died | EventKind::Removed => readers.remove(&event.id),
             });
         }

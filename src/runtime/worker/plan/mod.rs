@@ -11,7 +11,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use self::rounds::Exit;
-use crate::object::annotations::{RESTART, Restart};
+use crate::model::stack::pods::is_true;
+use crate::object::annotations::{ENDED_CONDITION, RESTART, Restart};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
@@ -464,6 +465,10 @@ fn plan_init_containers(state: &PodState<'_>, round: &Round<'_>, plan: &mut Plan
 fn plan_container(state: &PodState<'_>, round: &Round<'_>, unit: &PodContainer, plan: &mut Plan) {
     let name = unit.name();
     if state.busy.contains(name) || is_retry_pending(state, name, plan) {
+        return;
+    }
+
+    if unit.kind == ContainerKind::Regular && is_true(&state.model.pod, ENDED_CONDITION) {
         return;
     }
 

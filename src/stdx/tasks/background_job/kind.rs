@@ -34,6 +34,7 @@ impl JobKind {
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
     pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
     pub(crate) const HELM: Self = Self::new("helm", "HelmChartFailed");
+    pub(crate) const STACKS: Self = Self::new("stacks", "StackDeploymentFailed");
     pub(crate) const ADMISSION_FILES: Self = Self::new("admission-files", "AdmissionFilesFailed");
     pub(crate) const AUDIT_LOG: Self = Self::new("audit-log", "AuditLogFailed");
     pub(crate) const AUDIT_WEBHOOK: Self = Self::new("audit-webhook", "AuditWebhookFailed");

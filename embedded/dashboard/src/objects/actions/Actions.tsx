@@ -36,8 +36,8 @@ import { ROLLING } from "../workloads";
 import { type ActionProps, Confirm } from "./Confirm";
 import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
 import { DrainDialog } from "./Drain";
-import { PausedNotice, RollBackDialog, isPaused } from "./revisions";
-import { RESTARTED_AT } from "./stackRollback";
+import { PausedNotice, RESTARTED_AT, isPaused } from "./revisions";
+import { RollBackDialog } from "./RollBack";
 
 const m = defineMessages({
   scale: ["Scale", "扩缩容"],

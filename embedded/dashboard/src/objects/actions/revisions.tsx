@@ -37,12 +37,13 @@ import { refTo } from "../cells";
 import { Diff } from "../editor/Diff";
 import { toYaml } from "../editor/yaml";
 import { common } from "../names";
+import { stackOf } from "../stacks";
 import { withMaskedVariables } from "../variables";
 import { isOwnedBy, podSelection, writtenClaims } from "../workloads";
 import { type ActionProps, Confirm } from "./Confirm";
-import { RESTARTED_AT, recordInStack, stackOf } from "./stackRollback";
 import { deleteStuckPods } from "./stuckPods";
 
+export const RESTARTED_AT = "kubectl.kubernetes.io/restartedAt";
 const REVISION = "deployment.kubernetes.io/revision";
 /** The annotations that a rollback keeps from the Deployment. The others come from the ReplicaSet. */
 const KEPT_ANNOTATIONS =
@@ -66,11 +67,6 @@ const m = defineMessages({
   inStack: [
     "This restores the image, variables and configs of this one service. The other services, ports and routes stay as they are, and so does your Compose file. To undo the stack's whole deployment instead, run:",
     "此操作仅恢复这一个服务的镜像、变量和配置。其他服务、端口、路由以及你的 Compose 文件保持不变。如需撤销应用栈的整次部署，请改为运行：",
-  ],
-  unrecorded: [
-    (error: string) =>
-      `The service is rolled back, but the stack's record was not updated: ${error}`,
-    (error: string) => `服务已回滚，但应用栈的记录未能更新：${error}`,
   ],
   deletesPods: [
     "A StatefulSet does not replace a pod that is not ready, so the rollback deletes such pods. Their PVCs stay.",
@@ -150,12 +146,6 @@ async function rollBack(workload: Workload, revision: Revision): Promise<void> {
       toast(m.undeleted(toApiError(error).message), "warn"),
     );
   }
-  if (!stackOf(workload.object)) return;
-
-  // The dialog must close, because a second attempt would return to the version that was undone.
-  await recordInStack(workload, revision.template).catch((error: unknown) =>
-    toast(m.unrecorded(toApiError(error).message), "warn"),
-  );
 }
 
 /** Says what a rollback does not restore. */
@@ -199,14 +189,19 @@ function beforeDeployment(revisions: Revision[]): Revision | undefined {
   });
 }
 
-interface RollBackProps extends ActionProps {
+export interface RollBackProps extends ActionProps {
   initial?: number;
   /** Whether to start with the version before the last deployment, however often it was restarted. */
   skipsRestarts?: boolean;
   children?: ReactNode;
 }
 
-export function RollBackDialog({ initial, skipsRestarts, children, ...props }: RollBackProps) {
+export function WorkloadRollBackDialog({
+  initial,
+  skipsRestarts,
+  children,
+  ...props
+}: RollBackProps) {
   const state = useRevisions(props);
   const [chosen, setChosen] = useState(initial);
   const earlier = state.data?.slice(1) ?? [];
@@ -299,7 +294,11 @@ export function RevisionsTab(workload: Workload) {
         )}
       </Async>
       {restoring !== undefined && (
-        <RollBackDialog {...workload} initial={restoring} onClose={() => setRestoring(undefined)} />
+        <WorkloadRollBackDialog
+          {...workload}
+          initial={restoring}
+          onClose={() => setRestoring(undefined)}
+        />
       )}
     </Card>
   );

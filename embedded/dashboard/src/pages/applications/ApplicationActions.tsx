@@ -1,11 +1,11 @@
-// Restart and Roll back, each for one workload of an application. Helm has to roll back its releases.
+// Restart and Roll back for an application. A stack is rolled back as a whole, and a release by Helm.
 import { RotateCw, Undo2 } from "lucide-react";
 import { useState } from "react";
 import { useCan } from "@/api/hooks";
 import { DEPLOYMENTS, isOneOf } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 import { RestartDialog } from "@/objects/actions/Actions";
-import { RollBackDialog } from "@/objects/actions/revisions";
+import { RollBackDialog } from "@/objects/actions/RollBack";
 import { ROLLING, writtenClaims } from "@/objects/workloads";
 import { Button, Command, Dialog, Notice, SelectField } from "@/ui";
 import { type Finding, keysOf } from "../diagnosis/model";

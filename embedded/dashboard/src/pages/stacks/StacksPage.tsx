@@ -4,8 +4,8 @@ import { useList } from "@/api/hooks";
 import { DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, PVCS, SERVICES } from "@/api/resources";
 import type { DaemonSet, Deployment, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
-import { SERVICE_LABEL, STACK_LABEL } from "@/objects/actions/stackRollback";
 import { common, kindTitle } from "@/objects/names";
+import { SERVICE_LABEL, STACK_LABEL } from "@/objects/stacks";
 import { Link, listPath, useNamespace } from "@/router";
 import type { Verdict } from "@/status";
 import {

@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
+use crate::object::annotations::ACCESS_EXPIRES;
 use crate::object::selector::is_dns_subdomain;
 use crate::object::well_known::{RBAC_GROUP, RBAC_V1};
 use crate::object::{Gvr, Value, meta};
@@ -21,8 +22,6 @@ use crate::stdx::budget::GRANTEES_NAMESPACE;
 
 /// Marks the objects that this command made, with the granted namespace as its value.
 const LABEL: &str = "clusterd.io/access-namespace";
-/// The annotation of the ServiceAccount that says when its token expires.
-const EXPIRES: &str = "clusterd.io/access-expires";
 
 const ROLES_THAT_PUSH: [&str; 2] = ["edit", "admin"];
 
@@ -197,7 +196,7 @@ impl<'a> Grantee<'a> {
         let token = self.account.clone().sub("token");
         let response = self.client.create(&token, request, &options).await?;
 
-        let record = json!({"metadata": {"annotations": {EXPIRES: expiry(&response)}}});
+        let record = json!({"metadata": {"annotations": {ACCESS_EXPIRES: expiry(&response)}}});
         self.client.patch(&self.account, PatchKind::Merge, record, &options).await?;
         Ok(response)
     }
@@ -221,7 +220,7 @@ pub(super) async fn list(session: &Session, namespace: Option<&str>) -> Result<V
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             role: binding.map(|binding| meta::text(&binding, &["roleRef", "name"]).to_owned()),
-            expires: meta::text(account, &["metadata", "annotations", EXPIRES]).to_owned(),
+            expires: meta::text(account, &["metadata", "annotations", ACCESS_EXPIRES]).to_owned(),
         });
     }
     Ok(grants)

@@ -1,0 +1,42 @@
+//! Records who submits or deletes a Stack, because the stack controller acts as that user.
+
+use serde_json::json;
+
+use crate::api::kind::Write;
+use crate::api::metadata::ORPHAN;
+use crate::object::stack::{FINALIZER, SUBMITTED, Submission};
+use crate::object::{Value, meta, time};
+
+/// Notes that the request's user is the author of this generation.
+pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation: i64) {
+    let user = write.user.clone();
+    let submission = Submission {
+        generation,
+        time: time::seconds(write.now),
+        user: user.name,
+        uid: user.uid,
+        groups: user.groups,
+        extra: user.extra,
+    };
+    meta::set(stack, &SUBMITTED, json!(submission));
+}
+
+/// Hands a deleted Stack to the controller. Each deletion names its user again, so that another user can
+/// finish a removal that the first one may not.
+pub(super) fn prepare_removal(write: &Write<'_>, stack: &mut Value) {
+    let mut finalizers = meta::finalizers(stack);
+    if finalizers.contains(&ORPHAN) {
+        return;
+    }
+
+    if !finalizers.contains(&FINALIZER) {
+        finalizers.push(FINALIZER);
+        let finalizers = json!(finalizers);
+        meta::set(stack, &["metadata", "finalizers"], finalizers);
+    } else if stack["status"]["submitted"]["user"] == write.user.name
+        && stack["status"]["submitted"]["generation"] == meta::generation(stack)
+    {
+        return;
+    }
+    record_submission(write, stack, meta::generation(stack));
+}

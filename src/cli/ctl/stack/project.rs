@@ -1,0 +1,175 @@
+//! Loads a project from this machine, and turns it into a submission. `stack config` prints its manifests.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+
+use super::files::{self, LocalDisk};
+use super::follow::Warnings;
+use super::local_node;
+use super::objects::{self, explicit_namespace, namespace_of, parse_name};
+use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::session::GlobalFlags;
+use crate::compose::convert::convert;
+use crate::compose::project::model::Project;
+use crate::compose::project::stored::{Source, Variables};
+use crate::compose::project::{self, Options};
+use crate::compose::routes::proxy::Refusal;
+use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
+use crate::compose::submission::{self, DEFAULT_VOLUME_SIZE, Draft, PrivateData, ProxyFiles};
+use crate::model::stack::kind::StackSpec;
+use crate::object::Value;
+use crate::object::schema::encode;
+use crate::stdx::encoding::duration;
+
+/// The flags that determine the manifests.
+#[derive(Args, Debug)]
+pub(crate) struct ProjectFlags {
+    /// Name of the stack, and of its namespace unless --namespace is given
+    #[arg(value_parser = parse_name)]
+    pub name: String,
+    /// Compose file, or - for standard input (repeatable) [default: compose.yaml and its override file]
+    #[arg(long, short = 'c', value_name = "FILE")]
+    compose_file: Vec<PathBuf>,
+    /// File with variables for interpolation (repeatable) [default: .env]
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Enable the services of a profile (repeatable)
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+    /// Base of relative paths [default: the directory of the first file]
+    #[arg(long, value_name = "DIR")]
+    project_directory: Option<PathBuf>,
+    /// The node that has the bind mounts and the built images [default: this host]
+    #[arg(long, value_name = "NAME")]
+    local_node: Option<String>,
+    /// StorageClass of new volumes [default: that of the cluster]
+    #[arg(long, value_name = "NAME")]
+    storage_class: Option<String>,
+    /// Size that each volume requests; the class local-path does not enforce it
+    #[arg(long, value_name = "SIZE", default_value = DEFAULT_VOLUME_SIZE)]
+    volume_size: String,
+    /// Time for a new version to start and open its ports, after which the update has failed
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse_flag)]
+    start_timeout: Duration,
+    /// Publish a service under a host name, with a certificate; later deployments keep the site (repeatable)
+    #[arg(long, value_name = "SERVICE[:PORT]=HOST")]
+    host: Vec<HostFlag>,
+    /// Remove a site that an earlier --host has published (repeatable)
+    #[arg(long, value_name = "HOST", value_parser = parse_host_name)]
+    remove_host: Vec<String>,
+    /// Turn Traefik's labels and nginx-proxy's VIRTUAL_HOST into routes, and leave out the proxy; later
+    /// deployments keep the choice
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    proxy_routes: Option<bool>,
+}
+
+/// What a client submits.
+pub(super) struct Submission {
+    pub spec: StackSpec,
+    pub data: PrivateData,
+}
+
+impl ProjectFlags {
+    pub(super) fn load(&self, disk: &LocalDisk, stored: &Variables) -> Result<(Project, Source)> {
+        let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
+            Some((key.into_string().ok()?, value.into_string().ok()?))
+        };
+        let options = Options {
+            working_directory: std::env::current_dir()
+                .context("cannot find the working directory")?,
+            name: self.name.clone(),
+            files: self.compose_file.clone(),
+            project_directory: self.project_directory.clone(),
+            env_files: self.env_file.clone(),
+            profiles: self.profile.clone(),
+            environment: std::env::vars_os().filter_map(text).collect(),
+        };
+        project::load(&options, disk, stored)
+    }
+
+    /// Decides the routes, which may take services out of the project, and reads the files that it mounts.
+    /// `deployed` has the Ingresses and Services that the stack has now.
+    pub(super) fn submission(
+        &self,
+        project: &mut Project,
+        source: Source,
+        deployed: &[Value],
+        warnings: &mut Warnings,
+    ) -> Result<Submission> {
+        let request = Request {
+            added: self.host.clone(),
+            removed: self.remove_host.clone(),
+            uses_proxy_routes: self.proxy_routes,
+        };
+        let proxy_files = RefCell::new(ProxyFiles::new());
+        let read = |path: &Path| {
+            files::read_proxy_files(path).inspect(|found| {
+                drop(proxy_files.borrow_mut().insert(path.to_owned(), found.clone()))
+            })
+        };
+        let routes = Routes::collect(project, &request, deployed, &read);
+        warnings.print(&project.warnings);
+
+        let routes = routes?;
+        warnings.print(&routes.warnings);
+        for name in routes.proxy.iter().flat_map(|proxy| &proxy.left_out) {
+            notice!("{name} is left out, because the cluster's ingress takes its place.");
+        }
+
+        let mut spec = StackSpec {
+            local_node: self.local_node.clone(),
+            storage_class: self.storage_class.clone(),
+            volume_size: Some(self.volume_size.clone()),
+            start_timeout_seconds: Some(self.start_timeout.as_secs()),
+            ..StackSpec::default()
+        };
+        let mut data = submission::submit(project, routes, &mut spec);
+        data.files = files::read(project);
+        data.source = source;
+        data.proxy_files = proxy_files.into_inner();
+        Ok(Submission { spec, data })
+    }
+
+    /// Runs `stack config`.
+    pub(crate) fn print(&self, global: &GlobalFlags, as_compose: bool) -> Result<()> {
+        let mut warnings = Warnings::default();
+        let (mut project, source) = self.load(&LocalDisk::default(), &Variables::default())?;
+        if as_compose {
+            warnings.print(&project.warnings);
+            return output::print_data(&encode::yaml(&project.document));
+        }
+
+        let Submission { spec, data } =
+            self.submission(&mut project, source, &[], &mut warnings)?;
+        let namespace = namespace_of(global, &self.name);
+        let mut draft = Draft::new([&self.name, &namespace], &spec, data, &[])?;
+        draft.inputs.local_node.get_or_insert_with(local_node::hostname);
+
+        let manifests = convert(&draft.project, &draft.inputs)?;
+        warnings.print(&manifests.warnings);
+        report_refused_routes(&draft.inputs.routes);
+        for service in draft.inputs.routes.services_without_port() {
+            notice!(
+                "Warning: {service} has no route here, because only `deploy` can find its port"
+            );
+        }
+
+        let namespace =
+            explicit_namespace(global).is_none().then(|| objects::namespace(&namespace));
+        let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
+        output::print_data(&documents.join("---\n"))
+    }
+}
+
+/// This comes after the progress of a deployment, where the user looks for the sites.
+pub(super) fn report_refused_routes(routes: &Routes) {
+    for refusal in routes.proxy.iter().flat_map(|proxy| &proxy.refusals) {
+        let Refusal { service, router, reason, .. } = refusal;
+        notice!("Warning: {service}: the route {router} is not published, because {reason}");
+    }
+}

@@ -1,0 +1,80 @@
+//! `stack rm`: deletes the Stack object, and waits until the cluster has removed the stack.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+
+use super::kind;
+use super::objects::{POLL_INTERVAL, Stack, WORKLOADS};
+use crate::cli::ctl::output;
+use crate::client::{Client, DeleteOptions};
+use crate::model::stack::kind::Stack as StackObject;
+use crate::object::{Value, meta};
+use crate::reconcile::Object;
+
+const OTHERS: [&str; 5] = [
+    "services",
+    "networkpolicies.networking.k8s.io",
+    "secrets",
+    "configmaps",
+    "persistentvolumeclaims",
+];
+
+fn describe(objects: &[Value], fate: &str) -> String {
+    objects
+        .iter()
+        .map(|object| format!("{}/{} {fate}\n", kind(object).to_lowercase(), meta::name(object)))
+        .collect()
+}
+
+pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -> Result<()> {
+    let Stack { session, name, namespace } = stack;
+    let mut all = stack.routes().await?;
+    all.extend(stack.list(&[&WORKLOADS[..], &OTHERS].concat()).await?);
+    // Controllers copy labels to the objects that they create.
+    all.retain(|object| meta::owners(object).is_empty());
+    let (claims, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|object| kind(object) == "PersistentVolumeClaim");
+
+    let mut object = stack.find().await?;
+    if object.is_none() && !others.is_empty() {
+        object = Some(stack.find_or_create().await?);
+    }
+    ensure!(
+        object.is_some() || !claims.is_empty(),
+        "there is no stack {name:?} in the namespace {namespace}"
+    );
+
+    let only = |uid: &str| DeleteOptions { uid: Some(uid.to_owned()), ..DeleteOptions::default() };
+    if let Some(object) = &object {
+        session.http.delete(&object.target(), &only(object.uid())).await?;
+    }
+    if with_volumes {
+        // A PVC stays until its pods are gone.
+        for claim in &claims {
+            session.http.delete(&stack.target(claim).await?, &only(meta::uid(claim))).await?;
+        }
+    }
+
+    if !wait.is_zero() {
+        let removed = tokio::time::timeout(wait, wait_until_gone(stack, object.as_ref())).await;
+        removed.map_err(|_elapsed| {
+            anyhow!("pods are still terminating; see `ctl stack ps {name}`")
+        })??;
+    }
+    output::print(&describe(&others, if wait.is_zero() { "is being deleted" } else { "deleted" }))?;
+    output::print(&describe(
+        &claims,
+        if with_volumes { "deleted" } else { "kept; --volumes deletes it" },
+    ))
+}
+
+async fn wait_until_gone(stack: &Stack<'_>, object: Option<&StackObject>) -> Result<()> {
+    if let Some(object) = object {
+        stack.wait_until_removed(object).await?;
+    }
+    while !stack.list(&["pods"]).await?.is_empty() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,349 @@
+//! Gives a deployment the variables that its stack has stored, and runs `stack env`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use k8s_openapi::api::core::v1::Secret;
+
+use super::files::LocalDisk;
+use super::follow::{self, Waiting, Warnings};
+use super::listing::print_table;
+use super::objects::{Stack, WORKLOADS, decode, parse_name};
+use super::{SERVICE_LABEL, items, label};
+use crate::cli::ctl::output::{self, notice};
+use crate::compose::names::label_value;
+use crate::compose::project::model::{Pairs, Project};
+use crate::compose::project::stored::{Edits, Source, Variables};
+use crate::compose::project::{self, read_variables};
+use crate::compose::record::Record;
+use crate::compose::routes::{Request, Routes};
+use crate::compose::submission::{self, Draft, PrivateData};
+use crate::model::stack::command;
+use crate::model::stack::kind::{Stack as StackObject, StackSpec, Stage};
+use crate::model::stack::parts::{Parts, PartsError};
+use crate::object::meta;
+use crate::reconcile::Object;
+use crate::stdx::ids;
+
+/// Returns the private data that has a stack's variables. A rollback to a revision from before the controller
+/// has none of its own.
+pub(super) fn stored_in(stack: Option<&StackObject>) -> Option<&Parts> {
+    stack?.status.history.iter().rev().find_map(|revision| revision.private_data.as_ref())
+}
+
+fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    Vec::from_iter(names).join(", ")
+}
+
+/// Loads a project with the stack's values for the variables that this machine lacks, and names those.
+pub(super) async fn load(
+    stack: &Stack<'_>,
+    object: Option<&StackObject>,
+    load: impl Fn(&Variables) -> Result<(Project, Source)>,
+) -> Result<(Project, Source)> {
+    let mut stored = Variables::default();
+    let mut is_current = object
+        .and_then(|object| object.status.latest_accepted())
+        .is_some_and(|latest| latest.private_data.is_some());
+    if let Some(parts) = stored_in(object) {
+        match parts.read::<PrivateData>(&stack.session.http, stack.namespace).await {
+            Err(error @ PartsError::Damaged(_)) => {
+                notice!("Warning: the stack's variables are lost, because {error}");
+                is_current = false;
+            }
+            data => stored = data.context("cannot read the stack's variables")?.source.variables,
+        }
+    }
+
+    let running = if is_current { Vec::new() } else { private_values(stack).await? };
+    if !running.is_empty() {
+        recover(&running, &mut stored, &load);
+    }
+    let (project, source) = load(&stored)?;
+    check_nothing_is_lost(&running, &project)?;
+
+    let kept = source.kept.names();
+    if !kept.is_empty() {
+        notice!("Keeping the stored value of {}, which this machine does not set.", joined(kept));
+    }
+    let replaced = &stored.all() - &source.variables.all();
+    let replaced = BTreeSet::from_iter(
+        replaced.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name)),
+    );
+    if !replaced.is_empty() {
+        notice!("Replacing the stored value of {} with that of this machine.", joined(replaced));
+    }
+    Ok((project, source))
+}
+
+/// A variable that a running service gets from its Secret.
+struct PrivateValue {
+    /// The label of the service.
+    service: String,
+    name: String,
+    value: String,
+}
+
+async fn private_values(stack: &Stack<'_>) -> Result<Vec<PrivateValue>> {
+    let secrets: Vec<Secret> = decode(stack.list(&["secrets"]).await?)?;
+    let secrets = BTreeMap::from_iter(secrets.iter().map(|secret| (secret.name(), secret)));
+
+    let mut found = Vec::new();
+    for workload in stack.list(&WORKLOADS).await? {
+        for variable in items(&workload["spec"]["template"]["spec"]["containers"][0]["env"]) {
+            let source = |field| meta::text(variable, &["valueFrom", "secretKeyRef", field]);
+            let data = secrets
+                .get(source("name"))
+                .and_then(|secret| secret.data.as_ref()?.get(source("key")));
+            found.extend(data.map(|bytes| PrivateValue {
+                service: label(&workload, SERVICE_LABEL).to_owned(),
+                name: meta::text(variable, &["name"]).to_owned(),
+                value: String::from_utf8_lossy(&bytes.0).into_owned(),
+            }));
+        }
+    }
+    Ok(found)
+}
+
+/// A private value that a deployment would change, because its variables are not set.
+struct Loss<'a> {
+    running: &'a PrivateValue,
+    /// The name in the Compose file.
+    service: &'a str,
+    variables: Vec<&'a str>,
+}
+
+fn losses<'a>(running: &'a [PrivateValue], project: &'a Project) -> Vec<Loss<'a>> {
+    let names =
+        BTreeMap::from_iter(project.services.keys().map(|name| (label_value(name), name.as_str())));
+    let all = running.iter().filter_map(|running| {
+        let service = *names.get(&running.service)?;
+        let variables =
+            project.variables_lacking_in(&["services", service, "environment", &running.name]);
+        let is_same =
+            project.services[service].environment.get(&running.name) == Some(&running.value);
+        (!is_same && !variables.is_empty()).then_some(Loss { running, service, variables })
+    });
+    all.collect()
+}
+
+/// Finds the variables of a stack that has not stored them in the values that its services have.
+///
+/// The project is loaded with a mark as each variable's value, which shows the text around that variable.
+fn recover(
+    running: &[PrivateValue],
+    stored: &mut Variables,
+    load: &impl Fn(&Variables) -> Result<(Project, Source)>,
+) {
+    let without = Variables { files: stored.files.clone(), ..Variables::default() };
+    let Ok((project, _)) = load(&without) else { return };
+    let mut losses = losses(running, &project);
+    losses.retain(|loss| loss.variables.len() == 1);
+
+    let mark = ids::suffix(20);
+    let marks =
+        Pairs::from_iter(losses.iter().map(|loss| (loss.variables[0].to_owned(), mark.clone())));
+    let Ok((marked, _)) = load(&Variables { project: marks, ..without }) else { return };
+
+    for Loss { running, service, variables } in losses {
+        let pattern =
+            marked.services.get(service).and_then(|service| service.environment.get(&running.name));
+        let value = pattern.and_then(|pattern| {
+            let (before, after) = pattern.split_once(&mark)?;
+            running.value.strip_prefix(before)?.strip_suffix(after)
+        });
+        stored.project.extend(value.map(|value| (variables[0].to_owned(), value.to_owned())));
+    }
+}
+
+fn check_nothing_is_lost(running: &[PrivateValue], project: &Project) -> Result<()> {
+    let Some(Loss { running, service, variables }) = losses(running, project).pop() else {
+        return Ok(());
+    };
+    bail!(
+        "{}: this machine does not set {}, and {service} would lose the value that it has; set each of \
+         these variables, or set it to nothing, as in {}=",
+        project.locate(&["services", service, "environment", &running.name]),
+        joined(variables.iter().copied()),
+        variables[0]
+    )
+}
+
+fn parse_variable_name(text: &str) -> Result<String> {
+    ensure!(!text.is_empty(), "a variable needs a name");
+    Ok(text.to_owned())
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Env {
+    /// Name of the stack
+    #[arg(value_parser = parse_name)]
+    pub name: String,
+    /// Print the value of this variable, instead of the names of all
+    #[arg(value_name = "VARIABLE", conflicts_with_all = ["set_from", "unset"])]
+    variable: Option<String>,
+    /// Set the variables in a file of NAME=VALUE lines, or in standard input for -
+    #[arg(long, value_name = "FILE")]
+    set_from: Option<PathBuf>,
+    /// Remove variables, so that the defaults in the Compose file apply
+    #[arg(long, value_name = "VARIABLE", num_args = 1.., value_parser = parse_variable_name)]
+    unset: Vec<String>,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl Env {
+    pub(crate) async fn run(&self, stack: &Stack<'_>) -> Result<()> {
+        // The message must not repeat the argument, which may have a password.
+        ensure!(
+            !self.variable.iter().chain(&self.unset).any(|name| name.contains('=')),
+            "other users of this machine can see a command's arguments, so give values in a file or in \
+             standard input: {} --set-from -",
+            command("env", stack.name, stack.namespace)
+        );
+
+        let mut edits = Edits::from_iter(self.unset.iter().map(|name| (name.clone(), None)));
+        if let Some(path) = &self.set_from {
+            let given = read_variables(&std::env::current_dir()?, path, &LocalDisk::default())?;
+            ensure!(!given.is_empty(), "--set-from: there is no line such as NAME=VALUE");
+            edits.extend(given.into_iter().map(|(name, value)| (name, Some(value))));
+        }
+
+        let object = stack.find_with_history().await?;
+        if edits.is_empty() {
+            return self.print(&read_data(stack, &object).await?.source);
+        }
+
+        let mut warnings = Warnings::default();
+        let submitted = loop {
+            // A project that is being prepared is about to become the stack's, and must not be overtaken by an
+            // older one.
+            let latest = stack.wait_for(&object, has_no_pending_request).await?;
+            let (spec, data) = edited(stack, &latest, &edits, &mut warnings).await?;
+            if let Some(submitted) = stack.submit(&latest, spec, Some(&data)).await? {
+                break submitted;
+            }
+        };
+        follow::run(stack, &submitted, &self.waiting, &mut warnings).await.map(drop)
+    }
+
+    fn print(&self, source: &Source) -> Result<()> {
+        let all = source.variables.all();
+        let values = |name: &str| {
+            let own = all.range((name, "")..).take_while(|(own, _)| *own == name);
+            Vec::from_iter(own.map(|(_, value)| (*value).to_owned()))
+        };
+
+        if let Some(name) = &self.variable {
+            let values = values(name);
+            ensure!(!values.is_empty(), "the stack has no value for {name}");
+            return output::print_data(&(values.join("\n") + "\n"));
+        }
+
+        let rows = names(source).into_iter().map(|name| {
+            let state = match &values(name)[..] {
+                [] => "not set",
+                [value] if value.is_empty() => "empty",
+                _ => "set",
+            };
+            let use_ = if source.used.contains(name) { "yes" } else { "no" };
+            [name, state, use_].map(str::to_owned).into()
+        });
+        print_table(&["VARIABLE", "VALUE", "USED"], rows)
+    }
+}
+
+/// Returns the variables that a stack has or uses, without those that describe the deploying machine.
+fn names(source: &Source) -> BTreeSet<&str> {
+    let mut names = source.variables.names();
+    names.extend(
+        source
+            .used
+            .iter()
+            .map(String::as_str)
+            .filter(|name| !name.starts_with("COMPOSE_") && *name != "HOME"),
+    );
+    names
+}
+
+fn has_no_pending_request(stack: &StackObject) -> bool {
+    let is_preparing =
+        stack.status.deployment.as_ref().is_some_and(|rollout| rollout.stage == Stage::Preparing);
+    stack.status.observed_generation == stack.generation() && !is_preparing
+}
+
+async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result<PrivateData> {
+    let parts = object.status.latest_accepted().and_then(|latest| latest.private_data.as_ref());
+    let deploy = command("deploy", stack.name, stack.namespace);
+    let parts = parts.with_context(|| {
+        format!("the cluster does not have this stack's files; run `{deploy}` once")
+    })?;
+    Ok(parts.read(&stack.session.http, stack.namespace).await?)
+}
+
+/// Loads the latest revision's project again from its stored files, with other values.
+async fn edited(
+    stack: &Stack<'_>,
+    object: &StackObject,
+    edits: &Edits,
+    warnings: &mut Warnings,
+) -> Result<(StackSpec, PrivateData)> {
+    let old = read_data(stack, object).await?;
+    let record = object.status.latest_accepted().and_then(|latest| latest.record.as_ref());
+    let record: Record = record
+        .context("the stack has no revision")?
+        .read(&stack.session.http, stack.namespace)
+        .await?;
+    let old_spec = StackSpec { prune: false, pull: None, ..record.spec.unwrap_or_default() };
+
+    let reload = |edits: &Edits| {
+        let (mut project, source) = project::reload(&old.source, edits.clone())?;
+        let added = old_spec.sites.iter().map(|site| site.parse()).collect::<Result<_, _>>()?;
+        let request =
+            Request { added, removed: Vec::new(), uses_proxy_routes: Some(old.proxy.is_some()) };
+        let read = |path: &Path| {
+            old.proxy_files.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
+        };
+        let routes = Routes::collect(&mut project, &request, &[], &read)?;
+
+        let mut spec = old_spec.clone();
+        let mut data = submission::submit(&project, routes, &mut spec);
+        data.source = source;
+        anyhow::Ok((project, spec, data))
+    };
+
+    let (before, same_spec, _) = reload(&Edits::new())?;
+    ensure!(
+        same_spec == old_spec,
+        "the Stack object has been edited since its files were deployed; deploy them again first"
+    );
+    let (project, mut spec, mut data) = reload(edits)?;
+
+    let known =
+        &names(&old.source) | &BTreeSet::from_iter(data.source.used.iter().map(String::as_str));
+    if let Some(name) = edits.keys().find(|name| !known.contains(name.as_str())) {
+        bail!(
+            "the project does not use a variable {name}; refer to it in the Compose file as ${{{name}}}, and deploy that"
+        );
+    }
+
+    warnings.print(&project.warnings);
+    spec.builds.retain(|service, _| project.services.contains_key(service));
+    for service in spec.builds.keys() {
+        if project.document["services"][service]["build"]
+            != before.document["services"][service]["build"]
+        {
+            notice!(
+                "Warning: {service} keeps its image until a `deploy` builds it with the new values"
+            );
+        }
+    }
+
+    data.files = old.files;
+    data.proxy_files = old.proxy_files;
+    Draft::new([stack.name, stack.namespace], &spec, data.clone(), &[])?.render()?;
+    Ok((spec, data))
+}

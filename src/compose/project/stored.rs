@@ -1,0 +1,75 @@
+//! What a stack keeps of the files and variables from which its project was loaded.
+//!
+//! The stored [`Source`] has two uses. A deployment from a machine that lacks a variable takes the value from
+//! it, and `stack env` loads the project from it again with other values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::Options;
+use super::model::Pairs;
+
+/// The files from which a project is loaded.
+pub(crate) trait Disk {
+    /// Returns a file's content. The path `-` stands for standard input.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
+    /// Whether something other than a directory is at the path.
+    fn is_file(&self, path: &Path) -> bool;
+}
+
+/// Files in memory, by their paths.
+impl<T: AsRef<[u8]>> Disk for BTreeMap<PathBuf, T> {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let absent = || io::Error::new(io::ErrorKind::NotFound, "the stack has no such file");
+        self.get(path).map(|content| content.as_ref().to_vec()).ok_or_else(absent)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.contains_key(path)
+    }
+}
+
+/// The values of a stack's variables.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Variables {
+    /// The variables that the Compose files refer to, as in `${NAME}`.
+    pub project: Pairs,
+    /// The variables of each `env_file`, by the file's path from the project's directory.
+    pub files: BTreeMap<String, Pairs>,
+}
+
+impl Variables {
+    /// Returns the name and value of each variable. Two files may give one name different values.
+    pub(crate) fn all(&self) -> BTreeSet<(&str, &str)> {
+        let pairs = self.files.values().chain([&self.project]).flatten();
+        pairs.map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
+
+    pub(crate) fn names(&self) -> BTreeSet<&str> {
+        self.all().into_iter().map(|(name, _)| name).collect()
+    }
+}
+
+/// The changes of `stack env`, by the variable's name. `None` removes the variable.
+pub(crate) type Edits = BTreeMap<String, Option<String>>;
+
+/// Everything that loading a project has read.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Source {
+    /// Its `environment` has only the variables that the project refers to.
+    pub(super) options: Options,
+    pub(super) texts: BTreeMap<PathBuf, String>,
+    pub(super) edits: Edits,
+    /// The variables that the deploying machine lacked, and whose values came from the stack.
+    pub kept: Variables,
+    /// The values that are in force, wherever they came from.
+    pub variables: Variables,
+    /// The names of the variables that the project refers to, even if they have no value.
+    pub used: BTreeSet<String>,
+}

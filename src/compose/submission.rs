@@ -1,0 +1,146 @@
+//! Turns a loaded project into what a client submits, and a submission into the record of a revision.
+//!
+//! `ctl` converts its own submission as the controller will, so that it finds errors before it builds.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::convert::{Cluster, Inputs, Workload, convert};
+use super::mounted::Files;
+use super::project::model::Project;
+use super::project::public::{self, PrivateParts};
+use super::project::stored::{Source, Variables};
+use super::record::{Pull, Record, ServiceRecord};
+use super::routes::Routes;
+use super::routes::proxy::{LocalFile, ProxyRoutes};
+use crate::model::stack::kind::StackSpec;
+use crate::object::Value;
+
+pub(crate) const DEFAULT_VOLUME_SIZE: &str = "1Gi";
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The status of a Stack has an entry for each service, and must fit into one object.
+const SERVICES_MAX: usize = 1000;
+
+/// The files that were read at each path that a reverse proxy mounts.
+pub(crate) type ProxyFiles = BTreeMap<PathBuf, Vec<LocalFile>>;
+
+/// The part of a submission that is stored in Secrets.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct PrivateData {
+    values: PrivateParts,
+    /// The routes that replace a reverse proxy. The client finds them, so no master parses a proxy's files.
+    pub proxy: Option<ProxyRoutes>,
+    pub files: Files,
+    /// With this and `proxy_files`, `stack env` loads the project again.
+    pub source: Source,
+    pub proxy_files: ProxyFiles,
+}
+
+/// Puts a project and its routes into a spec, and returns the private data that goes with the spec.
+pub(crate) fn submit(project: &Project, routes: Routes, spec: &mut StackSpec) -> PrivateData {
+    let left_out = routes.proxy.as_ref().map_or(&[][..], |proxy| &proxy.left_out);
+    let (document, values) = public::split(project, left_out);
+
+    spec.project = Some(document);
+    spec.sites = routes.flags.iter().map(ToString::to_string).collect();
+    PrivateData { values, proxy: routes.proxy, ..PrivateData::default() }
+}
+
+pub(crate) fn start_timeout(spec: &StackSpec) -> Duration {
+    spec.start_timeout_seconds.map_or(DEFAULT_START_TIMEOUT, Duration::from_secs)
+}
+
+/// A submission that is ready to be converted, once the caller has added what it knows of the cluster.
+pub(crate) struct Draft {
+    pub project: Project,
+    pub inputs: Inputs,
+    spec: StackSpec,
+    variables: Variables,
+}
+
+impl Draft {
+    /// Checks a submission like any Compose file. `deployed` has the Services that the stack has now.
+    pub(crate) fn new(
+        [stack, namespace]: [&str; 2],
+        spec: &StackSpec,
+        data: PrivateData,
+        deployed: &[Value],
+    ) -> Result<Self> {
+        let document = spec.project.as_ref().context("the spec needs a project or a rollback")?;
+        let count = document["services"].as_object().map_or(0, |services| services.len());
+        ensure!(
+            count <= SERVICES_MAX,
+            "a stack has at most {SERVICES_MAX} services, and this one has {count}; split it"
+        );
+
+        let mut project = public::join(document, &data.values)?;
+        let routes = Routes::submitted(&mut project, &spec.sites, data.proxy, deployed)?;
+        for service in spec.builds.keys() {
+            let exists = project.services.contains_key(service);
+            ensure!(exists, "spec.builds: the project has no service {service:?}");
+        }
+
+        let inputs = Inputs {
+            stack: stack.to_owned(),
+            namespace: namespace.to_owned(),
+            local_node: spec.local_node.clone(),
+            images: spec.builds.clone(),
+            is_pushed: !spec.builds_are_local,
+            files: data.files,
+            storage_class: spec.storage_class.clone(),
+            volume_size: spec.volume_size.as_deref().unwrap_or(DEFAULT_VOLUME_SIZE).to_owned(),
+            start_timeout: start_timeout(spec),
+            cluster: Cluster { preferred_node: spec.local_node.clone(), ..Cluster::default() },
+            routes,
+            ..Inputs::default()
+        };
+        Ok(Self { project, inputs, spec: spec.clone(), variables: data.source.variables })
+    }
+
+    /// Returns the record, which has no images yet, and the warnings of the conversion.
+    pub(crate) fn render(&self) -> Result<(Record, Vec<String>)> {
+        let mut manifests = convert(&self.project, &self.inputs)?;
+        let routes = &self.inputs.routes;
+
+        let mut services = BTreeMap::new();
+        for workload in manifests.workloads {
+            let name = workload.service.clone();
+            let literal_variables = manifests.literal_forms.remove(&name);
+            services.insert(name, ServiceRecord { literal_variables, ..self.describe(workload) });
+        }
+
+        let record = Record {
+            spec: Some(self.spec.clone()),
+            variables: self.variables.clone(),
+            objects: manifests.objects,
+            services,
+            external: manifests.external,
+            replaced: routes.proxy.iter().flat_map(|proxy| proxy.left_out.clone()).collect(),
+            sites: manifests.sites,
+            unrouted: routes.services_without_port(),
+            images: BTreeMap::new(),
+        };
+        Ok((record, manifests.warnings))
+    }
+
+    fn describe(&self, workload: Workload) -> ServiceRecord {
+        let service = &self.project.services[&workload.service];
+        let update = service.deploy.update_config.as_ref();
+        let check = service.healthcheck.clone().unwrap_or_default();
+
+        ServiceRecord {
+            manifest: workload.object.clone(),
+            workload,
+            depends_on: service.depends_on.clone(),
+            has_order: update.is_some_and(|update| update.order.is_some()),
+            health_seconds: check.start_seconds(),
+            pull: Pull::of(service, self.spec.pull.as_deref()),
+            ..ServiceRecord::default()
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The exact images of a pod, which it runs whatever its tags have come to mean since.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// On a pod: its [`Pins`], as JSON.
+pub(crate) const PINNED_IMAGES: &str = "clusterd.io/pinned-images";
+/// Starts the tag of an image that `stack deploy` has built. The rest of the tag depends on the content.
+pub(crate) const BUILD_TAG: &str = ":build-";
+
+/// The pins of a pod, by the image's name in the pod. A container that is given another name has no pin.
+pub(crate) type Pins = BTreeMap<String, Pin>;
+
+/// The image for which a name stood at a deployment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Pin {
+    /// Docker's IDs, the preferred one first. An image that comes from no registry may have another ID on
+    /// each node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ids: Vec<String>,
+    /// The digest by which a node pulls the image from the name's repository.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub digest: String,
+    /// The ID of an image that was pushed to the cluster. The other fields are then empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pushed: String,
+    /// The mark of `rollout restart` that the pod had when `pushed` was chosen. A later restart asks for the
+    /// newest push, so the pin then has no effect.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub restarted_at: String,
+}
+
+impl Pin {
+    /// Returns the IDs and the digest, any of which identifies the image.
+    pub(crate) fn identities(&self) -> impl Iterator<Item = &String> {
+        let all = self.ids.iter().chain([&self.digest, &self.pushed]);
+        all.filter(|identity| !identity.is_empty())
+    }
+
+    pub(crate) fn is_same_image(&self, other: &Self) -> bool {
+        self.identities().any(|own| other.identities().any(|identity| identity == own))
+    }
+}
+
+/// Parses the value of [`PINNED_IMAGES`]. A malformed one pins nothing.
+pub(crate) fn pins_in(annotation: Option<&str>) -> Pins {
+    annotation.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// Returns the repository of a name that a stack has given to a build.
+pub(crate) fn repository_of_build(name: &str) -> Option<&str> {
+    let (repository, id) = familiar_name(name).rsplit_once(BUILD_TAG)?;
+    (id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(repository)
+}
+
+/// Returns a fully qualified name as Docker shows it.
+pub(crate) fn familiar_name(name: &str) -> &str {
+    let official = name.strip_prefix("docker.io/library/").filter(|rest| !rest.contains('/'));
+    official.or_else(|| name.strip_prefix("docker.io/")).unwrap_or(name)
+}

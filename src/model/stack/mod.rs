@@ -1,0 +1,35 @@
+//! The Stack object, and what `ctl`, the stack controller and the nodes share about it.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`kind`] | the Stack's spec and status |
+//! | [`parts`] | private data of any size, in Secrets |
+//! | [`images`] | the exact images of a pod |
+//! | [`node_calls`] | what the controller asks a node before a deployment |
+//! | [`pods`] | whether a service's pods run, crash or have ended |
+
+pub(crate) mod images;
+pub(crate) mod kind;
+pub(crate) mod node_calls;
+pub(crate) mod parts;
+pub(crate) mod pods;
+
+use super::finding::shell_word;
+
+/// The advice for a build that only one node has.
+pub(crate) const SHARE_IMAGES: &str = "To run it on any node, get the permission for `ctl image push`, or \
+                                       name a registry in `image` and pass --push.";
+
+/// Returns the namespace of a stack for which no `--namespace` is given.
+pub(crate) fn default_namespace(stack: &str) -> String {
+    stack.replace('_', "-")
+}
+
+/// Returns `clusterd ctl stack VERB NAME`, with the namespace if that is not the stack's default.
+pub(crate) fn command(verb: &str, stack: &str, namespace: &str) -> String {
+    let command = format!("clusterd ctl stack {verb} {}", shell_word(stack));
+    if namespace == default_namespace(stack) {
+        return command;
+    }
+    format!("{command} -n {}", shell_word(namespace))
+}

@@ -1,0 +1,67 @@
+//! What the stack controller asks a node: about images, about room for a pod, and about a task's files.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use serde::{Deserialize, Serialize};
+
+use super::images::Pin;
+
+/// The node service that takes a [`Question`], and returns an [`Answer`].
+pub(crate) const NODE_SERVICE: &str = "stacks";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Question {
+    Image(ImageQuestion),
+    /// Would the node admit `pod`, once the pods with the UIDs in `replaces` are gone?
+    Admit {
+        pod: Box<Pod>,
+        replaces: BTreeSet<String>,
+    },
+    /// What is the digest of the files at these paths? It is empty if one has changed after `since`.
+    Files {
+        paths: BTreeSet<String>,
+        since: Option<Timestamp>,
+    },
+    /// Replaces the IDs and digests of the images that garbage collection leaves alone.
+    Keep(BTreeSet<String>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ImageQuestion {
+    pub namespace: String,
+    pub name: String,
+    pub action: ImageAction,
+    /// The pull secrets that the service's pods have. The node tells only of images that those pods may use.
+    pub pull_secrets: Vec<Secret>,
+    /// A pod of the service on this node. A credential provider may need the token of a pod.
+    pub pod: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum ImageAction {
+    /// Find what the name stands for on the node.
+    Look,
+    /// Pull the name from its registry.
+    Pull,
+    /// Get the image as a pod with this pin and this `imagePullPolicy` would.
+    Get { pin: Option<Pin>, policy: String },
+    /// Find the image that the question's pod runs.
+    OfPod,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Answer {
+    Yes,
+    /// The node lacks the image, or would not admit the pod, for this reason.
+    No(String),
+    Image(Pin),
+    /// The image can be pulled only with the token of a pod, and the service has none on this node.
+    NeedsPod,
+    Digest(String),
+}

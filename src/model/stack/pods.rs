@@ -1,0 +1,184 @@
+//! Tells whether the container of a service's pod runs, crashes or has ended, and counts a workload's pods.
+//!
+//! The status of a workload does not tell: a container without a health check is ready from its start until
+//! it crashes, and one that has ended is never ready.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
+
+use crate::object::annotations::{ENDED, RESTART, Restart, TRIAL};
+use crate::object::{Value, meta};
+use crate::reconcile::Object;
+
+/// Returns the status of the pod's only container.
+pub(crate) fn container(pod: &Pod) -> Option<&ContainerStatus> {
+    pod.status.as_ref()?.container_statuses.as_ref()?.first()
+}
+
+pub(crate) fn image(pod: &Pod) -> &str {
+    let first = pod.spec.as_ref().and_then(|spec| spec.containers.first());
+    first.and_then(|container| container.image.as_deref()).unwrap_or("")
+}
+
+pub(crate) fn node(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("")
+}
+
+pub(crate) fn phase(pod: &Pod) -> &str {
+    pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("")
+}
+
+fn condition<'a>(pod: &'a Pod, name: &str) -> Option<&'a PodCondition> {
+    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == name)
+}
+
+pub(crate) fn is_true(pod: &Pod, name: &str) -> bool {
+    condition(pod, name).is_some_and(|condition| condition.status == "True")
+}
+
+pub(crate) fn is_ready(pod: &Pod) -> bool {
+    is_true(pod, "Ready")
+}
+
+/// Whether the pod's container runs now.
+pub(crate) fn is_running(pod: &Pod) -> bool {
+    container(pod)
+        .and_then(|status| status.state.as_ref())
+        .is_some_and(|state| state.running.is_some())
+}
+
+pub(crate) fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
+    container(pod)?.state.as_ref()?.terminated.as_ref()
+}
+
+pub(crate) fn previous_run(pod: &Pod) -> Option<&ContainerStateTerminated> {
+    container(pod)?.last_state.as_ref()?.terminated.as_ref()
+}
+
+pub(crate) fn run_time(run: &ContainerStateTerminated) -> Option<Duration> {
+    run.finished_at.as_ref()?.0.duration_since(run.started_at.as_ref()?.0).try_into().ok()
+}
+
+pub(crate) fn restart_count(pod: &Pod) -> u32 {
+    container(pod).map_or(0, |container| container.restart_count.unsigned_abs())
+}
+
+/// Returns why the container waits, and the message that goes with that reason.
+fn waiting(pod: &Pod) -> Option<(&str, &str)> {
+    let waiting = container(pod)?.state.as_ref()?.waiting.as_ref()?;
+    Some((waiting.reason.as_deref()?, waiting.message.as_deref().unwrap_or("")))
+}
+
+pub(crate) fn is_backing_off(pod: &Pod) -> bool {
+    waiting(pod).is_some_and(|(reason, _)| reason == "CrashLoopBackOff")
+}
+
+pub(crate) fn restart_policy(pod: &Pod) -> Option<Restart> {
+    Restart::parse(pod.annotation(RESTART)?)
+}
+
+/// Returns the exit code of a container that its restart policy leaves stopped.
+pub(crate) fn exit_code_if_final(pod: &Pod) -> Option<i32> {
+    let code = terminated(pod)?.exit_code;
+    (!restart_policy(pod)?.restarts(code, restart_count(pod))).then_some(code)
+}
+
+pub(crate) fn has_completed(pod: &Pod) -> bool {
+    phase(pod) == "Succeeded" || exit_code_if_final(pod) == Some(0)
+}
+
+/// Returns what keeps a pod from running, if it is more than time.
+pub(crate) fn problem(pod: &Pod) -> Option<String> {
+    let run = if is_backing_off(pod) { previous_run(pod) } else { terminated(pod) };
+    let (reason, message) = waiting(pod).unwrap_or_default();
+    let unscheduled =
+        condition(pod, "PodScheduled").filter(|condition| condition.status == "False");
+
+    Some(match (run.map(|run| run.exit_code), reason) {
+        (Some(0), _) if has_completed(pod) => return None,
+        (Some(0), _) => "exited with code 0; if it runs once, set restart: \"no\"".to_owned(),
+        (Some(code), _) => format!("exited with code {code}"),
+        (_, "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull") => {
+            format!("cannot get the image {}", image(pod))
+        }
+        _ if phase(pod) == "Failed" => pod.status.as_ref()?.message.clone()?,
+        _ if unscheduled.is_some() => unscheduled?.message.clone()?,
+        (_, "" | "ContainerCreating" | "PodInitializing") => return None,
+        _ => format!("{reason}: {message}"),
+    })
+}
+
+/// Whether a pod runs, but is kept from serving because it has not passed its trial.
+pub(crate) fn is_on_trial(pod: &Pod) -> bool {
+    pod.annotation(TRIAL).is_some() && is_running(pod) && !is_ready(pod)
+}
+
+/// Returns a workload's condition of this type, or null.
+pub(crate) fn condition_of<'a>(workload: &'a Value, name: &str) -> &'a Value {
+    let mut conditions = workload["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|condition| condition["type"] == name).unwrap_or(&Value::Null)
+}
+
+pub(crate) fn has_condition(workload: &Value, name: &str) -> bool {
+    condition_of(workload, name)["status"] == "True"
+}
+
+/// The numbers of the pods of a Deployment, DaemonSet or Job.
+pub(crate) struct Counts {
+    pub wanted: i64,
+    pub updated: i64,
+    pub available: i64,
+    pub present: i64,
+    /// Whether the numbers are those of the present spec.
+    pub is_observed: bool,
+    /// Whether it is a Job that has completed, or a finished task whose pods are gone.
+    pub has_ended: bool,
+}
+
+impl Counts {
+    pub(crate) fn of(workload: &Value) -> Self {
+        let spec = |field: &str| workload["spec"][field].as_i64().unwrap_or(1);
+        let status = |field: &str| workload["status"][field].as_i64().unwrap_or(0);
+        let is_observed = status("observedGeneration") >= meta::generation(workload);
+        let is_marked = !meta::text(workload, &["metadata", "annotations", ENDED]).is_empty();
+
+        match meta::text(workload, &["kind"]) {
+            "DaemonSet" => Self {
+                wanted: status("desiredNumberScheduled"),
+                updated: status("updatedNumberScheduled"),
+                available: status("numberAvailable"),
+                present: status("desiredNumberScheduled"),
+                is_observed,
+                has_ended: false,
+            },
+            "Job" => {
+                let wanted = spec("completions");
+                let available = status("ready") + status("succeeded");
+                let has_ended = has_condition(workload, "Complete");
+                Self {
+                    wanted,
+                    updated: wanted,
+                    available,
+                    present: wanted,
+                    is_observed: true,
+                    has_ended,
+                }
+            }
+            _ => Self {
+                wanted: spec("replicas"),
+                updated: status("updatedReplicas"),
+                available: status("availableReplicas"),
+                present: status("replicas"),
+                is_observed,
+                has_ended: is_observed && is_marked && status("replicas") == 0,
+            },
+        }
+    }
+
+    /// Whether all pods are up to date and available, or have completed.
+    pub(crate) fn is_ready(&self) -> bool {
+        let Self { wanted, updated, available, present, is_observed, .. } = *self;
+        is_observed && updated >= wanted && present <= updated && available >= wanted
+    }
+}

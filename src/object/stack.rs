@@ -1,0 +1,40 @@
+//! What the API server knows of Stacks: their names, and who has submitted one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Gvr;
+
+pub(crate) const GROUP: &str = "stack.clusterd.io";
+pub(crate) const PLURAL: &str = "stacks";
+/// The user as which the controller reads objects, and writes its own records.
+pub(crate) const CONTROLLER: &str = "system:clusterd:stacks";
+/// The field manager of a stack's objects.
+pub(crate) const FIELD_MANAGER: &str = "clusterd-stack";
+/// Keeps a deleted Stack until its services have stopped. The API server adds it only at the deletion, so
+/// that a release without the controller can still delete the Stack and its namespace.
+pub(crate) const FINALIZER: &str = "stack.clusterd.io/removal";
+/// Where a Stack has its [`Submission`].
+pub(crate) const SUBMITTED: [&str; 2] = ["status", "submitted"];
+
+pub(crate) fn is_stack(gvr: &Gvr) -> bool {
+    gvr.group == GROUP && gvr.resource == PLURAL
+}
+
+/// The request that last changed a Stack's spec, or deleted the Stack. The controller acts as its user.
+///
+/// The API server records it in the status, which a namespace's users cannot write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Submission {
+    /// The generation that the request has produced.
+    pub generation: i64,
+    pub time: String,
+    pub user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub uid: String,
+    pub groups: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub extra: BTreeMap<String, Vec<String>>,
+}

@@ -1,0 +1,61 @@
+//! Answers the stack controller's questions about this node; see [`Question`].
+
+mod files;
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::images::ahead;
+use super::node::cached::cached_node;
+use super::pod::admission::check_fit;
+use super::pod::model::PodModel;
+use super::worker::check_pod_alone;
+use super::{Kubelet, SharedKubelet};
+use crate::interfaces::fan_out::NodeService;
+use crate::interfaces::node::{NodeBody, full_body};
+use crate::model::stack::node_calls::{Answer, Question};
+use crate::object::status::{Result, Status};
+use crate::reconcile::Object;
+use crate::reconcile::informer::CacheSync;
+use crate::stdx::tasks::blocking::spawn_blocking;
+
+pub(super) struct StackService(pub(super) SharedKubelet);
+
+#[async_trait]
+impl NodeService for StackService {
+    async fn handle(&self, _path: &str, body: Bytes) -> Result<NodeBody> {
+        let question = serde_json::from_slice(&body).map_err(Status::internal)?;
+        let answer = Box::pin(answer(&self.0, question)).await;
+
+        let answer = answer.map_err(|error| Status::unavailable(format!("{error:#}")))?;
+        Ok(full_body(serde_json::to_vec(&answer).map_err(Status::internal)?))
+    }
+}
+
+async fn answer(kubelet: &Kubelet, question: Question) -> anyhow::Result<Answer> {
+    kubelet.pods.synced().await;
+
+    Ok(match question {
+        Question::Image(question) => ahead::answer(kubelet, &question).await?,
+        Question::Admit { pod, replaces } => admit(kubelet, *pod, &replaces),
+        Question::Files { paths, since } => {
+            Answer::Digest(spawn_blocking(move || files::digest(&paths, since)).await??)
+        }
+        Question::Keep(images) => ahead::keep(kubelet, images).await.map(|()| Answer::Yes)?,
+    })
+}
+
+fn admit(kubelet: &Kubelet, pod: Pod, replaces: &BTreeSet<String>) -> Answer {
+    let model = PodModel::new(pod.into());
+    let node = cached_node(kubelet, &kubelet.options);
+    let mut others = kubelet.workers.active_pods();
+    others.retain(|other| !replaces.contains(other.uid()));
+
+    match check_pod_alone(kubelet, &model).and_then(|()| check_fit(&model.pod, &others, &node)) {
+        Ok(()) => Answer::Yes,
+        Err(rejection) => Answer::No(rejection.message),
+    }
+}

@@ -1,0 +1,98 @@
+//! Says in a few words how one revision differs from the one before it. It never quotes a private value.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::objects::{DEPENDS_ON, display_name, image, kind, set_annotation, template_mut};
+use crate::compose::record::{Record, ServiceRecord};
+use crate::model::stack::images::PINNED_IMAGES;
+use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
+use crate::object::Value;
+use crate::object::annotations::TRIAL;
+
+const LISTED_MAX: usize = 10;
+
+/// Returns the differences. There are none only if the two revisions deploy the same. `changed_files` has the
+/// tasks whose mounted files have changed.
+pub(super) fn describe(
+    before: Option<&Record>,
+    after: &Record,
+    changed_files: &BTreeSet<String>,
+) -> Vec<String> {
+    let Some(before) = before else { return vec!["first deployment".to_owned()] };
+    let mut changes = Vec::new();
+
+    if before.spec.is_some() && after.spec.is_some() {
+        let changed = &before.variables.all() ^ &after.variables.all();
+        let names = BTreeSet::from_iter(changed.into_iter().map(|(name, _)| name));
+        changes.extend(names.into_iter().map(|name| format!("variable {name}")));
+    }
+
+    for (name, service) in &after.services {
+        let Some(earlier) = before.services.get(name) else {
+            changes.push(format!("{name}: added"));
+            continue;
+        };
+
+        let pins = before.pin_of(earlier).zip(after.pin_of(service));
+        let new_name = image(&service.manifest);
+        if image(&earlier.manifest) != new_name {
+            changes.push(format!("{name}: image {new_name}"));
+        } else if pins.is_some_and(|(old, new)| !old.is_same_image(new)) {
+            changes.push(format!("{name}: another {new_name}"));
+        } else if have_other_settings(earlier, service) {
+            changes.push(format!("{name}: settings"));
+        } else if changed_files.contains(name) {
+            changes.push(format!("{name}: mounted files"));
+        }
+    }
+
+    let removed = before.services.keys().filter(|name| !after.services.contains_key(*name));
+    changes.extend(removed.map(|name| format!("{name}: no longer in the file")));
+    changes.extend(changed_objects(before, after).into_iter().map(str::to_owned));
+
+    if changes.len() > LISTED_MAX {
+        let more = changes.split_off(LISTED_MAX).len();
+        changes.push(format!("{more} more"));
+    }
+    changes
+}
+
+/// A revision that the controller has taken over has its workloads only as they were applied. So two
+/// workloads are the same if either of their forms is.
+fn have_other_settings(before: &ServiceRecord, after: &ServiceRecord) -> bool {
+    before.workload.object != after.workload.object
+        && essence(&before.manifest) != essence(&after.manifest)
+}
+
+/// Returns a workload without the parts that can differ between two deployments of the same files.
+fn essence(workload: &Value) -> Value {
+    let mut workload = workload.clone();
+    for key in [TRIAL, PINNED_IMAGES] {
+        set_annotation(template_mut(&mut workload), key, None);
+    }
+    for key in [DEPENDS_ON, PRIVATE_VARIABLES, EXPOSED_VARIABLES] {
+        set_annotation(&mut workload, key, None);
+    }
+    workload
+}
+
+/// A changed secret or config has a new name, and so shows in the workload or route that uses it.
+fn changed_objects(before: &Record, after: &Record) -> BTreeSet<&'static str> {
+    fn by_name(record: &Record) -> BTreeMap<String, &Value> {
+        record.objects.iter().map(|object| (display_name(object), object)).collect()
+    }
+    let old = by_name(before);
+    let new = by_name(after);
+
+    let differing = old.iter().chain(&new).filter(|(name, _)| old.get(*name) != new.get(*name));
+    let topics = differing.filter_map(|(name, object)| match kind(object) {
+        "Service" => Some("ports and names"),
+        "NetworkPolicy" => Some("networks"),
+        "Ingress" | "IngressRoute" | "Middleware" => Some("routes"),
+        "PersistentVolumeClaim" if old.contains_key(name) && new.contains_key(name) => {
+            Some("volumes")
+        }
+        _ => None,
+    });
+    topics.collect()
+}

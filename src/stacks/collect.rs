@@ -1,0 +1,196 @@
+//! Removes the data and the builds that no revision needs, and names the images that must stay.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+
+use super::error::{Error, Result};
+use super::history::last_success_before;
+use super::live::Live;
+use super::objects::{
+    DATA, OTHER_WORKLOADS, POD, REVISIONS, ROUTES, SECRET, WORKLOADS, annotation, display_name,
+};
+use super::scope::{Author, Scope, if_found};
+use super::takeover::HISTORY_TYPE;
+use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
+use crate::model::shared_images::{RBAC_GROUP, RBAC_RESOURCE};
+use crate::model::stack::images::{PINNED_IMAGES, familiar_name, pins_in, repository_of_build};
+use crate::model::stack::kind::{Stack, StackStatus};
+use crate::model::stack::parts::{DATA_OF, FOR_GENERATION, Parts, SECRET_TYPE};
+use crate::model::stack::pods;
+use crate::object::{Value, meta, time};
+use crate::reconcile::Object;
+
+/// Lists the images of the latest revision, of the pods, and of what a rollback would restore.
+pub(super) async fn name_kept_images(
+    scope: &Scope,
+    live: &Live,
+    status: &mut StackStatus,
+) -> Result<()> {
+    let latest = status.latest_accepted();
+    let target = status.rollback_to.and_then(|number| status.revision(number));
+    // After a refused deployment, the target is the revision that runs. The one before it stays as well.
+    let before = latest.and_then(|latest| last_success_before(&status.history, latest.number));
+    let before = before.filter(|_revision| target == latest);
+
+    let mut kept = BTreeSet::new();
+    let mut keep_build = |name: &str| {
+        kept.extend(repository_of_build(name).map(|_repository| familiar_name(name).to_owned()))
+    };
+    let mut pins = Vec::new();
+
+    for revision in [latest, before.or(target)].into_iter().flatten() {
+        let Some(record) = scope.read_record_if_whole(revision.record.as_ref()).await? else {
+            continue;
+        };
+        record.services.values().for_each(|service| keep_build(&service.image));
+        pins.extend(record.images.into_values().map(|image| image.pin));
+    }
+    for pod in live.all_pods().filter(|pod| !pod.is_deleting()) {
+        keep_build(pods::image(pod));
+        pins.extend(pins_in(pod.annotation(PINNED_IMAGES)).into_values());
+    }
+
+    kept.extend(pins.iter().flat_map(|pin| pin.identities().cloned()));
+    status.kept_images = kept;
+    Ok(())
+}
+
+/// Cleans up once after a deployment has ended, whatever its outcome. The stored status must show that end.
+pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) -> Result<()> {
+    let Some(rollout) = stack.status.deployment.as_ref().filter(|rollout| !rollout.is_collected)
+    else {
+        return Ok(());
+    };
+
+    let revisions =
+        stack.status.history.iter().flat_map(|revision| [&revision.record, &revision.private_data]);
+    let referenced = revisions.chain([&stack.spec.private_data, &rollout.record]).flatten();
+    delete_parts(scope, &referenced.collect::<Vec<_>>(), stack.generation()).await?;
+
+    let as_author = async {
+        let author = scope.author(&rollout.author).await?;
+        delete_unused_data(&author, &stack.status).await?;
+        sweep_builds(&author, status, time::parse(&rollout.author.time)).await
+    };
+    match as_author.await {
+        // The next deployment cleans up what this one's author may not.
+        Ok(()) | Err(Error::Refused(_)) => {}
+        Err(passing) => return Err(passing),
+    }
+
+    status.deployment.iter_mut().for_each(|rollout| rollout.is_collected = true);
+    Ok(())
+}
+
+/// Deletes the records and the private data that are not `referenced`, unless a client has written them for a
+/// later generation.
+pub(super) async fn delete_parts(
+    scope: &Scope,
+    referenced: &[&Parts],
+    generation: i64,
+) -> Result<()> {
+    let names = BTreeSet::from_iter(referenced.iter().flat_map(|parts| parts.secret_names()));
+
+    for secret in scope.select(&[SECRET], &format!("{DATA_OF}={}", scope.object_name)).await? {
+        let is_pending =
+            annotation(&secret, FOR_GENERATION).parse().is_ok_and(|own: i64| own > generation);
+        if secret["type"] == SECRET_TYPE && !is_pending && !names.contains(meta::name(&secret)) {
+            let target = Target::object(&SECRET.gvr(), &scope.namespace, meta::name(&secret));
+            if_found(scope.client().delete(&target, &DeleteOptions::default()).await)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the versions of secrets and configs that the latest revision lacks, and that no pod, earlier
+/// template or route uses. A rollback creates them again from its record.
+async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()> {
+    let scope = &author.scope;
+    // Until the first new revision, release 0.4.0 can still roll back with its own history and data.
+    let latest = status.latest_accepted().filter(|latest| !latest.author.is_empty());
+    let Some(record) =
+        scope.read_record_if_whole(latest.and_then(|latest| latest.record.as_ref())).await?
+    else {
+        return Ok(());
+    };
+
+    let needed = BTreeSet::from_iter(record.objects.iter().map(display_name));
+    let mut old = scope.list(&DATA).await?;
+    old.retain(|data| meta::owners(data).is_empty() && !needed.contains(&display_name(data)));
+    if old.is_empty() {
+        return Ok(());
+    }
+
+    let users = scope.list(&[&WORKLOADS[..], &REVISIONS, &[POD], &ROUTES].concat()).await?;
+    let used = texts_in(&users);
+    for data in
+        old.iter().filter(|data| data["type"] == HISTORY_TYPE || !used.contains(meta::name(data)))
+    {
+        author.delete(data, Propagation::Background).await?;
+    }
+    Ok(())
+}
+
+/// Returns every string in the specs of some objects, among them the names of all that they use.
+fn texts_in(objects: &[Value]) -> BTreeSet<&str> {
+    let mut pending =
+        Vec::from_iter(objects.iter().flat_map(|object| [&object["spec"], &object["data"]]));
+    let mut texts = BTreeSet::new();
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::String(text) => drop(texts.insert(text.as_str())),
+            Value::Array(items) => pending.extend(items),
+            Value::Object(fields) => pending.extend(fields.values()),
+            _ => {}
+        }
+    }
+    texts
+}
+
+/// Removes the pushed builds of the stack that `status.kept_images` lacks, and that nothing else uses.
+///
+/// Another client may have pushed a build that it has not yet submitted. So a build goes only if the previous
+/// collection has seen it too, and if it was pushed before `submitted`.
+pub(super) async fn sweep_builds(
+    author: &Author,
+    status: &mut StackStatus,
+    submitted: Option<Timestamp>,
+) -> Result<()> {
+    let scope = &author.scope;
+    let own = status.kept_images.iter().chain(&status.known_builds);
+    let repositories = BTreeSet::from_iter(own.filter_map(|name| repository_of_build(name)));
+    if repositories.is_empty() || !author.may("delete", RBAC_GROUP, RBAC_RESOURCE).await? {
+        return Ok(());
+    }
+
+    let mut builds = scope.context.pushed_images.usable_in(&scope.namespace).await?;
+    builds.retain(|image| {
+        image.namespace == scope.namespace
+            && repository_of_build(&image.name).is_some_and(|own| repositories.contains(own))
+    });
+
+    let mut users = scope.select(&[&WORKLOADS[..], &OTHER_WORKLOADS, &[POD]].concat(), "").await?;
+    users.retain(|user| !meta::is_deleting(user));
+    let mut used = BTreeSet::from_iter(texts_in(&users).into_iter().map(familiar_name));
+    let stacks = scope.list_of::<Stack>(&scope.namespace, &ListOptions::default()).await?;
+    let others =
+        stacks.iter().filter(|other| other.name() != scope.object_name).map(|other| &other.status);
+    used.extend(
+        others.chain([&*status]).flat_map(|status| &status.kept_images).map(String::as_str),
+    );
+
+    let mut left = BTreeSet::new();
+    for image in &builds {
+        let name = familiar_name(&image.name);
+        let is_old = submitted
+            .is_none_or(|time| status.known_builds.contains(name) && image.pushed_at < time);
+        if is_old && !used.contains(name) {
+            if_found(scope.context.pushed_images.remove(&scope.namespace, &image.name).await)?;
+        } else {
+            left.insert(name.to_owned());
+        }
+    }
+    status.known_builds = left;
+    Ok(())
+}

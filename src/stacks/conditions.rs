@@ -1,0 +1,67 @@
+//! Sums up a stack for `kubectl get` and `kubectl wait`.
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+
+use super::live::Live;
+use crate::model::stack::kind::{Outcome, REMOVAL_FAILED, Revision, StackStatus};
+use crate::model::stack::pods::Counts;
+
+/// Sets the state, the number of ready services and the conditions.
+pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
+    let all = live.workloads().count();
+    let ready = live
+        .workloads()
+        .filter(|workload| Counts::of(workload).is_ready() || live.has_finished(workload));
+    let ready = ready.count();
+    status.services = format!("{ready}/{all}");
+    status.revision = status.latest_accepted().map_or(0, |latest| latest.number);
+
+    let of_rollout = status.deployment.as_ref().map(|rollout| (rollout.outcome, &rollout.message));
+    let latest = of_rollout.or(status.history.last().map(|last| (last.outcome, &last.message)));
+    let outcome = latest.map(|(outcome, _)| outcome);
+    let message = latest.map_or(String::new(), |(_, message)| message.clone());
+
+    let state = match outcome {
+        None => "Empty",
+        Some(Outcome::Deploying) => "Deploying",
+        Some(Outcome::Succeeded) if ready == all => "Running",
+        Some(Outcome::Succeeded) => "Degraded",
+        Some(Outcome::Failed | Outcome::Overtaken) => "Failed",
+        Some(Outcome::Refused) => "Refused",
+    };
+    set_state(status, state, &message, now);
+}
+
+/// Sets the state of a Stack that has been deleted. `failure` says why its objects cannot be removed.
+pub(super) fn summarize_removal(status: &mut StackStatus, failure: Option<&str>, now: Timestamp) {
+    match failure {
+        None => set_state(status, "Removing", "", now),
+        Some(reason) => set_state(status, REMOVAL_FAILED, reason, now),
+    }
+}
+
+fn set_state(status: &mut StackStatus, state: &str, message: &str, now: Timestamp) {
+    state.clone_into(&mut status.state);
+
+    let condition = |name: &str, is_true: bool| {
+        let value = if is_true { "True" } else { "False" };
+        let same = status
+            .conditions
+            .iter()
+            .find(|earlier| earlier.type_ == name && earlier.status == value);
+        Condition {
+            type_: name.to_owned(),
+            status: value.to_owned(),
+            reason: state.to_owned(),
+            message: message.chars().take(Revision::MESSAGE_LENGTH_MAX).collect(),
+            observed_generation: Some(status.observed_generation),
+            last_transition_time: same.map_or(Time(now), |same| same.last_transition_time.clone()),
+        }
+    };
+    status.conditions = vec![
+        condition("Deployed", matches!(state, "Running" | "Degraded")),
+        condition("Failed", matches!(state, "Failed" | "Refused" | REMOVAL_FAILED)),
+        condition("Ready", state == "Running"),
+    ];
+}

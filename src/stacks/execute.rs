@@ -1,0 +1,238 @@
+//! Takes the planner's steps, with the rights of the revision's author.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::json;
+
+use super::error::{Error, Result};
+use super::history::add_line;
+use super::objects::{
+    PVC, WORKLOADS, annotation, display_name, is_among, items, kind, label, template_hash,
+};
+use super::plan::Step;
+use super::scope::Author;
+use crate::client::{PatchKind, Propagation};
+use crate::compose::record::Record;
+use crate::model::stack::kind::Rollout;
+use crate::object::annotations::{ENDED, STACK_LABEL};
+use crate::object::quantity::Quantity;
+use crate::object::stack::FIELD_MANAGER;
+use crate::object::well_known::annotation::RESTART_TIME;
+use crate::object::{Value, meta};
+
+const STORAGE_CLASS: [&str; 2] = ["spec", "storageClassName"];
+const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
+/// Where an entry of `managedFields` has the fields of a pod template.
+const TEMPLATE_FIELDS: [&str; 3] = ["fieldsV1", "f:spec", "f:template"];
+
+/// Takes the steps in order, and stops at the first that fails. The caller takes [`Step::FindPorts`].
+pub(super) async fn run(
+    author: &Author,
+    record: &Record,
+    steps: &[Step],
+    rollout: &mut Rollout,
+) -> Result<()> {
+    for step in steps {
+        match step {
+            Step::Apply(object) => apply(author, object).await?,
+            Step::Delete(object) => delete(author, object).await?,
+            Step::Deploy(service) => {
+                let progress = rollout.services.entry(service.clone()).or_default();
+                let runs_anew = progress.is_changed || progress.runs_again;
+                let applied = deploy(author, &record.services[service].manifest, runs_anew).await?;
+
+                progress.template = template_hash(&applied.object);
+                applied
+                    .warnings
+                    .iter()
+                    .for_each(|warning| add_line(&mut rollout.warnings, warning));
+            }
+            Step::FindPorts { .. } => {}
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn delete(author: &Author, object: &Value) -> Result<()> {
+    let has_pods = is_among(object, &WORKLOADS);
+    author
+        .delete(object, if has_pods { Propagation::Foreground } else { Propagation::Background })
+        .await
+}
+
+/// Returns the live object of the same kind and name. Fails if it belongs to somebody else.
+pub(super) async fn get_own(author: &Author, object: &Value) -> Result<Option<Value>> {
+    match author.get(object).await? {
+        Some(live) if label(&live, STACK_LABEL) != author.scope.name => Err(Error::Refused(
+            format!("{} exists and is not part of this stack", display_name(object)),
+        )),
+        own => Ok(own),
+    }
+}
+
+async fn apply(author: &Author, object: &Value) -> Result<()> {
+    let mut live = get_own(author, object).await?;
+    if let Some(old) = live.take_if(|live| needs_replacement(live, object)) {
+        delete(author, &old).await?;
+        if author.get(object).await?.is_some() {
+            return Err(Error::passing(format!(
+                "waiting until {} is deleted",
+                display_name(object)
+            )));
+        }
+    }
+
+    author.apply(&adapted_to(live.as_ref(), object), false).await.map(drop)
+}
+
+async fn deploy(
+    author: &Author,
+    manifest: &Value,
+    runs_anew: bool,
+) -> Result<crate::client::Applied> {
+    let live = get_own(author, manifest).await?;
+    if let Some(live) = live.as_ref().filter(|live| kind(live) != "Job")
+        && let Some(managers) = with_own_template(live)
+    {
+        let version = meta::resource_version(live);
+        let patch = json!({"metadata": {"resourceVersion": version, "managedFields": managers}});
+        author.patch(live, PatchKind::Merge, patch, false).await?;
+    }
+
+    let applied = author.apply(manifest, false).await?;
+    if runs_anew && !annotation(&applied.object, ENDED).is_empty() {
+        // This comes after the new template, or the old one would run again. The mark is emptied, because a
+        // ReplicaSet keeps an annotation that its Deployment loses.
+        let patch = json!({"metadata": {"annotations": {ENDED: ""}}});
+        author.patch(manifest, PatchKind::Merge, patch, false).await?;
+    }
+    Ok(applied)
+}
+
+/// Whether an object must be deleted before `wanted` is applied, because it cannot be updated to that.
+pub(super) fn needs_replacement(live: &Value, wanted: &Value) -> bool {
+    let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
+    meta::is_deleting(live) || is_headless(live) != is_headless(wanted)
+}
+
+/// Returns the object to apply. An existing PVC keeps its class, and never shrinks.
+pub(super) fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
+    let mut object = wanted.clone();
+    let Some(live) = live.filter(|live| kind(live) == PVC.name) else { return object };
+
+    // Applying a class that the server chose would be a write, which makes the stack its owner.
+    let is_applied = items(&live["metadata"]["managedFields"]).iter().any(|entry| {
+        entry["manager"] == FIELD_MANAGER
+            && entry["fieldsV1"]["f:spec"]["f:storageClassName"].is_object()
+    });
+    let needs_class = is_applied || meta::at(wanted, &STORAGE_CLASS).is_some();
+    if let Some(class) = meta::at(live, &STORAGE_CLASS).filter(|_class| needs_class) {
+        meta::set(&mut object, &STORAGE_CLASS, class.clone());
+    }
+
+    let bytes = |claim: &Value| Quantity::parse(meta::text(claim, &SIZE)).map(|size| size.units());
+    if bytes(wanted).is_ok_and(|wanted| bytes(live).is_ok_and(|live| live > wanted)) {
+        meta::set(&mut object, &SIZE, meta::text(live, &SIZE));
+    }
+    object
+}
+
+/// Returns a workload's `managedFields` with the stack as the only owner of the pod template, or `None` if it
+/// is that already. An apply then undoes an edit or a rollback. The mark of `rollout restart` keeps its owner.
+pub(super) fn with_own_template(workload: &Value) -> Option<Vec<Value>> {
+    let is_own = |entry: &Value| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply";
+    let mark = format!("f:{RESTART_TIME}");
+    let mark_path = ["f:metadata", "f:annotations", &mark];
+
+    let mut managers = items(&workload["metadata"]["managedFields"]).to_vec();
+    let mut taken = json!({});
+    for entry in managers.iter_mut().filter(|entry| !is_own(entry)) {
+        let Some(mut fields) = meta::remove(entry, &TEMPLATE_FIELDS) else { continue };
+        if let Some(kept) = meta::remove(&mut fields, &mark_path) {
+            meta::set(entry, &[&TEMPLATE_FIELDS[..], &mark_path].concat(), kept);
+            drop_empty_parents(&mut fields, &mark_path[..2]);
+        }
+        drop_empty_parents(entry, &TEMPLATE_FIELDS[..2]);
+        merge_fields(&mut taken, &fields);
+    }
+    if taken == json!({}) {
+        return None;
+    }
+
+    managers.retain(|entry| entry["fieldsV1"].is_object());
+    if !managers.iter().any(is_own) {
+        managers.push(json!({"manager": FIELD_MANAGER, "operation": "Apply",
+            "apiVersion": workload["apiVersion"], "fieldsType": "FieldsV1"}));
+    }
+
+    let own = managers.iter_mut().find(|entry| is_own(entry))?;
+    merge_fields(&mut own["fieldsV1"]["f:spec"]["f:template"], &taken);
+    Some(managers)
+}
+
+/// In a set of fields, an empty map would stand for the parent field itself.
+fn drop_empty_parents(fields: &mut Value, path: &[&str]) {
+    for length in (1..=path.len()).rev() {
+        let children = meta::at(fields, &path[..length]).and_then(Value::as_object);
+        if children.is_some_and(|children| children.keys().all(|key| key == ".")) {
+            meta::remove(fields, &path[..length]);
+        }
+    }
+}
+
+fn merge_fields(all: &mut Value, more: &Value) {
+    if all.is_null() {
+        *all = json!({});
+    }
+    for (key, fields) in more.as_object().into_iter().flatten() {
+        merge_fields(&mut all[key], fields);
+    }
+}
+
+/// Returns the UIDs of some pods.
+pub(super) fn uids<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
+    pods.into_iter().filter_map(|pod| pod.metadata.uid.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stack_takes_all_of_a_template_but_the_mark_of_a_restart() {
+        let entry = |manager: &str, operation: &str, template: Value| json!({"manager": manager, "operation": operation, "fieldsV1": {"f:spec": {"f:template": template}}});
+        let workload = |managers: &[&Value]| json!({"metadata": {"managedFields": managers}});
+        let mark = json!({"f:metadata": {"f:annotations": {format!("f:{RESTART_TIME}"): {}}}});
+
+        let own = entry(FIELD_MANAGER, "Apply", json!({"f:spec": {"f:hostname": {}}}));
+        let restart = entry("kubectl-rollout", "Update", mark);
+        assert_eq!(with_own_template(&workload(&[&own, &restart])), None);
+
+        let edit = entry("kubectl-edit", "Update", json!({"f:spec": {"f:subdomain": {}}}));
+        let both =
+            entry(FIELD_MANAGER, "Apply", json!({"f:spec": {"f:hostname": {}, "f:subdomain": {}}}));
+        assert_eq!(
+            with_own_template(&workload(&[&own, &restart, &edit])),
+            Some(vec![both, restart])
+        );
+    }
+
+    #[test]
+    fn an_existing_pvc_keeps_its_class_and_only_grows() {
+        let claim = |class: &str, size: &str| {
+            json!({"kind": "PersistentVolumeClaim", "spec":
+                {"storageClassName": class, "resources": {"requests": {"storage": size}}}})
+        };
+        let mut live = claim("fast", "5Gi");
+        assert_eq!(adapted_to(Some(&live), &claim("slow", "1Gi")), live);
+        assert_eq!(adapted_to(Some(&live), &claim("slow", "10Gi")), claim("fast", "10Gi"));
+        assert_eq!(adapted_to(None, &claim("slow", "1Gi")), claim("slow", "1Gi"));
+
+        let plain = json!({"kind": "PersistentVolumeClaim"});
+        assert_eq!(adapted_to(Some(&live), &plain), plain);
+        let fields = json!({"f:spec": {"f:storageClassName": {}}});
+        live["metadata"]["managedFields"] = json!([{"manager": FIELD_MANAGER, "fieldsV1": fields}]);
+        assert_eq!(adapted_to(Some(&live), &plain)["spec"]["storageClassName"], "fast");
+    }
+}

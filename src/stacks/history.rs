@@ -1,0 +1,284 @@
+//! Keeps the list of a stack's revisions. Pure functions.
+
+use std::collections::BTreeMap;
+
+use crate::model::stack::kind::{
+    Outcome, Revision, Rollout, ServiceProgress, Stack, StackSpec, StackStatus, Stage, object_names,
+};
+use crate::model::stack::parts::Parts;
+use crate::reconcile::Object;
+
+/// The history has this many revisions that were accepted, and as many that were not.
+const KEPT: usize = 10;
+/// The most notes, and the most warnings, that a deployment records.
+const LINES_MAX: usize = 100;
+const LINE_LENGTH_MAX: usize = 1000;
+
+pub(super) fn next_number(status: &StackStatus) -> u32 {
+    status.history.last().map_or(1, |last| last.number + 1)
+}
+
+/// Whether a Stack has one of the names that its label allows. Two Stacks then never share their objects.
+pub(super) fn has_valid_name(stack: &Stack) -> bool {
+    object_names(stack.stack_name()).iter().any(|name| name == stack.name())
+}
+
+/// Begins the deployment of a Stack's new spec, which overtakes any deployment in progress.
+pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
+    let number = next_number(status);
+    let author = status.submitted.clone();
+    status.observed_generation = stack.generation();
+    status.halt(
+        Outcome::Overtaken,
+        &format!("it was overtaken by a later request of {}", author.user),
+    );
+
+    if stack.spec == (StackSpec { request: stack.spec.request.clone(), ..StackSpec::default() }) {
+        return;
+    }
+
+    let rollback = stack.spec.rollback.as_ref();
+    let restores = rollback.and_then(|rollback| rollback.to.or(rollback_target(&status.history)));
+    status.history.push(Revision {
+        number,
+        author: author.user.clone(),
+        time: author.time.clone(),
+        restores,
+        is_plain_rollback: rollback.is_some_and(|rollback| rollback.to.is_none()),
+        ..Revision::default()
+    });
+
+    let is_attributed = author.generation == stack.generation();
+    let generation = stack.generation();
+    status.deployment = Some(Rollout {
+        generation,
+        revision: number,
+        author,
+        prune: stack.spec.prune,
+        ..Rollout::default()
+    });
+
+    if !is_attributed {
+        // A master of an earlier release has stored the spec, and the recorded user may be another one.
+        refuse(
+            stack,
+            status,
+            "the cluster does not know who has submitted this; upgrade all masters",
+        );
+    } else if !has_valid_name(stack) {
+        let [name, _] = object_names(stack.stack_name());
+        refuse(stack, status, &format!("a Stack with this label must have the name {name}"));
+    }
+}
+
+/// Ends a deployment that cannot go on.
+pub(super) fn refuse(stack: &Stack, status: &mut StackStatus, message: &str) {
+    if status.deployment.as_ref().is_some_and(|rollout| rollout.stage != Stage::Preparing) {
+        return status.halt(Outcome::Failed, message);
+    }
+
+    status.halt(Outcome::Refused, message);
+    // The next plain rollback must not depend on one that was refused.
+    if stack.spec.rollback.is_some() {
+        status.history.pop();
+    }
+}
+
+/// What the preparation of a deployment has found.
+#[derive(Default)]
+pub(super) struct Acceptance {
+    pub services: BTreeMap<String, ServiceProgress>,
+    pub changes: Vec<String>,
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Lets a prepared deployment begin its changes.
+pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, found: Acceptance) {
+    let Some(mut revision) = status.history.pop() else { return };
+    let restored = revision.restores.and_then(|number| status.revision(number));
+    revision.private_data =
+        restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
+    revision.tasks = restored.map(|restored| restored.tasks.clone()).unwrap_or_default();
+    revision.record = Some(record.clone());
+    revision.changes = found.changes;
+
+    let Some(rollout) = &mut status.deployment else { return };
+    rollout.stage = Stage::Configuring;
+    rollout.record = Some(record);
+    rollout.services = found.services;
+    rollout.message.clear();
+    found.notes.into_iter().for_each(|note| add_line(&mut rollout.notes, &note));
+    found.warnings.into_iter().for_each(|warning| add_line(&mut rollout.warnings, &warning));
+
+    // A deployment that changes nothing must not become the target of the next rollback. Its files may
+    // differ all the same, and `stack env` needs the new ones.
+    match status.history.iter_mut().rfind(|earlier| earlier.record.is_some()) {
+        Some(latest) if latest.outcome == Outcome::Succeeded && revision.changes.is_empty() => {
+            latest.record = revision.record;
+            latest.private_data = revision.private_data;
+            rollout.revision = latest.number;
+            rollout.is_repeat = true;
+        }
+        _ => status.history.push(revision),
+    }
+}
+
+/// Replaces a record wherever the status refers to it.
+pub(super) fn replace_record(status: &mut StackStatus, old: &Parts, new: &Parts) {
+    let of_revisions = status.history.iter_mut().map(|revision| &mut revision.record);
+    let all = of_revisions.chain(status.deployment.as_mut().map(|rollout| &mut rollout.record));
+    all.flatten().filter(|parts| *parts == old).for_each(|parts| *parts = new.clone());
+}
+
+/// Records that all services of a deployment run, and that the earlier version is gone.
+///
+/// A deployment that has failed stays a failure, because its client has been told so. If its services have
+/// recovered, they get a revision of their own, to which a later rollback can return.
+pub(super) fn succeed(status: &mut StackStatus, now: String) {
+    let number = next_number(status);
+    let has_recovered = !status.is_deploying();
+    status.halt(Outcome::Succeeded, "");
+
+    let Some(rollout) =
+        status.deployment.as_mut().filter(|rollout| has_recovered && rollout.record.is_some())
+    else {
+        return;
+    };
+    let failed = status.history.iter().find(|revision| revision.number == rollout.revision);
+    if let Some(failed) = failed.filter(|failed| failed.outcome == Outcome::Failed).cloned() {
+        let changes = vec![format!("revision {} has recovered", failed.number)];
+        let outcome = Outcome::Succeeded;
+        status.history.push(Revision {
+            number,
+            time: now,
+            changes,
+            outcome,
+            message: String::new(),
+            ..failed
+        });
+        rollout.revision = number;
+    }
+
+    rollout.outcome = Outcome::Succeeded;
+    rollout.message.clear();
+    rollout.is_collected = false;
+}
+
+/// Returns the newest revision that has succeeded, and whose number is below `limit`.
+pub(super) fn last_success_before(history: &[Revision], limit: u32) -> Option<&Revision> {
+    history
+        .iter()
+        .rfind(|revision| revision.number < limit && revision.outcome == Outcome::Succeeded)
+}
+
+/// Returns the revision that a plain rollback restores.
+///
+/// A deployment that was refused counts as the latest one, so that `deploy || rollback` never undoes the
+/// deployment before it.
+fn rollback_target(history: &[Revision]) -> Option<u32> {
+    let latest = history.last()?;
+    match latest.is_plain_rollback {
+        true => latest.restores,
+        false => last_success_before(history, latest.number).map(|revision| revision.number),
+    }
+}
+
+/// Names the target of a plain rollback, and drops the oldest revisions.
+pub(super) fn tidy(status: &mut StackStatus) {
+    status.rollback_to = rollback_target(&status.history);
+    let restored = status.history.last().and_then(|latest| latest.restores);
+    let last_success =
+        last_success_before(&status.history, u32::MAX).map(|revision| revision.number);
+    let protected = [status.rollback_to, restored, last_success];
+
+    let accepted = status.history.iter().filter(|revision| revision.record.is_some()).count();
+    let mut surplus =
+        [status.history.len() - accepted, accepted].map(|count| count.saturating_sub(KEPT));
+    status.history.retain(|revision| {
+        let surplus = &mut surplus[usize::from(revision.record.is_some())];
+        let is_old = *surplus > 0;
+        *surplus = surplus.saturating_sub(1);
+        !is_old || protected.contains(&Some(revision.number))
+    });
+}
+
+/// Adds a note or a warning, unless the list has it or is full.
+pub(super) fn add_line(lines: &mut Vec<String>, line: &str) {
+    let line = String::from_iter(line.chars().take(LINE_LENGTH_MAX));
+    if lines.len() < LINES_MAX && !lines.contains(&line) {
+        lines.push(line);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stack::kind::Rollback;
+
+    fn submit(stack: &mut Stack, spec: StackSpec, changes: &[&str], outcome: Outcome) {
+        stack.spec = spec;
+        stack.metadata.generation = Some(stack.generation() + 1);
+        let mut status = stack.status.clone();
+        status.submitted.generation = stack.generation();
+
+        begin(stack, &mut status);
+        if outcome == Outcome::Refused {
+            refuse(stack, &mut status, "no");
+        } else {
+            let changes = changes.iter().map(|&change| change.to_owned()).collect();
+            accept(
+                stack,
+                &mut status,
+                Parts::default(),
+                Acceptance { changes, ..Acceptance::default() },
+            );
+            status.halt(outcome, "");
+        }
+        tidy(&mut status);
+        stack.status = status;
+    }
+
+    fn deploy(stack: &mut Stack, changes: &[&str], outcome: Outcome) {
+        submit(
+            stack,
+            StackSpec { project: Some(true.into()), ..StackSpec::default() },
+            changes,
+            outcome,
+        );
+    }
+
+    #[test]
+    fn a_rollback_skips_deployments_that_failed_or_changed_nothing() {
+        let stack = &mut Stack::new("shop", "shop", "shop");
+        deploy(stack, &["good"], Outcome::Succeeded);
+        assert_eq!(stack.status.rollback_to, None);
+
+        deploy(stack, &["broken"], Outcome::Failed);
+        deploy(stack, &["unwanted"], Outcome::Succeeded);
+        deploy(stack, &[], Outcome::Succeeded);
+        assert_eq!((stack.status.history.len(), stack.status.rollback_to), (3, Some(1)));
+
+        let rollback = StackSpec { rollback: Some(Rollback::default()), ..StackSpec::default() };
+        submit(stack, rollback.clone(), &[], Outcome::Refused);
+        submit(stack, rollback, &["back"], Outcome::Succeeded);
+        assert_eq!(stack.status.history[3].restores, Some(1));
+        assert_eq!(stack.status.rollback_to, Some(1), "a second rollback goes no further");
+
+        deploy(stack, &[], Outcome::Refused);
+        assert_eq!(stack.status.rollback_to, Some(4), "there is nothing to undo");
+    }
+
+    #[test]
+    fn no_number_of_failures_pushes_the_last_success_out_of_the_history() {
+        let stack = &mut Stack::new("shop", "shop", "shop");
+        deploy(stack, &["good"], Outcome::Succeeded);
+        for _ in 0..3 * KEPT {
+            deploy(stack, &["broken"], Outcome::Failed);
+            deploy(stack, &[], Outcome::Refused);
+        }
+
+        assert_eq!(stack.status.history.len(), 2 * KEPT + 1);
+        assert_eq!(stack.status.rollback_to, Some(1));
+    }
+}

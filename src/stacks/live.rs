@@ -1,0 +1,172 @@
+//! What the cluster has of one stack.
+//!
+//! It is read from the API for each pass, because a step must see the effect of the step before it.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
+
+use super::error::Result;
+use super::objects::{
+    Kind, POD, REPLICA_SET, WORKLOADS, annotation, display_name, is_among, kind, service_label,
+};
+use super::scope::Scope;
+use crate::client::ListOptions;
+use crate::model::predicates::is_terminal;
+use crate::model::stack::pods::{self, Counts};
+use crate::object::annotations::SERVICE_LABEL;
+use crate::object::well_known::annotation::REVISION;
+use crate::object::{Status, Value, meta};
+use crate::reconcile::Object;
+
+#[derive(Default)]
+pub(super) struct Live {
+    /// The stack's own objects, by their display names.
+    objects: BTreeMap<String, Value>,
+    /// The ReplicaSets, by the UIDs of their Deployments.
+    sets: BTreeMap<String, Vec<Value>>,
+    /// By the labels of their services.
+    pods: BTreeMap<String, Vec<Pod>>,
+    /// The nodes on which a service waits to be updated.
+    pub nodes: BTreeMap<String, Node>,
+    /// The output of the latest health check that has failed, by the pod's UID.
+    pub failed_checks: BTreeMap<String, String>,
+}
+
+impl Live {
+    /// Reads the workloads with their ReplicaSets and pods, and the objects of some `more` kinds.
+    pub(super) async fn read(scope: &Scope, more: &[&[Kind]]) -> Result<Self> {
+        let mut live = Self::default();
+        for object in
+            scope.list(&[&WORKLOADS[..], &[REPLICA_SET, POD], &more.concat()].concat()).await?
+        {
+            if POD.matches(&object) {
+                let service = service_label(&object).to_owned();
+                let pod = Pod::from_value(object).map_err(Status::internal)?;
+                live.pods.entry(service).or_default().push(pod);
+            } else if REPLICA_SET.matches(&object) {
+                let owner =
+                    meta::controller_of(&object).map_or("", |owner| meta::text(owner, &["uid"]));
+                live.sets.entry(owner.to_owned()).or_default().push(object);
+            } else if meta::owners(&object).is_empty() {
+                // An object with an owner has the label only because its controller has copied it.
+                live.objects.insert(display_name(&object), object);
+            }
+        }
+        Ok(live)
+    }
+
+    /// Reads why health checks fail, if any pod may have such a problem.
+    pub(super) async fn read_failed_checks(&mut self, scope: &Scope) -> Result<()> {
+        if self.all_pods().all(|pod| pods::is_ready(pod) || !pods::is_running(pod)) {
+            return Ok(());
+        }
+
+        let options =
+            ListOptions { field_selector: "reason=Unhealthy".to_owned(), ..Default::default() };
+        let mut events = scope.list_of::<Event>(&scope.namespace, &options).await?;
+        events.sort_unstable_by_key(Object::revision);
+
+        for event in events {
+            let message = event.message.unwrap_or_default();
+            if let Some((_, output)) = message.split_once(" probe ") {
+                let output = output.split_once(':').map_or(output, |(_, text)| text).trim();
+                self.failed_checks
+                    .insert(event.involved_object.uid.unwrap_or_default(), output.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the object of the same kind and name.
+    pub(super) fn get(&self, object: &Value) -> Option<&Value> {
+        self.by_name(&display_name(object))
+    }
+
+    pub(super) fn by_name(&self, display_name: &str) -> Option<&Value> {
+        self.objects.get(display_name)
+    }
+
+    pub(super) fn of_kinds<'a>(&'a self, kinds: &'a [Kind]) -> impl Iterator<Item = &'a Value> {
+        self.objects.values().filter(|object| is_among(object, kinds))
+    }
+
+    pub(super) fn workloads(&self) -> impl Iterator<Item = &Value> {
+        self.of_kinds(&WORKLOADS)
+    }
+
+    pub(super) fn all_pods(&self) -> impl Iterator<Item = &Pod> {
+        self.pods.values().flatten()
+    }
+
+    /// Returns the pods of all versions of an object's service, including those that are being deleted.
+    pub(super) fn pods_of(&self, object: &Value) -> &[Pod] {
+        self.pods.get(service_label(object)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the pods of an object's service whose containers run, the ready ones first.
+    pub(super) fn running_pods(&self, object: &Value) -> Vec<&Pod> {
+        let running =
+            self.pods_of(object).iter().filter(|pod| pods::is_running(pod) && !pod.is_deleting());
+        let (ready, others): (Vec<_>, Vec<_>) = running.partition(|pod| pods::is_ready(pod));
+        [ready, others].concat()
+    }
+
+    /// Whether any version of an object's service takes requests.
+    pub(super) fn serves(&self, object: &Value) -> bool {
+        self.running_pods(object).first().is_some_and(|pod| pods::is_ready(pod))
+    }
+
+    pub(super) fn sets_of(&self, workload: &Value) -> &[Value] {
+        self.sets.get(meta::uid(workload)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the ReplicaSet of a Deployment's present template, once the Deployment's status names it.
+    pub(super) fn current_set(&self, workload: &Value) -> Option<&Value> {
+        let mut sets = self.sets_of(workload).iter();
+        let set = sets.find(|set| annotation(set, REVISION) == annotation(workload, REVISION))?;
+        Counts::of(workload).is_observed.then_some(set)
+    }
+
+    /// Returns the pods that a ReplicaSet, DaemonSet or Job owns, and that are not being deleted.
+    pub(super) fn owned_pods(&self, owner: &Value) -> Vec<&Pod> {
+        let is_owned = |pod: &&Pod| pod.controller().is_some_and(|own| own.uid == meta::uid(owner));
+        self.pods_of(owner).iter().filter(is_owned).filter(|pod| !pod.is_deleting()).collect()
+    }
+
+    /// Returns the pods of a workload's present template, or none while that is not known.
+    pub(super) fn new_pods(&self, workload: &Value) -> Vec<&Pod> {
+        let counts = Counts::of(workload);
+        match kind(workload) {
+            "Deployment" => {
+                self.current_set(workload).map_or(Vec::new(), |set| self.owned_pods(set))
+            }
+            _ if !counts.is_observed => Vec::new(),
+            _ => {
+                // While a DaemonSet is being updated, a ready pod may be an old one.
+                let mut owned = self.owned_pods(workload);
+                owned.retain(|pod| counts.updated >= counts.wanted || !pods::is_ready(pod));
+                owned
+            }
+        }
+    }
+
+    /// Like [`Self::new_pods`], without the pods that have failed or succeeded as a whole.
+    pub(super) fn current_pods(&self, workload: &Value) -> Vec<&Pod> {
+        let mut current = self.new_pods(workload);
+        current.retain(|pod| !is_terminal(pod));
+        current
+    }
+
+    /// Whether a workload is a task that has done its work.
+    pub(super) fn has_finished(&self, workload: &Value) -> bool {
+        let counts = Counts::of(workload);
+        let current = self.current_pods(workload);
+        let has_all = !current.is_empty() && current.len() as i64 >= counts.wanted;
+        counts.has_ended || (has_all && current.into_iter().all(pods::has_completed))
+    }
+}
+
+pub(super) fn service_of(pod: &Pod) -> &str {
+    pod.label(SERVICE_LABEL).unwrap_or("")
+}

@@ -1,0 +1,92 @@
+//! Deploys, rolls back and removes Compose stacks. The controller runs on the leader.
+//!
+//! A client only writes a Stack's spec. The controller acts as the user who did so, and the API server
+//! therefore decides what a stack may do. All that a new leader needs is in the Stack's status and in the
+//! records that the status refers to.
+//!
+//! A deployment never counts as a success before all its services run, and never harms the version that
+//! still serves. These rules keep that promise:
+//!
+//! - Nothing changes until [`prepare`] has checked every object and fetched the images.
+//! - A step is taken only for a revision that the stored status names, and can be repeated.
+//! - Until the end, Services, policies and routes suit both versions. A deployment can stop at any step.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`controller`], [`pass`] | when a Stack is looked at, and what one look does |
+//! | [`prepare`] | turns a spec into a record, without changing anything |
+//! | [`plan`] | the pure planner: the next steps, and the state of each service |
+//! | [`execute`] | the executor, which takes the steps as the author |
+//! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
+//! | [`takeover`], [`pins`] | stacks and pods from before the controller |
+//! | [`tasks`] | remembers the tasks that have finished |
+//! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
+//! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
+
+mod changes;
+mod collect;
+mod conditions;
+mod controller;
+mod error;
+mod execute;
+mod history;
+mod keep;
+mod live;
+mod nodes;
+mod objects;
+mod pass;
+mod pins;
+mod plan;
+mod prepare;
+mod remove;
+mod scope;
+mod takeover;
+mod tasks;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use self::controller::StackController;
+use self::takeover::TakeoverController;
+use crate::client::{SharedClient, User};
+use crate::interfaces::fan_out::FanOut;
+use crate::model::shared_images::PushedImages;
+use crate::reconcile::definitions::watch_when_defined;
+use crate::reconcile::{Executor, Informers, Recorder, driver};
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+
+pub(crate) const DEFINITION_NAME: &str = "stacks.stack.clusterd.io";
+/// The CustomResourceDefinition of Stack, as JSON.
+pub(crate) const DEFINITION: &str = include_str!("definition.json");
+
+/// Returns a client whose requests are authorized and admitted as those of a user.
+pub(crate) type ClientOf = Arc<dyn Fn(User) -> SharedClient + Send + Sync>;
+
+pub(crate) struct Context {
+    /// Acts as [`crate::object::stack::CONTROLLER`].
+    pub client: SharedClient,
+    pub client_of: ClientOf,
+    pub nodes: FanOut,
+    pub pushed_images: Arc<dyn PushedImages>,
+    pub clock: SharedClock,
+}
+
+/// Runs the controller until `tasks` shut down. Returns its executor, with which the caller installs
+/// [`DEFINITION`].
+pub(crate) fn start(context: Context, informers: &Informers, tasks: &Tasks) -> Executor {
+    let client = context.client.clone();
+    let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, "stacks", "");
+    let executor = Executor::new(client, informers.clone(), recorder);
+
+    let context = Arc::new(context);
+    let stacks = watch_when_defined(informers.client(), tasks);
+    keep::start(context.nodes.clone(), stacks.clone(), tasks);
+
+    let takeover = TakeoverController::new(context.clone(), stacks.clone(), informers);
+    driver::start(tasks, Arc::new(takeover), executor.clone());
+    let controller = StackController::new(context, stacks, informers, tasks);
+    driver::start(tasks, Arc::new(controller), executor.clone());
+    executor
+}

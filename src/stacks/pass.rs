@@ -1,0 +1,236 @@
+//! One look at a Stack: reads what the cluster has, takes the steps that are due, and stores the status.
+//!
+//! The status is stored with the Stack's resource version. A pass that has read an outdated Stack thus records
+//! nothing, and the next one repeats its steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+
+use super::controller::{Preparations, Progress, Started};
+use super::error::{Error, Result};
+use super::live::Live;
+use super::objects::{NETWORK, ROUTES};
+use super::plan::clocks::Clocks;
+use super::plan::{self, Facts, Step};
+use super::prepare::{Prepared, source};
+use super::scope::Scope;
+use super::{collect, conditions, execute, history, pins, remove, takeover, tasks};
+use crate::client::WriteOptions;
+use crate::compose::record::Record;
+use crate::model::stack::kind::{Phase, Stack, StackStatus, Stage};
+use crate::model::stack::parts::Parts;
+use crate::object::status;
+use crate::reconcile::Object;
+
+/// When to ask a node again for the image of a pod.
+const PIN_RETRY: Duration = Duration::from_secs(15);
+
+/// What the controller keeps between the passes of one deployment. Losing it costs only time.
+#[derive(Default)]
+pub(super) struct Memory {
+    clocks: Clocks,
+    record: Option<(Parts, Arc<Record>)>,
+    preparation: Option<Started>,
+}
+
+pub(super) struct Pass<'a> {
+    pub scope: Scope,
+    /// The Stack as it is stored.
+    pub stack: &'a Stack,
+    pub memory: &'a mut Memory,
+    pub preparations: &'a Preparations,
+}
+
+pub(super) fn stage(status: &StackStatus) -> Stage {
+    status.deployment.as_ref().map_or(Stage::Ended, |rollout| rollout.stage)
+}
+
+impl Pass<'_> {
+    /// Returns the stored status, and when the next pass is due if nothing changes before.
+    pub(super) async fn run(&mut self) -> status::Result<(StackStatus, Option<Duration>)> {
+        let mut status = self.stack.status.clone();
+        let result = match self.stack.is_deleting() {
+            true => remove::run(&self.scope, self.stack, &mut status).await,
+            false => Box::pin(self.advance(&mut status)).await,
+        };
+
+        let failure = match result {
+            Ok(wake_in) => return self.store(&status).await.map(|()| (status, wake_in)),
+            Err(Error::Passing(failure)) => failure,
+            Err(refusal) => status::Status::internal(refusal),
+        };
+
+        // The steps are tried again, and the user sees why. If the store is the cause, this write fails too.
+        let mut status = self.stack.status.clone();
+        if status.is_deploying() && !failure.is_conflict() {
+            status
+                .deployment
+                .iter_mut()
+                .for_each(|rollout| rollout.message = format!("trying again: {}", failure.message));
+            self.store(&status).await?;
+        }
+        Err(failure)
+    }
+
+    async fn store(&self, status: &StackStatus) -> status::Result<()> {
+        if *status == self.stack.status {
+            return Ok(());
+        }
+
+        let mut stack = self.stack.to_manifest();
+        stack["status"] = serde_json::json!(status);
+        self.scope
+            .client()
+            .update(&self.stack.target().sub("status"), stack, &WriteOptions::default())
+            .await
+            .map(drop)
+    }
+
+    async fn advance(&mut self, status: &mut StackStatus) -> Result<Option<Duration>> {
+        let scope = &self.scope.clone();
+        let stored = &self.stack.status;
+        let is_new = stored.observed_generation != self.stack.generation();
+        let is_changing = !matches!(stage(stored), Stage::Preparing | Stage::Ended) && !is_new;
+
+        let mut live =
+            Live::read(scope, if is_changing { &[&NETWORK, &ROUTES] } else { &[] }).await?;
+        let mut wake_in = None;
+        if history::has_valid_name(self.stack) {
+            if !stored.is_deploying() {
+                takeover::import(scope, status).await?;
+            }
+            if !(is_changing && stored.is_deploying())
+                && pins::pin_started_pods(scope, &live, status).await?
+            {
+                wake_in = Some(PIN_RETRY);
+            }
+            tasks::note_finished(scope, &live, status).await?;
+        }
+
+        if is_new {
+            *self.memory = Memory::default();
+            history::begin(self.stack, status);
+        } else {
+            if !stored.is_deploying() && status.history == stored.history {
+                collect::run(scope, self.stack, status).await?;
+            }
+
+            let before = status.clone();
+            match self.deploy(&mut live, status).await {
+                Ok(due_in) => wake_in = due_in.or(wake_in),
+                Err(Error::Refused(reason)) => {
+                    *status = before;
+                    history::refuse(self.stack, status, &reason);
+                }
+                Err(passing) => return Err(passing),
+            }
+        }
+
+        history::tidy(status);
+        // A preparation may turn out to change nothing, and must not release any image meanwhile.
+        if stage(status) != Stage::Preparing
+            && (status.history != stored.history || stage(stored) == Stage::Preparing)
+        {
+            collect::name_kept_images(scope, &live, status).await?;
+        }
+        conditions::summarize(status, &live, scope.context.clock.now());
+        Ok(wake_in)
+    }
+
+    async fn deploy(
+        &mut self,
+        live: &mut Live,
+        status: &mut StackStatus,
+    ) -> Result<Option<Duration>> {
+        match stage(status) {
+            Stage::Ended => Ok(None),
+            Stage::Preparing => self.prepare(status).await.map(|()| None),
+            _ => self.take_steps(live, status).await,
+        }
+    }
+
+    async fn prepare(&mut self, status: &mut StackStatus) -> Result<()> {
+        let stack = || Stack { status: status.clone(), ..self.stack.clone() };
+        let started = self
+            .memory
+            .preparation
+            .get_or_insert_with(|| self.preparations.start(&self.scope, stack()));
+
+        match started.take_progress() {
+            Progress::Running(message) if message.is_empty() => {}
+            Progress::Running(message) => status
+                .deployment
+                .iter_mut()
+                .for_each(|rollout| rollout.message.clone_from(&message)),
+            Progress::Done(result) => {
+                self.memory.preparation = None;
+                let Prepared { record, found } = (*result)?;
+                history::accept(self.stack, status, self.scope.write_record(record).await?, found);
+            }
+        }
+        Ok(())
+    }
+
+    async fn record(&mut self, parts: &Parts) -> Result<Arc<Record>> {
+        if let Some((_, record)) = self.memory.record.as_ref().filter(|(known, _)| known == parts) {
+            return Ok(record.clone());
+        }
+
+        let record = Arc::new(self.scope.read_record(parts).await?);
+        // A failed deployment may be followed for months.
+        self.memory.record =
+            self.stack.status.is_deploying().then(|| (parts.clone(), record.clone()));
+        Ok(record)
+    }
+
+    async fn take_steps(
+        &mut self,
+        live: &mut Live,
+        status: &mut StackStatus,
+    ) -> Result<Option<Duration>> {
+        let Some(parts) = status.deployment.as_ref().and_then(|rollout| rollout.record.clone())
+        else {
+            return Ok(None);
+        };
+        let record = self.record(&parts).await?;
+        let scope = &self.scope;
+
+        live.read_failed_checks(scope).await?;
+        let services = status.deployment.iter().flat_map(|rollout| rollout.services.values());
+        for name in services
+            .filter(|progress| progress.phase == Phase::Waiting)
+            .flat_map(|progress| &progress.nodes)
+        {
+            if !live.nodes.contains_key(name) {
+                live.nodes
+                    .extend(scope.get::<Node>("", name).await?.map(|node| (name.clone(), node)));
+            }
+        }
+
+        let clock = &scope.context.clock;
+        let facts = Facts {
+            record: &record,
+            live,
+            is_rollback: self.stack.spec.rollback.is_some(),
+            now: clock.now(),
+        };
+        self.memory.clocks.begin(clock.monotonic());
+        let steps = plan::plan(facts, status, &mut self.memory.clocks);
+
+        if let Some(rollout) = status.deployment.as_mut().filter(|_rollout| !steps.is_empty()) {
+            execute::run(&scope.author(&rollout.author).await?, &record, &steps, rollout).await?;
+
+            if let Some(&Step::FindPorts { is_last_try }) = steps.last()
+                && let Some(amended) =
+                    source::with_found_ports(scope, self.stack, rollout, &record, is_last_try)
+                        .await?
+            {
+                rollout.stage = Stage::Configuring;
+                history::replace_record(status, &parts, &scope.write_record(amended).await?);
+            }
+        }
+        Ok(self.memory.clocks.wake_in())
+    }
+}

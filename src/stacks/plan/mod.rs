@@ -1,0 +1,279 @@
+//! Decides the next steps of a prepared deployment. Pure functions.
+//!
+//! The planner changes the status as if its steps had been taken. The caller stores that status only after it
+//! has taken them, so a step may be planned again after a failure or a restart.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`services`] | applies the services in the order of `depends_on` |
+//! | [`progress`] | the state of a service that has been applied |
+//! | [`network`] | Services and policies that suit both versions |
+//! | [`routes`] | keeps a host name on the old version until the new one serves |
+//! | [`stopping`] | stops services in the reverse order of `depends_on` |
+//! | [`clocks`] | for how long something has been seen |
+
+pub(super) mod clocks;
+mod network;
+mod progress;
+pub(super) mod routes;
+mod services;
+pub(super) mod stopping;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use self::clocks::Clocks;
+pub(super) use self::progress::SETTLE_TIME;
+use super::history::{self, add_line};
+use super::live::Live;
+use super::objects::{
+    NETWORK, PVC, ROUTES, WORKLOADS, display_name, is_among, kind, service_label,
+};
+use crate::compose::names::label_value;
+use crate::compose::record::Record;
+use crate::compose::submission::start_timeout;
+use crate::model::stack::kind::{Outcome, Phase, Rollout, StackStatus, Stage};
+use crate::object::{Value, time};
+
+/// The time in which the nodes learn of a changed endpoint or route.
+const PROPAGATION: Duration = Duration::from_secs(1);
+/// The events about health checks are not watched.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) enum Step {
+    /// Applies an object that is not a workload.
+    Apply(Value),
+    /// Applies the workload of this service.
+    Deploy(String),
+    /// Deletes a live object. A workload stays until its pods are gone.
+    Delete(Value),
+    /// Looks for the ports that routes lack. At the last try, a port that is still unclear is a failure.
+    FindPorts { is_last_try: bool },
+}
+
+/// What the planner sees.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub record: &'a Record,
+    pub live: &'a Live,
+    pub is_rollback: bool,
+    pub now: Timestamp,
+}
+
+struct Planner<'a> {
+    facts: Facts<'a>,
+    rollout: &'a mut Rollout,
+    clocks: &'a mut Clocks,
+    steps: Vec<Step>,
+}
+
+/// Returns the next steps, and advances the status.
+pub(super) fn plan(facts: Facts<'_>, status: &mut StackStatus, clocks: &mut Clocks) -> Vec<Step> {
+    let Some(rollout) = &mut status.deployment else { return Vec::new() };
+    if rollout.outcome == Outcome::Deploying {
+        rollout.message.clear();
+        clocks.wake_within(POLL_INTERVAL);
+    }
+
+    let stage = rollout.stage;
+    let mut planner = Planner { facts, rollout, clocks, steps: Vec::new() };
+    let serving = planner.follow_services();
+    let mut failure = None;
+    match stage {
+        Stage::Configuring => planner.configure(),
+        Stage::Routing => planner.route(),
+        Stage::Updating => failure = planner.update(&serving),
+        // The earlier version stays if a service of the new one has stopped running since the last pass.
+        Stage::Retiring
+            if planner.rollout.services.values().any(|progress| !progress.is_settled) =>
+        {
+            planner.rollout.stage = Stage::Updating;
+        }
+        Stage::Retiring => planner.retire(),
+        Stage::Preparing | Stage::Ended => return Vec::new(),
+    }
+
+    let Planner { rollout, clocks, steps, .. } = planner;
+    if rollout.stage != stage || steps.iter().any(|step| matches!(step, Step::Deploy(_))) {
+        clocks.wake_within(Duration::ZERO);
+    }
+
+    if rollout.stage == Stage::Ended {
+        history::succeed(status, time::seconds(facts.now));
+    } else if let Some(message) = failure {
+        status.conclude(Outcome::Failed, &message);
+    }
+    steps
+}
+
+/// Returns the live workloads, Services and policies that a deployment removes, and those that it leaves
+/// although the record lacks them.
+pub(super) fn obsolete<'a>(
+    record: &Record,
+    live: &'a Live,
+    prune: bool,
+) -> (Vec<&'a Value>, Vec<&'a Value>) {
+    let manifests = record.services.values().map(|service| &service.manifest);
+    let wanted = BTreeSet::from_iter(manifests.chain(&record.objects).map(display_name));
+    let names = record.services.keys().chain(&record.replaced);
+    let services = BTreeSet::from_iter(names.map(|name| label_value(name)));
+
+    let all = live.workloads().chain(live.of_kinds(&NETWORK));
+    let unwanted = all.filter(|object| !wanted.contains(&display_name(object)));
+    unwanted.partition(|object| prune || services.contains(service_label(object)))
+}
+
+impl Planner<'_> {
+    /// A restored version has worked before, so it may take its time.
+    fn start_timeout(&self) -> Duration {
+        let spec = self.facts.record.spec.as_ref().filter(|_spec| !self.facts.is_rollback);
+        spec.map_or(Duration::MAX, start_timeout)
+    }
+
+    fn delete(&mut self, object: &Value) {
+        add_line(&mut self.rollout.notes, &format!("{} deleted", display_name(object)));
+        self.steps.push(Step::Delete(object.clone()));
+    }
+
+    /// Whether the changes of the stage before this one have reached the nodes.
+    fn has_propagated(&mut self) -> bool {
+        self.clocks.has_lasted(format!("{:?}", self.rollout.stage), PROPAGATION)
+    }
+
+    fn configure(&mut self) {
+        let Facts { record, live, is_rollback, .. } = self.facts;
+        let transition = network::Transition::new(record, live, &self.rollout.services);
+
+        // A rollback must not make an empty volume in place of one that has been deleted.
+        let objects = record.objects.iter().filter(|object| !routes::is_route(object));
+        let objects = objects.filter(|object| !(is_rollback && PVC.matches(object)));
+        self.steps.extend(objects.filter_map(|object| transition.form_of(object)).map(Step::Apply));
+
+        // A proxy holds the ports that the ingress needs, and a policy may keep the new version from starting.
+        let replaced = BTreeSet::from_iter(record.replaced.iter().map(|name| label_value(name)));
+        let (removed, left) = obsolete(record, live, false);
+        for object in removed {
+            if replaced.contains(service_label(object)) || kind(object) == "NetworkPolicy" {
+                self.delete(object);
+            }
+        }
+
+        if !self.rollout.prune {
+            for object in left {
+                let warning = format!(
+                    "{} is no longer in the file; --prune removes it",
+                    service_label(object)
+                );
+                add_line(&mut self.rollout.warnings, &warning);
+            }
+        }
+        self.rollout.stage = Stage::Routing;
+    }
+
+    fn route(&mut self) {
+        let Facts { record, live, .. } = self.facts;
+        if routes::changes_backends(record, live) && !self.has_propagated() {
+            return;
+        }
+
+        self.rollout.waiting_hosts = routes::waiting_hosts(record, live);
+        self.apply_routes();
+        self.rollout.stage = Stage::Updating;
+    }
+
+    fn apply_routes(&mut self) {
+        let (wanted, unwanted) =
+            routes::present_forms(self.facts.record, self.facts.live, &self.rollout.waiting_hosts);
+        self.steps.extend(wanted.into_iter().map(Step::Apply));
+        unwanted.into_iter().for_each(|route| self.delete(route));
+    }
+
+    /// Gives the waiting host names their new routes, once their services are among `serving`.
+    fn move_hosts(&mut self, serving: &BTreeSet<String>) {
+        let Facts { record, live, .. } = self.facts;
+        let Rollout { waiting_hosts, services, .. } = self.rollout;
+        let count = waiting_hosts.len();
+        if count == 0 {
+            return;
+        }
+
+        // A host name whose service had to make way for its successor has nothing to wait for.
+        let served = routes::waiting_hosts(record, live);
+        let has_replaced = |name: &String| {
+            services.get(name).is_some_and(|progress| !progress.replaces.is_empty())
+        };
+        waiting_hosts.retain(|host, awaited| {
+            let is_deserted = !served.contains_key(host) && awaited.iter().any(has_replaced);
+            !(is_deserted || awaited.is_subset(serving)) || !awaited.is_disjoint(&record.unrouted)
+        });
+
+        if waiting_hosts.len() < count {
+            self.apply_routes();
+        }
+    }
+
+    /// Returns the cause, if the deployment has failed. The new versions of `serving` take requests.
+    fn update(&mut self, serving: &BTreeSet<String>) -> Option<String> {
+        self.start_services();
+
+        self.move_hosts(serving);
+
+        let unrouted = &self.facts.record.unrouted;
+        let services = &self.rollout.services;
+        let failed = services
+            .iter()
+            .filter(|(_, progress)| matches!(progress.phase, Phase::Failed | Phase::Skipped));
+        let failed = Vec::from_iter(failed.map(|(name, _)| name.as_str()));
+        if services.values().filter(|progress| progress.is_settled).count() + failed.len()
+            < services.len()
+        {
+            return None;
+        }
+        if !failed.is_empty() {
+            return Some(format!("failed to deploy {}", failed.join(", ")));
+        }
+
+        if !unrouted.is_empty() {
+            let is_last_try = self.clocks.has_lasted("ports".to_owned(), self.start_timeout());
+            self.clocks.wake_within(POLL_INTERVAL);
+            self.steps.push(Step::FindPorts { is_last_try });
+        } else if self.rollout.waiting_hosts.is_empty() {
+            self.rollout.stage = Stage::Retiring;
+        }
+        None
+    }
+
+    fn retire(&mut self) {
+        let Facts { record, live, now, .. } = self.facts;
+        let (removed, _) = obsolete(record, live, self.rollout.prune);
+        let narrowed = Vec::from_iter(
+            record.objects.iter().filter(|object| network::is_transitional(object, live)),
+        );
+
+        let wanted = BTreeSet::from_iter(record.objects.iter().map(display_name));
+        let routes = live.of_kinds(&ROUTES).filter(|route| !wanted.contains(&display_name(route)));
+        let (workloads, others): (Vec<_>, Vec<_>) =
+            removed.into_iter().chain(routes).partition(|object| is_among(object, &WORKLOADS));
+
+        if !(workloads.is_empty() && others.is_empty() && narrowed.is_empty()) {
+            self.clocks.wake_within(POLL_INTERVAL);
+            if !self.has_propagated() {
+                return;
+            }
+
+            // A pod that is being stopped may still need its peers' old names and policies.
+            let stopping = stopping::next(&workloads, live, now);
+            stopping.due.into_iter().for_each(|workload| self.delete(workload));
+            if !stopping.is_done || live.all_pods().any(|pod| stopping::is_stopping(pod, now)) {
+                return;
+            }
+        }
+
+        others.into_iter().for_each(|object| self.delete(object));
+        self.steps.extend(narrowed.into_iter().cloned().map(Step::Apply));
+        self.rollout.stage = Stage::Ended;
+    }
+}

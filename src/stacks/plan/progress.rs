@@ -1,0 +1,326 @@
+//! Derives the state of a service from its workload and its pods.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{Facts, PROPAGATION, Planner, Step};
+use crate::compose::record::ServiceRecord;
+use crate::model::stack::kind::{Phase, ServiceProgress};
+use crate::model::stack::pods::{self, Counts, condition_of, has_condition};
+use crate::object::annotations::{Restart, TRIAL, trial_duration, trial_ports};
+use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
+use crate::object::{Value, meta, time};
+use crate::reconcile::Object;
+use crate::stacks::objects::{annotation, kind, template_hash};
+
+/// A container that has run for this long does not crash at its start.
+pub(in crate::stacks) const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// How long it may take until a pod that has passed its trial is reported as ready.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// After a crash, a container must also outlast its previous run, up to this time.
+const PREVIOUS_RUN_MAX: Duration = Duration::from_secs(50);
+/// With the node's back-off, these take over a minute. An application often crashes until its database is up.
+const RESTARTS_MAX: u32 = 4;
+/// The deadline of a workload that has no `progressDeadlineSeconds`.
+const DEADLINE_SECONDS: u64 = 600;
+/// How long to wait for the automatic rollback of an overdue update. A first deployment is never rolled back.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(15);
+const MESSAGE_LENGTH_MAX: usize = 500;
+
+struct State {
+    phase: Phase,
+    text: String,
+}
+
+impl State {
+    fn new(phase: Phase, text: impl Into<String>) -> Self {
+        Self { phase, text: text.into() }
+    }
+
+    fn because(self, problem: Option<String>) -> Self {
+        match problem {
+            Some(problem) => Self::new(self.phase, format!("{}: {problem}", self.text)),
+            None => self,
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Updates the progress of the applied services, and returns those to which host names can move.
+    pub(super) fn follow_services(&mut self) -> BTreeSet<String> {
+        let mut serving = BTreeSet::new();
+        for (name, service) in &self.facts.record.services {
+            let Some(mut progress) = self.rollout.services.get(name).cloned() else { continue };
+
+            // A service without a template has not been applied.
+            if !progress.template.is_empty() {
+                self.follow(service, &mut progress);
+            }
+
+            if progress.is_settled && self.clocks.has_lasted(format!("settled {name}"), PROPAGATION)
+            {
+                serving.insert(name.clone());
+            }
+            self.rollout.services.insert(name.clone(), progress);
+        }
+        serving
+    }
+
+    fn follow(&mut self, service: &ServiceRecord, progress: &mut ServiceProgress) {
+        let live = self.facts.live;
+        let workload = live.get(&service.manifest).filter(|workload| !meta::is_deleting(workload));
+
+        // The pods of another template say nothing about this revision, however well they run.
+        let Some(workload) =
+            workload.filter(|workload| template_hash(workload) == progress.template)
+        else {
+            let text = match workload.map(|workload| annotation(workload, ROLLED_BACK)) {
+                None => "was deleted",
+                Some("") => "was changed by somebody else during the deployment",
+                Some(rollback) => rollback,
+            };
+            progress.is_settled = false;
+            progress.phase = Phase::Failed;
+            return text.clone_into(&mut progress.message);
+        };
+
+        let current = live.current_pods(workload);
+        let state = self.state(service, workload, &current);
+        let keeps_running = self.keeps_running(workload, &current);
+        progress.is_settled = match state.phase {
+            Phase::Ready => keeps_running && !service.workload.runs_to_completion,
+            phase => phase == Phase::Completed,
+        };
+        if state.phase == Phase::Completed {
+            self.end_earlier_sets(workload);
+        }
+
+        let suspect = live.new_pods(workload).into_iter().min_by_key(|pod| pods::is_ready(pod));
+        progress.pod = match suspect {
+            _ if progress.is_settled => String::new(),
+            Some(pod) => pod.name().to_owned(),
+            None => std::mem::take(&mut progress.pod),
+        };
+
+        // A crashing container runs now and then, which is no recovery.
+        if progress.phase != Phase::Failed || progress.is_settled {
+            progress.phase = state.phase;
+            progress.message = state.text.chars().take(MESSAGE_LENGTH_MAX).collect();
+        }
+    }
+
+    /// A pod that has ended is never available, so its Deployment would keep the earlier pods for ever.
+    fn end_earlier_sets(&mut self, workload: &Value) {
+        let live = self.facts.live;
+        let Some(current) = live.current_set(workload) else { return };
+
+        let earlier =
+            live.sets_of(workload).iter().filter(|set| meta::uid(set) != meta::uid(current));
+        let active = earlier.filter(|set| set["spec"]["replicas"] != 0 && !meta::is_deleting(set));
+        self.steps.extend(active.cloned().map(Step::Delete));
+    }
+
+    fn state(&mut self, service: &ServiceRecord, workload: &Value, current: &[&Pod]) -> State {
+        let live = self.facts.live;
+        let counts = Counts::of(workload);
+        let new_pods = live.new_pods(workload);
+        let refusal =
+            condition_of(workload, "ReplicaFailure")["message"].as_str().map(str::to_owned);
+        let problem = new_pods.iter().find_map(|pod| pods::problem(pod)).or(refusal);
+
+        if live.has_finished(workload) {
+            return State::new(Phase::Completed, "completed");
+        }
+        if has_condition(workload, "Failed") {
+            return State::new(Phase::Failed, "failed").because(problem);
+        }
+
+        // The Deployment controller's report of its rollback says more, so a failure is left to it.
+        let progressing = condition_of(workload, "Progressing");
+        let rolls_back = annotation(workload, AUTO_ROLLBACK) == "true"
+            && progressing["reason"] != "NewReplicaSetAvailable";
+        if let Some(text) =
+            current.iter().find_map(|pod| crash(workload, pod)).filter(|_text| !rolls_back)
+        {
+            return State::new(Phase::Failed, text);
+        }
+        if let Some(text) = readiness(&counts, current) {
+            return State::new(Phase::Ready, text);
+        }
+
+        let has_run = current.iter().any(|pod| pods::phase(pod) == "Running");
+        let Counts { wanted, updated, available, present, .. } = counts;
+        let text = match present > updated {
+            _ if !counts.is_observed => "applied".to_owned(),
+            true => format!("{updated}/{wanted} updated"),
+            false => format!("{available}/{wanted} ready"),
+        };
+        let mut state = State::new(if has_run { Phase::Started } else { Phase::Starting }, text);
+
+        let patience = if rolls_back { Duration::MAX } else { self.start_timeout() };
+        let obstacle = current.iter().find_map(|pod| self.obstacle(service, pod, patience));
+        let is_overdue =
+            !(kind(workload) == "Job" && has_run) && self.is_overdue(workload, &counts);
+
+        let set = live.current_set(workload).map(|set| format!("{:?}", meta::name(set)));
+        let names_set = set.is_some_and(|set| meta::text(progressing, &["message"]).contains(&set));
+        if is_overdue
+            || (rolls_back && names_set && progressing["reason"] == "ProgressDeadlineExceeded")
+        {
+            state = State::new(
+                if is_overdue { Phase::Failed } else { state.phase },
+                "made no progress in time",
+            );
+        }
+
+        match obstacle {
+            Some(failed) if failed.phase == Phase::Failed => failed,
+            obstacle => state.because(problem.or(obstacle.map(|obstacle| obstacle.text))),
+        }
+    }
+
+    /// The workload's own condition cannot tell, because it may stem from an earlier deployment.
+    fn is_overdue(&mut self, workload: &Value, counts: &Counts) -> bool {
+        let seconds =
+            workload["spec"]["progressDeadlineSeconds"].as_u64().unwrap_or(DEADLINE_SECONDS);
+        let step = format!("step {} {} {}", meta::uid(workload), counts.updated, counts.available);
+        self.clocks.has_lasted(step, Duration::from_secs(seconds) + ROLLBACK_WAIT)
+    }
+
+    /// Returns what keeps a pod that runs from being ready. It is a failure once `patience` has run out.
+    fn obstacle(
+        &mut self,
+        service: &ServiceRecord,
+        pod: &Pod,
+        patience: Duration,
+    ) -> Option<State> {
+        if !pods::is_running(pod) || pods::is_ready(pod) {
+            return None;
+        }
+
+        // Until its health check has passed, the node does not look at a container's ports.
+        if pods::container(pod)?.started != Some(true) {
+            let limit = patience.saturating_add(Duration::from_secs(service.health_seconds));
+            let phase = if self.has_run_for(pod, limit) { Phase::Failed } else { Phase::Started };
+
+            let output = self.facts.live.failed_checks.get(pod.uid())?;
+            let output = Some(output.clone()).filter(|output| !output.is_empty());
+            return Some(State::new(phase, "its health check fails").because(output));
+        }
+
+        let ports =
+            Vec::from_iter(trial_ports(pod.annotation(TRIAL)?).map(|port| port.to_string()));
+        let expected = trial_duration(pods::restart_count(pod)) + REPORT_DELAY;
+        if ports.is_empty() || !self.has_run_for(pod, expected) {
+            return None;
+        }
+
+        let ports = ports.join(" and ");
+        Some(match self.has_run_for(pod, patience) {
+            true => State::new(Phase::Failed, format!("does not listen on port {ports}")),
+            false => {
+                State::new(Phase::Started, format!("waiting until it listens on port {ports}"))
+            }
+        })
+    }
+
+    /// Whether every container that has not ended has run long enough not to be crashing.
+    fn keeps_running(&mut self, workload: &Value, current: &[&Pod]) -> bool {
+        // The lists are not of one moment, so a ready workload may have only pods that have ended. A
+        // federated one may have none here.
+        let has_no_pods =
+            self.facts.live.pods_of(workload).is_empty() || Counts::of(workload).wanted == 0;
+        let mut keeps_running = !current.is_empty() || has_no_pods;
+
+        for pod in current.iter().filter(|pod| pods::exit_code_if_final(pod).is_none()) {
+            let crash = pods::previous_run(pod).filter(|run| run.exit_code != 0);
+            let crashed_after = crash.and_then(pods::run_time).unwrap_or_default();
+            keeps_running &=
+                self.has_run_for(pod, SETTLE_TIME + crashed_after.min(PREVIOUS_RUN_MAX));
+        }
+        keeps_running
+    }
+
+    /// The node's clock may be wrong, so it counts only for a pod from before this deployment.
+    fn has_run_for(&mut self, pod: &Pod, duration: Duration) -> bool {
+        let Facts { now, .. } = self.facts;
+        let Some(container) = pods::container(pod) else { return false };
+        let running = container.state.as_ref().and_then(|state| state.running.as_ref());
+        let Some(started) = running.and_then(|running| running.started_at.as_ref()) else {
+            return false;
+        };
+
+        let created = pod.metadata.creation_timestamp.as_ref().map(|created| created.0);
+        let is_earlier = created < time::parse(&self.rollout.author.time);
+        let reported = Duration::try_from(now.duration_since(started.0)).unwrap_or_default();
+
+        let run = format!("run {} {}", pod.uid(), container.restart_count);
+        self.clocks.has_lasted(run, duration) || (is_earlier && reported >= duration)
+    }
+}
+
+/// Describes a workload whose pods are all ready, apart from those that have completed.
+fn readiness(counts: &Counts, current: &[&Pod]) -> Option<String> {
+    let wanted = counts.wanted;
+    let ended = current.iter().filter(|pod| pods::has_completed(pod)).count() as i64;
+    let ready = current.iter().filter(|pod| pods::is_ready(pod)).count() as i64;
+
+    match ended {
+        0 => counts.is_ready().then(|| format!("{wanted}/{wanted} ready")),
+        _ => {
+            (ended + ready >= wanted).then(|| format!("{ready}/{wanted} ready, {ended} completed"))
+        }
+    }
+}
+
+/// Describes a pod that has failed for good, or that keeps crashing.
+fn crash(workload: &Value, pod: &Pod) -> Option<String> {
+    if let Some(code) = pods::exit_code_if_final(pod) {
+        return (code != 0).then(|| format!("failed: exited with code {code}"));
+    }
+
+    // A service with a limit of restarts gets all of them.
+    let policy = pods::restart_policy(pod);
+    let has_limit = matches!(policy, Some(Restart::OnFailure(Some(_)) | Restart::Always(Some(_))))
+        || workload["spec"]["backoffLimit"].as_i64().is_some_and(|limit| limit < i32::MAX.into());
+    if has_limit || !pods::is_backing_off(pod) || pods::restart_count(pod) < RESTARTS_MAX {
+        return None;
+    }
+
+    let code = pods::previous_run(pod)?.exit_code;
+    let advice = if code == 0 { "; if it runs once, set restart: \"no\"" } else { "" };
+    Some(format!("keeps exiting with code {code}, and is still being restarted{advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::annotations::RESTART;
+
+    fn pod(policy: &str, state: Value, restarts: u32) -> Pod {
+        let status = json!({"state": state, "lastState": {"terminated": {"exitCode": 1}}, "restartCount": restarts});
+        let pod = json!({"metadata": {"annotations": {RESTART: policy}}, "status": {"containerStatuses": [status]}});
+        Pod::from_value(pod).unwrap()
+    }
+
+    #[test]
+    fn a_service_fails_by_its_restart_policy() {
+        let exited = |code: i32| json!({"terminated": {"exitCode": code}});
+        let backing_off = || json!({"waiting": {"reason": "CrashLoopBackOff"}});
+        for (pod, has_failed) in [
+            (pod("on-failure", exited(0), 0), false),
+            (pod("on-failure", exited(1), 0), false),
+            (pod("no", exited(1), 0), true),
+            (pod("on-failure:2", exited(1), 2), true),
+            (pod("", backing_off(), 3), false),
+            (pod("", backing_off(), 4), true),
+            (pod("on-failure:9", backing_off(), 4), false),
+        ] {
+            assert_eq!(crash(&Value::Null, &pod).is_some(), has_failed, "{pod:?}");
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Applies the services of a deployment in the order of `depends_on`.
+//!
+//! As in Compose, dependencies order a deployment. They do not hold back a pod that restarts later.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Facts, Planner, Step, stopping};
+use crate::compose::project::model::Dependency;
+use crate::compose::record::ServiceRecord;
+use crate::model::stack::kind::{Phase, ServiceProgress};
+use crate::object::{Value, meta};
+use crate::reconcile::Object;
+use crate::stacks::nodes;
+use crate::stacks::objects::display_name;
+
+/// How long an update waits for a node that has stopped taking pods since the preparation.
+const NODE_PATIENCE: Duration = Duration::from_secs(120);
+
+/// Why a service is not applied now.
+enum Hold {
+    ForNow(String),
+    ForGood(String),
+}
+
+/// Returns whether a dependency is met, or `None` while that is not decided yet.
+fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
+    match (phase, dependency.condition.as_str()) {
+        (Phase::Failed | Phase::Skipped, _) => Some(!dependency.required),
+        (Phase::Completed, _)
+        | (Phase::Ready, "service_healthy" | "service_started")
+        | (Phase::Started, "service_started") => Some(true),
+        _ => None,
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn start_services(&mut self) {
+        let Facts { record, live, .. } = self.facts;
+        let by_uid =
+            BTreeMap::from_iter(live.workloads().map(|workload| (meta::uid(workload), workload)));
+
+        for (name, service) in &record.services {
+            let waiting =
+                self.rollout.services.get(name).filter(|progress| progress.phase == Phase::Waiting);
+            let Some(mut progress) = waiting.cloned() else { continue };
+
+            let hold = self
+                .unmet_dependency(service)
+                .or_else(|| self.lack_of_node(service, &progress))
+                .or_else(|| self.make_way(service, &progress, &by_uid));
+            match hold {
+                Some(Hold::ForNow(message)) => progress.message = message,
+                Some(Hold::ForGood(message)) => {
+                    progress.phase = Phase::Skipped;
+                    progress.message = message;
+                    self.clocks.wake_within(Duration::ZERO);
+                }
+                None => {
+                    let replaced = live.pods_of(&service.manifest).iter();
+                    let replaced = replaced.filter(|pod| progress.replaces.contains(pod.uid()));
+                    self.steps.extend(replaced.map(|pod| Step::Delete(pod.to_value())));
+                    self.steps.push(Step::Deploy(name.clone()));
+
+                    progress.phase = Phase::Starting;
+                    "applied".clone_into(&mut progress.message);
+                }
+            }
+            self.rollout.services.insert(name.clone(), progress);
+        }
+    }
+
+    /// A rollback updates all services at the same time.
+    fn unmet_dependency(&self, service: &ServiceRecord) -> Option<Hold> {
+        if self.facts.is_rollback {
+            return None;
+        }
+
+        let verdicts = service.depends_on.iter().filter_map(|(other, dependency)| {
+            Some((other, is_met(dependency, self.rollout.services.get(other)?.phase)))
+        });
+        let unmet = verdicts.filter(|(_, verdict)| *verdict != Some(true));
+        // A failed dependency comes first.
+        Some(match unmet.max_by_key(|(_, verdict)| *verdict)? {
+            (other, None) => Hold::ForNow(format!("waiting for {other}")),
+            (other, Some(_)) => Hold::ForGood(format!("not deployed, as {other} failed")),
+        })
+    }
+
+    /// A service that stops first keeps its old pod unless a node that was prepared still takes pods.
+    fn lack_of_node(
+        &mut self,
+        service: &ServiceRecord,
+        progress: &ServiceProgress,
+    ) -> Option<Hold> {
+        let live = self.facts.live;
+        let old_pod = *live.running_pods(&service.manifest).first()?;
+
+        let mut reason = None;
+        for name in &progress.nodes {
+            reason = Some(match live.nodes.get(name) {
+                Some(node) => nodes::refusal(node, old_pod)?,
+                None => format!("the node {name} is gone"),
+            });
+        }
+
+        let reason = reason?;
+        Some(
+            match self
+                .clocks
+                .has_lasted(format!("node {}", service.workload.service), NODE_PATIENCE)
+            {
+                true => Hold::ForGood(format!("not deployed, as {reason}")),
+                false => Hold::ForNow(format!("waiting, as {reason}")),
+            },
+        )
+    }
+
+    /// Stops the workloads that have the service's name, volume or port.
+    fn make_way(
+        &mut self,
+        service: &ServiceRecord,
+        progress: &ServiceProgress,
+        by_uid: &BTreeMap<&str, &Value>,
+    ) -> Option<Hold> {
+        let Facts { live, now, .. } = self.facts;
+        let replaced = Vec::from_iter(
+            progress.replaces.iter().filter_map(|uid| by_uid.get(uid.as_str()).copied()),
+        );
+
+        // Unlike a pruned workload, these must be gone even if their node does not answer, or two programs
+        // could write to the same files.
+        for workload in stopping::next(&replaced, live, now).due {
+            match display_name(workload) == display_name(&service.manifest) {
+                true => self.steps.push(Step::Delete(workload.clone())),
+                false => self.delete(workload),
+            }
+        }
+
+        let own = live.get(&service.manifest).filter(|workload| meta::is_deleting(workload));
+        let awaited = replaced.first().copied().or(own)?;
+        Some(Hold::ForNow(format!("waiting until {} is deleted", display_name(awaited))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_condition_waits_for_its_phase() {
+        let phases = [Phase::Starting, Phase::Started, Phase::Ready, Phase::Completed];
+        for (condition, open) in
+            [("service_started", 1), ("service_healthy", 2), ("service_completed_successfully", 3)]
+        {
+            let mut dependency = Dependency { condition: condition.to_owned(), required: true };
+            for (index, phase) in phases.into_iter().enumerate() {
+                assert_eq!(is_met(&dependency, phase), (index >= open).then_some(true));
+            }
+            assert_eq!(is_met(&dependency, Phase::Failed), Some(false));
+            dependency.required = false;
+            assert_eq!(is_met(&dependency, Phase::Skipped), Some(true));
+        }
+    }
+}

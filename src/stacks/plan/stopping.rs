@@ -1,0 +1,61 @@
+//! Stops workloads in the reverse order of `depends_on`, as `docker compose down` does.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::object::{Value, meta};
+use crate::stacks::live::Live;
+use crate::stacks::objects::{DEPENDS_ON, annotation, service_label};
+
+/// A pod that is still there this long after its grace period is on a node that does not answer.
+const NODE_PATIENCE: Duration = Duration::from_secs(30);
+
+pub(in crate::stacks) struct Stopping<'a> {
+    /// The workloads to delete now.
+    pub due: Vec<&'a Value>,
+    pub is_done: bool,
+}
+
+/// Whether a pod has been deleted, and is worth waiting for.
+pub(super) fn is_stopping(pod: &Pod, now: Timestamp) -> bool {
+    pod.metadata.deletion_timestamp.as_ref().is_some_and(|end| now < end.0 + NODE_PATIENCE)
+}
+
+/// Returns the next step in stopping these live workloads.
+pub(in crate::stacks) fn next<'a>(
+    workloads: &[&'a Value],
+    live: &Live,
+    now: Timestamp,
+) -> Stopping<'a> {
+    let is_stuck = |workload: &Value| {
+        let pods = live.pods_of(workload);
+        let is_overdue =
+            |pod: &Pod| pod.metadata.deletion_timestamp.is_some() && !is_stopping(pod, now);
+        meta::is_deleting(workload) && !pods.is_empty() && pods.iter().all(is_overdue)
+    };
+    let left = Vec::from_iter(workloads.iter().copied().filter(|workload| !is_stuck(workload)));
+    let needed = left.iter().flat_map(|workload| annotation(workload, DEPENDS_ON).split(','));
+    let needed = BTreeSet::from_iter(needed);
+
+    // Release 0.4.0 recorded no dependencies, but it created a service only after those that it depends on.
+    let created = |workload: &'a Value| meta::text(workload, &["metadata", "creationTimestamp"]);
+    let unrecorded =
+        left.iter().filter(|workload| workload["metadata"]["annotations"][DEPENDS_ON].is_null());
+    let newest_unrecorded = unrecorded.map(|workload| created(workload)).max().unwrap_or("");
+
+    let (stopping, running): (Vec<_>, Vec<_>) =
+        left.iter().copied().partition(|workload| meta::is_deleting(workload));
+    let mut due = running.clone();
+    due.retain(|workload| {
+        !needed.contains(service_label(workload)) && created(workload) >= newest_unrecorded
+    });
+
+    // Services from different revisions can depend on each other in a circle.
+    if due.is_empty() && stopping.is_empty() {
+        due = running;
+    }
+    Stopping { due, is_done: left.is_empty() }
+}

@@ -1,0 +1,165 @@
+//! Asks the API server in dry runs whether it would take a revision's objects, and the pods of its workloads.
+
+use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
+use serde_json::json;
+
+use super::Preparation;
+use crate::client::{Target, User, WriteOptions};
+use crate::compose::convert::External;
+use crate::compose::record::Record;
+use crate::model::stack::pods;
+use crate::object::{Status, Value, meta};
+use crate::reconcile::Object;
+use crate::stacks::error::{Error, Refusals, Result};
+use crate::stacks::execute::{adapted_to, get_own, needs_replacement, with_own_template};
+use crate::stacks::objects::{PVC, display_name, kind, pod_of};
+
+/// The user who creates the pods of Deployments. Admission treats the other workloads' controllers alike.
+const POD_CREATOR: &str = "system:serviceaccount:kube-system:replicaset-controller";
+
+/// A service's pod as admission would change it.
+pub(super) struct Admitted {
+    pub pod: Pod,
+    /// Why a quota has no room for one more pod.
+    pub over_quota: Option<String>,
+    /// Why the pod is refused for another reason. No node is then asked for its image.
+    pub refusal: Option<String>,
+}
+
+impl Admitted {
+    pub(super) fn image(&self) -> Option<&str> {
+        Some(pods::image(&self.pod)).filter(|image| !image.is_empty())
+    }
+
+    /// A service that needs no new pod does not hold up the others.
+    pub(super) fn warning(&self, service: &str) -> Option<String> {
+        Some(format!(
+            "{service} keeps its pods and its image, but would get no new pod: {}",
+            self.refusal.as_ref()?
+        ))
+    }
+}
+
+impl Preparation<'_> {
+    /// Fails if the server would refuse an object, if one belongs to somebody else, or if one is missing.
+    pub(super) async fn validate(
+        &self,
+        record: &Record,
+        services: &[String],
+        warnings: &mut Vec<String>,
+    ) -> Result<()> {
+        let mut refusals = Refusals::default();
+        let workloads = services.iter().map(|name| &record.services[name].workload.object);
+        for object in record.objects.iter().chain(workloads) {
+            warnings
+                .extend(refusals.note(self.validate_object(object).await)?.into_iter().flatten());
+        }
+
+        for external in &record.external {
+            refusals.note(self.check_external(external).await)?;
+        }
+        refusals.finish()
+    }
+
+    async fn validate_object(&self, wanted: &Value) -> Result<Vec<String>> {
+        let live = get_own(&self.author, wanted).await?;
+        if self.is_rollback() && PVC.matches(wanted) {
+            let is_there = live.is_some_and(|live| !meta::is_deleting(&live));
+            let gone = || {
+                Error::Refused(format!(
+                    "{} is gone; deploy the earlier files",
+                    display_name(wanted)
+                ))
+            };
+            return is_there.then(Vec::new).ok_or_else(gone);
+        }
+
+        let mut object = adapted_to(live.as_ref(), wanted);
+        if let Some(live) = &live {
+            let is_replaced = kind(live) == "Job" || needs_replacement(live, wanted);
+            if is_replaced || with_own_template(live).is_some() {
+                // Under its own name, it would be merged with fields that the deployment removes.
+                object["metadata"]["name"] = json!(format!("{}-dry-run", meta::name(wanted)));
+            }
+        }
+
+        match self.author.apply(&object, true).await {
+            Err(Error::Refused(text))
+                if meta::name(&object) != meta::name(wanted) && is_about_quota(&text) =>
+            {
+                Ok(Vec::new())
+            }
+            applied => Ok(applied?.warnings),
+        }
+    }
+
+    async fn check_external(&self, external: &External) -> Result<()> {
+        let External { kind, name, key, location } = external;
+        let object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}});
+        let has_key = |live: &Value, key| {
+            ["data", "binaryData"].iter().any(|field| live[field][key].is_string())
+        };
+        if self
+            .author
+            .get(&object)
+            .await?
+            .is_some_and(|live| key.as_deref().is_none_or(|key| has_key(&live, key)))
+        {
+            return Ok(());
+        }
+
+        let key = key.as_ref().map(|key| format!(" with the key {key:?}")).unwrap_or_default();
+        let namespace = &self.scope().namespace;
+        Err(Error::Refused(format!(
+            "{location}: create the {kind} {name:?}{key} in the namespace {namespace}"
+        )))
+    }
+
+    /// The author may create the workload, and so can have its controller make this request anyway.
+    pub(super) async fn admit(&self, workload: &Value) -> Result<Admitted> {
+        let scope = self.scope();
+        let mut pod = pod_of(workload);
+        pod.metadata.namespace = Some(scope.namespace.clone());
+        pod.metadata.generate_name = Some(format!("{}-", meta::name(workload)));
+
+        let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system"]
+            .map(str::to_owned)
+            .into();
+        let creator = (scope.context.client_of)(User {
+            name: POD_CREATOR.to_owned(),
+            groups,
+            ..User::default()
+        });
+        let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
+        let status = match creator
+            .create(&Target::all(&Pod::gvr(), &scope.namespace), pod.to_value(), &options)
+            .await
+        {
+            Ok(admitted) => {
+                let pod = Pod::from_value(admitted).map_err(Status::internal)?;
+                return Ok(Admitted { pod, over_quota: None, refusal: None });
+            }
+            Err(status) => status,
+        };
+
+        // A new namespace gets its ServiceAccount a moment after its creation.
+        let account = scope.get::<ServiceAccount>(&scope.namespace, "default").await?;
+        if !matches!(status.code, 400 | 403 | 422)
+            || status.message.contains("looking up service account")
+        {
+            return Err(status.into());
+        }
+        if !is_about_quota(&status.message) {
+            return Ok(Admitted { pod, over_quota: None, refusal: Some(status.message) });
+        }
+
+        // Quotas are checked last, so all else has passed.
+        pod.spec.get_or_insert_default().image_pull_secrets =
+            account.and_then(|account| account.image_pull_secrets);
+        Ok(Admitted { pod, over_quota: Some(status.message), refusal: None })
+    }
+}
+
+fn is_about_quota(message: &str) -> bool {
+    message.contains("exceeded quota")
+}

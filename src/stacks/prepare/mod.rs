@@ -1,0 +1,133 @@
+//! Turns a Stack's spec into the record of a revision. It changes no object of the stack.
+//!
+//! A pull may take long, so the controller runs this beside its passes, and drops it when a newer spec comes.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`source`] | converts the project, or reads the revision to restore |
+//! | [`admission`] | asks the API server whether it would take the objects and their pods |
+//! | [`images`] | finds the image for which each name stands |
+//! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
+//! | [`updates`] | the trial of a new version, and whether the old one stops first |
+//! | [`room`] | makes sure that a new pod can run before an old one stops |
+
+mod admission;
+mod forms;
+mod images;
+mod room;
+pub(super) mod source;
+mod updates;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::Node;
+
+use self::admission::Admitted;
+use super::changes;
+use super::error::{Refusals, Result};
+use super::history::Acceptance;
+use super::live::Live;
+use super::objects::{NETWORK, PVC, ROUTES, image};
+use super::scope::{Author, Scope};
+use crate::client::ListOptions;
+use crate::compose::record::Record;
+use crate::model::stack::kind::{Rollout, Stack};
+use crate::object::Value;
+
+pub(super) struct Prepared {
+    pub record: Record,
+    pub found: Acceptance,
+}
+
+/// Tells the user what a preparation is waiting for.
+pub(super) type Report<'a> = &'a (dyn Fn(String) + Send + Sync);
+
+/// What all parts of a preparation read.
+struct Preparation<'a> {
+    stack: &'a Stack,
+    author: Author,
+    live: Live,
+    nodes: Vec<Node>,
+    /// All PVCs of the namespace.
+    claims: Vec<Value>,
+    report: Report<'a>,
+}
+
+pub(super) async fn run(
+    scope: &Scope,
+    stack: &Stack,
+    rollout: &Rollout,
+    report: Report<'_>,
+) -> Result<Prepared> {
+    let mut preparation = Preparation::new(scope, stack, rollout, report).await?;
+    let latest = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
+    let latest = scope.read_record_if_whole(latest).await?;
+
+    let Prepared { mut record, mut found } = match stack.spec.rollback {
+        Some(_) => preparation.restore().await?,
+        None => preparation.render().await?,
+    };
+    let names = record.services.keys().filter(|name| !found.services.contains_key(*name));
+    let names = Vec::from_iter(names.cloned());
+    preparation.validate(&record, &names, &mut found.warnings).await?;
+
+    let mut pods = BTreeMap::<String, Admitted>::new();
+    for (name, service) in
+        record.services.iter_mut().filter(|(name, _)| names.binary_search(name).is_ok())
+    {
+        let admitted = preparation.admit(&service.workload.object).await?;
+        service.image = admitted.image().unwrap_or(image(&service.workload.object)).to_owned();
+        pods.insert(name.clone(), admitted);
+    }
+    preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
+
+    // The pulls may have taken long.
+    preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
+    let mut changed_files = BTreeSet::new();
+    let outlook = preparation.outlook(&record, rollout.prune);
+
+    let mut refusals = Refusals::default();
+    for (name, admitted) in &pods {
+        let adapted = preparation.adapt(&record, &record.services[name], &outlook).await;
+        let Some(mut adapted) = refusals.note(adapted)? else { continue };
+
+        refusals.note(preparation.check_room(&record, name, admitted, &mut adapted).await)?;
+        changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
+        found.warnings.extend(admitted.warning(name));
+        found.services.insert(name.clone(), adapted.progress);
+        record
+            .services
+            .entry(name.clone())
+            .and_modify(|service| service.manifest = adapted.manifest);
+    }
+    refusals.finish()?;
+
+    found.changes = changes::describe(latest.as_ref(), &record, &changed_files);
+    Ok(Prepared { record, found })
+}
+
+impl<'a> Preparation<'a> {
+    async fn new(
+        scope: &Scope,
+        stack: &'a Stack,
+        rollout: &Rollout,
+        report: Report<'a>,
+    ) -> Result<Self> {
+        Ok(Self {
+            stack,
+            author: scope.author(&rollout.author).await?,
+            live: Live::read(scope, &[&NETWORK, &ROUTES]).await?,
+            nodes: scope.list_of("", &ListOptions::default()).await?,
+            claims: scope.select(&[PVC], "").await?,
+            report,
+        })
+    }
+
+    fn scope(&self) -> &Scope {
+        &self.author.scope
+    }
+
+    fn is_rollback(&self) -> bool {
+        self.stack.spec.rollback.is_some()
+    }
+}

@@ -1,0 +1,201 @@
+//! Converts a submitted project, or reads the revision that a rollback restores.
+
+use std::collections::BTreeSet;
+
+use super::{Preparation, Prepared};
+use crate::compose::convert::Cluster;
+use crate::compose::record::Record;
+use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
+use crate::compose::submission::Draft;
+use crate::model::stack::kind::{Phase, Rollout, ServiceProgress, Stack, StackSpec};
+use crate::object::{Status, Value};
+use crate::reconcile::Object;
+use crate::stacks::error::{Error, Result};
+use crate::stacks::history::Acceptance;
+use crate::stacks::live::{Live, service_of};
+use crate::stacks::nodes;
+use crate::stacks::objects::{SECRET, SERVICE, kind, service_label};
+use crate::stacks::scope::Scope;
+use crate::stdx::ids;
+use crate::stdx::tasks::blocking::spawn_blocking;
+
+/// A service whose routes lack a port, and what it listens on.
+struct UnclearPort {
+    service: String,
+    /// `None` if the cluster cannot tell.
+    open: Option<BTreeSet<u16>>,
+}
+
+impl Preparation<'_> {
+    pub(super) async fn render(&self) -> Result<Prepared> {
+        let secrets = self.author.list(SECRET).await?;
+        let mut draft = self.draft(&self.stack.spec, secrets).await?;
+        self.find_ports(&mut draft).await;
+
+        let mut warnings = draft.project.warnings.clone();
+        let (record, more) = render(draft).await?;
+        warnings.extend(more);
+
+        let notes =
+            if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };
+        Ok(Prepared { record, found: Acceptance { notes, warnings, ..Acceptance::default() } })
+    }
+
+    /// A Secret of `secrets` that has the wanted content keeps its name.
+    async fn draft(&self, spec: &StackSpec, secrets: Vec<Value>) -> Result<Draft> {
+        if let Some(name) = spec.local_node.as_ref().filter(|_name| !self.nodes.is_empty())
+            && !self.nodes.iter().any(|node| node.name() == name)
+        {
+            return Err(Error::Refused(format!(
+                "--local-node: there is no node {name:?}; see `ctl get nodes`"
+            )));
+        }
+
+        let data = match &spec.private_data {
+            Some(parts) => self.author.read(parts).await?,
+            None => Default::default(),
+        };
+        let Scope { name, namespace, .. } = self.scope().clone();
+        let spec = spec.clone();
+        let services = Vec::from_iter(self.live.of_kinds(&[SERVICE]).cloned());
+        let draft = spawn_blocking(move || Draft::new([&name, &namespace], &spec, data, &services));
+        let mut draft = draft.await.map_err(Status::internal)??;
+
+        let pods = self.live.all_pods().map(Object::to_value);
+        draft.inputs.secrets = secrets;
+        draft.inputs.salt = ids::uid();
+        draft.inputs.cluster = Cluster {
+            nodes: self.nodes.iter().map(Object::to_value).collect(),
+            claims: self.claims.clone(),
+            deployed: self.live.workloads().cloned().chain(pods).collect(),
+            preferred_node: draft.inputs.local_node.clone(),
+        };
+        Ok(draft)
+    }
+
+    /// Gives each route that has no port the port on which its service listens now. Among several ports, none
+    /// is guessed. Returns the services that are left.
+    async fn find_ports(&self, draft: &mut Draft) -> Vec<UnclearPort> {
+        let routes = &mut draft.inputs.routes;
+        let mut unclear = Vec::new();
+        for service in routes.services_without_port() {
+            let open = lasting_ports(self.scope(), &self.live, &service).await;
+            match open.as_ref().and_then(|open| routes.choose_port(&service, open)) {
+                Some(port) => routes.set_found_port(&service, port),
+                None => unclear.push(UnclearPort { service, open }),
+            }
+        }
+        unclear
+    }
+
+    pub(super) async fn restore(&self) -> Result<Prepared> {
+        let status = &self.stack.status;
+        let Some(number) = status.history.last().and_then(|latest| latest.restores) else {
+            let text = "no earlier successful deployment is recorded; deploy the earlier files, or use \
+                        `ctl rollout undo` for one service";
+            return Err(Error::Refused(text.to_owned()));
+        };
+        let Some((revision, parts)) =
+            status.revision(number).and_then(|found| Some((found, found.record.as_ref()?)))
+        else {
+            return Err(Error::Refused(format!(
+                "the history has no revision {number} that was deployed"
+            )));
+        };
+        let record: Record = self.author.read(parts).await?;
+
+        // A task may be an outdated migration.
+        let mut found = Acceptance::default();
+        for (name, service) in &record.services {
+            let noun = match kind(&service.manifest) {
+                "Job" => "job",
+                _ if revision.tasks.contains(service_label(&service.manifest)) => "finished task",
+                _ => continue,
+            };
+            found
+                .services
+                .insert(name.clone(), left_alone(format!("is a {noun}, and does not run again")));
+        }
+        Ok(Prepared { record, found })
+    }
+}
+
+/// Returns the progress of a task that a deployment does not apply.
+pub(super) fn left_alone(message: String) -> ServiceProgress {
+    ServiceProgress {
+        phase: Phase::Completed,
+        is_settled: true,
+        message,
+        ..ServiceProgress::default()
+    }
+}
+
+async fn render(draft: Draft) -> Result<(Record, Vec<String>)> {
+    Ok(spawn_blocking(move || draft.render()).await.map_err(Status::internal)??)
+}
+
+/// Returns the open ports of a service that its next run will have too. A service that does not run has none.
+async fn lasting_ports(scope: &Scope, live: &Live, service: &str) -> Option<BTreeSet<u16>> {
+    let label = crate::compose::names::label_value(service);
+    let pod = live.all_pods().find(|pod| service_of(pod) == label).map(Object::to_value);
+    let running = pod.as_ref().and_then(|pod| live.running_pods(pod).first().copied());
+    let Some(pod) = running else { return Some(BTreeSet::new()) };
+
+    let sockets = nodes::sockets(&scope.context.nodes, pod).await?;
+    Some(nodes::tcp_ports(&sockets).range(..FIRST_EPHEMERAL).copied().collect())
+}
+
+/// Returns `record` with the routes of its services that now run, or `None` while one may still open its port.
+pub(in crate::stacks) async fn with_found_ports(
+    scope: &Scope,
+    stack: &Stack,
+    rollout: &mut Rollout,
+    record: &Record,
+    is_last_try: bool,
+) -> Result<Option<Record>> {
+    let preparation = Preparation::new(scope, stack, rollout, &drop).await?;
+    let secrets = record.objects.iter().filter(|object| SECRET.matches(object)).cloned().collect();
+    let mut draft = preparation.draft(&record.spec.clone().unwrap_or_default(), secrets).await?;
+
+    if let Some(UnclearPort { service, open }) = preparation.find_ports(&mut draft).await.first() {
+        let cause = match open {
+            Some(open) if ports::for_http(open).is_empty() && !is_last_try => return Ok(None),
+            Some(open) if open.is_empty() => {
+                "it listens on no port, or only on 127.0.0.1".to_owned()
+            }
+            Some(open) => format!("it listens on {}", ports::joined(open)),
+            None => "the cluster cannot tell on which port it listens".to_owned(),
+        };
+        return Err(Error::Refused(format!(
+            "{service} runs, but has no route yet, because {cause}; name the port with --host \
+             {service}:PORT=HOST, or with `x-clusterd: {{port: PORT}}` in the file"
+        )));
+    }
+
+    let found =
+        draft.inputs.routes.found_ports.iter().filter(|(name, _)| record.unrouted.contains(*name));
+    rollout.notes.extend(found.map(|(name, port)| format!("{name}: listens on port {port}")));
+
+    let (Record { objects, sites, unrouted, .. }, _) = render(draft).await?;
+    Ok(Some(Record { objects, sites, unrouted, ..record.clone() }))
+}
+
+fn describe_bound_services(record: &Record) -> Vec<String> {
+    let local_node = record.spec.as_ref().and_then(|spec| spec.local_node.as_ref());
+    let describe = |(name, service): (&String, &crate::compose::record::ServiceRecord)| {
+        let workload = &service.workload;
+        Some(match (local_node, &workload.data_node) {
+            (Some(node), _) if workload.needs_local_files => {
+                format!("{name} runs only on {node}, which has its bind mounts.")
+            }
+            (Some(node), _) if workload.needs_local_image => {
+                format!(
+                    "{name} runs only on {node}, which has its image. {}",
+                    crate::model::stack::SHARE_IMAGES
+                )
+            }
+            (_, node) => format!("{name} runs only on {}, which has its data.", node.as_ref()?),
+        })
+    };
+    record.services.iter().filter_map(describe).collect()
+}

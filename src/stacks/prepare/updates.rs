@@ -1,0 +1,281 @@
+//! Decides how a new version of a service takes over.
+//!
+//! It gets a trial, unless it stops first or nothing of it serves. The old version then serves until the new
+//! one has kept running and listens. A service that listens on nothing has no requests to lose, and may do harm
+//! if it runs twice, so it stops first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::json;
+
+use super::Preparation;
+use super::forms::{Adapted, template_annotation};
+use crate::compose::record::{Record, ServiceRecord};
+use crate::compose::routes::ports::FIRST_EPHEMERAL;
+use crate::model::predicates::host_ports;
+use crate::model::request_path::Socket;
+use crate::model::stack::pods::Counts;
+use crate::object::annotations::{PLACEHOLDER_PORT, TRIAL, TRIAL_PORTS_MAX};
+use crate::object::{Value, meta};
+use crate::stacks::nodes;
+use crate::stacks::objects::{
+    SERVICE, WORKLOADS, is_among, items, kind, pod_of, recreates, service_label, set_annotation,
+    stops_first, template, template_mut,
+};
+use crate::stacks::plan::obsolete;
+use crate::stacks::plan::routes::{self, Backend, port_number};
+
+/// What a revision does to the stack as a whole.
+pub(super) struct Outlook<'a> {
+    /// The live workloads that it removes, each with its pod.
+    removed: Vec<(&'a Value, Pod)>,
+    /// The services to which a host name moves from another service.
+    successors: BTreeSet<String>,
+    /// The revision's Services, and the backends of its routes, by the name of the Service.
+    services: BTreeMap<String, Value>,
+    backends: BTreeMap<String, Vec<Backend>>,
+}
+
+impl Preparation<'_> {
+    pub(super) fn outlook(&self, record: &Record, prune: bool) -> Outlook<'_> {
+        let (removed, _) = obsolete(record, &self.live, prune);
+        let removed = removed.into_iter().filter(|object| is_among(object, &WORKLOADS));
+        let services = record.objects.iter().filter(|object| SERVICE.matches(object));
+
+        Outlook {
+            removed: removed.map(|workload| (workload, pod_of(workload))).collect(),
+            successors: routes::waiting_hosts(record, &self.live).into_values().flatten().collect(),
+            services: services
+                .map(|service| (meta::name(service).to_owned(), service.clone()))
+                .collect(),
+            backends: routes::by_service(&record.objects),
+        }
+    }
+
+    /// Sets the order and the trial of an update, and names the workloads that must make way for it.
+    pub(super) async fn choose_update(
+        &self,
+        service: &ServiceRecord,
+        outlook: &Outlook<'_>,
+        keeps_trial: bool,
+        adapted: &mut Adapted,
+    ) {
+        let Adapted { manifest, progress, .. } = adapted;
+        let name = meta::name(manifest).to_owned();
+        let is_job = kind(manifest) == "Job";
+        let current = self.live.get(manifest);
+
+        let old_pod = self
+            .live
+            .running_pods(manifest)
+            .first()
+            .copied()
+            .filter(|_pod| !is_job && !recreates(manifest));
+        let sockets = match old_pod {
+            Some(pod) => nodes::sockets(&self.scope().context.nodes, pod).await,
+            None => None,
+        };
+        let declared = outlook
+            .services
+            .get(&name)
+            .map(|service| listed_ports(service, None))
+            .unwrap_or_default();
+        let is_idle = match &sockets {
+            Some(sockets) => listens_on_nothing(sockets, &declared),
+            None => old_pod.is_some() && current.is_some_and(stops_first),
+        };
+        if is_idle && !service.has_order && !stops_first(manifest) {
+            stop_first(manifest, current);
+        }
+
+        if progress.is_changed {
+            progress.replaces.extend(outlook.conflicts(manifest));
+        }
+        if is_job || keeps_trial {
+            return;
+        }
+
+        let has_predecessor = match current {
+            Some(_) if self.live.serves(manifest) => !recreates(manifest),
+            _ => {
+                self.live.serves(manifest) || outlook.successors.contains(&service.workload.service)
+            }
+        };
+        let trial = (has_predecessor && progress.replaces.is_empty()).then(|| {
+            let ports = match &service.workload.wait_for_ports {
+                Some(given) => given.iter().copied().collect(),
+                None => {
+                    required_ports(&self.port_facts(&name, outlook, &sockets.unwrap_or_default()))
+                }
+            };
+            Vec::from_iter(ports.iter().take(TRIAL_PORTS_MAX).map(u16::to_string)).join(",")
+        });
+
+        progress.is_changed |= template_annotation(template(manifest), TRIAL) != trial.as_deref();
+        set_annotation(template_mut(manifest), TRIAL, trial.as_deref());
+    }
+
+    fn port_facts(&self, name: &str, outlook: &Outlook<'_>, sockets: &[Socket]) -> PortFacts {
+        let tcp_ports = |service: Option<&Value>| {
+            service.map(|service| listed_ports(service, Some("TCP"))).unwrap_or_default()
+        };
+        PortFacts {
+            routed: outlook
+                .backends
+                .get(name)
+                .into_iter()
+                .flatten()
+                .map(|backend| backend.port)
+                .collect(),
+            declared: tcp_ports(outlook.services.get(name)),
+            declared_before: tcp_ports(self.live.by_name(&format!("service/{name}"))),
+            open: nodes::tcp_ports(sockets),
+        }
+    }
+}
+
+impl Outlook<'_> {
+    /// Returns the UIDs of the removed workloads beside which a new one cannot run.
+    fn conflicts(&self, manifest: &Value) -> Vec<String> {
+        let is_job = kind(manifest) == "Job";
+        if self.removed.is_empty() || !(is_job || stops_first(manifest)) {
+            return Vec::new();
+        }
+
+        let pod = pod_of(manifest);
+        let conflicting = self.removed.iter().filter(|(workload, other)| {
+            service_label(workload) == service_label(manifest)
+                || (!is_job && share_data_or_port(&pod, other))
+        });
+        conflicting.map(|(workload, _)| meta::uid(workload).to_owned()).collect()
+    }
+}
+
+fn share_data_or_port(first: &Pod, second: &Pod) -> bool {
+    let uses_host_network =
+        |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+    let other_ports = host_ports(second);
+    let other_data = written_data(second);
+
+    (uses_host_network(first) && uses_host_network(second))
+        || host_ports(first)
+            .iter()
+            .any(|port| other_ports.iter().any(|other| port.conflicts(other)))
+        || written_data(first).iter().any(|data| {
+            other_data.iter().any(|other| data.starts_with(other) || other.starts_with(data))
+        })
+}
+
+/// Returns the host paths that a pod may write to, and the names of such PVCs as relative paths.
+fn written_data(pod: &Pod) -> Vec<&Path> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let mounts =
+        spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+    let written = BTreeSet::from_iter(
+        mounts.filter(|mount| mount.read_only != Some(true)).map(|mount| &mount.name),
+    );
+
+    let volumes = spec.volumes.iter().flatten().filter(|volume| written.contains(&volume.name));
+    let sources = volumes.filter_map(|volume| {
+        let claim = volume.persistent_volume_claim.as_ref().map(|claim| &claim.claim_name);
+        claim.or(volume.host_path.as_ref().map(|host| &host.path))
+    });
+    sources.filter(|source| !source.ends_with(".sock")).map(Path::new).collect()
+}
+
+/// Returns the container ports that a Service lists, for one protocol or for all.
+fn listed_ports(service: &Value, protocol: Option<&str>) -> BTreeSet<u16> {
+    let ports = items(&service["spec"]["ports"]).iter();
+    let ports = ports.filter(|port| protocol.is_none_or(|protocol| port["protocol"] == protocol));
+    ports
+        .filter_map(|port| port_number(&port["targetPort"]))
+        .filter(|port| *port != PLACEHOLDER_PORT)
+        .collect()
+}
+
+/// A client's UDP socket looks like a server's, but has an ephemeral port.
+fn listens_on_nothing(sockets: &[Socket], declared: &BTreeSet<u16>) -> bool {
+    sockets.iter().all(|socket| {
+        let port = socket.address.port();
+        socket.is_udp && port >= FIRST_EPHEMERAL && !declared.contains(&port)
+    })
+}
+
+/// Makes an update stop a single pod first, and replace several pods one by one.
+fn stop_first(manifest: &mut Value, current: Option<&Value>) {
+    let field = if kind(manifest) == "DaemonSet" { "updateStrategy" } else { "strategy" };
+    let present = current.map_or(1, |current| Counts::of(current).wanted);
+
+    if field == "strategy" && manifest["spec"]["replicas"].as_i64().unwrap_or(present) <= 1 {
+        manifest["spec"][field] = json!({"type": "Recreate"});
+    } else {
+        let rolling = &mut manifest["spec"][field]["rollingUpdate"];
+        *rolling = json!({"maxSurge": 0, "maxUnavailable": rolling["maxSurge"]});
+    }
+}
+
+struct PortFacts {
+    /// The ports to which the stack's routes lead.
+    routed: BTreeSet<u16>,
+    /// The ports that the new version's Service lists.
+    declared: BTreeSet<u16>,
+    declared_before: BTreeSet<u16>,
+    /// The ports on which the old version listens.
+    open: BTreeSet<u16>,
+}
+
+/// Returns the ports that the new version must open in its trial.
+///
+/// A file may publish a port that its program never opens, so a port is required only if a route leads to it
+/// or the old version listens on it. If the routes or the file name some of these ports, only those count,
+/// because the others may be incidental, such as a debugger's.
+fn required_ports(facts: &PortFacts) -> BTreeSet<u16> {
+    let named = &facts.routed | &(&facts.declared & &facts.open);
+    if !named.is_empty() {
+        return named;
+    }
+
+    let lasting = facts.open.range(..FIRST_EPHEMERAL).copied();
+    lasting.filter(|port| !facts.declared_before.contains(port)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn required(
+        routed: &[u16],
+        declared: &[u16],
+        declared_before: &[u16],
+        open: &[u16],
+    ) -> Vec<u16> {
+        let set = |ports: &[u16]| ports.iter().copied().collect();
+        let facts = PortFacts {
+            routed: set(routed),
+            declared: set(declared),
+            declared_before: set(declared_before),
+            open: set(open),
+        };
+        Vec::from_iter(required_ports(&facts))
+    }
+
+    #[test]
+    fn a_new_version_waits_only_for_ports_that_are_routed_or_were_open() {
+        assert_eq!(required(&[], &[80, 443], &[80, 443], &[80, 9229]), [80]);
+        assert_eq!(required(&[], &[], &[], &[8000, 40_000]), [8000]);
+        assert_eq!(required(&[9000], &[9000], &[8000], &[8000]), [9000]);
+        assert_eq!(required(&[], &[9000], &[8000], &[8000]), [0; 0], "the file has moved the port");
+        assert_eq!(required(&[], &[80], &[80], &[]), [0; 0]);
+    }
+
+    #[test]
+    fn the_socket_of_a_dns_query_makes_no_server() {
+        let socket = |is_udp, port| Socket { is_udp, address: ([0, 0, 0, 0], port).into() };
+        assert!(listens_on_nothing(&[socket(true, 45_000)], &[80].into()));
+        assert!(!listens_on_nothing(&[socket(true, 51_820)], &[51_820].into()));
+        assert!(!listens_on_nothing(&[socket(true, 53)], &[].into()));
+        assert!(!listens_on_nothing(&[socket(false, 50_051)], &[].into()));
+    }
+}

@@ -1,0 +1,104 @@
+//! Removes a deleted Stack's objects, with the rights of the user who has deleted it.
+//!
+//! The PVCs stay, and so do the certificates of its sites.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Namespace;
+use serde_json::json;
+
+use super::error::{Error, Result};
+use super::live::Live;
+use super::objects::{DATA, NETWORK, ROUTES};
+use super::plan::stopping;
+use super::scope::{Scope, if_found};
+use super::{collect, conditions, execute, history};
+use crate::client::{PatchKind, WriteOptions};
+use crate::model::stack::kind::{Outcome, Stack, StackStatus};
+use crate::object::stack::FINALIZER;
+use crate::reconcile::Object;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Takes the next steps, and returns when to look again. `status` is not stored if the Stack is gone.
+pub(super) async fn run(
+    scope: &Scope,
+    stack: &Stack,
+    status: &mut StackStatus,
+) -> Result<Option<Duration>> {
+    let mut finalizers = stack.metadata.finalizers.clone().unwrap_or_default();
+    if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+        return Ok(None);
+    }
+
+    // A namespace that is being deleted takes everything with it, and the user's role is among the first.
+    let namespace = scope.get::<Namespace>("", &scope.namespace).await?;
+    if history::has_valid_name(stack) && !namespace.is_some_and(|namespace| namespace.is_deleting())
+    {
+        let live = Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
+        let failure = match delete_objects(scope, stack, &live).await {
+            Ok(true) => return release(scope, stack, &mut finalizers).await,
+            Ok(false) => None,
+            Err(Error::Refused(reason)) => Some(reason),
+            Err(passing) => return Err(passing),
+        };
+
+        status.observed_generation = stack.generation();
+        status
+            .halt(Outcome::Overtaken, &format!("{} has removed the stack", status.submitted.user));
+        conditions::summarize_removal(status, failure.as_deref(), scope.context.clock.now());
+        return Ok(failure.is_none().then_some(POLL_INTERVAL));
+    }
+    release(scope, stack, &mut finalizers).await
+}
+
+/// Returns whether all objects are gone.
+async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<bool> {
+    if stack.status.submitted.generation != stack.generation() {
+        return Err(Error::Refused(
+            "the cluster does not know who has deleted the stack".to_owned(),
+        ));
+    }
+    let author = scope.author(&stack.status.submitted).await?;
+    for route in live.of_kinds(&ROUTES) {
+        execute::delete(&author, route).await?;
+    }
+
+    // The names, policies and secrets stay for the services that are still saving their work.
+    let stopping =
+        stopping::next(&Vec::from_iter(live.workloads()), live, scope.context.clock.now());
+    for workload in stopping.due {
+        execute::delete(&author, workload).await?;
+    }
+    if !stopping.is_done {
+        return Ok(false);
+    }
+
+    for object in live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA)) {
+        execute::delete(&author, object).await?;
+    }
+
+    let mut status = stack.status.clone();
+    status.known_builds.append(&mut status.kept_images);
+    collect::sweep_builds(&author, &mut status, None).await?;
+    Ok(true)
+}
+
+async fn release(
+    scope: &Scope,
+    stack: &Stack,
+    finalizers: &mut Vec<String>,
+) -> Result<Option<Duration>> {
+    collect::delete_parts(scope, &[], i64::MAX).await?;
+
+    finalizers.retain(|finalizer| finalizer != FINALIZER);
+    let version = &stack.metadata.resource_version;
+    let patch = json!({"metadata": {"resourceVersion": version, "finalizers": finalizers}});
+    if_found(
+        scope
+            .client()
+            .patch(&stack.target(), PatchKind::Merge, patch, &WriteOptions::default())
+            .await,
+    )?;
+    Ok(None)
+}

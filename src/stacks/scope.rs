@@ -1,0 +1,272 @@
+//! Access to the API for one stack: as the controller, and as the author of a revision.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::authorization::v1::SubjectAccessReview;
+use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::Context;
+use super::error::{Error, Result};
+use super::objects::{Kind, display_name};
+use crate::client::{
+    Applied, Client, DeleteOptions, ListOptions, PatchKind, Propagation, SharedClient, Target,
+    User, WriteOptions,
+};
+use crate::compose::record::Record;
+use crate::model::stack::kind::Stack;
+use crate::model::stack::parts::{self, Parts, PartsError};
+use crate::object::annotations::{ACCESS_EXPIRES, STACK_LABEL};
+use crate::object::stack::{FIELD_MANAGER, Submission};
+use crate::object::{Status, Value, meta, status, time};
+use crate::reconcile::Object;
+use crate::stdx::tasks::blocking::spawn_blocking;
+
+/// One stack. Its methods act as the controller.
+#[derive(Clone)]
+pub(super) struct Scope {
+    pub context: Arc<Context>,
+    pub namespace: String,
+    /// The name in the labels of the stack's objects.
+    pub name: String,
+    /// The name of the Stack object.
+    pub object_name: String,
+}
+
+pub(super) fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>> {
+    match result {
+        Err(status) if status.is_not_found() => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Lists a kind. One that the cluster does not serve has no objects.
+async fn list(
+    client: &dyn Client,
+    kind: Kind,
+    namespace: &str,
+    selector: &str,
+) -> status::Result<Vec<Value>> {
+    let options = ListOptions { label_selector: selector.to_owned(), ..ListOptions::default() };
+    let listed = if_found(client.list(&Target::all(&kind.gvr(), namespace), &options).await)?;
+
+    let mut objects = Vec::new();
+    for bytes in listed.unwrap_or_default().items {
+        let mut object: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
+        object["apiVersion"] = kind.api_version.into();
+        object["kind"] = kind.name.into();
+        objects.push(object);
+    }
+    Ok(objects)
+}
+
+async fn unpack<T: DeserializeOwned + Send + 'static>(parts: &Parts, bytes: Vec<u8>) -> Result<T> {
+    let parts = parts.clone();
+    Ok(spawn_blocking(move || parts.unpack(&bytes)).await.map_err(Status::internal)??)
+}
+
+impl Scope {
+    pub(super) fn new(context: Arc<Context>, stack: &Stack) -> Self {
+        Self {
+            context,
+            namespace: stack.namespace().to_owned(),
+            name: stack.stack_name().to_owned(),
+            object_name: stack.name().to_owned(),
+        }
+    }
+
+    pub(super) fn client(&self) -> &dyn Client {
+        &*self.context.client
+    }
+
+    fn selector(&self) -> String {
+        format!("{STACK_LABEL}={}", self.name)
+    }
+
+    /// Lists the objects that have the stack's label.
+    pub(super) async fn list(&self, kinds: &[Kind]) -> Result<Vec<Value>> {
+        self.select(kinds, &self.selector()).await
+    }
+
+    /// Lists objects of the stack's namespace.
+    pub(super) async fn select(&self, kinds: &[Kind], selector: &str) -> Result<Vec<Value>> {
+        let mut found = Vec::new();
+        for kind in kinds {
+            found.extend(list(self.client(), *kind, &self.namespace, selector).await?);
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn list_of<T: Object>(
+        &self,
+        namespace: &str,
+        options: &ListOptions,
+    ) -> Result<Vec<T>> {
+        let listed = self.client().list(&Target::all(&T::gvr(), namespace), options).await?;
+        let objects = listed.items.iter().map(|bytes| T::from_json(bytes));
+        Ok(objects.collect::<serde_json::Result<_>>().map_err(Status::internal)?)
+    }
+
+    pub(super) async fn get<T: Object>(&self, namespace: &str, name: &str) -> Result<Option<T>> {
+        let found = if_found(self.client().get(&Target::object(&T::gvr(), namespace, name)).await)?;
+        Ok(found.map(T::from_value).transpose().map_err(Status::internal)?)
+    }
+
+    /// Sets an annotation in which the controller notes a fact about an object of the stack.
+    pub(super) async fn annotate(
+        &self,
+        target: &Target,
+        uid: &str,
+        key: &str,
+        value: &str,
+    ) -> Result<()> {
+        let patch = json!({"metadata": {"uid": uid, "annotations": {key: value}}});
+        if_found(
+            self.client().patch(target, PatchKind::Merge, patch, &WriteOptions::default()).await,
+        )?;
+        Ok(())
+    }
+
+    pub(super) async fn read_record(&self, parts: &Parts) -> Result<Record> {
+        unpack(parts, parts.fetch(self.client(), &self.namespace).await?).await
+    }
+
+    /// Like [`Self::read_record`], for work that must go on after somebody has deleted the record.
+    pub(super) async fn read_record_if_whole(
+        &self,
+        parts: Option<&Parts>,
+    ) -> Result<Option<Record>> {
+        let Some(parts) = parts else { return Ok(None) };
+        match self.read_record(parts).await {
+            Err(Error::Refused(_)) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    pub(super) async fn write_record(&self, record: Record) -> Result<Parts> {
+        let stack = self.object_name.clone();
+        // No spec will refer to a record, so it is written for no generation.
+        let packed = spawn_blocking(move || parts::pack(&stack, 0, &record)).await;
+        let (parts, secrets) = packed.map_err(Status::internal)??;
+
+        let target = Target::all(&Secret::gvr(), &self.namespace);
+        for secret in secrets {
+            let created =
+                self.client().create(&target, secret.to_value(), &WriteOptions::default()).await;
+            created.map_err(|status| Error::of_request("cannot record the revision", status))?;
+        }
+        Ok(parts)
+    }
+
+    /// Returns the means to act as a user, unless that user's access has ended.
+    ///
+    /// The API server authorizes each request anew. But it never sees the user's token again, and so would
+    /// not notice that a ServiceAccount has been deleted, or that a grant has expired.
+    pub(super) async fn author(&self, submission: &Submission) -> Result<Author> {
+        let Submission { user: name, uid, groups, extra, .. } = submission.clone();
+        let account = name.strip_prefix("system:serviceaccount:");
+
+        if let Some((namespace, account)) = account.and_then(|rest| rest.split_once(':')) {
+            let now = self.context.clock.now();
+            let account = self.get::<ServiceAccount>(namespace, account).await?;
+            let has_access = account.is_some_and(|account| {
+                let expiry = account.annotation(ACCESS_EXPIRES).and_then(time::parse);
+                (uid.is_empty() || uid == account.uid()) && expiry.is_none_or(|expiry| expiry > now)
+            });
+            if !has_access {
+                return Err(Error::Refused(format!("the access of {name} has ended")));
+            }
+        }
+
+        let user = User { name, uid, groups, extra };
+        Ok(Author { client: (self.context.client_of)(user.clone()), user, scope: self.clone() })
+    }
+}
+
+/// The user who has submitted a revision, or deleted the Stack. Every change to a stack is made by one.
+pub(super) struct Author {
+    pub scope: Scope,
+    client: SharedClient,
+    user: User,
+}
+
+fn write_options(dry_run: bool, force: bool) -> WriteOptions {
+    let field_manager = FIELD_MANAGER.to_owned();
+    WriteOptions { dry_run, field_manager, force, field_validation: "Strict".to_owned() }
+}
+
+impl Author {
+    fn target(&self, object: &Value) -> Result<Target> {
+        let unknown = || Error::Refused(format!("a stack cannot have {}", display_name(object)));
+        let kind = Kind::of(object).ok_or_else(unknown)?;
+        Ok(Target::object(&kind.gvr(), &self.scope.namespace, meta::name(object)))
+    }
+
+    /// Returns the live object of the same kind and name.
+    pub(super) async fn get(&self, object: &Value) -> Result<Option<Value>> {
+        let found = if_found(self.client.get(&self.target(object)?).await);
+        found.map_err(|status| Error::of_request(&display_name(object), status))
+    }
+
+    pub(super) async fn list(&self, kind: Kind) -> Result<Vec<Value>> {
+        let listed = list(&*self.client, kind, &self.scope.namespace, &self.scope.selector()).await;
+        listed.map_err(|status| Error::of_request("cannot read the stack", status))
+    }
+
+    /// Reads private data or a record. Messages may quote them, so the user must be allowed to read them.
+    pub(super) async fn read<T: DeserializeOwned + Send + 'static>(
+        &self,
+        parts: &Parts,
+    ) -> Result<T> {
+        let bytes =
+            parts.fetch(&*self.client, &self.scope.namespace).await.map_err(|error| match error {
+                PartsError::Api(status) => {
+                    Error::of_request("cannot read the stack's data", status)
+                }
+                other => other.into(),
+            });
+        unpack(parts, bytes?).await
+    }
+
+    pub(super) async fn apply(&self, object: &Value, dry_run: bool) -> Result<Applied> {
+        let applied =
+            self.client.apply(&self.target(object)?, object, &write_options(dry_run, true)).await;
+        applied.map_err(|status| Error::of_request(&display_name(object), status))
+    }
+
+    pub(super) async fn patch(
+        &self,
+        object: &Value,
+        kind: PatchKind,
+        body: Value,
+        dry_run: bool,
+    ) -> Result<Value> {
+        let patched = self
+            .client
+            .patch(&self.target(object)?, kind, body, &write_options(dry_run, false))
+            .await;
+        patched.map_err(|status| Error::of_request(&display_name(object), status))
+    }
+
+    /// Deletes a live object, unless another one has taken its name.
+    pub(super) async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
+        let uid = Some(meta::uid(object).to_owned());
+        let options = DeleteOptions { uid, propagation: Some(propagation), ..Default::default() };
+
+        let deleted = if_found(self.client.delete(&self.target(object)?, &options).await);
+        deleted.map(drop).map_err(|status| Error::of_request(&display_name(object), status))
+    }
+
+    /// Whether the user has a permission in the stack's namespace.
+    pub(super) async fn may(&self, verb: &str, group: &str, resource: &str) -> Result<bool> {
+        let User { name, uid, groups, extra } = &self.user;
+        let attributes = json!({"namespace": self.scope.namespace, "verb": verb, "group": group, "resource": resource});
+        let review = json!({"spec":
+            {"user": name, "uid": uid, "groups": groups, "extra": extra, "resourceAttributes": attributes}});
+
+        let target = Target::all(&SubjectAccessReview::gvr(), "");
+        let answer = self.scope.client().create(&target, review, &WriteOptions::default()).await?;
+        Ok(answer["status"]["allowed"] == true)
+    }
+}
