@@ -13,7 +13,6 @@ use super::objects::{
 use super::plan::Step;
 use super::scope::Author;
 use crate::client::{PatchKind, Propagation};
-use crate::compose::record::Record;
 use crate::model::stack::kind::Rollout;
 use crate::object::annotations::{ENDED, STACK_LABEL};
 use crate::object::quantity::Quantity;
@@ -27,20 +26,15 @@ const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
 const TEMPLATE_FIELDS: [&str; 3] = ["fieldsV1", "f:spec", "f:template"];
 
 /// Takes the steps in order, and stops at the first that fails. The caller takes [`Step::FindPorts`].
-pub(super) async fn run(
-    author: &Author,
-    record: &Record,
-    steps: &[Step],
-    rollout: &mut Rollout,
-) -> Result<()> {
+pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) -> Result<()> {
     for step in steps {
         match step {
             Step::Apply(object) => apply(author, object).await?,
             Step::Delete(object) => delete(author, object).await?,
-            Step::Deploy(service) => {
+            Step::Deploy { service, manifest } => {
                 let progress = rollout.services.entry(service.clone()).or_default();
                 let runs_anew = progress.is_changed || progress.runs_again;
-                let applied = deploy(author, &record.services[service].manifest, runs_anew).await?;
+                let applied = deploy(author, manifest, runs_anew).await?;
 
                 progress.template = template_hash(&applied.object);
                 applied

@@ -220,7 +220,7 @@ impl Pass<'_> {
         let steps = plan::plan(facts, status, &mut self.memory.clocks);
 
         if let Some(rollout) = status.deployment.as_mut().filter(|_rollout| !steps.is_empty()) {
-            execute::run(&scope.author(&rollout.author).await?, &record, &steps, rollout).await?;
+            execute::run(&scope.author(&rollout.author).await?, &steps, rollout).await?;
 
             if let Some(&Step::FindPorts { is_last_try }) = steps.last()
                 && let Some(amended) =

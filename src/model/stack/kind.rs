@@ -342,6 +342,12 @@ pub(crate) struct ServiceProgress {
     /// Whether its stopped pods are replaced, although their template is the same.
     #[serde(skip_serializing_if = "is_default")]
     pub runs_again: bool,
+    /// The ports of the trial that it gets if another version has begun to serve since the preparation.
+    #[serde(skip_serializing_if = "is_default")]
+    pub late_trial: Option<String>,
+    /// The UIDs of the pods that it returns to. While one of them serves, it gets no `late_trial`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub keeps: BTreeSet<String>,
     /// For a service that stops first, the nodes that have its image and would take its pod.
     #[serde(skip_serializing_if = "is_default")]
     pub nodes: BTreeSet<String>,

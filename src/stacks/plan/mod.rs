@@ -46,8 +46,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Step {
     /// Applies an object that is not a workload.
     Apply(Value),
-    /// Applies the workload of this service.
-    Deploy(String),
+    /// Applies the workload of a service.
+    Deploy { service: String, manifest: Value },
     /// Deletes a live object. A workload stays until its pods are gone.
     Delete(Value),
     /// Looks for the ports that routes lack. At the last try, a port that is still unclear is a failure.
@@ -97,7 +97,7 @@ pub(super) fn plan(facts: Facts<'_>, status: &mut StackStatus, clocks: &mut Cloc
     }
 
     let Planner { rollout, clocks, steps, .. } = planner;
-    if rollout.stage != stage || steps.iter().any(|step| matches!(step, Step::Deploy(_))) {
+    if rollout.stage != stage || steps.iter().any(|step| matches!(step, Step::Deploy { .. })) {
         clocks.wake_within(Duration::ZERO);
     }
 

@@ -24,6 +24,8 @@ use crate::reconcile::Object;
 use crate::stacks::live::Live;
 use crate::stacks::objects::{ROUTES, annotation, items, kind, service_label, set_annotation};
 
+const PUBLISHES_ALL: &str = "publishNotReadyAddresses";
+
 /// A change of the container port behind a route or a published port.
 struct Move {
     from: u16,
@@ -83,6 +85,11 @@ impl<'a> Transition<'a> {
         }
         if !ports.is_empty() {
             service["spec"]["ports"] = ports.into();
+        }
+
+        // A failed version that is still on trial must not get requests because its successor stops first.
+        if current["spec"][PUBLISHES_ALL] != true {
+            meta::remove(&mut service, &["spec", PUBLISHES_ALL]);
         }
 
         let aliases =
@@ -203,6 +210,7 @@ pub(super) fn is_transitional(wanted: &Value, live: &Live) -> bool {
     match (kind(wanted), live.get(wanted)) {
         ("Service", Some(current)) => {
             port_count(current) != port_count(wanted)
+                || current["spec"][PUBLISHES_ALL] != wanted["spec"][PUBLISHES_ALL]
                 || [DNS_ALIASES, FORMER_PORTS]
                     .iter()
                     .any(|key| annotation(current, key) != annotation(wanted, key))

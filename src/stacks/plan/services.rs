@@ -9,10 +9,12 @@ use super::{Facts, Planner, Step, stopping};
 use crate::compose::project::model::Dependency;
 use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
+use crate::model::stack::pods;
+use crate::object::annotations::TRIAL;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::nodes;
-use crate::stacks::objects::display_name;
+use crate::stacks::objects::{display_name, set_annotation, template_mut};
 
 /// How long an update waits for a node that has stopped taking pods since the preparation.
 const NODE_PATIENCE: Duration = Duration::from_secs(120);
@@ -60,7 +62,8 @@ impl Planner<'_> {
                     let replaced = live.pods_of(&service.manifest).iter();
                     let replaced = replaced.filter(|pod| progress.replaces.contains(pod.uid()));
                     self.steps.extend(replaced.map(|pod| Step::Delete(pod.to_value())));
-                    self.steps.push(Step::Deploy(name.clone()));
+                    let manifest = self.manifest(service, &progress);
+                    self.steps.push(Step::Deploy { service: name.clone(), manifest });
 
                     progress.phase = Phase::Starting;
                     "applied".clone_into(&mut progress.message);
@@ -68,6 +71,22 @@ impl Planner<'_> {
             }
             self.rollout.services.insert(name.clone(), progress);
         }
+    }
+
+    /// Returns the workload to apply. The version that serves may be another one than at the preparation, for
+    /// example if the trial of an overtaken deployment has passed meanwhile.
+    fn manifest(&self, service: &ServiceRecord, progress: &ServiceProgress) -> Value {
+        let mut manifest = service.manifest.clone();
+        let mut serving = self.facts.live.running_pods(&manifest);
+        serving.retain(|pod| pods::is_ready(pod));
+
+        let keeps_none = serving.iter().all(|pod| !progress.keeps.contains(pod.uid()));
+        if let Some(ports) =
+            progress.late_trial.as_ref().filter(|_ports| keeps_none && !serving.is_empty())
+        {
+            set_annotation(template_mut(&mut manifest), TRIAL, Some(ports));
+        }
+        manifest
     }
 
     /// A rollback updates all services at the same time.

@@ -81,6 +81,7 @@ impl Preparation<'_> {
                         || self.live.serves(current);
                     keeps_trial = revision.has_ready_pods || !is_stuck;
                     adapted.manifest = manifest;
+                    adapted.progress.keeps = uids(revision.pods.iter().copied());
                     adapted.progress.is_changed = revision.template != *template(current);
                 }
             }
@@ -88,6 +89,9 @@ impl Preparation<'_> {
         }
 
         self.choose_update(service, outlook, keeps_trial, &mut adapted).await;
+        if adapted.progress.late_trial.is_none() {
+            adapted.progress.keeps.clear();
+        }
         if let Some(current) =
             current.filter(|current| kind(current) != "Job" && !adapted.progress.is_changed)
         {

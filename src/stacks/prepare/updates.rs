@@ -93,28 +93,31 @@ impl Preparation<'_> {
         if progress.is_changed {
             progress.replaces.extend(outlook.conflicts(manifest));
         }
-        if is_job || keeps_trial {
+        if is_job || !progress.replaces.is_empty() {
             return;
         }
 
-        let has_predecessor = match current {
-            Some(_) if self.live.serves(manifest) => !recreates(manifest),
-            _ => {
-                self.live.serves(manifest) || outlook.successors.contains(&service.workload.service)
-            }
+        let ports = match &service.workload.wait_for_ports {
+            Some(given) => given.iter().copied().collect(),
+            None => required_ports(&self.port_facts(&name, outlook, &sockets.unwrap_or_default())),
         };
-        let trial = (has_predecessor && progress.replaces.is_empty()).then(|| {
-            let ports = match &service.workload.wait_for_ports {
-                Some(given) => given.iter().copied().collect(),
-                None => {
-                    required_ports(&self.port_facts(&name, outlook, &sockets.unwrap_or_default()))
-                }
-            };
-            Vec::from_iter(ports.iter().take(TRIAL_PORTS_MAX).map(u16::to_string)).join(",")
-        });
+        let ports =
+            Vec::from_iter(ports.iter().take(TRIAL_PORTS_MAX).map(u16::to_string)).join(",");
 
-        progress.is_changed |= template_annotation(template(manifest), TRIAL) != trial.as_deref();
-        set_annotation(template_mut(manifest), TRIAL, trial.as_deref());
+        if !keeps_trial {
+            let has_predecessor = match self.live.serves(manifest) {
+                true => current.is_none() || !recreates(manifest),
+                false => outlook.successors.contains(&service.workload.service),
+            };
+            let trial = Some(ports.as_str()).filter(|_ports| has_predecessor);
+            progress.is_changed |= template_annotation(template(manifest), TRIAL) != trial;
+            set_annotation(template_mut(manifest), TRIAL, trial);
+        }
+
+        let lacks_trial = template_annotation(template(manifest), TRIAL).is_none();
+        if progress.is_changed && lacks_trial && current.is_some() && !recreates(manifest) {
+            progress.late_trial = Some(ports);
+        }
     }
 
     fn port_facts(&self, name: &str, outlook: &Outlook<'_>, sockets: &[Socket]) -> PortFacts {

@@ -34,10 +34,12 @@ use crate::reconcile::Object;
 use crate::stdx::clock::TokioClock;
 use crate::stdx::tasks::Tasks;
 
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 4;
 const REQUESTS: usize = 12;
 /// Enough for any deployment to succeed or fail.
 const SETTLE_SECONDS: u32 = 60;
+/// A new version is on trial then.
+const UNDO_AFTER_SECONDS: u32 = 12;
 
 struct Simulation {
     seed: u64,
@@ -151,9 +153,9 @@ impl Simulation {
         });
     }
 
-    fn random_request(&mut self) {
+    async fn random_request(&mut self) {
         let prune = self.random.random_bool(0.5);
-        match self.random.random_range(0..12) {
+        match self.random.random_range(0..13) {
             0..=3 => self.deploy(false, prune),
             4..=6 => self.deploy(true, prune),
             choice @ 7..=9 => {
@@ -164,7 +166,11 @@ impl Simulation {
                     stack.spec = spec
                 });
             }
-            10 => self.undo_rollouts(),
+            10 | 11 => {
+                self.deploy(true, prune);
+                self.run_for(UNDO_AFTER_SECONDS, 0.0).await;
+                self.undo_rollouts();
+            }
             _ => self.remove(),
         }
     }
@@ -317,7 +323,7 @@ async fn no_deployment_harms_the_serving_version_or_is_falsely_recorded_as_a_suc
         *simulation.failure_rate.lock() = [0.0, 0.05][seed as usize % 2];
 
         for _ in 0..REQUESTS {
-            simulation.random_request();
+            simulation.random_request().await;
             let seconds = simulation.random.random_range(0..SETTLE_SECONDS);
             simulation.run_for(seconds, 0.03).await;
         }

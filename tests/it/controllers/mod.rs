@@ -6,6 +6,7 @@
 mod device_claims;
 mod helm;
 mod queues;
+mod stacks;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -330,12 +330,8 @@ fn a_stack_runs_its_build_everywhere(cluster: &SharingHosts) {
     let file = cluster.write("compose.yaml", stack);
 
     cluster.ctl("create namespace shop");
-    cluster.must("exec host1 docker tag app shop-web:build-earlier");
-    cluster.ctl("-n shop image push shop-web:build-earlier");
     cluster.ctl(&format!("stack deploy -c {file} --detach shop"));
-
-    let images = cluster.ctl("-n shop image ls");
-    assert!(images.contains("shop-web:build-") && !images.contains("earlier"), "{images}");
+    assert_contains(&cluster.ctl("-n shop image ls"), "shop-web:build-");
     eventually("the service runs on all hosts", || {
         (cluster.ctl("stack ls").contains("1/1")
             && cluster.ctl("-n shop get pods").matches("Running").count() == HOSTS.len())

@@ -257,6 +257,12 @@ def chart_config(size: int) -> list[Manifest]:
     return chart(1) + big("helm.cattle.io/v1", "HelmChartConfig", spec={"valuesContent": values})
 
 
+def stack(size: int) -> list[Manifest]:
+    service = {"image": "none", "environment": pairs(size), "deploy": {"replicas": 0}}
+    project = {"services": dict.fromkeys(names(min(size, 20)), service)}
+    return big("stack.clusterd.io/v1alpha1", "Stack", spec={"project": project})
+
+
 def propagation(size: int) -> list[Manifest]:
     resources = [{"apiVersion": "v1", "kind": "ConfigMap", "labelSelector": selector(size)}] * size
     return big("v1", "ConfigMap") + big(FEDERATION, "PropagationPolicy", spec={"resources": resources})
@@ -313,6 +319,7 @@ GENERATORS = [
     Generator(claim_template, 10),
     Generator(storage_capacity),
     # Our own kinds.
+    Generator(stack, 200),
     Generator(propagation, 6),
     Generator(overrides, 25),
     Generator(lambda size: big(STORAGE, "VolumeBackup", spec={"claim": "big", "companions": names(size)})),

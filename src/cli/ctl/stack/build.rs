@@ -33,12 +33,16 @@ pub(super) async fn build(
     let own_name = format!("{}:building-{}", repository(image), ids::suffix(10));
     arguments.insert(1, format!("--tag={own_name}"));
 
+    let environment: &[_] =
+        if must_ask_for_buildkit(build).await { &[("DOCKER_BUILDKIT", "1")] } else { &[] };
     match foreign_platform(service, node_platform, default_platform().await.as_deref()) {
         Some(platform) => {
             arguments.insert(1, format!("--platform={platform}"));
-            docker(&arguments).await.with_context(|| advice_for_foreign_build(platform))?;
+            docker(&arguments, environment)
+                .await
+                .with_context(|| advice_for_foreign_build(platform))?;
         }
-        None => docker(&arguments).await?,
+        None => docker(&arguments, environment).await?,
     }
 
     let id = images::docker(&["image", "inspect", "--format={{.Id}}", "--", &own_name]).await?;
@@ -46,6 +50,24 @@ pub(super) async fn build(
     images::docker(&["tag", "--", &own_name, &unique]).await?;
     images::docker(&["rmi", "--", &own_name]).await?;
     Ok(unique)
+}
+
+/// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
+/// plug-in, and fail on request if they do not.
+///
+/// That failure is wanted for a Dockerfile with an ignore file of its own. The classic builder would skip that
+/// file, and put into the image what it keeps out.
+async fn must_ask_for_buildkit(build: &Build) -> bool {
+    if std::env::var_os("DOCKER_BUILDKIT").is_some_and(|choice| !choice.is_empty()) {
+        return false;
+    }
+
+    let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
+    let version =
+        images::docker(&["version", "--format={{.Client.Version}}"]).await.unwrap_or_default();
+    let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+    major < Some(23)
+        || Path::new(&build.context).join(format!("{dockerfile}.dockerignore")).exists()
 }
 
 /// Returns the names of all builds of stacks that the local Docker has.
@@ -109,7 +131,7 @@ fn advice_for_foreign_build(platform: &str) -> String {
 }
 
 pub(super) async fn push(image: &str) -> Result<()> {
-    docker(&["push", "--", image].map(str::to_owned)).await
+    docker(&["push", "--", image].map(str::to_owned), &[]).await
 }
 
 fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path>) -> Vec<String> {
@@ -153,14 +175,11 @@ fn name_with_id(image: &str, id: &str) -> String {
     format!("{}{BUILD_TAG}{short}", repository(image))
 }
 
-async fn docker(arguments: &[String]) -> Result<()> {
+async fn docker(arguments: &[String], environment: &[(&str, &str)]) -> Result<()> {
     let mut command = Command::new("docker");
     // An attestation holds the time of the build, and would give an unchanged image a new ID.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdin(Stdio::null());
-    // Older releases of Docker take the classic builder otherwise, which ignores `Dockerfile.dockerignore`.
-    if std::env::var_os("DOCKER_BUILDKIT").is_none_or(|choice| choice.is_empty()) {
-        command.env("DOCKER_BUILDKIT", "1");
-    }
+    command.envs(environment.iter().copied());
 
     let status = command.status().await.context(
         "cannot run docker: install it, or build the images elsewhere and pass --no-build",
