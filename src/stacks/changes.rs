@@ -38,7 +38,7 @@ pub(super) fn describe(
         if image(&earlier.manifest) != new_name {
             changes.push(format!("{name}: image {new_name}"));
         } else if pins.is_some_and(|(old, new)| !old.is_same_image(new)) {
-            changes.push(format!("{name}: another {new_name}"));
+            changes.push(format!("{name}: new image under {new_name}"));
         } else if have_other_settings(earlier, service) {
             changes.push(format!("{name}: settings"));
         } else if changed_files.contains(name) {

@@ -13,6 +13,8 @@ const KEPT: usize = 10;
 /// The most notes, and the most warnings, that a deployment records.
 const LINES_MAX: usize = 100;
 const LINE_LENGTH_MAX: usize = 1000;
+/// A longer message could make the Stack too large to be stored.
+const REFUSAL_LENGTH_MAX: usize = 20_000;
 
 pub(super) fn next_number(status: &StackStatus) -> u32 {
     status.history.last().map_or(1, |last| last.number + 1)
@@ -73,6 +75,7 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
 
 /// Ends a deployment that cannot go on.
 pub(super) fn refuse(stack: &Stack, status: &mut StackStatus, message: &str) {
+    let message = &String::from_iter(message.chars().take(REFUSAL_LENGTH_MAX));
     if status.deployment.as_ref().is_some_and(|rollout| rollout.stage != Stage::Preparing) {
         return status.halt(Outcome::Failed, message);
     }

@@ -106,8 +106,9 @@ async fn describe_run(scope: &Scope, pod: &Pod) -> Option<FinishedTask> {
 
     let since = pods::terminated(pod)?.finished_at.as_ref().map(|time| time.0);
     let question = Question::Files { paths: task.paths.clone(), since };
-    let (_, answer) =
-        nodes::ask(&scope.context.nodes, &[task.node.clone()], &question).await.pop_first()?;
+    let (_, answer) = nodes::ask(&scope.context.nodes, std::slice::from_ref(&task.node), &question)
+        .await
+        .pop_first()?;
     let Answer::Digest(digest) = answer else { return None };
     task.files = digest;
     Some(task)
@@ -124,7 +125,8 @@ pub(super) async fn have_files_changed(
     }
 
     let question = Question::Files { paths: task.paths.clone(), since: None };
-    let answers = nodes::insist(&scope.context.nodes, &[task.node.clone()], &question).await?;
+    let answers =
+        nodes::insist(&scope.context.nodes, std::slice::from_ref(&task.node), &question).await?;
     Ok(task.files.is_empty()
         || answers.get(&task.node) != Some(&Answer::Digest(task.files.clone())))
 }

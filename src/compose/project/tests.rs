@@ -353,10 +353,6 @@ fn expansion_is_bounded() {
     let nested = format!("user: {}", "${A:-".repeat(1000));
     assert!(web(&nested).unwrap_err().to_string().contains("nested more than 32 deep"));
     assert_eq!(
-        error_of(&[("compose.yaml", big.repeat(5).as_bytes())]),
-        "cannot read compose.yaml: the file is larger than 4096 KiB"
-    );
-    assert_eq!(
         error_of(&[("compose.yaml", b"include: [a.yaml]"), ("a.yaml", b"include: [compose.yaml]")]),
         "a.yaml:1: include[0]: compose.yaml includes itself"
     );
@@ -389,4 +385,60 @@ fn a_key_with_an_empty_value_is_not_set() {
         ("compose.override.yaml", b"services: {web: {user: ''}}"),
     ];
     assert_eq!(load_files(&files, Options::default()).unwrap().services["web"].user, None);
+}
+
+fn load_stored(files: &[(&str, &str)], stored: &Variables) -> (Project, super::stored::Source) {
+    let directory = std::path::Path::new("/app");
+    let disk = std::collections::BTreeMap::from_iter(
+        files.iter().map(|(name, text)| (directory.join(name), *text)),
+    );
+    let options =
+        Options { name: "app".into(), working_directory: directory.into(), ..Options::default() };
+    load(&options, &disk, stored).unwrap()
+}
+
+#[test]
+fn a_machine_that_lacks_a_variable_or_an_env_file_gets_the_stored_values() {
+    let file = ("compose.yaml", "services: {web: {image: 'web:${TAG:-0}', env_file: web.env}}");
+    let (_, first) =
+        load_stored(&[file, (".env", "TAG=1"), ("web.env", "A=1\nB=2")], &Variables::default());
+
+    let (project, source) = load_stored(&[file], &first.variables);
+    assert_eq!(project.services["web"].image.as_deref(), Some("web:1"));
+    assert_eq!(project.services["web"].environment, pairs(&[("A", "1"), ("B", "2")]));
+    assert_eq!(source.kept.names(), ["A", "B", "TAG"].into());
+
+    let (project, source) =
+        load_stored(&[file, (".env", "TAG=2"), ("web.env", "A=")], &first.variables);
+    assert_eq!(project.services["web"].environment, pairs(&[("A", ""), ("B", "2")]));
+    assert_eq!(source.kept.names(), ["B"].into());
+
+    let edits = [("TAG", None), ("B", None), ("A", Some("3".to_owned()))];
+    let (project, _) =
+        super::reload(&source, edits.map(|(name, value)| (name.to_owned(), value)).into()).unwrap();
+    assert_eq!(project.services["web"].image.as_deref(), Some("web:0"));
+    assert_eq!(project.services["web"].environment, pairs(&[("A", "3")]));
+}
+
+#[test]
+fn the_public_document_has_no_private_value_and_joins_to_the_same_project() {
+    let text = "services:
+      web:
+        image: web
+        command: echo $$HOME $FROM_DOT_ENV
+        environment: {A: $FROM_DOT_ENV, TOKEN: walnut$$1, B: (private), C: plain}
+        build: {context: ., args: {KEY: walnut}}
+        secrets: [key]\nsecrets: {key: {environment: FROM_DOT_ENV}}";
+    let project = from_text(text).unwrap();
+    let (document, parts) = super::public::split(&project, &[]);
+    assert!(!document.to_string().contains("walnut"), "{document}");
+    assert_eq!(document["services"]["web"]["environment"]["C"], "plain");
+
+    let joined = super::public::join(&document, &parts).unwrap();
+    let key = ["services", "web", "environment", "A"];
+    assert_eq!(joined.document, project.document);
+    assert_eq!(
+        (joined.locate(&key), joined.variables_in(&key)),
+        (project.locate(&key), project.variables_in(&key))
+    );
 }

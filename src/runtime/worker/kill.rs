@@ -12,6 +12,8 @@ use super::ops::try_inspect;
 use super::plan::{FailedProbe, Round};
 use super::probe_types::ProbeKind;
 use super::{OperationResult, Worker, hooks};
+use crate::model::stack::pods::is_ready;
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{Container, EngineError};
@@ -19,6 +21,9 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 
 /// The time to exit for a container whose grace period was used up before it got the stop signal.
 const GRACE_MIN: Duration = Duration::from_secs(2);
+
+/// The time in which all nodes stop sending requests to a pod that is being deleted.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// Publishes the names of the sidecars that must keep running until other containers have exited.
 pub(super) type WaitingSidecars = watch::Sender<BTreeSet<String>>;
@@ -109,6 +114,13 @@ pub(super) struct KillContainerOperation {
 
 impl KillContainerOperation {
     pub(super) async fn run(mut self) -> Option<Container> {
+        // In Kubernetes, a preStop hook that sleeps does this. A Compose file has no reason to have one.
+        let pod = &self.model.pod;
+        let served_stack = pod.is_deleting() && pod.label(STACK_LABEL).is_some() && is_ready(pod);
+        if served_stack && !self.grace.is_zero() {
+            tokio::time::sleep(DRAIN_TIME).await;
+        }
+
         let started = Instant::now();
         self.run_pre_stop_hook().await;
 

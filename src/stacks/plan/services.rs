@@ -74,11 +74,11 @@ impl Planner<'_> {
     }
 
     /// Returns the workload to apply. The version that serves may be another one than at the preparation, for
-    /// example if the trial of an overtaken deployment has passed meanwhile.
+    /// example if the trial of an overtaken deployment has passed meanwhile, or is about to.
     fn manifest(&self, service: &ServiceRecord, progress: &ServiceProgress) -> Value {
         let mut manifest = service.manifest.clone();
         let mut serving = self.facts.live.running_pods(&manifest);
-        serving.retain(|pod| pods::is_ready(pod));
+        serving.retain(|pod| pods::is_ready(pod) || pods::is_on_trial(pod));
 
         let keeps_none = serving.iter().all(|pod| !progress.keeps.contains(pod.uid()));
         if let Some(ports) =

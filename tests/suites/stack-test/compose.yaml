@@ -17,8 +17,6 @@ services:
     image: shop-app:${VERSION:-1}
     init: true
     networks: [front, back]
-    # Nodes stop sending requests a moment after the pod is told to end.
-    pre_stop: [{command: [sleep, "3"]}]
     healthcheck: {test: "wget -qO /dev/null http://127.0.0.1:9000/", interval: 2s}
     depends_on:
       migrate: {condition: service_completed_successfully}

@@ -140,6 +140,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_compose_file_is_read_only_up_to_the_limit() {
+        let error = LocalDisk::default().read(Path::new("/dev/zero")).unwrap_err();
+        assert_eq!(error.to_string(), "the file is larger than 4096 KiB");
+    }
+
+    #[test]
     fn a_directory_is_read_in_order_up_to_the_limit() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("sub")).unwrap();
