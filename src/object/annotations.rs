@@ -26,6 +26,8 @@ pub(crate) const FORMER_PORTS_MAX: usize = 64;
 /// On a Deployment and its ReplicaSet: the [`ended_mark`] of a task that has done its work. The ReplicaSet
 /// then replaces no pod.
 pub(crate) const ENDED: &str = "clusterd.io/ended";
+/// The reason of the condition `Progressing` of a Deployment whose [`ENDED`] mark is in force.
+pub(crate) const ENDED_REASON: &str = "TaskEnded";
 /// The condition of a pod whose containers have exited with 0, although nobody asked them to, and which its
 /// [`RESTART`] policy leaves stopped. The node never starts them again.
 pub(crate) const ENDED_CONDITION: &str = "clusterd.io/Ended";

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Secret;
@@ -40,6 +41,9 @@ pub(super) const HISTORY_TYPE: &str = "stack.clusterd.io/history";
 const HISTORY_KEY: &str = "history.v1.json";
 /// The value of `status.importedHistory` for a stack that had no history.
 const NO_HISTORY: &str = "none";
+
+/// A deleted definition is back after this time.
+const ORPHAN_DELAY: Duration = Duration::from_secs(15);
 
 /// The history of 0.4.0. Of Secrets, ConfigMaps and PVCs, it has only the names.
 #[derive(Default, Deserialize)]
@@ -240,8 +244,17 @@ impl Controller for TakeoverController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let own_queue = queue.clone();
+        let mut subscriptions = self.workloads.subscribe(move |stack| own_queue.add(stack));
+
+        // A Stack can be deleted without its objects, for example together with its definition.
         let queue = queue.clone();
-        self.workloads.subscribe(move |stack| queue.add(stack))
+        subscriptions.push(self.stacks.subscribe_to_changes(move |event| {
+            if let Some(gone) = event.newest().filter(|_stack| event.new.is_none()) {
+                queue.add_after(ObjectKey::new(gone.namespace(), gone.stack_name()), ORPHAN_DELAY);
+            }
+        }));
+        subscriptions
     }
 
     fn keys(&self) -> Vec<ObjectKey> {

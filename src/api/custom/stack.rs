@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::api::bootstrap::apiserver_user;
 use crate::api::kind::Write;
 use crate::api::metadata::ORPHAN;
 use crate::object::stack::{FINALIZER, SUBMITTED, Submission};
@@ -25,7 +26,8 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
 /// finish a removal that the first one may not.
 pub(super) fn prepare_removal(write: &Write<'_>, stack: &mut Value) {
     let mut finalizers = meta::finalizers(stack);
-    if finalizers.contains(&ORPHAN) {
+    // The API server deletes all Stacks when their definition is deleted. That must not stop every site.
+    if finalizers.contains(&ORPHAN) || write.user.name == apiserver_user().name {
         return;
     }
 

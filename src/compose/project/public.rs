@@ -37,6 +37,9 @@ const VISIBLE_KEYS: [&str; 12] = [
     "x-clusterd",
 ];
 
+/// The keys of a service that hold free text, and that reach no object.
+const UNSEEN_KEYS: [&str; 4] = ["build", "develop", "logging", "storage_opt"];
+
 /// What the public document lacks. Both maps have the paths of nodes as their keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -100,11 +103,8 @@ impl<'a> Splitter<'a> {
             ["services", _, key, ..] if VISIBLE_KEYS.contains(&key) => false,
             _ if node.at.variables.is_some() => true,
             ["services", name, ..] if self.unseen.iter().any(|unseen| unseen == name) => true,
-            // These settings reach no object, or only a Secret.
-            ["services", _, "build", "args", ..] | ["services", _, "logging", "options", ..] => {
-                true
-            }
-            ["volumes", _, "driver_opts", ..] => true,
+            ["services", _, key, ..] if UNSEEN_KEYS.contains(&key) => true,
+            ["volumes" | "networks", _, "driver_opts" | "labels", ..] => true,
             ["secrets" | "configs", _, "content" | "x-content"] => true,
             [.., "labels", label] if label.to_lowercase().starts_with("traefik.") => true,
             [.., key] => is_credential(key, text),

@@ -13,6 +13,8 @@ use super::rollback;
 use super::scale::{max_unavailable, replicas};
 use super::sets::{available, size};
 use crate::controllers::common::duration;
+use crate::object::annotations::{ENDED, ENDED_REASON, ended_mark};
+use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::reconcile::Object;
 
 /// The value of `progressDeadlineSeconds` that disables the deadline.
@@ -231,7 +233,14 @@ pub fn rollout_status(
     let is_rolled_out = status.replicas == status.updated_replicas
         && condition_reason(present.as_ref()) == "NewReplicaSetAvailable";
 
-    if deadline(deployment).is_some() && !is_rolled_out {
+    // The pods of a finished task are never available, which must not count as a stuck rollout.
+    let mark = newest
+        .and_then(|set| set.label(POD_TEMPLATE_HASH))
+        .map(|hash| ended_mark(hash, replicas(deployment)));
+    let has_ended = mark.is_some_and(|mark| deployment.annotation(ENDED) == Some(&mark));
+    let had_ended = condition_reason(present.as_ref()) == ENDED_REASON;
+
+    if deadline(deployment).is_some() && (has_ended || !is_rolled_out) {
         let subject = subject(deployment, newest);
         let new = |condition_status: &str, reason: &str, tail: &str| {
             new_condition(
@@ -243,10 +252,12 @@ pub fn rollout_status(
             )
         };
 
-        if is_complete(deployment, &status) {
+        if has_ended {
+            set_condition(&mut status.conditions, new("True", ENDED_REASON, "has done its work."));
+        } else if is_complete(deployment, &status) {
             let new = new("True", "NewReplicaSetAvailable", "has successfully progressed.");
             set_condition(&mut status.conditions, new);
-        } else if has_progressed(deployment, base, &status) {
+        } else if had_ended || has_progressed(deployment, base, &status) {
             let mut new = new("True", "ReplicaSetUpdated", "is progressing.");
             if let Some(present) = present.filter(|present| present.status == "True") {
                 new.last_transition_time = present.last_transition_time;
@@ -298,7 +309,7 @@ pub fn deadline_check_delay(
     let condition = find(status, "Progressing")?;
     let is_final = matches!(
         condition_reason(Some(condition)),
-        "ProgressDeadlineExceeded" | "DeploymentPaused" | "NewReplicaSetAvailable"
+        "ProgressDeadlineExceeded" | "DeploymentPaused" | "NewReplicaSetAvailable" | ENDED_REASON
     );
     if is_final || is_complete(deployment, status) {
         return None;

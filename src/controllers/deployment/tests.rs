@@ -246,3 +246,23 @@ fn terminating_replicas_are_added_up_once_every_set_has_counted_them() {
         );
     }
 }
+
+#[test]
+fn a_task_that_has_ended_is_no_stuck_rollout() {
+    use crate::object::annotations::{ENDED, ENDED_REASON, ended_mark};
+
+    let mut task = deployment(1, "one", json!({}));
+    let set = test_replica_set(&task, 1, 0, 1);
+    let reason = |task: &Deployment, base: &_| {
+        let status = progress::rollout_status(task, base, &[&set], Some(&set), now());
+        (progress::find(&status, "Progressing").unwrap().reason.clone().unwrap(), status)
+    };
+
+    let mark = ended_mark(set.label("pod-template-hash").unwrap(), 1);
+    task.metadata.annotations = Some([(ENDED.to_owned(), mark)].into());
+    let (while_marked, status) = reason(&task, &Default::default());
+    assert_eq!(while_marked, ENDED_REASON);
+
+    task.metadata.annotations = None;
+    assert_eq!(reason(&task, &status).0, "ReplicaSetUpdated");
+}

@@ -89,12 +89,12 @@ fn worst_pod<'a>(pods: &[&'a Item], cause: Option<&Finding>) -> Option<&'a Item>
     let mut pods = pods.iter().copied().filter(|pod| !pod.is_deleting());
     match cause.and_then(|it| it.pods.first()) {
         Some(name) => pods.find(|pod| pod.metadata.name == *name),
-        None => pods.min_by_key(|pod| (pod.status.phase == "Succeeded", pod.is_ready())),
+        None => pods.min_by_key(|pod| (pod.has_done_its_work(), pod.is_ready())),
     }
 }
 
 fn pod_steps(inventory: &Inventory, pod: &Item, cause: Option<&Finding>) -> Vec<Step> {
-    if pod.status.phase == "Succeeded" {
+    if pod.has_done_its_work() {
         let step = Step::new("Containers", Outcome::Passed, "All have finished successfully.");
         return vec![step.about(pod.subject())];
     }

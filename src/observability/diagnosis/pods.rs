@@ -39,7 +39,7 @@ pub(super) fn stage(inventory: &Inventory, pod: &Item) -> Option<Stage> {
 
 /// Whether a pod may have a finding. This does not decode it.
 pub(super) fn is_suspect(inventory: &Inventory, pod: &Item) -> bool {
-    if pod.status.phase == "Succeeded" || pod.is_deleting() {
+    if pod.has_done_its_work() || pod.is_deleting() {
         return false;
     }
 

@@ -140,7 +140,7 @@ pub(super) fn suspects<'a>(inventory: &Inventory, pods: &[&'a Item]) -> Vec<&'a 
 /// Returns what is wrong with a workload or a pod. The first finding is the cause.
 pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
     let findings = match item.kind {
-        _ if item.is_deleting() => Vec::new(),
+        _ if item.is_deleting() || item.has_done_its_work() => Vec::new(),
         Kind::POD if is_outdated(inventory, item) => {
             Vec::from_iter(replica_failure(inventory, item))
         }

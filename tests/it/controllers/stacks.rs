@@ -257,3 +257,31 @@ async fn a_deployment_ends_with_the_access_of_its_author() {
     );
     assert_eq!(shop.0.get(DEPLOYMENTS).await.value["items"], json!([]));
 }
+
+#[tokio::test]
+async fn deleting_the_definition_stops_no_stack() {
+    let shop = Shop::start().await;
+    shop.write_project("command: one");
+    shop.ctl("stack deploy shop");
+
+    shop.ctl("delete crd stacks.stack.clusterd.io");
+    shop.0.wait_for_code(&format!("{STACKS}/shop"), 200).await;
+    assert_eq!(shop.outcome().await["history"][0]["changes"], json!(["taken over"]));
+    shop.ctl("get -n shop deployment/web service/web");
+}
+
+#[tokio::test]
+async fn a_client_that_would_deploy_by_itself_is_refused() {
+    let shop = Shop::start().await;
+    let old = clusterd::client::http::Http::new(
+        &shop.0.access(),
+        "clusterd-ctl/0.4.0",
+        Default::default(),
+    )
+    .unwrap();
+    let list = http::Request::get(
+        "/api/v1/namespaces/shop/services?labelSelector=stack.clusterd.io%2Fname%3Dshop",
+    );
+    let refusal = old.call(list.body(Default::default()).unwrap()).await.unwrap_err();
+    assert!(refusal.message.starts_with("upgrade the client"), "{refusal}");
+}

@@ -18,6 +18,7 @@ use super::cache::Cache;
 use super::kind::Kind;
 use super::views::reader::{read, read_within};
 use crate::model::finding::Subject;
+use crate::object::annotations::{ENDED_CONDITION, ENDED_REASON};
 use crate::object::raw_json::member;
 use crate::object::schema::decode::decoded_size;
 use crate::object::{Value, meta};
@@ -295,6 +296,15 @@ impl Item {
     /// Returns a condition only if it has `status`.
     pub(crate) fn condition_with(&self, name: &str, status: &str) -> Option<&Condition> {
         self.condition(name).filter(|it| it.status == status)
+    }
+
+    /// Whether a pod has succeeded, or a pod or Deployment is a stack's task that has done its work.
+    pub(crate) fn has_done_its_work(&self) -> bool {
+        self.status.phase == "Succeeded"
+            || self.condition_with(ENDED_CONDITION, "True").is_some()
+            || self
+                .condition("Progressing")
+                .is_some_and(|condition| condition.reason == ENDED_REASON)
     }
 
     pub(crate) fn is_ready(&self) -> bool {

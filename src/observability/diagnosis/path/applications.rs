@@ -104,7 +104,7 @@ fn check_workload(facts: &Facts, workload: &Item, trace: &mut Trace) {
 
     let is_starting = workloads::pods_of(inventory, workload)
         .iter()
-        .any(|pod| pod.status.phase != "Succeeded" && !pod.is_ready());
+        .any(|pod| !pod.has_done_its_work() && !pod.is_ready());
     let (outcome, detail) = match findings.first() {
         Some(failure) => (Outcome::Failed, failure.summary.clone()),
         None if is_starting => {

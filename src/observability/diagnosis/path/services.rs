@@ -309,7 +309,7 @@ fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     let finding = if let Some(failure) = workload.condition_with("ReplicaFailure", "True") {
         Finding::broken("NoEndpoints", format!("The {subject} cannot create its pods."))
             .evidence(&failure.message)
-    } else if facts.purpose != Purpose::Why {
+    } else if facts.purpose != Purpose::Why || workload.has_done_its_work() {
         return;
     } else if let Some(detail) = workloads::stopped_by_autoscaler(&facts.inventory, workload) {
         return trace.pass(PODS_STEP, workload, detail);

@@ -6,6 +6,7 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use super::kind::{Kind, text};
+use crate::object::annotations::ENDED_REASON;
 
 const GENERATION: &str = "The generation of the spec.";
 const OBSERVED: &str = "The generation that the controller has seen.";
@@ -16,12 +17,22 @@ const AVAILABLE: &str = "Number of available pods.";
 const UNAVAILABLE: &str = "Number of desired pods that are not available.";
 const UPDATED: &str = "Number of pods with the newest template.";
 
+/// A stack's task that has done its work wants no pod, so no alert reports that it lacks one.
+fn desired_replicas(deployment: &Deployment) -> Option<i32> {
+    let mut conditions =
+        deployment.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    match conditions.any(|condition| condition.reason.as_deref() == Some(ENDED_REASON)) {
+        true => Some(0),
+        false => deployment.spec.as_ref()?.replicas,
+    }
+}
+
 pub(super) static DEPLOYMENTS: Kind<Deployment> = Kind {
     name: "deployment",
     name_label: "deployment",
     has_uid_label: false,
     counts: &[
-        ("spec_replicas", DESIRED, |it| it.spec.as_ref()?.replicas),
+        ("spec_replicas", DESIRED, desired_replicas),
         ("spec_paused", "Whether it is paused.", |it| it.spec.as_ref()?.paused.map(i32::from)),
         ("status_replicas", EXISTING, |it| it.status.as_ref()?.replicas),
         ("status_replicas_ready", READY, |it| it.status.as_ref()?.ready_replicas),
