@@ -15,6 +15,10 @@ pub(crate) const FIELD_MANAGER: &str = "clusterd-stack";
 /// Keeps a deleted Stack until its services have stopped. The API server adds it only at the deletion, so
 /// that a release without the controller can still delete the Stack and its namespace.
 pub(crate) const FINALIZER: &str = "stack.clusterd.io/removal";
+/// The state of a deleted Stack whose services are being stopped.
+pub(crate) const REMOVING: &str = "Removing";
+/// The state of a deleted Stack whose objects its deleter may not remove.
+pub(crate) const REMOVAL_FAILED: &str = "RemovalFailed";
 /// Where a Stack has its [`Submission`].
 pub(crate) const SUBMITTED: [&str; 2] = ["status", "submitted"];
 

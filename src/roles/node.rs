@@ -162,10 +162,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     node.add_metrics(move |out| logs.write_metrics(out));
     // A master has these series on its API port.
     if base.api_port.is_none() {
-        node.add_metrics(background_job::write_metrics);
-        node.add_metrics(crate::cli::process::log_output::write_metrics);
-        node.add_metrics(crate::model::health_checks::write_metrics);
-        node.add_metrics(crate::net::floating::metrics::write);
+        add_process_metrics(&node);
     }
 
     let streams = node.streams();
@@ -181,6 +178,13 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
 
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&base.data_dir)).start();
     Ok(Started { streams, pods, images, volumes, sockets, stacks, traffic })
+}
+
+fn add_process_metrics(node: &runtime::Node) {
+    node.add_metrics(background_job::write_metrics);
+    node.add_metrics(crate::cli::process::log_output::write_metrics);
+    node.add_metrics(crate::model::health_checks::write_metrics);
+    node.add_metrics(crate::net::floating::metrics::write);
 }
 
 /// Defaults and validates a static pod by the API server's rules, without a master.

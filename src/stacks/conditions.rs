@@ -4,8 +4,9 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use super::live::Live;
-use crate::model::stack::kind::{Outcome, REMOVAL_FAILED, Revision, StackStatus};
+use crate::model::stack::kind::{Outcome, Revision, StackStatus};
 use crate::model::stack::pods::Counts;
+use crate::object::stack::{REMOVAL_FAILED, REMOVING};
 
 /// Sets the state, the number of ready services and the conditions.
 pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
@@ -36,7 +37,7 @@ pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
 /// Sets the state of a Stack that has been deleted. `failure` says why its objects cannot be removed.
 pub(super) fn summarize_removal(status: &mut StackStatus, failure: Option<&str>, now: Timestamp) {
     match failure {
-        None => set_state(status, "Removing", "", now),
+        None => set_state(status, REMOVING, "", now),
         Some(reason) => set_state(status, REMOVAL_FAILED, reason, now),
     }
 }

@@ -133,7 +133,8 @@ pub(super) fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
 }
 
 /// Returns a workload's `managedFields` with the stack as the only owner of the pod template, or `None` if it
-/// is that already. An apply then undoes an edit or a rollback. The mark of `rollout restart` keeps its owner.
+/// is that already. An apply then undoes an edit or a rollback. The mark of `rollout restart` keeps its
+/// owner.
 pub(super) fn with_own_template(workload: &Value) -> Option<Vec<Value>> {
     let is_own = |entry: &Value| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply";
     let mark = format!("f:{RESTART_TIME}");
@@ -195,7 +196,10 @@ mod tests {
 
     #[test]
     fn the_stack_takes_all_of_a_template_but_the_mark_of_a_restart() {
-        let entry = |manager: &str, operation: &str, template: Value| json!({"manager": manager, "operation": operation, "fieldsV1": {"f:spec": {"f:template": template}}});
+        let entry = |manager: &str, operation: &str, template: Value| {
+            let fields = json!({"f:spec": {"f:template": template}});
+            json!({"manager": manager, "operation": operation, "fieldsV1": fields})
+        };
         let workload = |managers: &[&Value]| json!({"metadata": {"managedFields": managers}});
         let mark = json!({"f:metadata": {"f:annotations": {format!("f:{RESTART_TIME}"): {}}}});
 

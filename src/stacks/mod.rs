@@ -13,8 +13,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`controller`], [`pass`] | when a Stack is looked at, and what one look does |
-//! | [`prepare`] | turns a spec into a record, without changing anything |
+//! | [`controller`], [`watches`], [`pass`] | when a Stack is looked at, and what one look does |
+//! | [`prepare`], [`preparations`] | turn a spec into a record beside the passes, and change nothing |
 //! | [`plan`] | the pure planner: the next steps, and the state of each service |
 //! | [`execute`] | the executor, which takes the steps as the author |
 //! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
@@ -37,6 +37,7 @@ mod objects;
 mod pass;
 mod pins;
 mod plan;
+mod preparations;
 mod prepare;
 mod remove;
 mod scope;
@@ -44,34 +45,20 @@ mod takeover;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod watches;
 
 use std::sync::Arc;
 
 use self::controller::StackController;
+pub(crate) use self::scope::Context;
 use self::takeover::TakeoverController;
-use crate::client::{SharedClient, User};
-use crate::interfaces::fan_out::FanOut;
-use crate::model::shared_images::PushedImages;
 use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::{Executor, Informers, Recorder, driver};
-use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
 pub(crate) const DEFINITION_NAME: &str = "stacks.stack.clusterd.io";
 /// The CustomResourceDefinition of Stack, as JSON.
 pub(crate) const DEFINITION: &str = include_str!("definition.json");
-
-/// Returns a client whose requests are authorized and admitted as those of a user.
-pub(crate) type ClientOf = Arc<dyn Fn(User) -> SharedClient + Send + Sync>;
-
-pub(crate) struct Context {
-    /// Acts as [`crate::object::stack::CONTROLLER`].
-    pub client: SharedClient,
-    pub client_of: ClientOf,
-    pub nodes: FanOut,
-    pub pushed_images: Arc<dyn PushedImages>,
-    pub clock: SharedClock,
-}
 
 /// Runs the controller until `tasks` shut down. Returns its executor, with which the caller installs
 /// [`DEFINITION`].

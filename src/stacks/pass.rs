@@ -1,19 +1,19 @@
 //! One look at a Stack: reads what the cluster has, takes the steps that are due, and stores the status.
 //!
-//! The status is stored with the Stack's resource version. A pass that has read an outdated Stack thus records
-//! nothing, and the next one repeats its steps.
+//! The status is stored with the Stack's resource version. A pass that has read an outdated Stack thus
+//! records nothing, and the next one repeats its steps.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::controller::{Preparations, Progress, Started};
 use super::error::{Error, Result};
 use super::live::Live;
 use super::objects::{NETWORK, ROUTES};
 use super::plan::clocks::Clocks;
 use super::plan::{self, Facts, Step};
+use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{collect, conditions, execute, history, pins, remove, takeover, tasks};

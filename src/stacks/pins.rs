@@ -1,6 +1,7 @@
 //! Pins the images of pods whose template names only a tag, without restarting them.
 //!
-//! Such pods are those of a stack that the controller has taken over, and those whose image only a pod can pull.
+//! Such pods are those of a stack that the controller has taken over, and those whose image only a pod can
+//! pull.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,8 +94,8 @@ pub(super) async fn pin_started_pods(
     Ok(!silent_nodes.is_empty())
 }
 
-/// Gives the latest revision, and those from before the controller, the images that they lack. Returns whether
-/// any has changed.
+/// Gives the latest revision, and those from before the controller, the images that they lack. Returns
+/// whether any has changed.
 async fn add_to_records(
     scope: &Scope,
     images: &BTreeMap<&str, &Pin>,

@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::Context;
 use super::error::{Error, Result};
 use super::objects::{Kind, display_name};
 use crate::client::{
@@ -15,13 +14,29 @@ use crate::client::{
     User, WriteOptions,
 };
 use crate::compose::record::Record;
+use crate::interfaces::fan_out::FanOut;
+use crate::model::shared_images::PushedImages;
 use crate::model::stack::kind::Stack;
 use crate::model::stack::parts::{self, Parts, PartsError};
 use crate::object::annotations::{ACCESS_EXPIRES, STACK_LABEL};
 use crate::object::stack::{FIELD_MANAGER, Submission};
 use crate::object::{Status, Value, meta, status, time};
 use crate::reconcile::Object;
+use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::blocking::spawn_blocking;
+
+/// Returns a client whose requests are authorized and admitted as those of a user.
+pub(crate) type ClientOf = Arc<dyn Fn(User) -> SharedClient + Send + Sync>;
+
+/// What the controller needs of the master.
+pub(crate) struct Context {
+    /// Acts as [`crate::object::stack::CONTROLLER`].
+    pub client: SharedClient,
+    pub client_of: ClientOf,
+    pub nodes: FanOut,
+    pub pushed_images: Arc<dyn PushedImages>,
+    pub clock: SharedClock,
+}
 
 /// One stack. Its methods act as the controller.
 #[derive(Clone)]

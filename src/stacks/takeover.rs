@@ -1,7 +1,7 @@
 //! Takes over the stacks that release 0.4.0 has deployed, from their objects and their history.
 //!
-//! It changes nothing that 0.4.0 reads, so the cluster can still go back to that release. If 0.4.0 deploys the
-//! stack again then, the next upgrade takes over its history again.
+//! It changes nothing that 0.4.0 reads, so the cluster can still go back to that release. If 0.4.0 deploys
+//! the stack again then, the next upgrade takes over its history again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +12,6 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Context;
-use super::controller::{Workloads, find_stack};
 use super::error::{Error, Result};
 use super::history;
 use super::live::Live;
@@ -21,7 +19,8 @@ use super::objects::{
     DATA, NETWORK, PVC, ROUTES, WORKLOADS, image, is_among, items, kind, service_label,
     set_annotation, template_mut,
 };
-use super::scope::Scope;
+use super::scope::{Context, Scope};
+use super::watches::{Workloads, find_stack};
 use crate::client::{Target, WriteOptions};
 use crate::compose::convert::{External, Workload};
 use crate::compose::names::short_hash;

@@ -69,7 +69,8 @@ pub(super) async fn note_finished(
     Ok(())
 }
 
-/// Keeps a Deployment from replacing the pods of a task, once their nodes confirm that they ended by themselves.
+/// Keeps a Deployment from replacing the pods of a task, once their nodes confirm that they ended by
+/// themselves.
 async fn mark_as_ended(scope: &Scope, live: &Live, workload: &Value) -> Result<()> {
     let Some(set) = live.current_set(workload) else { return Ok(()) };
     let current = live.current_pods(workload);
@@ -84,8 +85,8 @@ async fn mark_as_ended(scope: &Scope, live: &Live, workload: &Value) -> Result<(
     Ok(())
 }
 
-/// The digest is taken after the run, so the files that the task wrote itself are no change. Returns `None` if
-/// the node does not tell it.
+/// The digest is taken after the run, so the files that the task wrote itself are no change. Returns `None`
+/// if the node does not tell it.
 async fn describe_run(scope: &Scope, pod: &Pod) -> Option<FinishedTask> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let paths = volumes.filter_map(|volume| Some(&volume.host_path.as_ref()?.path));

@@ -1,7 +1,8 @@
-//! Refuses the stack commands of a `ctl` that would write a stack's objects itself, past the stack controller.
+//! Refuses the stack commands of a `ctl` that would write a stack's objects itself, past the stack
+//! controller.
 //!
-//! Such a client's `deploy` and `rm` begin with a list of the stack's Ingresses and Services, so refusing that
-//! list stops them before they build, push or change anything. Its `rollback` begins with a dry run.
+//! Such a client's `deploy` and `rm` begin with a list of the stack's Ingresses and Services, so refusing
+//! that list stops them before they build, push or change anything. Its `rollback` begins with a dry run.
 
 use crate::api::context::Attributes;
 use crate::api::query::Query;

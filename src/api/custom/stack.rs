@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::kind::Write;
 use crate::api::metadata::ORPHAN;
-use crate::object::stack::{FINALIZER, SUBMITTED, Submission};
+use crate::object::stack::{FINALIZER, REMOVING, SUBMITTED, Submission};
 use crate::object::{Value, meta, time};
 
 /// Notes that the request's user is the author of this generation.
@@ -37,8 +37,11 @@ pub(super) fn prepare_removal(write: &Write<'_>, stack: &mut Value) {
         meta::set(stack, &["metadata", "finalizers"], finalizers);
     } else if stack["status"]["submitted"]["user"] == write.user.name
         && stack["status"]["submitted"]["generation"] == meta::generation(stack)
+        && stack["status"]["state"] == REMOVING
     {
         return;
     }
+
     record_submission(write, stack, meta::generation(stack));
+    meta::set(stack, &["status", "state"], REMOVING);
 }

@@ -52,8 +52,8 @@ const READ_ONLY_SYSTEM_PATHS: [&str; 9] = [
 /// The same, but the directories below them may be an application's.
 const READ_ONLY_SYSTEM_DIRECTORIES: [&str; 4] = ["/", "/etc/ssl", "/var/log", "/var/run"];
 
-/// The most PVCs and constraints that all pods together may take over from the other services of their groups.
-/// That number grows with the square of a group's size.
+/// The most PVCs and constraints that all pods together may take over from the other services of their
+/// groups. That number grows with the square of a group's size.
 const SHARED_ENTRIES_MAX: usize = 100_000;
 
 fn is_system_path(path: &Path, is_read_only: bool) -> bool {

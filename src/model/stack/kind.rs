@@ -16,9 +16,6 @@ use crate::stdx::ids;
 /// On a Stack: a restore has not yet written its status, so the controller leaves it alone.
 pub(crate) const RESTORING: &str = "stack.clusterd.io/restoring";
 
-/// The state of a deleted Stack whose objects its deleter may not remove.
-pub(crate) const REMOVAL_FAILED: &str = "RemovalFailed";
-
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stack {
@@ -335,8 +332,8 @@ pub(crate) struct ServiceProgress {
     /// A hash of the pod template as it was applied. Another one shows that somebody has changed it since.
     #[serde(skip_serializing_if = "is_default")]
     pub template: String,
-    /// The UIDs of the workloads and pods that are deleted to make way for it. They are chosen once, so that a
-    /// repeated step does not run a task twice.
+    /// The UIDs of the workloads and pods that are deleted to make way for it. They are chosen once, so that
+    /// a repeated step does not run a task twice.
     #[serde(skip_serializing_if = "is_default")]
     pub replaces: BTreeSet<String>,
     /// Whether its stopped pods are replaced, although their template is the same.

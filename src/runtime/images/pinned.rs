@@ -1,7 +1,7 @@
 //! Gives a pod the exact image that its annotation names, although the tag may stand for another one by now.
 //!
-//! An admission policy sees only the image's name. So a pin counts only if the image has had that name on this
-//! node, or comes from that name's repository.
+//! An admission policy sees only the image's name. So a pin counts only if the image has had that name on
+//! this node, or comes from that name's repository.
 
 use anyhow::Result;
 

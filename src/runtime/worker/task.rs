@@ -1,8 +1,8 @@
 //! Records that a pod was a task that has done its work, so that a reboot does not run it again.
 //!
 //! A server also exits with 0 when it is stopped, and must then come back. So an exit counts only if Docker
-//! sent the container no signal, and the pod's sandbox still runs a moment later. A host that shuts down stops
-//! both together.
+//! sent the container no signal, and the pod's sandbox still runs a moment later. A host that shuts down
+//! stops both together.
 
 use std::time::Duration;
 

@@ -152,7 +152,8 @@ impl Planner<'_> {
         let objects = objects.filter(|object| !(is_rollback && PVC.matches(object)));
         self.steps.extend(objects.filter_map(|object| transition.form_of(object)).map(Step::Apply));
 
-        // A proxy holds the ports that the ingress needs, and a policy may keep the new version from starting.
+        // A proxy holds the ports that the ingress needs, and a policy may keep the new version from
+        // starting.
         let replaced = BTreeSet::from_iter(record.replaced.iter().map(|name| label_value(name)));
         let (removed, left) = obsolete(record, live, false);
         for object in removed {

@@ -1,8 +1,8 @@
 //! Gives Services and policies a form that suits both the version that serves and its successor.
 //!
 //! A Service has the ports and names of both versions. If a route or a published port moves to another
-//! container port, the Service sends its requests to the former port of the old pods. So the route can move at
-//! once, and nothing has to happen at the moment when the new version takes over.
+//! container port, the Service sends its requests to the former port of the old pods. So the route can move
+//! at once, and nothing has to happen at the moment when the new version takes over.
 //!
 //! A policy admits what either version needs. A new one waits until the old version is gone.
 

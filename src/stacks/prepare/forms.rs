@@ -1,8 +1,8 @@
 //! Adapts a service's workload to what the stack runs now.
 //!
-//! Deploying an unchanged project restarts nothing. A pod template has parts that the project does not decide:
-//! the trial, the pin of the image, the implied restart policy, and whether private values are in a Secret. If
-//! a template that runs differs only in those parts, and runs the same image, it is kept.
+//! Deploying an unchanged project restarts nothing. A pod template has parts that the project does not
+//! decide: the trial, the pin of the image, the implied restart policy, and whether private values are in a
+//! Secret. If a template that runs differs only in those parts, and runs the same image, it is kept.
 
 use std::collections::BTreeSet;
 
@@ -76,7 +76,8 @@ impl Preparation<'_> {
                 if let Some((manifest, revision)) =
                     self.find_revision(service, pin, &wanted, current).await?
                 {
-                    // A trial that its pod does not pass is decided anew, because the file may name other ports.
+                    // A trial that its pod does not pass is decided anew, because the file may name other
+                    // ports.
                     let is_stuck = revision.pods.iter().any(|pod| pods::is_on_trial(pod))
                         || self.live.serves(current);
                     keeps_trial = revision.has_ready_pods || !is_stuck;

@@ -271,8 +271,8 @@ fn choose(earlier: Option<&ImageRecord>, sightings: &Sightings) -> Option<Pin> {
         return Some(pin);
     }
 
-    // Without a registry, each node may have built the image itself. One that still has the earlier image must
-    // not run that in place of the new one.
+    // Without a registry, each node may have built the image itself. One that still has the earlier image
+    // must not run that in place of the new one.
     for (node, other) in sightings {
         let is_old = earlier.is_some_and(|earlier| {
             other.is_same_image(&earlier.pin) || earlier.seen.get(node) == id(other)

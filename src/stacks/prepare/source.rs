@@ -145,7 +145,8 @@ async fn lasting_ports(scope: &Scope, live: &Live, service: &str) -> Option<BTre
     Some(nodes::tcp_ports(&sockets).range(..FIRST_EPHEMERAL).copied().collect())
 }
 
-/// Returns `record` with the routes of its services that now run, or `None` while one may still open its port.
+/// Returns `record` with the routes of its services that now run, or `None` while one may still open its
+/// port.
 pub(in crate::stacks) async fn with_found_ports(
     scope: &Scope,
     stack: &Stack,

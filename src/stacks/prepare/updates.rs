@@ -1,8 +1,8 @@
 //! Decides how a new version of a service takes over.
 //!
 //! It gets a trial, unless it stops first or nothing of it serves. The old version then serves until the new
-//! one has kept running and listens. A service that listens on nothing has no requests to lose, and may do harm
-//! if it runs twice, so it stops first.
+//! one has kept running and listens. A service that listens on nothing has no requests to lose, and may do
+//! harm if it runs twice, so it stops first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

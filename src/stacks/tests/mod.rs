@@ -17,11 +17,11 @@ use serde_json::json;
 
 use self::world::{NAMESPACE, Node, World, is_ready, program};
 use super::Context;
-use super::controller::Preparations;
 use super::objects::{
     DEPLOYMENT, NETWORK, POD, REPLICA_SET, SECRET, SERVICE, annotation, template,
 };
 use super::pass::{Memory, Pass};
+use super::preparations::Preparations;
 use super::scope::Scope;
 use crate::interfaces::fan_out::FanOut;
 use crate::model::stack::kind::{Outcome, Rollback, Stack, StackSpec};

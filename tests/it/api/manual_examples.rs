@@ -20,7 +20,8 @@ const FOREIGN_GROUPS: &[&str] = &["gateway.networking.k8s.io", "traefik.io"];
 const SCRIPT: &str = r#"
 "$0" ctl apply -f prerequisites.json >/dev/null
 (cd "$1" && "$0" ctl apply -f docs/monitoring-crds.yaml -f embedded/federation.yaml \
-  -f src/controllers/helm/charts.json -f src/controllers/queues/definition.json >/dev/null)
+  -f src/controllers/helm/charts.json -f src/controllers/queues/definition.json \
+  -f src/stacks/definition.json >/dev/null)
 "$0" ctl wait --for condition=Established customresourcedefinitions --all >/dev/null
 "$0" ctl apply --dry-run=server --validate=strict -f examples
 "#;

@@ -212,7 +212,10 @@ async fn a_stack_gives_nobody_a_right() {
     assert_fails(&prune, 403, "would now run with your rights");
 
     assert_eq!(shop.send_as("ann", &format!("DELETE {STACKS}/shop"), Value::Null).await.code, 200);
-    assert_eq!(shop.outcome().await["state"], "RemovalFailed");
+    eventually("the removal fails", async || {
+        shop.stack().await["status"]["state"] == "RemovalFailed"
+    })
+    .await;
     assert!(shop.0.get(&format!("{DEPLOYMENTS}/web")).await.text.contains("\"one\""));
     shop.ctl("stack rm shop");
 }
@@ -240,7 +243,7 @@ async fn a_confined_user_gets_no_pod_that_admission_refuses() {
 #[tokio::test]
 async fn a_deployment_ends_with_the_access_of_its_author() {
     let shop = Shop::start().await;
-    shop.write("ci.yaml", &shop.ctl("access grant ci --role edit -n shop"));
+    shop.ctl("access grant ci --role edit -n shop --server https://192.0.2.1:6443");
     shop.write("compose.yaml", "services: {first: {image: a, restart: 'no'},
         web: {image: web, scale: 0, depends_on: {first: {condition: service_completed_successfully, required: false}}}}");
     shop.assert_refused(

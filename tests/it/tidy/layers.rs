@@ -1,7 +1,7 @@
 //! Checks that imports go downward only.
 //!
-//! The rules apply to units. A unit is a folder of `src/`, or a member of one that [`LAYERS`] names with two path
-//! segments, such as `cli/ctl`. Sharing a folder gives two units no right to import each other.
+//! The rules apply to units. A unit is a folder of `src/`, or a member of one that [`LAYERS`] names with two
+//! path segments, such as `cli/ctl`. Sharing a folder gives two units no right to import each other.
 
 use std::collections::BTreeSet;
 

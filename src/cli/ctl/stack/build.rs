@@ -55,8 +55,8 @@ pub(super) async fn build(
 /// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
 /// plug-in, and fail on request if they do not.
 ///
-/// That failure is wanted for a Dockerfile with an ignore file of its own. The classic builder would skip that
-/// file, and put into the image what it keeps out.
+/// That failure is wanted for a Dockerfile with an ignore file of its own. The classic builder would skip
+/// that file, and put into the image what it keeps out.
 async fn must_ask_for_buildkit(build: &Build) -> bool {
     if std::env::var_os("DOCKER_BUILDKIT").is_some_and(|choice| !choice.is_empty()) {
         return false;

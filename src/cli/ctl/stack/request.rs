@@ -13,10 +13,9 @@ use crate::cli::ctl::output::{self, notice};
 use crate::client::error::is_retryable;
 use crate::client::{Client, ListOptions, PatchKind, Target, Watch, WatchEvent, WriteOptions};
 use crate::compose::submission::PrivateData;
-use crate::model::stack::kind::{
-    REMOVAL_FAILED, RESTORING, Stack as StackObject, StackSpec, object_names,
-};
+use crate::model::stack::kind::{RESTORING, Stack as StackObject, StackSpec, object_names};
 use crate::model::stack::parts;
+use crate::object::stack::REMOVAL_FAILED;
 use crate::object::{Status, status};
 use crate::reconcile::Object;
 use crate::stdx::ids;

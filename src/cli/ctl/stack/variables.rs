@@ -219,8 +219,8 @@ impl Env {
 
         let mut warnings = Warnings::default();
         let submitted = loop {
-            // A project that is being prepared is about to become the stack's, and must not be overtaken by an
-            // older one.
+            // A project that is being prepared is about to become the stack's, and must not be overtaken by
+            // an older one.
             let latest = stack.wait_for(&object, has_no_pending_request).await?;
             let (spec, data) = edited(stack, &latest, &edits, &mut warnings).await?;
             if let Some(submitted) = stack.submit(&latest, spec, Some(&data)).await? {

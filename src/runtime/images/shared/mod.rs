@@ -75,7 +75,8 @@ pub(in crate::runtime) fn enable(kubelet: &SharedKubelet) -> ImageSharing {
     sharing
 }
 
-/// Returns the pushed image with this ID, if `name` stands for it in the namespace, now or as an earlier build.
+/// Returns the pushed image with this ID, if `name` stands for it in the namespace, now or as an earlier
+/// build.
 pub(super) fn with_id<'a>(
     host: &'a Host,
     namespace: &str,
