@@ -11,14 +11,17 @@ use crate::object::annotations::TRIAL;
 
 const LISTED_MAX: usize = 10;
 
-/// Returns the differences. There are none only if the two revisions deploy the same. `changed_files` has the
-/// tasks whose mounted files have changed.
-pub(super) fn describe(
-    before: Option<&Record>,
-    after: &Record,
-    changed_files: &BTreeSet<String>,
-) -> Vec<String> {
-    let Some(before) = before else { return vec!["first deployment".to_owned()] };
+/// What two records do not show of a deployment. Both have the names of services.
+#[derive(Default)]
+pub(super) struct Remarks {
+    /// The tasks whose mounted files have changed.
+    pub changed_files: BTreeSet<String>,
+    /// The tasks that it does not run.
+    pub left_alone: BTreeSet<String>,
+}
+
+/// Returns the differences. There are none only if the two revisions deploy the same.
+pub(super) fn describe(before: &Record, after: &Record, remarks: &Remarks) -> Vec<String> {
     let mut changes = Vec::new();
 
     if before.spec.is_some() && after.spec.is_some() {
@@ -28,22 +31,15 @@ pub(super) fn describe(
     }
 
     for (name, service) in &after.services {
-        let Some(earlier) = before.services.get(name) else {
-            changes.push(format!("{name}: added"));
-            continue;
+        let change = match before.services.get(name) {
+            Some(earlier) => change_of_service([before, after], [earlier, service]),
+            None => Some("added".to_owned()),
         };
-
-        let pins = before.pin_of(earlier).zip(after.pin_of(service));
-        let new_name = image(&service.manifest);
-        if image(&earlier.manifest) != new_name {
-            changes.push(format!("{name}: image {new_name}"));
-        } else if pins.is_some_and(|(old, new)| !old.is_same_image(new)) {
-            changes.push(format!("{name}: new image under {new_name}"));
-        } else if have_other_settings(earlier, service) {
-            changes.push(format!("{name}: settings"));
-        } else if changed_files.contains(name) {
-            changes.push(format!("{name}: mounted files"));
-        }
+        changes.extend(match change {
+            Some(_) if remarks.left_alone.contains(name) => Some(format!("{name}: not run again")),
+            Some(change) => Some(format!("{name}: {change}")),
+            None => remarks.changed_files.contains(name).then(|| format!("{name}: mounted files")),
+        });
     }
 
     let removed = before.services.keys().filter(|name| !after.services.contains_key(*name));
@@ -55,6 +51,22 @@ pub(super) fn describe(
         changes.push(format!("{more} more"));
     }
     changes
+}
+
+fn change_of_service(
+    [before, after]: [&Record; 2],
+    [old, new]: [&ServiceRecord; 2],
+) -> Option<String> {
+    let pins = before.pin_of(old).zip(after.pin_of(new));
+    let new_name = image(&new.manifest);
+
+    if image(&old.manifest) != new_name {
+        Some(format!("image {new_name}"))
+    } else if pins.is_some_and(|(old, new)| !old.is_same_image(new)) {
+        Some(format!("new image under {new_name}"))
+    } else {
+        have_other_settings(old, new).then(|| "settings".to_owned())
+    }
 }
 
 /// A revision that the controller has taken over has its workloads only as they were applied. So two

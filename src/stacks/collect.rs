@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ResourceQuota;
 
 use super::error::{Error, Result};
-use super::history::last_success_before;
+use super::history::{self, last_success_before};
 use super::live::Live;
 use super::objects::{
     DATA, OTHER_WORKLOADS, POD, REVISIONS, ROUTES, SECRET, WORKLOADS, annotation, display_name,
@@ -18,6 +19,7 @@ use crate::model::stack::images::{PINNED_IMAGES, familiar_name, pins_in, reposit
 use crate::model::stack::kind::{Stack, StackStatus};
 use crate::model::stack::parts::{DATA_OF, FOR_GENERATION, Parts, SECRET_TYPE};
 use crate::model::stack::pods;
+use crate::object::quantity::Quantity;
 use crate::object::{Value, meta, time};
 use crate::reconcile::Object;
 
@@ -79,8 +81,31 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
         Err(passing) => return Err(passing),
     }
 
+    // The pass that follows deletes the dropped revision's Secrets, and counts again.
+    if lacks_room_for_secrets(scope, status).await? && history::drop_oldest(status) {
+        return Ok(());
+    }
     status.deployment.iter_mut().for_each(|rollout| rollout.is_collected = true);
     Ok(())
+}
+
+/// Whether a quota would refuse the Secrets of another revision like the latest one.
+async fn lacks_room_for_secrets(scope: &Scope, status: &StackStatus) -> Result<bool> {
+    let quotas = scope.list_of::<ResourceQuota>(&scope.namespace, &ListOptions::default()).await?;
+    let limits = quotas.into_iter().flat_map(|quota| quota.spec?.hard).flatten();
+    let limits =
+        limits.filter(|(resource, _)| matches!(resource.as_str(), "secrets" | "count/secrets"));
+    let limit = limits.filter_map(|(_, limit)| Some(Quantity::parse(&limit.0).ok()?.units())).min();
+    let Some((limit, latest)) = limit.zip(status.latest_accepted()) else { return Ok(false) };
+
+    let record = scope.read_record_if_whole(latest.record.as_ref()).await?.unwrap_or_default();
+    let own = record.objects.iter().filter(|object| SECRET.matches(object)).count();
+    let parts = [&latest.record, &latest.private_data].into_iter().flatten();
+    let needed = own + parts.map(|parts| parts.count).sum::<usize>();
+
+    // The quota's own count follows a deletion only after a moment.
+    let present = scope.select(&[SECRET], "").await?.len();
+    Ok((present + needed) as i64 > limit)
 }
 
 /// Deletes the records and the private data that are not `referenced`, unless a client has written them for a
@@ -152,7 +177,7 @@ fn texts_in(objects: &[Value]) -> BTreeSet<&str> {
 ///
 /// Another client may have pushed a build that it has not yet submitted. So a build goes only if the previous
 /// collection has seen it too, and if it was pushed before `submitted`.
-pub(super) async fn sweep_builds(
+async fn sweep_builds(
     author: &Author,
     status: &mut StackStatus,
     submitted: Option<Timestamp>,
@@ -183,8 +208,7 @@ pub(super) async fn sweep_builds(
     let mut left = BTreeSet::new();
     for image in &builds {
         let name = familiar_name(&image.name);
-        let is_old = submitted
-            .is_none_or(|time| status.known_builds.contains(name) && image.pushed_at < time);
+        let is_old = status.known_builds.contains(name) && Some(image.pushed_at) < submitted;
         if is_old && !used.contains(name) {
             if_found(scope.context.pushed_images.remove(&scope.namespace, &image.name).await)?;
         } else {

@@ -1,16 +1,23 @@
 //! Sums up a stack for `kubectl get` and `kubectl wait`.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use super::live::Live;
+use super::objects::service_label;
 use crate::model::stack::kind::{Outcome, Revision, StackStatus};
 use crate::model::stack::pods::Counts;
 use crate::object::stack::{REMOVAL_FAILED, REMOVING};
 
+pub(super) const FAILED: &str = "Failed";
+
 /// Sets the state, the number of ready services and the conditions.
 pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
-    let all = live.workloads().count();
+    let present = BTreeSet::from_iter(live.workloads().map(service_label));
+    let missing = status.expected_services.iter().filter(|label| !present.contains(label.as_str()));
+    let all = live.workloads().count() + missing.count();
     let ready = live
         .workloads()
         .filter(|workload| Counts::of(workload).is_ready() || live.has_finished(workload));
@@ -23,12 +30,17 @@ pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
     let outcome = latest.map(|(outcome, _)| outcome);
     let message = latest.map_or(String::new(), |(_, message)| message.clone());
 
+    // A request that is refused must not hide that the deployment before it has not come to its end.
+    let is_unfinished =
+        status.latest_accepted().is_some_and(|accepted| accepted.outcome != Outcome::Succeeded);
+
     let state = match outcome {
         None => "Empty",
         Some(Outcome::Deploying) => "Deploying",
         Some(Outcome::Succeeded) if ready == all => "Running",
         Some(Outcome::Succeeded) => "Degraded",
-        Some(Outcome::Failed | Outcome::Overtaken) => "Failed",
+        Some(Outcome::Failed | Outcome::Overtaken) => FAILED,
+        Some(Outcome::Refused) if is_unfinished => FAILED,
         Some(Outcome::Refused) => "Refused",
     };
     set_state(status, state, &message, now);
@@ -62,7 +74,7 @@ fn set_state(status: &mut StackStatus, state: &str, message: &str, now: Timestam
     };
     status.conditions = vec![
         condition("Deployed", matches!(state, "Running" | "Degraded")),
-        condition("Failed", matches!(state, "Failed" | "Refused" | REMOVAL_FAILED)),
+        condition("Failed", matches!(state, FAILED | "Refused" | REMOVAL_FAILED)),
         condition("Ready", state == "Running"),
     ];
 }

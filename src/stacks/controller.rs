@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
+use super::conditions::FAILED;
 use super::pass::{self, Memory, stage};
 use super::preparations::Preparations;
 use super::scope::{Context, Scope, if_found};
@@ -61,7 +62,9 @@ impl StackController {
     /// Records an event when a deployment has ended, and raises the alert while the latest one has failed.
     fn report(&self, stack: &Stack, status: &StackStatus, pass: &Pass) {
         let Some(rollout) = &status.deployment else { return };
-        self.jobs.record(stack.namespace(), stack.name(), rollout.outcome != Outcome::Failed);
+        if !status.is_deploying() {
+            self.jobs.record(stack.namespace(), stack.name(), status.state != FAILED);
+        }
 
         let earlier = stack.status.deployment.as_ref();
         if earlier.is_some_and(|earlier| {

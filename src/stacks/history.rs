@@ -1,6 +1,6 @@
 //! Keeps the list of a stack's revisions. Pure functions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::stack::kind::{
     Outcome, Revision, Rollout, ServiceProgress, Stack, StackSpec, StackStatus, Stage, object_names,
@@ -91,7 +91,15 @@ pub(super) fn refuse(stack: &Stack, status: &mut StackStatus, message: &str) {
 #[derive(Default)]
 pub(super) struct Acceptance {
     pub services: BTreeMap<String, ServiceProgress>,
+    /// The labels of the services that it applies.
+    pub expected: BTreeSet<String>,
+    /// The labels of the tasks that count as finished, although it does not run them.
+    pub tasks: BTreeSet<String>,
+    /// The UIDs of the unfinished tasks that it stops.
+    pub abandoned_tasks: BTreeSet<String>,
     pub changes: Vec<String>,
+    /// Whether all changes are in files that tasks mount, which no rollback restores.
+    pub only_reruns_tasks: bool,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -102,14 +110,23 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     let restored = revision.restores.and_then(|number| status.revision(number));
     revision.private_data =
         restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
-    revision.tasks = restored.map(|restored| restored.tasks.clone()).unwrap_or_default();
+    revision.tasks = found.tasks;
     revision.record = Some(record.clone());
     revision.changes = found.changes;
+    status.expected_services = found.expected;
+
+    let latest = status.history.iter().rposition(|earlier| earlier.record.is_some());
+    revision.earlier_target = latest
+        .filter(|&index| {
+            found.only_reruns_tasks && status.history[index].outcome == Outcome::Succeeded
+        })
+        .and_then(|index| rollback_target(&status.history[..=index]));
 
     let Some(rollout) = &mut status.deployment else { return };
     rollout.stage = Stage::Configuring;
     rollout.record = Some(record);
     rollout.services = found.services;
+    rollout.abandoned_tasks = found.abandoned_tasks;
     rollout.message.clear();
     found.notes.into_iter().for_each(|note| add_line(&mut rollout.notes, &note));
     found.warnings.into_iter().for_each(|warning| add_line(&mut rollout.warnings, &warning));
@@ -177,23 +194,39 @@ pub(super) fn last_success_before(history: &[Revision], limit: u32) -> Option<&R
 
 /// Returns the revision that a plain rollback restores.
 ///
-/// A deployment that was refused counts as the latest one, so that `deploy || rollback` never undoes the
+/// A deployment that was refused counts as the latest one, so that the rollback after it does not undo the
 /// deployment before it.
 fn rollback_target(history: &[Revision]) -> Option<u32> {
     let latest = history.last()?;
-    match latest.is_plain_rollback {
-        true => latest.restores,
-        false => last_success_before(history, latest.number).map(|revision| revision.number),
+    if latest.is_plain_rollback {
+        return latest.restores;
     }
+
+    let earlier = latest.earlier_target.filter(|_number| latest.outcome == Outcome::Succeeded);
+    earlier.or(last_success_before(history, latest.number).map(|revision| revision.number))
+}
+
+/// Returns the revisions that stay, however old they are.
+fn protected(status: &StackStatus) -> [Option<u32>; 4] {
+    let number = |revision: Option<&Revision>| revision.map(|revision| revision.number);
+    let restored = status.history.last().and_then(|latest| latest.restores);
+    let last_success = last_success_before(&status.history, u32::MAX);
+    [status.rollback_to, restored, number(last_success), number(status.latest_accepted())]
+}
+
+/// Drops the oldest revision that has a record, unless all are protected. Returns whether it has.
+pub(super) fn drop_oldest(status: &mut StackStatus) -> bool {
+    let protected = protected(status);
+    let oldest = status.history.iter().position(|revision| {
+        revision.record.is_some() && !protected.contains(&Some(revision.number))
+    });
+    oldest.map(|index| status.history.remove(index)).is_some()
 }
 
 /// Names the target of a plain rollback, and drops the oldest revisions.
 pub(super) fn tidy(status: &mut StackStatus) {
     status.rollback_to = rollback_target(&status.history);
-    let restored = status.history.last().and_then(|latest| latest.restores);
-    let last_success =
-        last_success_before(&status.history, u32::MAX).map(|revision| revision.number);
-    let protected = [status.rollback_to, restored, last_success];
+    let protected = protected(status);
 
     let accepted = status.history.iter().filter(|revision| revision.record.is_some()).count();
     let mut surplus =
@@ -229,12 +262,13 @@ mod tests {
         if outcome == Outcome::Refused {
             refuse(stack, &mut status, "no");
         } else {
+            let only_reruns_tasks = changes == ["files"];
             let changes = changes.iter().map(|&change| change.to_owned()).collect();
             accept(
                 stack,
                 &mut status,
                 Parts::default(),
-                Acceptance { changes, ..Acceptance::default() },
+                Acceptance { changes, only_reruns_tasks, ..Acceptance::default() },
             );
             status.halt(outcome, "");
         }
@@ -270,6 +304,21 @@ mod tests {
 
         deploy(stack, &[], Outcome::Refused);
         assert_eq!(stack.status.rollback_to, Some(4), "there is nothing to undo");
+    }
+
+    #[test]
+    fn a_rollback_goes_past_deployments_that_have_only_run_a_task_again() {
+        let stack = &mut Stack::new("shop", "shop", "shop");
+        deploy(stack, &["good"], Outcome::Succeeded);
+        deploy(stack, &["unwanted"], Outcome::Succeeded);
+        (0..2 * KEPT).for_each(|_| deploy(stack, &["files"], Outcome::Succeeded));
+        assert_eq!(
+            stack.status.rollback_to.and_then(|to| stack.status.revision(to)).unwrap().changes,
+            ["good"]
+        );
+
+        deploy(stack, &["files"], Outcome::Failed);
+        assert_eq!(stack.status.rollback_to, Some(2 + 2 * KEPT as u32));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Removes a deleted Stack's objects, with the rights of the user who has deleted it.
 //!
-//! The PVCs stay, and so do the certificates of its sites.
+//! The PVCs stay, and so do its builds and the certificates of its sites.
 
 use std::time::Duration;
 
@@ -77,10 +77,6 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
     for object in live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA)) {
         execute::delete(&author, object).await?;
     }
-
-    let mut status = stack.status.clone();
-    status.known_builds.append(&mut status.kept_images);
-    collect::sweep_builds(&author, &mut status, None).await?;
     Ok(true)
 }
 

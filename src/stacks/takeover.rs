@@ -88,6 +88,8 @@ pub(super) async fn import(scope: &Scope, status: &mut StackStatus) -> Result<()
     let tasks = BTreeSet::from_iter(finished.map(|workload| service_label(workload).to_owned()));
     for (release, outcome) in [(stored.previous, Outcome::Succeeded), (latest, outcome)] {
         let Some(release) = release else { continue };
+        let running = release.workloads.iter().map(|workload| service_label(&workload.object));
+        status.expected_services = &BTreeSet::from_iter(running.map(str::to_owned)) - &tasks;
         let record = Some(scope.write_record(record_of(release, &live)).await?);
 
         status.deployment = None;

@@ -45,14 +45,25 @@ pub(super) async fn note_finished(
     let unapplied = services.filter(|(_, progress)| progress.template.is_empty());
     let unapplied = BTreeSet::from_iter(unapplied.map(|(name, _)| label_value(name)));
 
-    for workload in live
-        .workloads()
-        .filter(|workload| !meta::is_deleting(workload) && live.has_finished(workload))
-    {
+    for workload in live.workloads().filter(|workload| !meta::is_deleting(workload)) {
         let service = service_label(workload);
         let latest = status.history.iter_mut().rfind(|revision| revision.record.is_some());
-        if let Some(latest) = latest.filter(|_revision| !unapplied.contains(service)) {
-            latest.tasks.insert(service.to_owned());
+        let finished =
+            latest.filter(|_revision| !unapplied.contains(service)).map(|latest| &mut latest.tasks);
+
+        if !live.has_finished(workload) {
+            // A server that has once ended is no task, and a rollback must restore it.
+            if let Some(tasks) = finished
+                && live.current_pods(workload).into_iter().any(pods::is_running)
+            {
+                tasks.remove(service);
+            }
+            continue;
+        }
+
+        if let Some(tasks) = finished {
+            tasks.insert(service.to_owned());
+            status.expected_services.remove(service);
         }
         mark_as_ended(scope, live, workload).await?;
 

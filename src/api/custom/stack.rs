@@ -22,6 +22,21 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
     meta::set(stack, &SUBMITTED, json!(submission));
 }
 
+/// Lets a patch that adds a project replace an earlier rollback, as `kubectl apply` needs.
+pub(super) fn drop_earlier_rollback(new: &mut Value, old: &Value) {
+    if !(old["spec"]["rollback"].is_object() && new["spec"]["project"].is_object()) {
+        return;
+    }
+
+    // A `prune` that was meant for the rollback must not remove services from the project.
+    if new["spec"]["rollback"] == old["spec"]["rollback"] {
+        meta::remove(new, &["spec", "rollback"]);
+        if new["spec"]["prune"] == old["spec"]["prune"] {
+            meta::remove(new, &["spec", "prune"]);
+        }
+    }
+}
+
 /// Hands a deleted Stack to the controller. Each deletion names its user again, so that another user can
 /// finish a removal that the first one may not.
 pub(super) fn prepare_removal(write: &Write<'_>, stack: &mut Value) {

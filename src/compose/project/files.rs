@@ -147,6 +147,7 @@ impl<'a> Reader<'a> {
         // The stored values come first, because the file's lines may refer to them.
         let mut kept = stored.unwrap_or_default();
         self.shared.edit(&mut kept);
+        self.shared.follow_formulas(&mut kept, outer)?;
         into.extend(kept.clone());
 
         let mut entries = Pairs::new();

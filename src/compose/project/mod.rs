@@ -83,8 +83,12 @@ pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source
 
     // The stack also keeps the variables that its project does not use now.
     let mut stored = source.kept.clone();
+    stored.formulas.clone_from(&source.variables.formulas);
     let all = source.variables.project.clone().into_iter();
     stored.project.extend(all.filter(|(name, _)| !source.used.contains(name)));
+    for (path, variables) in &source.variables.files {
+        stored.files.entry(path.clone()).or_insert_with(|| variables.clone());
+    }
 
     load_with_edits(&source.options, &source.texts, &stored, edits)
 }
@@ -121,6 +125,11 @@ fn load_with_edits(
     reader.shared.stored.project.retain(|name, _| !reader.shared.edits.contains_key(name));
 
     let (files, own) = find_files(options, &mut reader)?;
+    let mut kept = reader.shared.stored.project.clone();
+    kept.retain(|name, _| !own.has(name));
+    reader.shared.follow_formulas(&mut kept, &|name| own.get(name).cloned())?;
+    reader.shared.stored.project.extend(kept);
+
     let environment = own.over(reader.shared.stored.project.clone());
     let directory = reader.project_directory.clone();
 
@@ -136,6 +145,12 @@ fn load_with_edits(
     source.used.extend(environment.asked());
     source.options = options.clone();
     source.options.environment.retain(|name, _| source.used.contains(name));
+
+    // The service that has such a file may still run, for example in a profile that is not enabled now.
+    for (path, mut variables) in std::mem::take(&mut reader.shared.stored.files) {
+        reader.shared.edit(&mut variables);
+        source.variables.files.entry(path).or_insert(variables);
+    }
     source.edits = std::mem::take(&mut reader.shared.edits);
 
     source.kept.project = reader.shared.stored.project.clone();
@@ -147,6 +162,9 @@ fn load_with_edits(
         source.variables.project.extend(value.map(|value| (name.clone(), value)));
     }
     source.variables.project.retain(|name, _| !MACHINE_VARIABLES.contains(&name.as_str()));
+    source
+        .variables
+        .set_formulas(&[reader.shared.formulas, reader.shared.stored.formulas].concat());
     Ok((project, source))
 }
 

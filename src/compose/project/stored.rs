@@ -41,6 +41,19 @@ pub(crate) struct Variables {
     pub project: Pairs,
     /// The variables of each `env_file`, by the file's path from the project's directory.
     pub files: BTreeMap<String, Pairs>,
+    /// How some of these values were made from others, in the order of their lines.
+    pub formulas: Vec<Formula>,
+}
+
+/// A line of an environment file that refers to other variables, as in `URL=pg://${PASSWORD}@db`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Formula {
+    pub name: String,
+    pub template: String,
+    /// The values that the template has used.
+    pub inputs: Pairs,
+    pub value: String,
 }
 
 impl Variables {
@@ -48,6 +61,13 @@ impl Variables {
     pub(crate) fn all(&self) -> BTreeSet<(&str, &str)> {
         let pairs = self.files.values().chain([&self.project]).flatten();
         pairs.map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
+
+    /// Keeps those of the formulas that give one of the values, each once.
+    pub(super) fn set_formulas(&mut self, formulas: &[Formula]) {
+        let mut unexplained = self.all();
+        let kept = formulas.iter().filter(|it| unexplained.remove(&(&it.name, &it.value)));
+        self.formulas = kept.cloned().collect();
     }
 
     pub(crate) fn names(&self) -> BTreeSet<&str> {
@@ -72,4 +92,22 @@ pub(crate) struct Source {
     pub variables: Variables,
     /// The names of the variables that the project refers to, even if they have no value.
     pub used: BTreeSet<String>,
+}
+
+impl Source {
+    /// Returns a variable's values. Those in files that the project no longer reads count only if it has no
+    /// other.
+    pub(crate) fn values(&self, name: &str) -> BTreeSet<&str> {
+        let Variables { project, files, .. } = &self.variables;
+        let of_files = |are_read: bool| {
+            let chosen = files
+                .iter()
+                .filter(move |(path, _)| self.kept.files.contains_key(*path) == are_read);
+            chosen.filter_map(|(_, variables)| variables.get(name)).map(String::as_str)
+        };
+
+        let current =
+            BTreeSet::from_iter(of_files(true).chain(project.get(name).map(String::as_str)));
+        if current.is_empty() { of_files(false).collect() } else { current }
+    }
 }

@@ -442,3 +442,38 @@ fn the_public_document_has_no_private_value_and_joins_to_the_same_project() {
         (project.locate(&key), project.variables_in(&key))
     );
 }
+
+#[test]
+fn the_values_of_an_env_file_outlive_a_deployment_without_its_service() {
+    let both = "services: {web: {image: web}, admin: {image: admin, env_file: admin.env}}";
+    let (_, first) =
+        load_stored(&[("compose.yaml", both), ("admin.env", "A=1")], &Variables::default());
+    let (_, second) =
+        load_stored(&[("compose.yaml", "services: {web: {image: web}}")], &first.variables);
+    let (_, edited) = super::reload(&second, Default::default()).unwrap();
+
+    let (project, _) = load_stored(&[("compose.yaml", both)], &edited.variables);
+    assert_eq!(project.services["admin"].environment, pairs(&[("A", "1")]));
+}
+
+#[test]
+fn a_stored_value_follows_the_variables_that_it_was_made_from() {
+    let variables = "PW=one\nURL=pg://${PW}@db";
+    for keys in ["env_file: .env", "environment: {PW: '${PW}', URL: '${URL}'}"] {
+        let text = format!("services: {{web: {{image: web, {keys}}}}}");
+        let file = ("compose.yaml", text.as_str());
+        let (_, first) = load_stored(&[file, (".env", variables)], &Variables::default());
+        let (_, mut source) = load_stored(&[file], &first.variables);
+
+        for password in ["two", "three"] {
+            let edits = [("PW".to_owned(), Some(password.to_owned()))];
+            let (project, edited) = super::reload(&source, edits.into()).unwrap();
+            let url = format!("pg://{password}@db");
+            assert_eq!(
+                project.services["web"].environment,
+                pairs(&[("PW", password), ("URL", &url)])
+            );
+            source = edited;
+        }
+    }
+}

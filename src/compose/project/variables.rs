@@ -2,7 +2,7 @@
 
 use super::model::Pairs;
 use super::source::{Budget, Content, Node, Position, TooLarge, join};
-use super::stored::{Edits, Variables};
+use super::stored::{Edits, Formula, Variables};
 use crate::stdx::encoding::duration::split_while;
 use anyhow::{Result, anyhow};
 use serde_json::Value;
@@ -55,6 +55,8 @@ pub(super) struct Shared {
     /// The stack's values for the variables that this machine lacks.
     pub stored: Variables,
     pub edits: Edits,
+    /// The formulas of the values that this load has read or computed again.
+    pub formulas: Vec<Formula>,
     /// The first use of each variable that has neither a value nor a default.
     unset: BTreeMap<String, String>,
 }
@@ -66,6 +68,7 @@ impl Shared {
             warnings: Vec::new(),
             stored: Variables::default(),
             edits: Edits::new(),
+            formulas: Vec::new(),
             unset: BTreeMap::new(),
         }
     }
@@ -77,6 +80,33 @@ impl Shared {
                 variables.insert(name.clone(), value.clone());
             }
         }
+    }
+
+    /// Computes those `kept` values again that were made from other variables of the stack, so that a URL
+    /// follows its password even where the file with both is missing.
+    pub(super) fn follow_formulas(&mut self, kept: &mut Pairs, outer: Lookup) -> Result<()> {
+        for mut formula in self.stored.formulas.clone() {
+            let name = &formula.name;
+            if kept.get(name) != Some(&formula.value) || self.edits.contains_key(name) {
+                continue;
+            }
+
+            // Other inputs, such as `HOME`, stay those of the machine that had the file.
+            for (key, value) in formula.inputs.iter_mut().filter(|(key, _)| *key != name) {
+                let is_stored = self.stored.project.contains_key(key);
+                let edited = self.edits.get(key).cloned().flatten();
+                let of_project = is_stored.then(|| outer(key)).flatten();
+                if let Some(current) = edited.or(of_project).or_else(|| kept.get(key).cloned()) {
+                    *value = current;
+                }
+            }
+
+            let lookup = |key: &str| formula.inputs.get(key).cloned();
+            formula.value = self.expand(&formula.template, name, &lookup)?;
+            kept.insert(name.clone(), formula.value.clone());
+            self.formulas.push(formula);
+        }
+        Ok(())
     }
 
     /// Returns the variables that `stack env` has set.
@@ -135,6 +165,32 @@ impl Shared {
         template.read(0, true).map_err(|error| anyhow!("{place}: {error}"))
     }
 
+    /// Returns the value of a line of an environment file, and notes what it was made from.
+    fn expand_line(
+        &mut self,
+        name: &str,
+        template: &str,
+        place: &str,
+        outer: Lookup,
+    ) -> Result<String> {
+        let stored = std::mem::take(&mut self.stored.project);
+        let inputs = RefCell::new(Pairs::new());
+        let lookup = |key: &str| {
+            let value = outer(key).or_else(|| stored.get(key).cloned())?;
+            inputs.borrow_mut().insert(key.to_owned(), value.clone());
+            Some(value)
+        };
+        let value = self.expand(template, place, &lookup)?;
+        self.stored.project = stored;
+
+        let inputs = inputs.into_inner();
+        if !inputs.is_empty() {
+            let [name, template] = [name, template].map(str::to_owned);
+            self.formulas.push(Formula { name, template, inputs, value: value.clone() });
+        }
+        Ok(value)
+    }
+
     /// Adds the variables of an environment file to `into`, and returns them. In values, `outer` takes
     /// precedence over `into`. A `raw` file has no quotes, inline comments or variables.
     pub(super) fn read_env(
@@ -178,13 +234,8 @@ impl Shared {
                 Some(after) => {
                     let template;
                     (template, rest) = env_value(after).map_err(|e| anyhow!("{place}: {e}"))?;
-                    let stored = std::mem::take(&mut self.stored.project);
-                    let lookup = |key: &str| {
-                        outer(key).or_else(|| into.get(key).or(stored.get(key)).cloned())
-                    };
-                    let value = self.expand(&template, &place, &lookup)?;
-                    self.stored.project = stored;
-                    Some(value)
+                    let lookup = |key: &str| outer(key).or_else(|| into.get(key).cloned());
+                    Some(self.expand_line(key, &template, &place, &lookup)?)
                 }
             };
 

@@ -106,6 +106,9 @@ pub(crate) struct StackSpec {
     pub pull: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub prune: bool,
+    /// Whether it changes only variables. Images then stay, and so do the tasks whose settings are the same.
+    #[serde(skip_serializing_if = "is_default")]
+    pub variables_only: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub rollback: Option<Rollback>,
 }
@@ -140,6 +143,9 @@ pub(crate) struct StackStatus {
     /// The revision that a plain rollback would restore.
     #[serde(skip_serializing_if = "is_default")]
     pub rollback_to: Option<u32>,
+    /// The labels of the services that the latest revision runs. One whose workload is gone is not ready.
+    #[serde(skip_serializing_if = "is_default")]
+    pub expected_services: BTreeSet<String>,
     /// The tasks that have finished, by the label of their service.
     #[serde(skip_serializing_if = "is_default")]
     pub tasks: BTreeMap<String, FinishedTask>,
@@ -231,6 +237,9 @@ pub(crate) struct Revision {
     /// Whether it is a rollback that named no revision. A second one restores the same revision.
     #[serde(skip_serializing_if = "is_default")]
     pub is_plain_rollback: bool,
+    /// If it has only run tasks again, the revision that a plain rollback would have restored before it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub earlier_target: Option<u32>,
     /// What differs from the revision before it, in a few words for each difference.
     pub changes: Vec<String>,
     pub outcome: Outcome,
@@ -290,6 +299,9 @@ pub(crate) struct Rollout {
     /// The host names that keep their present routes, each with the services that must serve first.
     #[serde(skip_serializing_if = "is_default")]
     pub waiting_hosts: BTreeMap<String, BTreeSet<String>>,
+    /// The UIDs of the unfinished tasks that a rollback stops.
+    #[serde(skip_serializing_if = "is_default")]
+    pub abandoned_tasks: BTreeSet<String>,
     /// Whether the data and the builds that no revision needs have been removed since it ended.
     #[serde(skip_serializing_if = "is_default")]
     pub is_collected: bool,

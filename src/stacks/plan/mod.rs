@@ -35,7 +35,7 @@ use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::compose::submission::start_timeout;
 use crate::model::stack::kind::{Outcome, Phase, Rollout, StackStatus, Stage};
-use crate::object::{Value, time};
+use crate::object::{Value, meta, time};
 
 /// The time in which the nodes learn of a changed endpoint or route.
 const PROPAGATION: Duration = Duration::from_secs(1);
@@ -145,6 +145,13 @@ impl Planner<'_> {
 
     fn configure(&mut self) {
         let Facts { record, live, is_rollback, .. } = self.facts;
+        for task in live.workloads() {
+            if self.rollout.abandoned_tasks.contains(meta::uid(task)) {
+                let note = format!("{}: stopped, because it had not finished", service_label(task));
+                add_line(&mut self.rollout.notes, &note);
+                self.steps.push(Step::Delete(task.clone()));
+            }
+        }
         let transition = network::Transition::new(record, live, &self.rollout.services);
 
         // A rollback must not make an empty volume in place of one that has been deleted.
@@ -163,7 +170,10 @@ impl Planner<'_> {
         }
 
         if !self.rollout.prune {
-            for object in left {
+            for object in left
+                .into_iter()
+                .filter(|left| !self.rollout.abandoned_tasks.contains(meta::uid(left)))
+            {
                 let warning = format!(
                     "{} is no longer in the file; --prune removes it",
                     service_label(object)
@@ -180,6 +190,9 @@ impl Planner<'_> {
             return;
         }
 
+        for host in routes::given_up_hosts(record, live) {
+            add_line(&mut self.rollout.notes, &format!("{host} is no longer a site of the stack"));
+        }
         self.rollout.waiting_hosts = routes::waiting_hosts(record, live);
         self.apply_routes();
         self.rollout.stage = Stage::Updating;

@@ -76,15 +76,21 @@ impl Planner<'_> {
         let Some(workload) =
             workload.filter(|workload| template_hash(workload) == progress.template)
         else {
-            let text = match workload.map(|workload| annotation(workload, ROLLED_BACK)) {
-                None => "was deleted",
-                Some("") => "was changed by somebody else during the deployment",
-                Some(rollback) => rollback,
-            };
-            progress.is_settled = false;
-            progress.phase = Phase::Failed;
-            return text.clone_into(&mut progress.message);
+            return fail(
+                progress,
+                match workload.map(|workload| annotation(workload, ROLLED_BACK)) {
+                    None => "was deleted",
+                    Some("") => "was changed by somebody else during the deployment",
+                    Some(rollback) => rollback,
+                },
+            );
         };
+
+        // Nor does a version become a good one because somebody has taken its pods away.
+        let is_off = Counts::of(workload).wanted == 0;
+        if is_off && (!progress.pod.is_empty() || progress.phase == Phase::Failed) {
+            return fail(progress, "was scaled to 0 before it had kept running");
+        }
 
         let current = live.current_pods(workload);
         let state = self.state(service, workload, &current);
@@ -99,7 +105,7 @@ impl Planner<'_> {
 
         let suspect = live.new_pods(workload).into_iter().min_by_key(|pod| pods::is_ready(pod));
         progress.pod = match suspect {
-            _ if progress.is_settled => String::new(),
+            _ if progress.is_settled || is_off => String::new(),
             Some(pod) => pod.name().to_owned(),
             None => std::mem::take(&mut progress.pod),
         };
@@ -259,6 +265,12 @@ impl Planner<'_> {
         let run = format!("run {} {}", pod.uid(), container.restart_count);
         self.clocks.has_lasted(run, duration) || (is_earlier && reported >= duration)
     }
+}
+
+fn fail(progress: &mut ServiceProgress, reason: &str) {
+    progress.is_settled = false;
+    progress.phase = Phase::Failed;
+    reason.clone_into(&mut progress.message);
 }
 
 /// Describes a workload whose pods are all ready, apart from those that have completed.

@@ -79,6 +79,19 @@ pub(super) fn changes_backends(record: &Record, live: &Live) -> bool {
     backends(&record.objects).difference(&before).any(|backend| hosts.contains(&backend.host))
 }
 
+/// Returns the host names that have a route now, and none in the record.
+pub(super) fn given_up_hosts(record: &Record, live: &Live) -> BTreeSet<String> {
+    let host = |backend: Backend| backend.host;
+    let mut hosts = BTreeSet::from_iter(backends(live.of_kinds(&ROUTES)).into_iter().map(host));
+
+    let sites = record.sites.iter().map(|site| site.host.clone());
+    for kept in backends(&record.objects).into_iter().map(host).chain(sites).chain([String::new()])
+    {
+        hosts.remove(&kept);
+    }
+    hosts
+}
+
 /// Returns the host names that are served now, and that get a service which they do not have yet.
 pub(in crate::stacks) fn waiting_hosts(record: &Record, live: &Live) -> WaitingHosts {
     let mut present = BTreeSet::new();

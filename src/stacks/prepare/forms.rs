@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::Preparation;
-use super::source::left_alone;
+use super::kept_tasks::left_alone;
 use super::updates::Outlook;
 use crate::client::PatchKind;
 use crate::compose::convert::{SPEC_HASH, set_spec_hash};
@@ -90,6 +90,14 @@ impl Preparation<'_> {
         }
 
         self.choose_update(service, outlook, keeps_trial, &mut adapted).await;
+        if let Some(paused) = current.filter(|current| current["spec"]["paused"] == true)
+            && adapted.progress.is_changed
+        {
+            let name = display_name(paused);
+            return Err(Error::Refused(format!(
+                "{name} is paused; run `ctl rollout resume {name}`"
+            )));
+        }
         if adapted.progress.late_trial.is_none() {
             adapted.progress.keeps.clear();
         }
@@ -155,7 +163,7 @@ impl Preparation<'_> {
             )));
         }
 
-        adapted.progress = left_alone("has completed before, and does not run again".to_owned());
+        adapted.progress = left_alone("has completed before, and does not run again");
         Ok(())
     }
 

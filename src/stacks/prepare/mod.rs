@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`source`] | converts the project, or reads the revision to restore |
+//! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`images`] | finds the image for which each name stands |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
@@ -14,6 +15,7 @@
 mod admission;
 mod forms;
 mod images;
+mod kept_tasks;
 mod room;
 pub(super) mod source;
 mod updates;
@@ -23,13 +25,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Node;
 
 use self::admission::Admitted;
-use super::changes;
+use super::changes::{self, Remarks};
 use super::error::{Refusals, Result};
 use super::history::Acceptance;
 use super::live::Live;
 use super::objects::{NETWORK, PVC, ROUTES, image};
 use super::scope::{Author, Scope};
 use crate::client::ListOptions;
+use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Rollout, Stack};
 use crate::object::Value;
@@ -64,11 +67,13 @@ pub(super) async fn run(
     let latest = scope.read_record_if_whole(latest).await?;
 
     let Prepared { mut record, mut found } = match stack.spec.rollback {
-        Some(_) => preparation.restore().await?,
-        None => preparation.render().await?,
+        Some(_) => preparation.restore(latest.as_ref()).await?,
+        None => preparation.render(latest.as_ref()).await?,
     };
     let names = record.services.keys().filter(|name| !found.services.contains_key(*name));
     let names = Vec::from_iter(names.cloned());
+    let mut remarks =
+        Remarks { left_alone: found.services.keys().cloned().collect(), ..Remarks::default() };
     preparation.validate(&record, &names, &mut found.warnings).await?;
 
     let mut pods = BTreeMap::<String, Admitted>::new();
@@ -83,7 +88,6 @@ pub(super) async fn run(
 
     // The pulls may have taken long.
     preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
-    let mut changed_files = BTreeSet::new();
     let outlook = preparation.outlook(&record, rollout.prune);
 
     let mut refusals = Refusals::default();
@@ -92,7 +96,7 @@ pub(super) async fn run(
         let Some(mut adapted) = refusals.note(adapted)? else { continue };
 
         refusals.note(preparation.check_room(&record, name, admitted, &mut adapted).await)?;
-        changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
+        remarks.changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
         found.warnings.extend(admitted.warning(name));
         found.services.insert(name.clone(), adapted.progress);
         record
@@ -102,8 +106,31 @@ pub(super) async fn run(
     }
     refusals.finish()?;
 
-    found.changes = changes::describe(latest.as_ref(), &record, &changed_files);
+    let images = BTreeSet::from_iter(record.services.values().map(|service| &service.image));
+    record.images.retain(|name, _| images.contains(name));
+    found.expected = names.iter().map(|name| label_value(name)).collect();
+    describe_changes(stack, latest.as_ref(), &record, remarks, &mut found);
     Ok(Prepared { record, found })
+}
+
+fn describe_changes(
+    stack: &Stack,
+    latest: Option<&Record>,
+    record: &Record,
+    mut remarks: Remarks,
+    found: &mut Acceptance,
+) {
+    let Some(latest) = latest else {
+        let text = match stack.status.latest_accepted() {
+            Some(_) => "unknown, because the record of the revision before is lost",
+            None => "first deployment",
+        };
+        return found.changes.push(text.to_owned());
+    };
+
+    found.changes = changes::describe(latest, record, &remarks);
+    let has_reruns = !std::mem::take(&mut remarks.changed_files).is_empty();
+    found.only_reruns_tasks = has_reruns && changes::describe(latest, record, &remarks).is_empty();
 }
 
 impl<'a> Preparation<'a> {

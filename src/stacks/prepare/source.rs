@@ -7,14 +7,14 @@ use crate::compose::convert::Cluster;
 use crate::compose::record::Record;
 use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
 use crate::compose::submission::Draft;
-use crate::model::stack::kind::{Phase, Rollout, ServiceProgress, Stack, StackSpec};
+use crate::model::stack::kind::{Rollout, Stack, StackSpec};
 use crate::object::{Status, Value};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::Acceptance;
 use crate::stacks::live::{Live, service_of};
 use crate::stacks::nodes;
-use crate::stacks::objects::{SECRET, SERVICE, kind, service_label};
+use crate::stacks::objects::{SECRET, SERVICE};
 use crate::stacks::scope::Scope;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -27,18 +27,25 @@ struct UnclearPort {
 }
 
 impl Preparation<'_> {
-    pub(super) async fn render(&self) -> Result<Prepared> {
-        let secrets = self.author.list(SECRET).await?;
+    pub(super) async fn render(&self, latest: Option<&Record>) -> Result<Prepared> {
+        // A Secret that somebody has deleted returns under its name, so that its pods need no restart.
+        let mut secrets = self.author.list(SECRET).await?;
+        secrets.extend(latest.into_iter().flat_map(secrets_of));
         let mut draft = self.draft(&self.stack.spec, secrets).await?;
         self.find_ports(&mut draft).await;
 
         let mut warnings = draft.project.warnings.clone();
-        let (record, more) = render(draft).await?;
+        let (mut record, more) = render(draft).await?;
         warnings.extend(more);
 
         let notes =
             if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };
-        Ok(Prepared { record, found: Acceptance { notes, warnings, ..Acceptance::default() } })
+        let mut found = Acceptance { notes, warnings, ..Acceptance::default() };
+        if let Some(latest) = latest.filter(|_record| self.stack.spec.variables_only) {
+            record.images.clone_from(&latest.images);
+            self.keep_unchanged_tasks(&mut record, latest, &mut found);
+        }
+        Ok(Prepared { record, found })
     }
 
     /// A Secret of `secrets` that has the wanted content keeps its name.
@@ -88,7 +95,7 @@ impl Preparation<'_> {
         unclear
     }
 
-    pub(super) async fn restore(&self) -> Result<Prepared> {
+    pub(super) async fn restore(&self, latest: Option<&Record>) -> Result<Prepared> {
         let status = &self.stack.status;
         let Some(number) = status.history.last().and_then(|latest| latest.restores) else {
             let text = "no earlier successful deployment is recorded; deploy the earlier files, or use \
@@ -103,31 +110,13 @@ impl Preparation<'_> {
             )));
         };
         let record: Record = self.author.read(parts).await?;
-
-        // A task may be an outdated migration.
-        let mut found = Acceptance::default();
-        for (name, service) in &record.services {
-            let noun = match kind(&service.manifest) {
-                "Job" => "job",
-                _ if revision.tasks.contains(service_label(&service.manifest)) => "finished task",
-                _ => continue,
-            };
-            found
-                .services
-                .insert(name.clone(), left_alone(format!("is a {noun}, and does not run again")));
-        }
+        let found = self.tasks_of_rollback(revision, &record, latest);
         Ok(Prepared { record, found })
     }
 }
 
-/// Returns the progress of a task that a deployment does not apply.
-pub(super) fn left_alone(message: String) -> ServiceProgress {
-    ServiceProgress {
-        phase: Phase::Completed,
-        is_settled: true,
-        message,
-        ..ServiceProgress::default()
-    }
+fn secrets_of(record: &Record) -> impl Iterator<Item = Value> {
+    record.objects.iter().filter(|object| SECRET.matches(object)).cloned()
 }
 
 async fn render(draft: Draft) -> Result<(Record, Vec<String>)> {
@@ -155,7 +144,7 @@ pub(in crate::stacks) async fn with_found_ports(
     is_last_try: bool,
 ) -> Result<Option<Record>> {
     let preparation = Preparation::new(scope, stack, rollout, &drop).await?;
-    let secrets = record.objects.iter().filter(|object| SECRET.matches(object)).cloned().collect();
+    let secrets = secrets_of(record).collect();
     let mut draft = preparation.draft(&record.spec.clone().unwrap_or_default(), secrets).await?;
 
     if let Some(UnclearPort { service, open }) = preparation.find_ports(&mut draft).await.first() {

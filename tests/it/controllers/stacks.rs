@@ -171,6 +171,87 @@ async fn an_unchanged_deployment_repairs_edits_and_makes_no_revision() {
 }
 
 #[tokio::test]
+async fn a_deleted_route_secret_or_workload_is_noticed_and_returns_as_it_was() {
+    let shop = Shop::start().await;
+    shop.write_project("expose: [80], environment: {PASSWORD: walnut}");
+    shop.ctl("stack deploy shop --host web=shop.test --detach");
+    assert_eq!(shop.outcome().await["state"], "Running");
+
+    shop.ctl("delete -n shop ingress,secret,deployment -l stack.clusterd.io/name=shop");
+    eventually("the loss shows", async || shop.stack().await["status"]["state"] == "Degraded")
+        .await;
+    assert!(shop.ctl("stack ls").contains("0/1"));
+
+    shop.ctl("stack deploy shop --detach");
+    assert_eq!(shop.outcome().await["history"].as_array().unwrap().len(), 1);
+    assert!(shop.ctl("get -n shop ingress").contains("shop.test"));
+    assert_eq!(shop.variable().await, "walnut");
+}
+
+#[tokio::test]
+async fn a_broken_version_stays_a_failure_without_pods_and_after_a_refusal() {
+    let shop = Shop::start().await;
+    shop.write("compose.yaml", "services: {web: {image: web}}");
+    shop.ctl("stack deploy shop --detach");
+    shop.assert_refused("stack rollback shop --to 9", "no revision 9");
+    eventually("the deployment has seen its pod", async || {
+        shop.stack().await["status"]["deployment"]["services"]["web"]["pod"].is_string()
+    })
+    .await;
+
+    shop.ctl("scale -n shop deployment/web --replicas 0");
+    assert_eq!(shop.outcome().await["state"], "Failed");
+    shop.assert_refused("stack rollback shop", "no earlier successful deployment");
+    assert_eq!(shop.outcome().await["state"], "Failed");
+}
+
+#[tokio::test]
+async fn a_rollback_stops_the_task_of_the_version_that_it_undoes() {
+    let shop = Shop::start().await;
+    shop.write_project("command: one");
+    shop.ctl("stack deploy shop");
+    shop.write("compose.yaml", "services: {migrate: {image: a, deploy: {mode: replicated-job}}}");
+    shop.ctl("stack deploy shop --detach");
+
+    assert!(shop.ctl("stack rollback shop").contains("migrate: stopped"));
+    shop.0.wait_for_code("/apis/batch/v1/namespaces/shop/jobs/migrate", 404).await;
+}
+
+#[tokio::test]
+async fn a_patch_with_a_project_replaces_an_earlier_rollback() {
+    let shop = Shop::start().await;
+    shop.write_project("command: one");
+    shop.ctl("stack deploy shop");
+    shop.ctl("stack rollback shop --to 1 --prune");
+
+    let project = json!({"services": {"other": {"image": "web", "scale": 0}}});
+    shop.0.must("PATCH", &format!("{STACKS}/shop"), json!({"spec": {"project": project}})).await;
+    assert_eq!(shop.outcome().await["state"], "Running");
+    shop.ctl("get -n shop deployment/web deployment/other");
+}
+
+#[tokio::test]
+async fn the_history_makes_way_under_a_quota_of_secrets() {
+    let shop = Shop::start().await;
+    shop.ctl("create -n shop quota tight --hard secrets=7");
+    let is_calm = async || {
+        let quota = shop.0.get("/api/v1/namespaces/shop/resourcequotas/tight").await.value;
+        let deployment = shop.stack().await["status"]["deployment"].take();
+        deployment["isCollected"] == true
+            && quota["status"]["used"]["secrets"].as_str().is_some_and(|used| used <= "5")
+    };
+    shop.ctl("wait -n shop quota/tight --for=jsonpath={.status.used.secrets}=0");
+
+    for version in 1..=5 {
+        shop.write_project(&format!("command: v{version}"));
+        shop.ctl("stack deploy shop");
+        eventually("there is room again", &is_calm).await;
+    }
+    shop.ctl("stack rollback shop");
+    assert!(shop.0.get(&format!("{DEPLOYMENTS}/web")).await.text.contains("\"v4\""));
+}
+
+#[tokio::test]
 async fn deleting_the_object_removes_all_but_the_volumes() {
     let shop = Shop::start().await;
     let web = json!({"image": "web", "scale": 0, "environment": {"TOKEN": "t"}, "volumes": ["data:/data"]});

@@ -15,10 +15,12 @@ use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::compose::names::image_name;
 use crate::compose::project::model::Project;
+use crate::compose::record::Record;
 use crate::compose::submission::Draft;
 use crate::model::stack::SHARE_IMAGES;
 use crate::model::stack::kind::{Rollback, Stack as StackObject, StackSpec};
-use crate::object::meta;
+use crate::model::stack::parts::PartsError;
+use crate::object::{Value, meta};
 
 #[derive(Args, Debug)]
 pub(crate) struct Deploy {
@@ -110,7 +112,7 @@ impl Deploy {
     ) -> Result<(Project, Submission)> {
         let (mut project, source) =
             variables::load(stack, object, |stored| self.project.load(disk, stored)).await?;
-        let deployed = [stack.routes().await?, stack.list(&["services"]).await?].concat();
+        let deployed = routes_and_services(stack, object).await?;
         let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
 
         // A user who may not list nodes can pass --local-node.
@@ -177,6 +179,22 @@ impl Deploy {
     }
 }
 
+/// Returns the objects that tell which sites the stack has. The latest revision knows them even if somebody
+/// has deleted or edited a route.
+async fn routes_and_services(
+    stack: &Stack<'_>,
+    object: Option<&StackObject>,
+) -> Result<Vec<Value>> {
+    let latest = object.and_then(|object| object.status.latest_accepted()?.record.as_ref());
+    if let Some(parts) = latest {
+        match parts.read::<Record>(&stack.session.http, stack.namespace).await {
+            Err(PartsError::Damaged(_)) => {}
+            record => return Ok(record.context("cannot read the stack's sites")?.objects),
+        }
+    }
+    Ok([stack.routes().await?, stack.list(&["services"]).await?].concat())
+}
+
 impl Builds {
     /// Removes the builds that no revision needs from the local Docker.
     async fn remove_earlier(&self, stack: &Stack<'_>, submitted: &StackObject) {
@@ -231,7 +249,15 @@ impl RollBack {
             prune: self.prune,
             ..StackSpec::default()
         };
-        let submitted = stack.submit(&stack.find_with_history().await?, spec, None).await?;
+        // Even a request that the cluster refuses would stop a deployment in progress.
+        let object = stack.find_with_history().await?;
+        if let Some(number) = self.to {
+            let is_known =
+                object.status.revision(number).is_some_and(|found| found.record.is_some());
+            ensure!(is_known, "the history has no revision {number} that was deployed");
+        }
+
+        let submitted = stack.submit(&object, spec, None).await?;
         let submitted = submitted
             .context("somebody else has just changed the stack; see `ctl stack history`")?;
 

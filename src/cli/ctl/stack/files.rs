@@ -1,6 +1,6 @@
 //! Reads a project's files from this machine: its Compose files, and those that its services mount.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -59,17 +59,26 @@ fn read_bounded(input: &mut dyn Read, limit: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn read(project: &Project) -> Files {
+/// Returns the paths that a deployment copies into the cluster, whatever is at them.
+pub(super) fn copied_paths(project: &Project) -> BTreeSet<PathBuf> {
     let data = project.secrets.values().chain(project.configs.values());
+    let binds = relative_binds(project).filter(|(_, is_read_only)| *is_read_only);
+    data.filter_map(|data| data.file.clone()).chain(binds.map(|(source, _)| source)).collect()
+}
+
+/// Returns the source of each relative bind mount, and whether the mount is read-only.
+fn relative_binds(project: &Project) -> impl Iterator<Item = (PathBuf, bool)> {
     let mounts = project.services.values().flat_map(|service| &service.volumes);
     let binds = mounts.filter(|mount| mount.kind == "bind" && mount.bind.relative);
-    let binds = binds.filter_map(|mount| {
-        let source = PathBuf::from(mount.source.as_ref()?);
-        (mount.read_only || source.is_file()).then_some(source)
-    });
+    binds.filter_map(|mount| Some((PathBuf::from(mount.source.as_ref()?), mount.read_only)))
+}
 
-    let sources = data.filter_map(|data| data.file.clone()).chain(binds);
-    sources.map(|source| (source.clone(), read_tree(&source))).collect()
+pub(super) fn read(project: &Project) -> Files {
+    let mut sources = copied_paths(project);
+    sources.extend(
+        relative_binds(project).map(|(source, _)| source).filter(|source| source.is_file()),
+    );
+    sources.into_iter().map(|source| (source.clone(), read_tree(&source))).collect()
 }
 
 fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {

@@ -24,8 +24,9 @@ pub(super) fn print_table(header: &[&str], rows: impl Iterator<Item = Vec<String
 
 #[derive(Default)]
 struct Summary<'a> {
-    ready: usize,
-    all: usize,
+    /// The labels of the services.
+    ready: BTreeSet<&'a str>,
+    all: BTreeSet<&'a str>,
     /// A stack that somebody has applied from `stack config` has none.
     state: Option<&'a str>,
 }
@@ -56,20 +57,22 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
         let counts = Counts::of(workload);
 
         let summary = stacks.entry((name, meta::namespace(workload))).or_default();
-        summary.ready +=
-            usize::from(counts.is_ready() || counts.has_ended || completed.contains(&service));
-        summary.all += 1;
+        if counts.is_ready() || counts.has_ended || completed.contains(&service) {
+            summary.ready.insert(label(workload, SERVICE_LABEL));
+        }
+        summary.all.insert(label(workload, SERVICE_LABEL));
     }
 
     let objects = objects::list(session, &["stacks.stack.clusterd.io"], namespace, "").await;
     let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
     for object in &objects {
-        stacks.entry((object.stack_name(), object.namespace())).or_default().state =
-            Some(&object.status.state);
+        let summary = stacks.entry((object.stack_name(), object.namespace())).or_default();
+        summary.state = Some(&object.status.state);
+        summary.all.extend(object.status.expected_services.iter().map(String::as_str));
     }
 
     let rows = stacks.into_iter().map(|((name, namespace), Summary { ready, all, state })| {
-        [name, namespace, &format!("{ready}/{all}"), state.unwrap_or("<none>")]
+        [name, namespace, &format!("{}/{}", ready.len(), all.len()), state.unwrap_or("<none>")]
             .map(str::to_owned)
             .into()
     });

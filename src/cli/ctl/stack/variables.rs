@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 
-use super::files::LocalDisk;
+use super::files::{self, LocalDisk};
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
 use super::objects::{Stack, WORKLOADS, decode, parse_name};
@@ -231,11 +231,7 @@ impl Env {
     }
 
     fn print(&self, source: &Source) -> Result<()> {
-        let all = source.variables.all();
-        let values = |name: &str| {
-            let own = all.range((name, "")..).take_while(|(own, _)| *own == name);
-            Vec::from_iter(own.map(|(_, value)| (*value).to_owned()))
-        };
+        let values = |name: &str| Vec::from_iter(source.values(name));
 
         if let Some(name) = &self.variable {
             let values = values(name);
@@ -246,7 +242,7 @@ impl Env {
         let rows = names(source).into_iter().map(|name| {
             let state = match &values(name)[..] {
                 [] => "not set",
-                [value] if value.is_empty() => "empty",
+                [""] => "empty",
                 _ => "set",
             };
             let use_ = if source.used.contains(name) { "yes" } else { "no" };
@@ -297,7 +293,8 @@ async fn edited(
         .context("the stack has no revision")?
         .read(&stack.session.http, stack.namespace)
         .await?;
-    let old_spec = StackSpec { prune: false, pull: None, ..record.spec.unwrap_or_default() };
+    let old_spec = record.spec.unwrap_or_default();
+    let old_spec = StackSpec { prune: false, pull: None, variables_only: true, ..old_spec };
 
     let reload = |edits: &Edits| {
         let (mut project, source) = project::reload(&old.source, edits.clone())?;
@@ -327,6 +324,16 @@ async fn edited(
     if let Some(name) = edits.keys().find(|name| !known.contains(name.as_str())) {
         bail!(
             "the project does not use a variable {name}; refer to it in the Compose file as ${{{name}}}, and deploy that"
+        );
+    }
+
+    if let Some(path) =
+        files::copied_paths(&project).difference(&files::copied_paths(&before)).next()
+    {
+        bail!(
+            "the project would then mount {}, which the cluster does not have; set the variable on the \
+             machine that has that path, and deploy from there",
+            path.display()
         );
     }
 
