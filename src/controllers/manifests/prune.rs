@@ -10,6 +10,8 @@ use crate::object::status::Result;
 use crate::object::{Value, meta};
 
 const PAGE_ITEMS: u64 = 200;
+/// A file that is renamed or cut short must not erase a volume.
+const VOLUME_KINDS: [&str; 2] = ["PersistentVolumeClaim", "PersistentVolume"];
 
 /// The result of pruning an object that was removed from the manifests.
 pub(super) enum Pruned {
@@ -41,8 +43,10 @@ pub(super) async fn prune(
         return Ok(Pruned::Absent);
     }
 
+    let holds_data = id.group.is_empty() && VOLUME_KINDS.contains(&id.kind.as_str());
     let reason_to_keep = match holders.masters.keys().next() {
         Some(master) => Some(format!("master {master} has it in its manifests")),
+        None if holds_data => Some("it may have data; delete it yourself".to_owned()),
         None => (!holders.created).then(|| "it was not created from a manifest".to_owned()),
     };
     if let Some(reason) = reason_to_keep {

@@ -115,6 +115,21 @@ async fn only_objects_that_left_all_files_are_pruned() {
 }
 
 #[tokio::test]
+async fn a_volume_outlives_its_manifest() {
+    let master = Master::start().await;
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+        spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}\n";
+    write_manifest(&master, "db.yaml", &(claim.to_owned() + &config_maps(&["db"], "a")));
+    wait_for_map(&master, "db", 200).await;
+
+    remove_manifest(&master, "db.yaml");
+    wait_for_map(&master, "db", 404).await;
+    wait_for_log(&master, "it may have data").await;
+    let claim = master.get("/api/v1/namespaces/default/persistentvolumeclaims/data").await;
+    assert!(claim.code == 200 && claim.value["metadata"]["deletionTimestamp"].is_null());
+}
+
+#[tokio::test]
 async fn broken_files_are_reported_and_prune_nothing() {
     let mut master = stopped_master();
     write_manifest(&master, "a.yaml", &config_maps(&["one", "two"], "a"));
