@@ -77,6 +77,9 @@ pub(crate) enum Cause {
     #[error("{UNREACHABLE}; check its address, its certificate and the network")]
     Unreachable,
 
+    #[error("{UNREACHABLE}; its server fails requests, and may be busy or over a limit")]
+    NotServed,
+
     #[error("access was denied; check the backup repository's credentials and permissions")]
     Denied,
 
@@ -129,6 +132,22 @@ const SIGNS: &[(Cause, &[&str])] = &[
 /// A backup removes its lock and its provisional snapshot, which another job may just have listed.
 const SHORT_LIVED_SIGNS: &[&str] = &["load(<lock/", "load(<snapshot/", "failed to load snapshot"];
 
+/// What restic says between a request that has failed and the reason.
+pub(super) const RETRY_SIGN: &str = " returned error, retrying after ";
+/// The reasons for a failed request that lie in the stored file: it is gone, too short or unreadable.
+const FILE_SIGNS: &[&str] =
+    &["does not exist", "no such file", "eof", "range", "too short", "input/output error"];
+
+/// Whether a line reports a request that has failed for a reason which says nothing about the stored files.
+fn is_failure_of_server(line: &str) -> bool {
+    let of_load = || line.starts_with("load(<").then(|| line.split_once(") failed: ")).flatten();
+    let Some((_, reason)) = line.split_once(RETRY_SIGN).or_else(of_load) else { return false };
+
+    let of_damage = SIGNS.iter().filter(|(cause, _)| *cause == Cause::Damaged);
+    let mut signs = of_damage.flat_map(|(_, signs)| *signs).chain(FILE_SIGNS);
+    !signs.any(|sign| reason.contains(sign))
+}
+
 impl Cause {
     pub(super) fn of(message: &str) -> Self {
         let message = message.to_ascii_lowercase();
@@ -138,10 +157,40 @@ impl Cause {
 
         match known {
             _ if is_absent && is_short_lived => Self::Overtaken,
+            // Providers have countless messages, and a check calls each file that it cannot get an error.
+            None | Some((Self::Damaged, _)) if message.lines().any(is_failure_of_server) => {
+                Self::NotServed
+            }
             Some(&(cause, _)) => cause,
             None if is_absent && message.contains("unable to open config file") => Self::Missing,
             None if is_absent && message.contains("load(<data/") => Self::Damaged,
             None => Self::Other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_the_server_refuses_is_no_damage() {
+        for (reason, expected) in [
+            ("Please reduce your request rate.", Cause::NotServed),
+            (
+                "Cannot download file, download bandwidth or transaction cap exceeded.",
+                Cause::NotServed,
+            ),
+            ("502 Bad Gateway", Cause::NotServed),
+            ("The specified key does not exist.", Cause::Damaged),
+            ("ReadFull: unexpected EOF", Cause::Damaged),
+            ("ciphertext verification failed", Cause::Damaged),
+        ] {
+            for words in [" returned error, retrying after 1s", " failed"] {
+                let request = format!("Load(<data/1f>, 90, 0){words}: {reason}");
+                let output = format!("{request}\nFatal: repository contains errors");
+                assert_eq!(Cause::of(&output), expected, "{request}");
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal};
 use serde::Deserialize;
 
-use super::error::{Cause, Error, Result};
+use super::error::{Cause, Error, RETRY_SIGN, Result};
 use crate::stdx::os::memory::private_bytes;
 use crate::volume_worker::limits;
 use crate::volume_worker::tree::At;
@@ -22,7 +22,6 @@ const TICK: Duration = Duration::from_millis(50);
 const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// With restic's backoff, this many failures of one request take 10 to 30 seconds.
 const FAILURES_MAX: usize = 6;
-const RETRY_SIGN: &str = " returned error, retrying after ";
 /// Go's runtime reads and writes a little even while the program waits.
 const ACTIVITY_BYTES_MIN: u64 = 64 << 10;
 /// `restic backup` has saved a snapshot that lacks some files. Other commands use the code for other faults.
