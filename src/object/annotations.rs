@@ -36,6 +36,8 @@ pub(crate) const DEVICES: &str = "clusterd.io/devices";
 /// On a pod: the volumes, separated by commas, that get the image's files at their mount path while they are
 /// empty.
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
+/// On a pod: flags for its emptyDir volumes in memory, as in `tmp=noexec,tmp=nosuid`.
+pub(crate) const MOUNT_FLAGS: &str = "clusterd.io/mount-flags";
 /// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for

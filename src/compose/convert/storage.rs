@@ -19,10 +19,15 @@ use super::{
 };
 use crate::compose::mounted::File;
 use crate::compose::project::model::{self, Data, FileMount, Mount};
-use crate::object::annotations::{COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable};
+use crate::object::annotations::{
+    COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable, MOUNT_FLAGS,
+};
 
 /// The annotation with a PVC's name in the Compose file.
 const VOLUME_NAME: &str = "stack.clusterd.io/volume";
+
+/// The mount options that forbid something besides writing. A node applies them to a tmpfs.
+const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
 
 /// Where the content of a secret or a config is.
 struct StoredData {
@@ -75,6 +80,29 @@ fn option<'a>(options: &'a str, name: &str) -> Option<&'a str> {
     options.split(',').find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
 }
 
+/// Whether mount options have `flag`. A later `opposite` undoes it, as `rw` does `ro`.
+fn has_flag(options: &str, flag: &str, opposite: &str) -> bool {
+    options.rsplit(',').find(|option| [flag, opposite].contains(option)) == Some(flag)
+}
+
+fn restrictions(options: &str) -> impl Iterator<Item = &'static str> {
+    RESTRICTIONS.into_iter().filter(|flag| has_flag(options, flag, &flag["no".len()..]))
+}
+
+/// Returns the mount options that have no effect, if there are any. Those with a value start with `known`.
+fn idle_options(options: &str, known: &str) -> Option<String> {
+    let is_handled = |option: &&str| {
+        ["", "ro", "rw", "exec", "suid", "dev"].contains(option)
+            || RESTRICTIONS.contains(option)
+            || option.starts_with(known)
+    };
+    // An option may be a password.
+    let idle = options.split(',').filter(|option| !is_handled(option));
+    let names =
+        Vec::from_iter(idle.map(|option| option.split_once('=').map_or(option, |(name, _)| name)));
+    (!names.is_empty()).then(|| format!("these options have no effect: {}", names.join(", ")))
+}
+
 fn size_option(options: &str) -> Option<Quantity> {
     option(options, "size").map(size_quantity)
 }
@@ -123,11 +151,12 @@ impl Converter<'_> {
 
         for entry in &service.tmpfs {
             let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
-            if options.split(',').any(|one| !matches!(one, "" | "rw") && !one.starts_with("size="))
-            {
-                self.warn("tmpfs", "of the options, only size has an effect");
+            if let Some(text) = idle_options(options, "size=") {
+                self.warn("tmpfs", &text);
             }
-            self.mount(tmpfs(size_option(options)), mount_at(target, false));
+            let mount = mount_at(target, has_flag(options, "ro", "rw"));
+            let name = self.mount(tmpfs(size_option(options)), mount);
+            self.restrict(&name, options);
         }
         if let Some(size) = service.shm_size.filter(|size| *size > 0) {
             self.mount(tmpfs(Some(quantity(size))), mount_at("/dev/shm", false));
@@ -154,6 +183,18 @@ impl Converter<'_> {
         name
     }
 
+    fn add_to_list(&mut self, annotation: &str, item: String) {
+        let list =
+            self.pod_metadata.annotations.get_or_insert_default().entry(annotation.to_owned());
+        list.and_modify(|others| others.extend([",", &item])).or_insert(item);
+    }
+
+    /// Has the node apply the restrictions among the mount options of a tmpfs.
+    fn restrict(&mut self, volume: &str, options: &str) {
+        restrictions(options)
+            .for_each(|flag| self.add_to_list(MOUNT_FLAGS, format!("{volume}={flag}")));
+    }
+
     fn convert_image_mount(&mut self, mount: &Mount) {
         let image = ImageVolumeSource { reference: mount.source.clone(), pull_policy: None };
         let volume = Volume { image: Some(image), ..Volume::default() };
@@ -172,7 +213,11 @@ impl Converter<'_> {
         };
         let is_claim = source.persistent_volume_claim.is_some();
         let is_new = is_claim || source.empty_dir.is_some();
-        self.is_exclusive |= named.is_some() && !mount.read_only;
+        let is_tmpfs = named.is_some() && source.empty_dir.is_some();
+        let options =
+            named.and_then(|(_, volume)| volume.driver_opts.get("o")).map_or("", String::as_str);
+        let is_read_only = mount.read_only || has_flag(options, "ro", "rw");
+        self.is_exclusive |= named.is_some() && !is_read_only;
 
         let is_ours = named.is_some_and(|(_, volume)| !volume.external);
         let deploy = &self.service.deploy;
@@ -189,24 +234,25 @@ impl Converter<'_> {
                 key,
                 "an anonymous volume is emptied by each update; name it to keep its data",
             );
-        } else if source.empty_dir.is_some() && self.is_mounted_by_other_pods(mount) {
+        } else if is_tmpfs && self.is_mounted_by_other_pods(mount) {
             self.warn(
                 key,
                 "each pod gets a tmpfs of its own; remove driver_opts to share the volume",
             );
         }
 
-        let mut entry = mount_at(&mount.target, mount.read_only);
+        let mut entry = mount_at(&mount.target, is_read_only);
         entry.sub_path = mount.volume.subpath.clone();
         if let Some((name, _)) = named {
             entry.name = object_name(name);
         }
 
         let name = self.mount(source, entry);
+        if is_tmpfs {
+            self.restrict(&name, options);
+        }
         if is_new && !mount.volume.nocopy && mount.volume.subpath.is_none() {
-            let annotations = self.pod_metadata.annotations.get_or_insert_default();
-            let list = annotations.entry(COPY_FROM_IMAGE.to_owned());
-            list.and_modify(|others| others.extend([",", &name])).or_insert(name);
+            self.add_to_list(COPY_FROM_IMAGE, name);
         }
     }
 
@@ -229,10 +275,19 @@ impl Converter<'_> {
         let setting = |name: &str| volume.driver_opts.get(name).map_or("", String::as_str);
         let device = setting("device");
         let options = setting("o");
+        // A container can open no device but those that it is given, so `nodev` always holds.
+        let mut refused = restrictions(options).filter(|flag| *flag != "nodev");
+        if let Some(flag) = refused.next().filter(|_flag| setting("type") != "tmpfs") {
+            let text = format!(
+                "a pod cannot mount this with {flag}; mount it so on the host, and bind that directory"
+            );
+            self.output.refuse(&location, &text);
+        }
+
         match (setting("type"), option(options, "addr")) {
             ("nfs" | "nfs4", Some(server)) => {
-                if options.contains(',') {
-                    self.output.warn(&location, "of the NFS options, only addr has an effect");
+                if let Some(text) = idle_options(options, "addr=") {
+                    self.output.warn(&location, &text);
                 }
 
                 let path = device.rsplit(':').next().unwrap_or_default().to_owned();

@@ -214,10 +214,16 @@ fn finish(
     resolve::project(&mut root, profiles, env, reader)?;
 
     // The stack's name replaces `name`, and `version` is only informative.
-    root.take("name");
+    let name = root.take("name");
     root.take("version");
 
     let mut project: Project = serde_json::from_value(root.to_json())?;
+    let directory = reader.project_directory.file_name().and_then(|name| name.to_str());
+    let name = name.as_ref().and_then(Node::text);
+    let name = name.as_deref().or(directory).unwrap_or("").to_lowercase();
+    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "_-".contains(c)), "");
+    name.trim_start_matches(['_', '-']).clone_into(&mut project.name_in_compose);
+
     project.warnings = reader.shared.unset_warnings();
     project.warnings.append(&mut reader.shared.warnings);
     support::report(&root, &mut project);

@@ -25,6 +25,9 @@ pub(crate) struct Project {
     /// The whole project as a Compose document, including the keys that have no field.
     #[serde(skip)]
     pub document: Value,
+    /// The name that Docker Compose gives the project by default.
+    #[serde(skip)]
+    pub name_in_compose: String,
     /// Unset variables and keys without effect, each with its location.
     #[serde(skip)]
     pub warnings: Vec<String>,

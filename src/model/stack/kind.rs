@@ -106,6 +106,9 @@ pub(crate) struct StackSpec {
     pub pull: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub prune: bool,
+    /// Whether a new volume may start empty in the place of one that has data.
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_volumes: bool,
     /// Whether it changes only variables. Images then stay, and so do the tasks whose settings are the same.
     #[serde(skip_serializing_if = "is_default")]
     pub variables_only: bool,

@@ -4,10 +4,12 @@
 //! |---|---|
 //! | [`kind`] | the Stack's spec and status |
 //! | [`parts`] | private data of any size, in Secrets |
+//! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
+pub(crate) mod data;
 pub(crate) mod images;
 pub(crate) mod kind;
 pub(crate) mod node_calls;

@@ -27,6 +27,24 @@ pub(super) fn mount(path: &Path, contents: Contents) -> Result<()> {
     })
 }
 
+/// Gives a mounted volume the flags that the annotation `list` has for it. Containers' mounts inherit them.
+pub(super) fn restrict(path: &Path, volume: &str, list: &str) -> Result<()> {
+    match flags_of(volume, list) {
+        flags if flags.is_empty() => Ok(()),
+        flags => rustix::mount::mount_remount(path, flags | MountFlags::BIND, ""),
+    }
+}
+
+fn flags_of(volume: &str, list: &str) -> MountFlags {
+    let own = list.split(',').filter_map(|entry| entry.strip_prefix(volume)?.strip_prefix('='));
+    MountFlags::from_iter(own.filter_map(|flag| match flag {
+        "noexec" => Some(MountFlags::NOEXEC),
+        "nosuid" => Some(MountFlags::NOSUID),
+        "nodev" => Some(MountFlags::NODEV),
+        _ => None,
+    }))
+}
+
 /// Mounts a tmpfs or a ramfs that suits `contents`. `mount` takes a file system's type and its options.
 fn mount_with(contents: Contents, mount: &mut dyn FnMut(&str, &str) -> Result<()>) -> Result<()> {
     let options = match contents {
@@ -63,6 +81,13 @@ mod tests {
 
         assert_eq!(result, Ok(()));
         last
+    }
+
+    #[test]
+    fn a_volume_gets_only_its_own_flags() {
+        let list = "tmp=noexec,tmp2=nodev,tmp=nosuid";
+        assert_eq!(flags_of("tmp", list), MountFlags::NOEXEC | MountFlags::NOSUID);
+        assert!(flags_of("run", list).is_empty());
     }
 
     #[test]

@@ -47,7 +47,9 @@ use self::host::HostError;
 use super::cgroups::CgroupLimits;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
+use crate::object::annotations::MOUNT_FLAGS;
 use crate::object::csi_migration::Plugin;
+use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The limit of the files that are written for one pod. Those of Secrets stay in the host's memory.
@@ -188,6 +190,12 @@ fn prepare_volume(
         match source.medium.as_deref().filter(|medium| medium.starts_with(huge_pages::MEDIUM)) {
             Some(medium) => huge_pages::set_up(&path, model, medium, group)?,
             None => host::set_up_empty_dir(&path, source, group, pod_memory(model, snapshot))?,
+        }
+        if let Some(list) = model.pod.annotation(MOUNT_FLAGS)
+            && source.medium.as_deref() == Some("Memory")
+        {
+            memory::restrict(&path, &volume.name, list)
+                .map_err(|errno| HostError::Io(errno.into()))?;
         }
         return Ok(path);
     }

@@ -43,6 +43,7 @@ pub mod hooks;
 mod http_exchange;
 pub mod http_get;
 mod kill;
+mod one_writer;
 mod ops;
 pub mod plan;
 pub(super) mod probe_types;

@@ -2,7 +2,7 @@
 //!
 //! Admission and resizing check and allocate under one lock, so two pods cannot take the same resources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
@@ -49,6 +49,8 @@ pub(super) enum Activity {
 struct SharedPodState {
     /// The pod with its allocated resources; `None` before admission and once they are released.
     allocated: Mutex<Option<Arc<core::Pod>>>,
+    /// The pod until its containers have stopped for good. That may be after it has left the API.
+    occupant: Mutex<Option<Arc<core::Pod>>>,
     request: Mutex<StopRequest>,
     activity: watch::Sender<Activity>,
     /// The resize that waits for room. Its worker must be woken when another pod releases resources.
@@ -89,6 +91,28 @@ impl PodRegistry {
     /// Returns the admitted pods that have not finished, with their allocated resources.
     pub(crate) fn active_pods(&self) -> Vec<Arc<core::Pod>> {
         list_active_pods(self, &self.states.lock())
+    }
+
+    /// Returns the pods of a namespace that are being stopped for good, and whose containers may still run.
+    pub(super) fn stopping_pods(&self, namespace: &str) -> Vec<Arc<core::Pod>> {
+        let listed = self.pods.list(namespace);
+        let wanted = listed.iter().filter(|pod| !pod.is_deleting()).map(|pod| pod.uid());
+        let wanted = BTreeSet::from_iter(wanted);
+        let states = self.states.lock();
+
+        let of_workers = states.iter().filter_map(|(uid, state)| {
+            let is_stopping =
+                !wanted.contains(uid.as_str()) || state.request.lock().termination.is_some();
+            state.occupant.lock().clone().filter(|pod| is_stopping && pod.namespace() == namespace)
+        });
+        // After a restart, the workers of running pods may not exist yet.
+        let others = listed.iter().filter(|pod| {
+            pod.is_deleting()
+                && was_admitted(pod)
+                && !is_terminal(pod)
+                && !states.contains_key(pod.uid())
+        });
+        of_workers.chain(others.cloned()).collect()
     }
 
     /// Whether a pod has a worker, without which it cannot be stopped.
@@ -155,6 +179,7 @@ impl Registration {
     pub(super) fn new(registry: &Arc<PodRegistry>, uid: &str) -> Self {
         let state = Arc::new(SharedPodState {
             allocated: Mutex::default(),
+            occupant: Mutex::default(),
             request: Mutex::default(),
             activity: watch::Sender::new(Activity::Running),
             pending_resize: Mutex::default(),
@@ -181,6 +206,12 @@ impl Registration {
     /// Records the allocated resources of an already admitted pod, without an admission check.
     pub(super) fn allocate(&self, pod: &Arc<core::Pod>) {
         *self.state.allocated.lock() = Some(pod.clone());
+        *self.state.occupant.lock() = Some(pod.clone());
+    }
+
+    /// Records that no container of the pod runs, or will start again.
+    pub(super) fn vacate(&self) {
+        *self.state.occupant.lock() = None;
     }
 
     /// Releases the pod's resources to other pods.

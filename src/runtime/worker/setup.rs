@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, ReadySandbox, plan};
+use super::{RETRY, ReadySandbox, one_writer, plan};
 use crate::client::{Target, WriteOptions};
 use crate::object::rehearsal::RUN_UNCONFINED;
 use crate::object::{Gvr, Status, meta, time};
@@ -179,6 +179,12 @@ pub(super) async fn set_up_pod(
     {
         kubelet.pod_event(model, EventType::Warning, "NetworkNotReady", reason.clone());
         return Err(SetupError::Network(anyhow::anyhow!(reason)));
+    }
+
+    if !is_adopted {
+        one_writer::wait_for_predecessors(kubelet, model, stop)
+            .await
+            .ok_or(SetupError::Terminating)?;
     }
 
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.

@@ -78,6 +78,9 @@ impl Worker {
     /// container runs.
     pub(super) fn publish_activity(&self, is_finished: bool) {
         let is_running = self.has_running_containers();
+        if !is_running && self.has_ended_for_good() {
+            self.registration.vacate();
+        }
         if self.gone || (!is_running && self.has_ended_for_good()) {
             self.registration.release();
         } else {

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`source`] | converts the project, or reads the revision to restore |
 //! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
+//! | [`volumes`] | refuses a new volume that would leave the data of a renamed one behind |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`images`] | finds the image for which each name stands |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
@@ -19,6 +20,7 @@ mod kept_tasks;
 mod room;
 pub(super) mod source;
 mod updates;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -37,6 +37,7 @@ impl Preparation<'_> {
         let mut warnings = draft.project.warnings.clone();
         let (mut record, more) = render(draft).await?;
         warnings.extend(more);
+        self.check_renamed_volumes(&record)?;
 
         let notes =
             if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };

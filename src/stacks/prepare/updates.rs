@@ -5,7 +5,6 @@
 //! harm if it runs twice, so it stops first.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
@@ -16,9 +15,11 @@ use crate::compose::record::{Record, ServiceRecord};
 use crate::compose::routes::ports::FIRST_EPHEMERAL;
 use crate::model::predicates::host_ports;
 use crate::model::request_path::Socket;
+use crate::model::stack::data::write_same_files;
 use crate::model::stack::pods::Counts;
 use crate::object::annotations::{PLACEHOLDER_PORT, TRIAL, TRIAL_PORTS_MAX};
 use crate::object::{Value, meta};
+use crate::stacks::error::{Error, Result};
 use crate::stacks::nodes;
 use crate::stacks::objects::{
     SERVICE, WORKLOADS, is_among, items, kind, pod_of, recreates, service_label, set_annotation,
@@ -31,6 +32,8 @@ use crate::stacks::plan::routes::{self, Backend, port_number};
 pub(super) struct Outlook<'a> {
     /// The live workloads that it removes, each with its pod.
     removed: Vec<(&'a Value, Pod)>,
+    /// The live workloads that stay although it lacks them, and that have pods or will get some.
+    left: Vec<(&'a Value, Pod)>,
     /// The services to which a host name moves from another service.
     successors: BTreeSet<String>,
     /// The revision's Services, and the backends of its routes, by the name of the Service.
@@ -40,18 +43,50 @@ pub(super) struct Outlook<'a> {
 
 impl Preparation<'_> {
     pub(super) fn outlook(&self, record: &Record, prune: bool) -> Outlook<'_> {
-        let (removed, _) = obsolete(record, &self.live, prune);
+        let (removed, mut left) = obsolete(record, &self.live, prune);
+        left.retain(|object| {
+            is_among(object, &WORKLOADS)
+                && Counts::of(object).wanted > 0
+                && !self.live.has_finished(object)
+        });
         let removed = removed.into_iter().filter(|object| is_among(object, &WORKLOADS));
         let services = record.objects.iter().filter(|object| SERVICE.matches(object));
 
         Outlook {
             removed: removed.map(|workload| (workload, pod_of(workload))).collect(),
+            left: left.into_iter().map(|workload| (workload, pod_of(workload))).collect(),
             successors: routes::waiting_hosts(record, &self.live).into_values().flatten().collect(),
             services: services
                 .map(|service| (meta::name(service).to_owned(), service.clone()))
                 .collect(),
             backends: routes::by_service(&record.objects),
         }
+    }
+
+    /// Keeps a new service from running beside a former one that writes to the same files. That is usually
+    /// the same service under its earlier name, and no revision has asked for both.
+    pub(super) fn check_other_writers(
+        &self,
+        outlook: &Outlook<'_>,
+        adapted: &mut Adapted,
+    ) -> Result<()> {
+        let Adapted { manifest, progress, .. } = adapted;
+        if outlook.left.is_empty() || !stops_first(manifest) {
+            return Ok(());
+        }
+
+        let pod = pod_of(manifest);
+        for (other, _) in outlook.left.iter().filter(|(_, other)| write_same_files(&pod, other)) {
+            if !self.is_rollback() {
+                let [new, old] = [service_label(manifest), service_label(other)];
+                return Err(Error::Refused(format!(
+                    "{new} would write to the same files as {old}, which runs but is not in the file; pass \
+                     --prune if {new} replaces it, or else enable the profile or file that has {old}"
+                )));
+            }
+            progress.replaces.insert(meta::uid(other).to_owned());
+        }
+        Ok(())
     }
 
     /// Sets the order and the trial of an update, and names the workloads that must make way for it.
@@ -160,32 +195,12 @@ fn share_data_or_port(first: &Pod, second: &Pod) -> bool {
     let uses_host_network =
         |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
     let other_ports = host_ports(second);
-    let other_data = written_data(second);
 
     (uses_host_network(first) && uses_host_network(second))
         || host_ports(first)
             .iter()
             .any(|port| other_ports.iter().any(|other| port.conflicts(other)))
-        || written_data(first).iter().any(|data| {
-            other_data.iter().any(|other| data.starts_with(other) || other.starts_with(data))
-        })
-}
-
-/// Returns the host paths that a pod may write to, and the names of such PVCs as relative paths.
-fn written_data(pod: &Pod) -> Vec<&Path> {
-    let Some(spec) = &pod.spec else { return Vec::new() };
-    let mounts =
-        spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
-    let written = BTreeSet::from_iter(
-        mounts.filter(|mount| mount.read_only != Some(true)).map(|mount| &mount.name),
-    );
-
-    let volumes = spec.volumes.iter().flatten().filter(|volume| written.contains(&volume.name));
-    let sources = volumes.filter_map(|volume| {
-        let claim = volume.persistent_volume_claim.as_ref().map(|claim| &claim.claim_name);
-        claim.or(volume.host_path.as_ref().map(|host| &host.path))
-    });
-    sources.filter(|source| !source.ends_with(".sock")).map(Path::new).collect()
+        || write_same_files(first, second)
 }
 
 /// Returns the container ports that a Service lists, for one protocol or for all.

@@ -9,7 +9,7 @@ use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of, parse_name};
 use super::project::{ProjectFlags, Submission, report_refused_routes};
-use super::{build, definitions, local_node, sites, variables};
+use super::{build, definitions, docker_volumes, local_node, sites, variables};
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
@@ -29,6 +29,9 @@ pub(crate) struct Deploy {
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
+    /// Let new volumes start empty, although Docker or the stack has data that seems to be theirs
+    #[arg(long)]
+    new_volumes: bool,
     /// When to pull the images that are not built, whatever their pull_policy; alone, it means always
     #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "always")]
     #[arg(value_parser = ["always", "missing", "never"])]
@@ -67,6 +70,9 @@ impl Deploy {
         // Convert before building, so that an unsupported key is reported at once.
         let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
         let (record, _) = draft.render()?;
+        if submission.spec.local_node.is_some() && !self.new_volumes {
+            docker_volumes::check_none_is_left_behind(stack, &project, &record).await?;
+        }
 
         // A session lists the server's kinds only once, so a new one may be needed.
         let has_routers =
@@ -126,6 +132,7 @@ impl Deploy {
         }
 
         spec.prune = self.prune;
+        spec.new_volumes = self.new_volumes;
         spec.pull.clone_from(&self.pull);
         Ok((project, submission))
     }

@@ -14,12 +14,14 @@
 //! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
 //! | `listing`, `logs`, `remove` | `stack ls`, `ps` and `history`; `stack logs`; `stack rm` |
 //! | `objects` | lists the objects of a stack |
+//! | `docker_volumes` | finds the volumes that Docker has for the project |
 //! | `import` | copies a Docker volume into a PVC |
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
 mod definitions;
 pub(super) mod deploy;
+mod docker_volumes;
 mod failure;
 mod files;
 mod follow;

@@ -294,7 +294,13 @@ async fn edited(
         .read(&stack.session.http, stack.namespace)
         .await?;
     let old_spec = record.spec.unwrap_or_default();
-    let old_spec = StackSpec { prune: false, pull: None, variables_only: true, ..old_spec };
+    let old_spec = StackSpec {
+        prune: false,
+        pull: None,
+        new_volumes: false,
+        variables_only: true,
+        ..old_spec
+    };
 
     let reload = |edits: &Edits| {
         let (mut project, source) = project::reload(&old.source, edits.clone())?;

@@ -425,6 +425,35 @@ fn files_keep_their_owner_and_mode_unless_the_service_gives_others() {
 }
 
 #[test]
+fn protective_mount_options_take_effect_or_are_refused() {
+    let with = |options: &str| {
+        let text = format!(
+            "{{volumes: {{v: {{driver_opts: {{{options}}}}}}}, services: {{web: {{image: x, volumes: ['v:/v']}}}}}}"
+        );
+        try_convert(&text, &inputs())
+    };
+    let is_read_only =
+        |options| container(&with(options).unwrap())["volumeMounts"][0]["readOnly"] == true;
+    assert!(is_read_only("type: none, o: 'bind,ro', device: /srv"));
+    assert!(is_read_only("type: nfs, o: 'addr=192.0.2.1,ro', device: ':/srv'"));
+    assert!(!is_read_only("type: none, o: 'bind,ro,rw', device: /srv"));
+    assert!(with("type: none, o: 'bind,noexec', device: /srv").err().unwrap().contains("noexec"));
+    assert_eq!(
+        pod_annotations(&with("type: tmpfs, o: noexec").unwrap())["clusterd.io/mount-flags"],
+        "v=noexec"
+    );
+
+    let manifests = web("tmpfs: ['/tmp:ro,noexec,nosuid,size=1m']");
+    let mount = &container(&manifests)["volumeMounts"][0];
+    let name = mount["name"].as_str().unwrap();
+    assert_eq!(
+        pod_annotations(&manifests)["clusterd.io/mount-flags"],
+        format!("{name}=noexec,{name}=nosuid")
+    );
+    assert!(mount["readOnly"] == true && manifests.warnings.is_empty());
+}
+
+#[test]
 fn volumes_that_keep_or_share_nothing_get_warnings() {
     assert!(web("volumes: [/data]").warnings[0].contains("anonymous volume"));
 

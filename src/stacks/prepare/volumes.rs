@@ -1,0 +1,81 @@
+//! Keeps a service from starting on a new, empty volume while its data is in one that the project has dropped.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Preparation;
+use crate::compose::record::Record;
+use crate::object::annotations::STACK_LABEL;
+use crate::object::{Value, meta};
+use crate::stacks::error::{Error, Result};
+use crate::stacks::objects::{PVC, items, label, service_label, template};
+
+/// Returns the PVCs that a workload mounts, by their paths in the container.
+fn mounted_claims(workload: &Value) -> BTreeMap<&str, &str> {
+    let spec = &template(workload)["spec"];
+    let claims = BTreeMap::from_iter(items(&spec["volumes"]).iter().filter_map(|volume| {
+        Some((volume["name"].as_str()?, volume["persistentVolumeClaim"]["claimName"].as_str()?))
+    }));
+
+    let mounts = items(&spec["containers"][0]["volumeMounts"]).iter();
+    let mounts = mounts.filter_map(|mount| {
+        Some((mount["mountPath"].as_str()?, *claims.get(mount["name"].as_str()?)?))
+    });
+    mounts.collect()
+}
+
+impl Preparation<'_> {
+    /// Fails if a new PVC seems to be an existing one under another name.
+    pub(super) fn check_renamed_volumes(&self, record: &Record) -> Result<()> {
+        if self.stack.spec.new_volumes {
+            return Ok(());
+        }
+
+        let mut unused =
+            BTreeMap::from_iter(self.claims.iter().map(|claim| (meta::name(claim), claim)));
+        let wanted = record.objects.iter().filter(|object| PVC.matches(object)).map(meta::name);
+        let new = BTreeSet::from_iter(wanted.filter(|name| unused.remove(name).is_none()));
+        for external in record.external.iter().filter(|external| external.kind == PVC.name) {
+            unused.remove(external.name.as_str());
+        }
+        unused.retain(|_, claim| !meta::is_deleting(claim) && claim["status"]["phase"] == "Bound");
+        if new.is_empty() || unused.is_empty() {
+            return Ok(());
+        }
+
+        let services = record.services.values().map(|service| service_label(&service.manifest));
+        let services = BTreeSet::from_iter(services);
+        let live = Vec::from_iter(
+            self.live.workloads().map(|live| (service_label(live), mounted_claims(live))),
+        );
+
+        for (name, service) in &record.services {
+            let own = service_label(&service.manifest);
+            for (path, claim) in mounted_claims(&service.manifest)
+                .into_iter()
+                .filter(|(_, claim)| new.contains(claim))
+            {
+                // The service may have been renamed too. After `stack rm`, nothing tells where a PVC was.
+                let mut earlier =
+                    live.iter().filter(|(label, _)| *label == own || !services.contains(label));
+                let former = match live.is_empty() {
+                    true => {
+                        unused.values().find(|claim| label(claim, STACK_LABEL) == self.scope().name)
+                    }
+                    false => earlier.find_map(|(_, mounts)| unused.get(mounts.get(path)?)),
+                };
+                if let Some(former) = former {
+                    return Err(left_behind(name, path, claim, former));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn left_behind(service: &str, path: &str, new: &str, former: &Value) -> Error {
+    let name = meta::name(former);
+    Error::Refused(format!(
+        "{service} would get the new, empty PVC {new} at {path}, and leave the PVC {name} behind; give \
+         the volume `name: {name}` to keep its data, or pass --new-volumes to start empty"
+    ))
+}
