@@ -70,8 +70,17 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
     let referenced = revisions.chain([&stack.spec.private_data, &rollout.record]).flatten();
     delete_parts(scope, &referenced.collect::<Vec<_>>(), stack.generation()).await?;
 
+    // The pass that follows deletes the dropped revision's Secrets, and counts again.
+    let lacks_room = lacks_room_for_secrets(scope, status).await?;
+    if lacks_room && history::drop_oldest(status) {
+        return Ok(());
+    }
+
     let as_author = async {
         let author = scope.author(&rollout.author).await?;
+        if lacks_room {
+            delete_idle_sets(&author).await?;
+        }
         delete_unused_data(&author, &stack.status).await?;
         sweep_builds(&author, status, time::parse(&rollout.author.time)).await
     };
@@ -81,10 +90,6 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
         Err(passing) => return Err(passing),
     }
 
-    // The pass that follows deletes the dropped revision's Secrets, and counts again.
-    if lacks_room_for_secrets(scope, status).await? && history::drop_oldest(status) {
-        return Ok(());
-    }
     status.deployment.iter_mut().for_each(|rollout| rollout.is_collected = true);
     Ok(())
 }
@@ -106,6 +111,21 @@ async fn lacks_room_for_secrets(scope: &Scope, status: &StackStatus) -> Result<b
     // The quota's own count follows a deletion only after a moment.
     let present = scope.select(&[SECRET], "").await?.len();
     Ok((present + needed) as i64 > limit)
+}
+
+/// Deletes the earlier ReplicaSets that have no pods, because each keeps the Secrets of its version.
+async fn delete_idle_sets(author: &Author) -> Result<()> {
+    let live = Live::read(&author.scope, &[]).await?;
+    for workload in live.workloads() {
+        let Some(current) = live.current_set(workload) else { continue };
+        for set in live.sets_of(workload).iter().filter(|set| meta::uid(set) != meta::uid(current))
+        {
+            if set["spec"]["replicas"] == 0 && live.owned_pods(set).is_empty() {
+                author.delete(set, Propagation::Background).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the records and the private data that are not `referenced`, unless a client has written them for a

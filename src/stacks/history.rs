@@ -95,6 +95,7 @@ pub(super) struct Acceptance {
     pub expected: BTreeSet<String>,
     /// The labels of the tasks that count as finished, although it does not run them.
     pub tasks: BTreeSet<String>,
+    pub long_tasks: BTreeSet<String>,
     /// The UIDs of the unfinished tasks that it stops.
     pub abandoned_tasks: BTreeSet<String>,
     pub changes: Vec<String>,
@@ -111,6 +112,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     revision.private_data =
         restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
     revision.tasks = found.tasks;
+    revision.long_tasks = found.long_tasks;
     revision.record = Some(record.clone());
     revision.changes = found.changes;
     status.expected_services = found.expected;
@@ -216,7 +218,11 @@ fn protected(status: &StackStatus) -> [Option<u32>; 4] {
 
 /// Drops the oldest revision that has a record, unless all are protected. Returns whether it has.
 pub(super) fn drop_oldest(status: &mut StackStatus) -> bool {
-    let protected = protected(status);
+    // After a refused request, a plain rollback restores the revision that runs. The one before it stays too.
+    let latest = status.latest_accepted().map_or(0, |latest| latest.number);
+    let before = last_success_before(&status.history, latest).map(|before| before.number);
+
+    let protected = [&protected(status)[..], &[before]].concat();
     let oldest = status.history.iter().position(|revision| {
         revision.record.is_some() && !protected.contains(&Some(revision.number))
     });

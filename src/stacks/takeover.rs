@@ -13,7 +13,6 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::error::{Error, Result};
-use super::history;
 use super::live::Live;
 use super::objects::{
     DATA, NETWORK, PVC, ROUTES, WORKLOADS, image, is_among, items, kind, service_label,
@@ -21,6 +20,7 @@ use super::objects::{
 };
 use super::scope::{Context, Scope};
 use super::watches::{Workloads, find_stack};
+use super::{history, tasks};
 use crate::client::{Target, WriteOptions};
 use crate::compose::convert::{External, Workload};
 use crate::compose::names::short_hash;
@@ -84,23 +84,21 @@ pub(super) async fn import(scope: &Scope, status: &mut StackStatus) -> Result<()
     let latest =
         stored.latest.or_else(|| release_of(&live).filter(|_release| status.history.is_empty()));
 
-    let finished = live.workloads().filter(|workload| live.has_finished(workload));
-    let tasks = BTreeSet::from_iter(finished.map(|workload| service_label(workload).to_owned()));
+    let mut base = Revision { changes: vec!["taken over".to_owned()], ..Revision::default() };
+    for workload in live.workloads().filter(|workload| live.has_finished(workload)) {
+        tasks::add_finished(&mut base, &live, workload);
+    }
+
+    let finished = &base.tasks | &base.long_tasks;
     for (release, outcome) in [(stored.previous, Outcome::Succeeded), (latest, outcome)] {
         let Some(release) = release else { continue };
         let running = release.workloads.iter().map(|workload| service_label(&workload.object));
-        status.expected_services = &BTreeSet::from_iter(running.map(str::to_owned)) - &tasks;
+        status.expected_services = &BTreeSet::from_iter(running.map(str::to_owned)) - &finished;
         let record = Some(scope.write_record(record_of(release, &live)).await?);
 
         status.deployment = None;
-        status.history.push(Revision {
-            number: history::next_number(status),
-            changes: vec!["taken over".to_owned()],
-            outcome,
-            record,
-            tasks: tasks.clone(),
-            ..Revision::default()
-        });
+        let number = history::next_number(status);
+        status.history.push(Revision { number, outcome, record, ..base.clone() });
     }
     status.imported_history = digest;
     Ok(())

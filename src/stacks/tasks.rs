@@ -1,6 +1,6 @@
 //! Remembers the tasks that have finished, so that only a deployment runs them again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -8,12 +8,12 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use super::error::Result;
 use super::live::Live;
 use super::nodes;
-use super::objects::{DEPLOYMENT, annotation, label, service_label};
+use super::objects::{DEPLOYMENT, annotation, kind, label, service_label, template_hash};
 use super::plan::SETTLE_TIME;
 use super::scope::Scope;
 use crate::client::Target;
 use crate::compose::names::label_value;
-use crate::model::stack::kind::{FinishedTask, StackStatus};
+use crate::model::stack::kind::{FinishedTask, Revision, StackStatus};
 use crate::model::stack::node_calls::{Answer, Question};
 use crate::model::stack::pods::{self, Counts};
 use crate::object::annotations::{ENDED, ENDED_CONDITION, ended_mark};
@@ -40,31 +40,12 @@ pub(super) async fn note_finished(
         status.tasks.retain(|service, _| present.contains(service.as_str()));
     }
 
-    // The workload of a service that the latest revision has not applied belongs to an earlier one.
-    let services = status.deployment.iter().flat_map(|rollout| &rollout.services);
-    let unapplied = services.filter(|(_, progress)| progress.template.is_empty());
-    let unapplied = BTreeSet::from_iter(unapplied.map(|(name, _)| label_value(name)));
-
-    for workload in live.workloads().filter(|workload| !meta::is_deleting(workload)) {
+    classify(live, status);
+    for workload in live
+        .workloads()
+        .filter(|workload| !meta::is_deleting(workload) && live.has_finished(workload))
+    {
         let service = service_label(workload);
-        let latest = status.history.iter_mut().rfind(|revision| revision.record.is_some());
-        let finished =
-            latest.filter(|_revision| !unapplied.contains(service)).map(|latest| &mut latest.tasks);
-
-        if !live.has_finished(workload) {
-            // A server that has once ended is no task, and a rollback must restore it.
-            if let Some(tasks) = finished
-                && live.current_pods(workload).into_iter().any(pods::is_running)
-            {
-                tasks.remove(service);
-            }
-            continue;
-        }
-
-        if let Some(tasks) = finished {
-            tasks.insert(service.to_owned());
-            status.expected_services.remove(service);
-        }
         mark_as_ended(scope, live, workload).await?;
 
         let Some(pod) = live.new_pods(workload).into_iter().find(|pod| pods::has_completed(pod))
@@ -78,6 +59,51 @@ pub(super) async fn note_finished(
         }
     }
     Ok(())
+}
+
+/// Records in the latest revision which of its services have turned out to be tasks.
+fn classify(live: &Live, status: &mut StackStatus) {
+    let Some(latest) = status.history.iter_mut().rfind(|revision| revision.record.is_some()) else {
+        return;
+    };
+    let rollout = status.deployment.as_ref();
+    let applied = rollout.iter().flat_map(|rollout| &rollout.services);
+    let applied = BTreeMap::from_iter(
+        applied.map(|(name, progress)| (label_value(name), &progress.template)),
+    );
+
+    for workload in live.workloads().filter(|workload| !meta::is_deleting(workload)) {
+        // A workload that the revision has not applied belongs to an earlier one. A revision that has been
+        // taken over has no deployment, and a later request has applied nothing until it is accepted.
+        let service = service_label(workload);
+        if rollout.is_some()
+            && applied.get(service).is_none_or(|hash| **hash != template_hash(workload))
+        {
+            continue;
+        }
+
+        if live.has_finished(workload) {
+            add_finished(latest, live, workload);
+            status.expected_services.remove(service);
+        } else if live.current_pods(workload).into_iter().any(pods::is_running) {
+            latest.tasks.remove(service);
+            latest.long_tasks.remove(service);
+        }
+    }
+}
+
+/// Adds a workload that has finished to the tasks of a revision.
+pub(super) fn add_finished(revision: &mut Revision, live: &Live, workload: &Value) {
+    let service = service_label(workload).to_owned();
+    // Without its pods, nothing tells for how long it ran.
+    let pods = live.new_pods(workload);
+    let is_short = !pods.is_empty() && !pods.into_iter().any(was_long);
+
+    if kind(workload) == "Job" || is_short {
+        revision.tasks.insert(service);
+    } else if !revision.tasks.contains(&service) {
+        revision.long_tasks.insert(service);
+    }
 }
 
 /// Keeps a Deployment from replacing the pods of a task, once their nodes confirm that they ended by

@@ -22,8 +22,18 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
     meta::set(stack, &SUBMITTED, json!(submission));
 }
 
-/// Lets a patch that adds a project replace an earlier rollback, as `kubectl apply` needs.
-pub(super) fn drop_earlier_rollback(new: &mut Value, old: &Value) {
+/// Removes from a changed spec what was meant for the earlier request alone, and what a patch would keep.
+pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
+    // `ctl` writes new private data for each of its requests.
+    let data = &old["spec"]["privateData"];
+    if data.is_object() && new["spec"]["privateData"] == *data {
+        for field in
+            ["variablesOnly", "newVolumes"].into_iter().filter(|field| old["spec"][field] == true)
+        {
+            meta::remove(new, &["spec", field]);
+        }
+    }
+
     if !(old["spec"]["rollback"].is_object() && new["spec"]["project"].is_object()) {
         return;
     }

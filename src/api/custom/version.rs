@@ -221,7 +221,7 @@ impl Strategy for Version {
 
     fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
         if self.is_stack && new.get("spec") != old.get("spec") {
-            stack::drop_earlier_rollback(new, old);
+            stack::drop_earlier_request(new, old);
             stack::record_submission(write, new, meta::generation(old) + 1);
         }
 

@@ -147,13 +147,15 @@ impl<'a> Reader<'a> {
         // The stored values come first, because the file's lines may refer to them.
         let mut kept = stored.unwrap_or_default();
         self.shared.edit(&mut kept);
-        self.shared.follow_formulas(&mut kept, outer)?;
+        self.shared.env_file = Some(name.clone());
+        self.shared.follow_formulas(&mut kept)?;
         into.extend(kept.clone());
 
         let mut entries = Pairs::new();
         if self.has_file(path) || is_needed {
             entries = self.read_env(path, origin, *is_raw, outer, into)?;
         }
+        self.shared.env_file = None;
         if self.variable_files.contains(path) {
             entries.extend(self.shared.set_by_edits());
             into.extend(entries.clone());

@@ -127,7 +127,7 @@ fn load_with_edits(
     let (files, own) = find_files(options, &mut reader)?;
     let mut kept = reader.shared.stored.project.clone();
     kept.retain(|name, _| !own.has(name));
-    reader.shared.follow_formulas(&mut kept, &|name| own.get(name).cloned())?;
+    reader.shared.follow_formulas(&mut kept)?;
     reader.shared.stored.project.extend(kept);
 
     let environment = own.over(reader.shared.stored.project.clone());

@@ -46,13 +46,15 @@ pub(crate) struct Variables {
 }
 
 /// A line of an environment file that refers to other variables, as in `URL=pg://${PASSWORD}@db`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Formula {
+    /// The key of its `env_file`, or nothing for a variable of the project.
+    pub file: Option<String>,
     pub name: String,
     pub template: String,
-    /// The values that the template has used.
-    pub inputs: Pairs,
+    /// The variables that the template has asked for, and their values if they were set.
+    pub inputs: BTreeMap<String, Option<String>>,
     pub value: String,
 }
 
@@ -65,8 +67,11 @@ impl Variables {
 
     /// Keeps those of the formulas that give one of the values, each once.
     pub(super) fn set_formulas(&mut self, formulas: &[Formula]) {
-        let mut unexplained = self.all();
-        let kept = formulas.iter().filter(|it| unexplained.remove(&(&it.name, &it.value)));
+        let mut seen = BTreeSet::new();
+        let kept = formulas.iter().filter(|Formula { file, name, value, .. }| {
+            let values = file.as_ref().map_or(Some(&self.project), |file| self.files.get(file));
+            values.and_then(|values| values.get(name)) == Some(value) && seen.insert((file, name))
+        });
         self.formulas = kept.cloned().collect();
     }
 

@@ -477,3 +477,12 @@ fn a_stored_value_follows_the_variables_that_it_was_made_from() {
         }
     }
 }
+
+#[test]
+fn a_stored_value_does_not_follow_the_environment_of_another_machine() {
+    let file = ("compose.yaml", "services: {web: {image: web, environment: {DB: '${DB}'}}}");
+    let (_, first) = load_stored(&[file, (".env", "DB=shop_${USER:-ann}")], &Variables::default());
+
+    let (project, _) = load_stored(&[file, (".env", "USER=runner")], &first.variables);
+    assert_eq!(project.services["web"].environment, pairs(&[("DB", "shop_ann")]));
+}

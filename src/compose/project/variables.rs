@@ -57,6 +57,8 @@ pub(super) struct Shared {
     pub edits: Edits,
     /// The formulas of the values that this load has read or computed again.
     pub formulas: Vec<Formula>,
+    /// The key of the `env_file` that is being read, if it is one.
+    pub env_file: Option<String>,
     /// The first use of each variable that has neither a value nor a default.
     unset: BTreeMap<String, String>,
 }
@@ -69,6 +71,7 @@ impl Shared {
             stored: Variables::default(),
             edits: Edits::new(),
             formulas: Vec::new(),
+            env_file: None,
             unset: BTreeMap::new(),
         }
     }
@@ -82,29 +85,36 @@ impl Shared {
         }
     }
 
-    /// Computes those `kept` values again that were made from other variables of the stack, so that a URL
-    /// follows its password even where the file with both is missing.
-    pub(super) fn follow_formulas(&mut self, kept: &mut Pairs, outer: Lookup) -> Result<()> {
+    /// Computes those `kept` values of [`Self::env_file`] again that were made from a variable which
+    /// `stack env` has changed. A URL thus follows its password even where their file is missing.
+    ///
+    /// Other inputs, such as `USER`, keep the values of the machine that had the file.
+    pub(super) fn follow_formulas(&mut self, kept: &mut Pairs) -> Result<()> {
+        if self.edits.is_empty() {
+            return Ok(());
+        }
+
+        let mut changed = self.edits.clone();
         for mut formula in self.stored.formulas.clone() {
             let name = &formula.name;
-            if kept.get(name) != Some(&formula.value) || self.edits.contains_key(name) {
+            if formula.file != self.env_file
+                || kept.get(name) != Some(&formula.value)
+                || changed.contains_key(name)
+            {
                 continue;
             }
 
-            // Other inputs, such as `HOME`, stay those of the machine that had the file.
-            for (key, value) in formula.inputs.iter_mut().filter(|(key, _)| *key != name) {
-                let is_stored = self.stored.project.contains_key(key);
-                let edited = self.edits.get(key).cloned().flatten();
-                let of_project = is_stored.then(|| outer(key)).flatten();
-                if let Some(current) = edited.or(of_project).or_else(|| kept.get(key).cloned()) {
-                    *value = current;
-                }
+            for (key, value) in &mut formula.inputs {
+                *value = changed.get(key).unwrap_or(value).clone();
             }
+            let lookup = |key: &str| formula.inputs.get(key).cloned().flatten();
+            let value = self.expand(&formula.template, name, &lookup)?;
 
-            let lookup = |key: &str| formula.inputs.get(key).cloned();
-            formula.value = self.expand(&formula.template, name, &lookup)?;
-            kept.insert(name.clone(), formula.value.clone());
-            self.formulas.push(formula);
+            if value != formula.value {
+                kept.insert(name.clone(), value.clone());
+                changed.insert(name.clone(), Some(value.clone()));
+                self.formulas.push(Formula { value, ..formula });
+            }
         }
         Ok(())
     }
@@ -174,11 +184,11 @@ impl Shared {
         outer: Lookup,
     ) -> Result<String> {
         let stored = std::mem::take(&mut self.stored.project);
-        let inputs = RefCell::new(Pairs::new());
+        let inputs = RefCell::new(BTreeMap::new());
         let lookup = |key: &str| {
-            let value = outer(key).or_else(|| stored.get(key).cloned())?;
+            let value = outer(key).or_else(|| stored.get(key).cloned());
             inputs.borrow_mut().insert(key.to_owned(), value.clone());
-            Some(value)
+            value
         };
         let value = self.expand(template, place, &lookup)?;
         self.stored.project = stored;
@@ -186,7 +196,8 @@ impl Shared {
         let inputs = inputs.into_inner();
         if !inputs.is_empty() {
             let [name, template] = [name, template].map(str::to_owned);
-            self.formulas.push(Formula { name, template, inputs, value: value.clone() });
+            let file = self.env_file.clone();
+            self.formulas.push(Formula { file, name, template, inputs, value: value.clone() });
         }
         Ok(value)
     }

@@ -257,6 +257,9 @@ pub(crate) struct Revision {
     /// The labels of the services that were tasks, and finished in this revision.
     #[serde(skip_serializing_if = "is_default")]
     pub tasks: BTreeSet<String>,
+    /// The same for those that are no Jobs, and ran for so long that they may have been servers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub long_tasks: BTreeSet<String>,
 }
 
 impl Revision {

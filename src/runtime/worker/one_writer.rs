@@ -1,7 +1,7 @@
 //! Starts the pod of a stack's service only once its predecessor has stopped writing to the same files.
 //!
-//! A Deployment waits for the old pod only in an update. It replaces a pod that is deleted or evicted at once,
-//! while a database may still be writing its last checkpoint.
+//! A Deployment waits for the old pod only in an update. It replaces a pod that is deleted or evicted at
+//! once, while a database may still be writing its last checkpoint.
 
 use std::time::Duration;
 

@@ -2,13 +2,16 @@
 //!
 //! Such a task may be a migration that is outdated, or that belongs to a version which the user has given up.
 
+use k8s_openapi::api::core::v1::Pod;
+
 use super::Preparation;
-use crate::compose::record::Record;
+use crate::compose::record::{Record, ServiceRecord};
 use crate::model::stack::kind::{Phase, Revision, ServiceProgress};
-use crate::model::stack::pods::has_condition;
+use crate::model::stack::pods;
 use crate::object::{Value, meta};
 use crate::stacks::history::Acceptance;
 use crate::stacks::objects::{kind, service_label};
+use crate::stacks::plan::SETTLE_TIME;
 
 const NOT_AGAIN: &str = "is a task, and does not run again";
 
@@ -20,34 +23,72 @@ impl Preparation<'_> {
         record: &Record,
         latest: Option<&Record>,
     ) -> Acceptance {
-        let mut found = Acceptance { tasks: revision.tasks.clone(), ..Acceptance::default() };
-        let is_unfinished = |live: &&Value| {
-            !(self.live.has_finished(live)
-                || meta::is_deleting(live)
-                || live["spec"]["suspend"] == true)
-        };
-
+        let mut found = Acceptance::default();
         for (name, service) in &record.services {
             // With `restart: "no"`, a Job may also be a server. Release 0.4.0 did not record which it was.
-            let live = self.live.get(&service.manifest);
-            let has_ended = live.is_some_and(|live| has_condition(live, "Complete"));
-            let may_be_server =
-                !service.workload.runs_to_completion && record.spec.is_some() && !has_ended;
-
-            let is_job = kind(&service.manifest) == "Job" && !may_be_server;
-            if is_job || revision.tasks.contains(service_label(&service.manifest)) {
+            let is_task = kind(&service.manifest) == "Job"
+                && (service.workload.runs_to_completion || record.spec.is_none());
+            if self.is_done(revision, service, &mut found) || is_task {
                 found.services.insert(name.clone(), left_alone(NOT_AGAIN));
-                found.abandoned_tasks.extend(live.filter(is_unfinished).map(uid));
             }
         }
 
-        let added = latest.into_iter().flat_map(|latest| &latest.services);
-        let added = added.filter(|(name, service)| {
-            service.workload.runs_to_completion && !record.services.contains_key(*name)
-        });
-        let live = added.filter_map(|(_, service)| self.live.get(&service.manifest));
-        found.abandoned_tasks.extend(live.filter(is_unfinished).map(uid));
+        for (name, service) in latest.into_iter().flat_map(|latest| &latest.services) {
+            let Some(live) = self.live.get(&service.manifest) else { continue };
+            let is_unfinished = !self.live.has_finished(live) && live["spec"]["suspend"] != true;
+
+            // This deletes a workload, so whatever may be a server that runs well must stay.
+            let is_task = service.workload.runs_to_completion;
+            let is_abandoned = match record.services.contains_key(name) {
+                true => {
+                    let was_short =
+                        kind(live) != "Job" && found.tasks.contains(service_label(live));
+                    found.services.contains_key(name)
+                        && (is_task || was_short || self.keeps_failing(live))
+                }
+                false => is_task || self.keeps_failing(live),
+            };
+            found
+                .abandoned_tasks
+                .extend((is_unfinished && is_abandoned).then(|| meta::uid(live).to_owned()));
+        }
         found
+    }
+
+    /// Whether a service has finished in `revision`, which `found` then records. One that may have been a
+    /// server counts only while no version of it runs.
+    fn is_done(
+        &self,
+        revision: &Revision,
+        service: &ServiceRecord,
+        found: &mut Acceptance,
+    ) -> bool {
+        let label = service_label(&service.manifest).to_owned();
+        if revision.tasks.contains(&label) {
+            found.tasks.insert(label);
+            return true;
+        }
+
+        let has_ended =
+            self.live.get(&service.manifest).is_none_or(|live| self.live.has_finished(live));
+        let is_done = has_ended && revision.long_tasks.contains(&label);
+        found.long_tasks.extend(is_done.then_some(label));
+        is_done
+    }
+
+    /// Whether every pod of a workload's service is being restarted, and has not kept running since.
+    fn keeps_failing(&self, workload: &Value) -> bool {
+        let now = self.scope().context.clock.now();
+        let is_failing = |pod: &Pod| {
+            let running = pods::container(pod)
+                .and_then(|container| container.state.as_ref()?.running.as_ref());
+            let started = running.and_then(|running| running.started_at.as_ref());
+            pods::previous_run(pod).is_some_and(|run| run.exit_code != 0)
+                && started.is_none_or(|started| now < started.0 + SETTLE_TIME)
+        };
+
+        let all = self.live.pods_of(workload);
+        !all.is_empty() && all.iter().all(is_failing)
     }
 
     /// Leaves out the finished tasks of the latest revision whose settings are the same.
@@ -59,23 +100,16 @@ impl Preparation<'_> {
     ) {
         let Some(revision) = self.stack.status.latest_accepted() else { return };
         for (name, service) in &mut record.services {
-            let label = service_label(&service.manifest).to_owned();
-            let same = latest.services.get(name).filter(|earlier| {
-                earlier.workload.object == service.workload.object
-                    && revision.tasks.contains(&label)
-            });
-
-            if let Some(earlier) = same {
+            let same = latest
+                .services
+                .get(name)
+                .filter(|earlier| earlier.workload.object == service.workload.object);
+            if let Some(earlier) = same.filter(|earlier| self.is_done(revision, earlier, found)) {
                 *service = earlier.clone();
                 found.services.insert(name.clone(), left_alone(NOT_AGAIN));
-                found.tasks.insert(label);
             }
         }
     }
-}
-
-fn uid(workload: &Value) -> String {
-    meta::uid(workload).to_owned()
 }
 
 /// Returns the progress of a task that a deployment does not apply.

@@ -1,4 +1,4 @@
-//! Keeps a service from starting on a new, empty volume while its data is in one that the project has dropped.
+//! Keeps a service from starting on a new, empty volume while its data is in one that the file has dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 

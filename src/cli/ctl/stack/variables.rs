@@ -333,15 +333,7 @@ async fn edited(
         );
     }
 
-    if let Some(path) =
-        files::copied_paths(&project).difference(&files::copied_paths(&before)).next()
-    {
-        bail!(
-            "the project would then mount {}, which the cluster does not have; set the variable on the \
-             machine that has that path, and deploy from there",
-            path.display()
-        );
-    }
+    check_no_new_file(&before, &project)?;
 
     warnings.print(&project.warnings);
     spec.builds.retain(|service, _| project.services.contains_key(service));
@@ -359,4 +351,17 @@ async fn edited(
     data.proxy_files = old.proxy_files;
     Draft::new([stack.name, stack.namespace], &spec, data.clone(), &[])?.render()?;
     Ok((spec, data))
+}
+
+/// The cluster has only the files that the project mounted when it was deployed.
+fn check_no_new_file(before: &Project, project: &Project) -> Result<()> {
+    if let Some(path) = files::copied_paths(project).difference(&files::copied_paths(before)).next()
+    {
+        bail!(
+            "the project would then mount {}, which the cluster does not have; set the variable on the \
+             machine that has that path, and deploy from there",
+            path.display()
+        );
+    }
+    Ok(())
 }
