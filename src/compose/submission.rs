@@ -2,7 +2,7 @@
 //!
 //! `ctl` converts its own submission as the controller will, so that it finds errors before it builds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -59,6 +59,8 @@ pub(crate) fn start_timeout(spec: &StackSpec) -> Duration {
 pub(crate) struct Draft {
     pub project: Project,
     pub inputs: Inputs,
+    /// The names of the volumes in the project's files, even of those that no enabled service mounts.
+    pub declared_volumes: BTreeSet<String>,
     spec: StackSpec,
     variables: Variables,
 }
@@ -99,7 +101,8 @@ impl Draft {
             routes,
             ..Inputs::default()
         };
-        Ok(Self { project, inputs, spec: spec.clone(), variables: data.source.variables })
+        let Source { variables, declared_volumes, .. } = data.source;
+        Ok(Self { project, inputs, declared_volumes, spec: spec.clone(), variables })
     }
 
     /// Returns the record, which has no images yet, and the warnings of the conversion.

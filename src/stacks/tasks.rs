@@ -99,10 +99,11 @@ pub(super) fn add_finished(revision: &mut Revision, live: &Live, workload: &Valu
     let pods = live.new_pods(workload);
     let is_short = !pods.is_empty() && !pods.into_iter().any(was_long);
 
-    if kind(workload) == "Job" || is_short {
+    if !is_short && !revision.tasks.contains(&service) {
+        revision.long_tasks.insert(service.clone());
+    }
+    if is_short || kind(workload) == "Job" {
         revision.tasks.insert(service);
-    } else if !revision.tasks.contains(&service) {
-        revision.long_tasks.insert(service);
     }
 }
 

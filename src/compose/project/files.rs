@@ -5,7 +5,7 @@ use super::model::Pairs;
 use super::normalize::{self, Scope, clean};
 use super::source::{self, Node};
 use super::stored::{Disk, Source};
-use super::variables::{Environment, Lookup, Shared};
+use super::variables::{Environment, Lookup, PROJECT_NAME, Shared};
 use crate::stdx::encoding::text;
 use anyhow::{Result, anyhow, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +53,8 @@ pub(super) struct Reader<'a> {
     pub source: Source,
     /// The directory from which the stack's `env_file`s are named, so that they are the same on each machine.
     pub project_directory: PathBuf,
+    /// The value that this machine has for `COMPOSE_PROJECT_NAME`, which the stack's name replaces.
+    pub name_from_variable: Option<String>,
     disk: &'a dyn Disk,
     /// Messages name files relative to this directory.
     working_directory: PathBuf,
@@ -68,6 +70,7 @@ impl<'a> Reader<'a> {
             shared: Shared::new(),
             source: Source::default(),
             project_directory: working_directory.clone(),
+            name_from_variable: None,
             disk,
             working_directory,
             including: Vec::new(),
@@ -187,6 +190,8 @@ impl<'a> Reader<'a> {
                 self.read_env(file, origin, false, &|key| outer.get(key).cloned(), &mut variables)?;
             }
         }
+        self.name_from_variable =
+            self.name_from_variable.take().or(variables.get(PROJECT_NAME).cloned());
         Ok(outer.over(variables))
     }
 

@@ -175,6 +175,7 @@ fn find_files(options: &Options, reader: &mut Reader) -> Result<(Vec<PathBuf>, E
         given.iter().map(PathBuf::as_path).chain(fallback).map(|p| reader.absolute(p)).collect()
     };
 
+    reader.name_from_variable = options.environment.get(PROJECT_NAME).cloned();
     let mut given = options.environment.clone();
     reader.shared.edit(&mut given);
     given.extend(reader.shared.set_by_edits());
@@ -211,6 +212,12 @@ fn finish(
     env: &Environment,
     reader: &mut Reader,
 ) -> Result<Project> {
+    for (key, volume) in root.entries("volumes") {
+        reader
+            .source
+            .declared_volumes
+            .insert(volume.text_of("name").unwrap_or_else(|| key.clone()));
+    }
     resolve::project(&mut root, profiles, env, reader)?;
 
     // The stack's name replaces `name`, and `version` is only informative.
@@ -219,7 +226,7 @@ fn finish(
 
     let mut project: Project = serde_json::from_value(root.to_json())?;
     let directory = reader.project_directory.file_name().and_then(|name| name.to_str());
-    let name = name.as_ref().and_then(Node::text);
+    let name = reader.name_from_variable.take().or(name.as_ref().and_then(Node::text));
     let name = name.as_deref().or(directory).unwrap_or("").to_lowercase();
     let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "_-".contains(c)), "");
     name.trim_start_matches(['_', '-']).clone_into(&mut project.name_in_compose);

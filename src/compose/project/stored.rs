@@ -97,6 +97,8 @@ pub(crate) struct Source {
     pub variables: Variables,
     /// The names of the variables that the project refers to, even if they have no value.
     pub used: BTreeSet<String>,
+    /// The names of all volumes in the files, even of those that no enabled service mounts.
+    pub declared_volumes: BTreeSet<String>,
 }
 
 impl Source {

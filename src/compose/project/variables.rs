@@ -94,7 +94,15 @@ impl Shared {
             return Ok(());
         }
 
+        // An `env_file` may refer to the project's variables, which are computed first.
         let mut changed = self.edits.clone();
+        let of_project = self.formulas.iter().filter(|formula| formula.file.is_none());
+        for Formula { name, value, .. } in of_project.filter(|_formula| self.env_file.is_some()) {
+            if !kept.contains_key(name) {
+                changed.entry(name.clone()).or_insert_with(|| Some(value.clone()));
+            }
+        }
+
         for mut formula in self.stored.formulas.clone() {
             let name = &formula.name;
             if formula.file != self.env_file

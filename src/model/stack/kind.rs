@@ -257,7 +257,7 @@ pub(crate) struct Revision {
     /// The labels of the services that were tasks, and finished in this revision.
     #[serde(skip_serializing_if = "is_default")]
     pub tasks: BTreeSet<String>,
-    /// The same for those that are no Jobs, and ran for so long that they may have been servers.
+    /// Those that have ended after so long that they may have been servers. Only Jobs are in both sets.
     #[serde(skip_serializing_if = "is_default")]
     pub long_tasks: BTreeSet<String>,
 }

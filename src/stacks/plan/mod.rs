@@ -170,10 +170,14 @@ impl Planner<'_> {
         }
 
         if !self.rollout.prune {
-            for object in left
-                .into_iter()
-                .filter(|left| !self.rollout.abandoned_tasks.contains(meta::uid(left)))
-            {
+            let Rollout { services, abandoned_tasks, .. } = &*self.rollout;
+            let going =
+                services.values().flat_map(|progress| &progress.replaces).chain(abandoned_tasks);
+            let going = BTreeSet::from_iter(going.map(String::as_str));
+            let going = left.iter().filter(|object| going.contains(meta::uid(object)));
+            let going = BTreeSet::from_iter(going.map(|workload| service_label(workload)));
+
+            for object in left.iter().filter(|object| !going.contains(service_label(object))) {
                 let warning = format!(
                     "{} is no longer in the file; --prune removes it",
                     service_label(object)

@@ -86,7 +86,7 @@ impl Preparation<'_> {
                     adapted.progress.is_changed = revision.template != *template(current);
                 }
             }
-            None => self.check_other_writers(outlook, &mut adapted)?,
+            None => self.check_other_writers(service, outlook, &mut adapted).await?,
         }
 
         self.choose_update(service, outlook, keeps_trial, &mut adapted).await;

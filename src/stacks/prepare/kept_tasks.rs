@@ -2,6 +2,8 @@
 //!
 //! Such a task may be a migration that is outdated, or that belongs to a version which the user has given up.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Preparation;
@@ -14,6 +16,8 @@ use crate::stacks::objects::{kind, service_label};
 use crate::stacks::plan::SETTLE_TIME;
 
 const NOT_AGAIN: &str = "is a task, and does not run again";
+/// A container that has run for this long since its last crash is taken for a server that works.
+const ATTEMPT_MAX: Duration = Duration::from_secs(300);
 
 impl Preparation<'_> {
     /// Leaves out the tasks of the restored revision, and stops those that are still trying to finish.
@@ -41,8 +45,9 @@ impl Preparation<'_> {
             let is_task = service.workload.runs_to_completion;
             let is_abandoned = match record.services.contains_key(name) {
                 true => {
+                    let label = service_label(live);
                     let was_short =
-                        kind(live) != "Job" && found.tasks.contains(service_label(live));
+                        found.tasks.contains(label) && !found.long_tasks.contains(label);
                     found.services.contains_key(name)
                         && (is_task || was_short || self.keeps_failing(live))
                 }
@@ -64,27 +69,29 @@ impl Preparation<'_> {
         found: &mut Acceptance,
     ) -> bool {
         let label = service_label(&service.manifest).to_owned();
-        if revision.tasks.contains(&label) {
-            found.tasks.insert(label);
-            return true;
-        }
-
         let has_ended =
             self.live.get(&service.manifest).is_none_or(|live| self.live.has_finished(live));
-        let is_done = has_ended && revision.long_tasks.contains(&label);
-        found.long_tasks.extend(is_done.then_some(label));
+        let [is_task, was_long] =
+            [&revision.tasks, &revision.long_tasks].map(|set| set.contains(&label));
+
+        let is_done = is_task || (was_long && has_ended);
+        found.tasks.extend(is_task.then(|| label.clone()));
+        found.long_tasks.extend((is_done && was_long).then_some(label));
         is_done
     }
 
-    /// Whether every pod of a workload's service is being restarted, and has not kept running since.
+    /// Whether every pod of a workload's service has failed, and has not yet outlasted that run.
     fn keeps_failing(&self, workload: &Value) -> bool {
         let now = self.scope().context.clock.now();
         let is_failing = |pod: &Pod| {
             let running = pods::container(pod)
                 .and_then(|container| container.state.as_ref()?.running.as_ref());
             let started = running.and_then(|running| running.started_at.as_ref());
-            pods::previous_run(pod).is_some_and(|run| run.exit_code != 0)
-                && started.is_none_or(|started| now < started.0 + SETTLE_TIME)
+            let Some(failure) = pods::previous_run(pod).filter(|run| run.exit_code != 0) else {
+                return false;
+            };
+            let failed_after = pods::run_time(failure).unwrap_or_default().min(ATTEMPT_MAX);
+            started.is_none_or(|started| now < started.0 + failed_after + SETTLE_TIME)
         };
 
         let all = self.live.pods_of(workload);

@@ -35,9 +35,10 @@ impl Preparation<'_> {
         self.find_ports(&mut draft).await;
 
         let mut warnings = draft.project.warnings.clone();
+        let declared = std::mem::take(&mut draft.declared_volumes);
         let (mut record, more) = render(draft).await?;
         warnings.extend(more);
-        self.check_renamed_volumes(&record)?;
+        self.check_renamed_volumes(&record, &declared)?;
 
         let notes =
             if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };

@@ -65,18 +65,24 @@ impl Preparation<'_> {
 
     /// Keeps a new service from running beside a former one that writes to the same files. That is usually
     /// the same service under its earlier name, and no revision has asked for both.
-    pub(super) fn check_other_writers(
+    pub(super) async fn check_other_writers(
         &self,
+        service: &ServiceRecord,
         outlook: &Outlook<'_>,
         adapted: &mut Adapted,
     ) -> Result<()> {
         let Adapted { manifest, progress, .. } = adapted;
-        if outlook.left.is_empty() || !stops_first(manifest) {
+        if outlook.left.is_empty() {
             return Ok(());
         }
 
         let pod = pod_of(manifest);
-        for (other, _) in outlook.left.iter().filter(|(_, other)| write_same_files(&pod, other)) {
+        for (other, other_pod) in &outlook.left {
+            let is_rival =
+                may_be_rivals(service, manifest, other) && write_same_files(&pod, other_pod);
+            if !is_rival || self.have_run_together([manifest, other]).await? {
+                continue;
+            }
             if !self.is_rollback() {
                 let [new, old] = [service_label(manifest), service_label(other)];
                 return Err(Error::Refused(format!(
@@ -87,6 +93,20 @@ impl Preparation<'_> {
             progress.replaces.insert(meta::uid(other).to_owned());
         }
         Ok(())
+    }
+
+    /// Whether one revision of the history has the services of both workloads.
+    async fn have_run_together(&self, workloads: [&Value; 2]) -> Result<bool> {
+        for revision in self.stack.status.history.iter().rev() {
+            let record = self.scope().read_record_if_whole(revision.record.as_ref()).await?;
+            let services = record.iter().flat_map(|record| record.services.values());
+            let labels =
+                BTreeSet::from_iter(services.map(|service| service_label(&service.manifest)));
+            if workloads.iter().all(|workload| labels.contains(service_label(workload))) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Sets the order and the trial of an update, and names the workloads that must make way for it.
@@ -126,7 +146,7 @@ impl Preparation<'_> {
         }
 
         if progress.is_changed {
-            progress.replaces.extend(outlook.conflicts(manifest));
+            progress.replaces.extend(outlook.conflicts(service, manifest));
         }
         if is_job || !progress.replaces.is_empty() {
             return;
@@ -176,7 +196,7 @@ impl Preparation<'_> {
 
 impl Outlook<'_> {
     /// Returns the UIDs of the removed workloads beside which a new one cannot run.
-    fn conflicts(&self, manifest: &Value) -> Vec<String> {
+    fn conflicts(&self, service: &ServiceRecord, manifest: &Value) -> Vec<String> {
         let is_job = kind(manifest) == "Job";
         if self.removed.is_empty() || !(is_job || stops_first(manifest)) {
             return Vec::new();
@@ -185,9 +205,18 @@ impl Outlook<'_> {
         let pod = pod_of(manifest);
         let conflicting = self.removed.iter().filter(|(workload, other)| {
             service_label(workload) == service_label(manifest)
-                || (!is_job && share_data_or_port(&pod, other))
+                || (may_be_rivals(service, manifest, workload) && share_data_or_port(&pod, other))
         });
         conflicting.map(|(workload, _)| meta::uid(workload).to_owned()).collect()
+    }
+}
+
+/// Whether a new workload must not run beside a former one with the same data or port. A Job is usually a
+/// task, which may work on a server's files, but one with `restart: "no"` may be a renamed server.
+fn may_be_rivals(service: &ServiceRecord, manifest: &Value, former: &Value) -> bool {
+    match kind(manifest) {
+        "Job" => !service.workload.runs_to_completion && kind(former) == "Job",
+        _ => stops_first(manifest),
     }
 }
 

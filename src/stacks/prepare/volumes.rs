@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Preparation;
+use crate::compose::names::object_name;
 use crate::compose::record::Record;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
@@ -24,8 +25,12 @@ fn mounted_claims(workload: &Value) -> BTreeMap<&str, &str> {
 }
 
 impl Preparation<'_> {
-    /// Fails if a new PVC seems to be an existing one under another name.
-    pub(super) fn check_renamed_volumes(&self, record: &Record) -> Result<()> {
+    /// Fails if a new PVC seems to be an existing one under another name. `declared` has the file's volumes.
+    pub(super) fn check_renamed_volumes(
+        &self,
+        record: &Record,
+        declared: &BTreeSet<String>,
+    ) -> Result<()> {
         if self.stack.spec.new_volumes {
             return Ok(());
         }
@@ -36,6 +41,9 @@ impl Preparation<'_> {
         let new = BTreeSet::from_iter(wanted.filter(|name| unused.remove(name).is_none()));
         for external in record.external.iter().filter(|external| external.kind == PVC.name) {
             unused.remove(external.name.as_str());
+        }
+        for name in declared {
+            unused.remove(object_name(name).as_str());
         }
         unused.retain(|_, claim| !meta::is_deleting(claim) && claim["status"]["phase"] == "Bound");
         if new.is_empty() || unused.is_empty() {
@@ -48,22 +56,27 @@ impl Preparation<'_> {
             self.live.workloads().map(|live| (service_label(live), mounted_claims(live))),
         );
 
+        // After `stack rm`, nothing tells where a PVC was mounted, and a guess could swap two services' data.
+        if live.is_empty() {
+            unused.retain(|_, claim| label(claim, STACK_LABEL) == self.scope().name);
+            return if unused.is_empty() {
+                Ok(())
+            } else {
+                Err(unmatched(new, unused.into_keys()))
+            };
+        }
+
         for (name, service) in &record.services {
             let own = service_label(&service.manifest);
             for (path, claim) in mounted_claims(&service.manifest)
                 .into_iter()
                 .filter(|(_, claim)| new.contains(claim))
             {
-                // The service may have been renamed too. After `stack rm`, nothing tells where a PVC was.
+                // The service may have been renamed too.
                 let mut earlier =
                     live.iter().filter(|(label, _)| *label == own || !services.contains(label));
-                let former = match live.is_empty() {
-                    true => {
-                        unused.values().find(|claim| label(claim, STACK_LABEL) == self.scope().name)
-                    }
-                    false => earlier.find_map(|(_, mounts)| unused.get(mounts.get(path)?)),
-                };
-                if let Some(former) = former {
+                if let Some(former) = earlier.find_map(|(_, mounts)| unused.get(mounts.get(path)?))
+                {
                     return Err(left_behind(name, path, claim, former));
                 }
             }
@@ -77,5 +90,14 @@ fn left_behind(service: &str, path: &str, new: &str, former: &Value) -> Error {
     Error::Refused(format!(
         "{service} would get the new, empty PVC {new} at {path}, and leave the PVC {name} behind; give \
          the volume `name: {name}` to keep its data, or pass --new-volumes to start empty"
+    ))
+}
+
+fn unmatched<'a>(new: BTreeSet<&str>, unused: impl Iterator<Item = &'a str>) -> Error {
+    Error::Refused(format!(
+        "the stack would get new, empty PVCs ({}), and leave others behind ({}); if you have renamed a \
+         volume, give it the `name` of its PVC, or else pass --new-volumes",
+        Vec::from_iter(new).join(", "),
+        Vec::from_iter(unused).join(", ")
     ))
 }

@@ -16,7 +16,7 @@ use super::{SERVICE_LABEL, items, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::compose::names::label_value;
 use crate::compose::project::model::{Pairs, Project};
-use crate::compose::project::stored::{Edits, Source, Variables};
+use crate::compose::project::stored::{Edits, Formula, Source, Variables};
 use crate::compose::project::{self, read_variables};
 use crate::compose::record::Record;
 use crate::compose::routes::{Request, Routes};
@@ -67,12 +67,25 @@ pub(super) async fn load(
 
     let kept = source.kept.names();
     if !kept.is_empty() {
-        notice!("Keeping the stored value of {}, which this machine does not set.", joined(kept));
+        notice!(
+            "Keeping the stored value of {}, which this machine does not set.",
+            joined(kept.iter().copied())
+        );
     }
     let replaced = &stored.all() - &source.variables.all();
     let replaced = BTreeSet::from_iter(
         replaced.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name)),
     );
+    for Formula { name, inputs, .. } in &source.variables.formulas {
+        let is_kept = kept.contains(name.as_str());
+        if let Some(input) =
+            inputs.keys().find(|input| is_kept && replaced.contains(input.as_str()))
+        {
+            notice!(
+                "Warning: {name} was made from the former value of {input}; set {name} too, or use `stack env`"
+            );
+        }
+    }
     if !replaced.is_empty() {
         notice!("Replacing the stored value of {} with that of this machine.", joined(replaced));
     }
