@@ -10,6 +10,8 @@ pub(crate) const GROUP: &str = "stack.clusterd.io";
 pub(crate) const PLURAL: &str = "stacks";
 /// The user as which the controller reads objects, and writes its own records.
 pub(crate) const CONTROLLER: &str = "system:clusterd:stacks";
+/// The user agent of the requests that the controller makes as the author of a revision.
+pub(crate) const AUTHOR_AGENT: &str = "stack-author";
 /// The field manager of a stack's objects.
 pub(crate) const FIELD_MANAGER: &str = "clusterd-stack";
 /// Keeps a deleted Stack until its services have stopped. The API server adds it only at the deletion, so

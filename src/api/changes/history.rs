@@ -21,6 +21,7 @@ use crate::certificates::member;
 use crate::client::User;
 use crate::object::changes::compare::Comparison;
 use crate::object::changes::{Action, Change, template_checksum};
+use crate::object::stack::AUTHOR_AGENT;
 use crate::object::well_known::{MANIFESTS_USER, NODES_GROUP};
 use crate::object::{Value, meta};
 use crate::stdx::clock::SharedClock;
@@ -53,9 +54,11 @@ pub(crate) struct Write<'a> {
 
 impl Write<'_> {
     fn is_routine(&self) -> bool {
-        // Only one component's writes are recorded: it applies the files that a person has edited.
+        // A component's writes are recorded only if it applies a person's manifest file or stack.
+        let is_for_person =
+            self.attributes.user.name == MANIFESTS_USER || self.request.user_agent == AUTHOR_AGENT;
         let is_in_process = self.request.source.is_none();
-        (is_in_process && self.attributes.user.name != MANIFESTS_USER)
+        (is_in_process && !is_for_person)
             || self.attributes.subresource == "status"
             || matches!(
                 (self.kind.gvk.group.as_str(), self.kind.resource.as_str()),

@@ -224,7 +224,7 @@ pub(in crate::roles) fn component_client_factory(api: &Arc<Api>) -> components::
 pub(super) fn user_client_factory(api: &Arc<Api>) -> components::UserClients {
     let api = api.clone();
     Arc::new(move |user, term| {
-        let client = LocalClient::new(api.clone(), user, "stacks");
+        let client = LocalClient::new(api.clone(), user, crate::object::stack::AUTHOR_AGENT);
         match term {
             Some(term) => Arc::new(client.in_term(term)),
             None => Arc::new(client),

@@ -319,6 +319,10 @@ async fn a_confined_user_gets_no_pod_that_admission_refuses() {
     shop.write_project("command: one");
     shop.ctl("--as ci stack deploy shop");
     assert_eq!(shop.outcome().await["history"][2]["author"], "ci");
+    eventually("the change history names the author", async || {
+        shop.ctl("changes -n shop deploy/web").contains("ci created deployment/web")
+    })
+    .await;
 }
 
 #[tokio::test]
