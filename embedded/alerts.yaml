@@ -255,6 +255,19 @@ groups:
     annotations:
       summary: A file system is almost full.
       description: "{{ $labels.mountpoint }} on node {{ $labels.node }} has {{ $value | humanizePercentage }} free."
+  - alert: VolumeFillsDisk
+    # Of the volumes that have not grown, the largest counts.
+    expr: >-
+      topk by (node) (1, max by (node, namespace, persistentvolumeclaim)
+      (kubelet_volume_stats_used_bytes - 0.99 * min_over_time(kubelet_volume_stats_used_bytes[6h])))
+      and on (node) kube_node_status_condition{namespace="", condition="DiskPressure", status="true"} > 0
+    keep_firing_for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: A node's disk is almost full, and this volume has grown most.
+      description: >-
+        Node {{ $labels.node }} is short of disk space. Of its volumes, that of PVC
+        {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has grown most in 6 hours.
   - alert: NodeMemoryHighUtilization
     expr: >-
       max by (node) (1 - node_memory_MemAvailable_bytes{namespace=""} / node_memory_MemTotal_bytes{namespace=""}) > 0.9

@@ -12,6 +12,7 @@ use super::project::stored::Variables;
 use super::routes::Site;
 use crate::model::stack::images::Pin;
 use crate::model::stack::kind::StackSpec;
+use crate::model::stack::system_paths::may_hold_data;
 use crate::object::Value;
 
 const DAY_SECONDS: u64 = 86_400;
@@ -95,6 +96,17 @@ pub(crate) struct ImageRecord {
 }
 
 impl Record {
+    /// Returns the paths of hosts that the services bind, and that may hold data.
+    pub(crate) fn bound_paths(&self) -> BTreeSet<&str> {
+        let pods = self
+            .services
+            .values()
+            .map(|service| &service.workload.object["spec"]["template"]["spec"]);
+        let volumes = pods.filter_map(|pod| pod["volumes"].as_array()).flatten();
+        let paths = volumes.filter_map(|volume| volume["hostPath"]["path"].as_str());
+        paths.filter(|path| may_hold_data(std::path::Path::new(path))).collect()
+    }
+
     pub(crate) fn pin_of(&self, service: &ServiceRecord) -> Option<&Pin> {
         self.images.get(&service.image).map(|image| &image.pin)
     }

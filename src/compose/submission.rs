@@ -94,6 +94,7 @@ impl Draft {
             images: spec.builds.clone(),
             is_pushed: !spec.builds_are_local,
             files: data.files,
+            copies_files: spec.copies_files,
             storage_class: spec.storage_class.clone(),
             volume_size: spec.volume_size.as_deref().unwrap_or(DEFAULT_VOLUME_SIZE).to_owned(),
             start_timeout: start_timeout(spec),
@@ -103,6 +104,12 @@ impl Draft {
         };
         let Source { variables, declared_volumes, .. } = data.source;
         Ok(Self { project, inputs, declared_volumes, spec: spec.clone(), variables })
+    }
+
+    /// Has the pods get copies of the project's read-only files, even on the node that has those.
+    pub(crate) fn copy_files(&mut self) {
+        self.spec.copies_files = true;
+        self.inputs.copies_files = true;
     }
 
     /// Returns the record, which has no images yet, and the warnings of the conversion.

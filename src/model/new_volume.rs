@@ -1,5 +1,6 @@
 //! Builds a new local-path volume for the provisioner, for a namespace's restore and for an import.
 
+use std::path::Path;
 use std::path::PathBuf;
 
 use k8s_openapi::Resource;
@@ -9,10 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
+use super::local_path::{LINKED_PREFIX, PATH_ATTRIBUTE};
+use super::stack::claims::HOST_PATH;
 use super::storage::{
     PvcOrVolume, SELECTED_NODE, affinity_for_node, is_ephemeral, requested_storage,
 };
 use super::volume_operations::{IMPORTING, RESTORE_FROM, VolumeBackup};
+use crate::object::annotations::STACK_LABEL;
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::annotation::{BETA_STORAGE_PROVISIONER, PROVISIONED_BY};
@@ -107,4 +111,38 @@ pub(crate) fn manifest(claim: &PersistentVolumeClaim, class: &StorageClass, node
         object["spec"]["mountOptions"] = json!(options);
     }
     object
+}
+
+/// Makes the result of [`manifest`] stand for a path of its node. The caller must have checked that the PVC's
+/// namespace may use that path.
+pub(crate) fn link_to(volume: &mut Value, claim: &PersistentVolumeClaim, path: &Path) {
+    let source = &mut volume["spec"]["csi"];
+    source["volumeHandle"] = format!("{LINKED_PREFIX}{}", claim.uid()).into();
+    source["volumeAttributes"][PATH_ATTRIBUTE] = json!(path);
+    source["volumeAttributes"][ENFORCE_SIZE] = "false".into();
+}
+
+/// Returns the class of the PVCs in `stack::claims`. They need no StorageClass object.
+pub(crate) fn implied_class() -> StorageClass {
+    let mut class = StorageClass { provisioner: DRIVER.to_owned(), ..StorageClass::default() };
+    class.metadata.name = Some(crate::object::storage_class::BUILT_IN.to_owned());
+    class
+}
+
+/// Returns a PVC of `stack::claims`, which gets its volume on `node`.
+pub(crate) fn implied_claim(name: &str, stack: &str, node: &str, path: Option<&Path>) -> Value {
+    let mut claim = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": name, "labels": {STACK_LABEL: stack}, "annotations": {SELECTED_NODE: node}},
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Mi"}},
+            "storageClassName": crate::object::storage_class::BUILT_IN,
+        },
+    });
+    if let Some(path) = path {
+        claim["metadata"]["annotations"][HOST_PATH] = json!(path);
+    }
+    claim
 }

@@ -19,14 +19,13 @@ use crate::object::csi_migration::Plugin;
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::storage_class::DataPolicy;
+pub(crate) use crate::object::storage_class::SELECTED_NODE;
 use crate::object::well_known::annotation::BETA_STORAGE_CLASS;
 use crate::object::well_known::label;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers};
 use crate::reconcile::{CachedPod, Object, ObjectKey};
 
-/// PVC annotation: the node that the scheduler selected, for which the volume is to be provisioned.
-pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// PVC annotation: the volume binder has completed the binding.
 pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// PVC and PV annotation: the binding was chosen by the control plane, not pre-bound by the user.
@@ -253,7 +252,9 @@ pub(crate) fn attachable_volume_count(pod: &Pod) -> usize {
 
 /// Returns the keys of a pod's PVCs, each with a flag that is true for a generic ephemeral volume.
 pub(crate) fn pod_claim_keys(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
-    let mut claims = BTreeSet::new();
+    let implied = super::stack::claims::of_pod(pod);
+    let mut claims: BTreeSet<_> =
+        implied.map(|name| (ObjectKey::new(pod.namespace(), name), false)).collect();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         if let Some(source) = &volume.persistent_volume_claim {
             claims.insert((ObjectKey::new(pod.namespace(), &source.claim_name), false));

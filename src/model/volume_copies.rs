@@ -8,8 +8,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde::{Deserialize, Serialize};
 
+use super::local_path::PATH_ATTRIBUTE;
 use super::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use super::restore_testing::TestRequest;
+use super::shared_images::ImageId;
 use super::storage::{PvcOrVolume, capacity, claim_key, csi_source};
 use crate::reconcile::Object;
 use crate::volume_worker::job::{BackupOptions, Comparison, Origin, Repository};
@@ -51,6 +53,7 @@ pub(crate) fn origin_of(volume: &PersistentVolume) -> Option<Origin> {
         access_mode: volume.modes().first()?.clone(),
         capacity_bytes: capacity(volume).units(),
         enforce_size: attributes.get(ENFORCE_SIZE).is_some_and(|value| value == "true"),
+        host_path: attributes.get(PATH_ATTRIBUTE).map(Into::into),
         ..Origin::default()
     })
 }
@@ -137,6 +140,16 @@ pub(crate) enum Request {
     Discard { id: String },
     /// Restores backups into scratch space, or only reads them. Results in a `TestEnd`.
     TestRestore(TestRequest),
+
+    // Nodes of release 0.4.0 do not know the following requests.
+    /// Fails if the path that a volume stands for cannot be replaced by a copy.
+    CheckReplaceable { volume: Origin, from: Candidate },
+    /// Results in the IDs of the pushed images that the node stores.
+    Images,
+    /// Backs up the files of a pushed image under the name `volume`, and results in a list of one `Backup`.
+    BackUpImage { image: ImageId, volume: Origin, repository: Repository },
+    /// Adds the files in the backup `id` to the node's pushed images.
+    RestoreImage { id: String, repository: Repository },
 }
 
 /// One volume of a [`Request::PromoteSet`].
@@ -174,6 +187,9 @@ pub(crate) struct Keep {
     pub reason: KeepReason,
     /// The time limit. Without one, the data stays until an operator removes it.
     pub seconds: Option<u64>,
+    /// Whether the volume has no backup, so that the data must not be erased before its time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_copy: bool,
 }
 
 /// Why data went out of use and became retained data.
@@ -206,13 +222,16 @@ pub(crate) struct RetainedData {
     /// The point in time of a former standby. All other retained data was live data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copied: Option<Timestamp>,
+    /// As in [`Keep`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_copy: bool,
 }
 
 impl RetainedData {
     /// Whether the node may erase it before its time, for lack of space. What a restore has replaced exists
     /// nowhere else, and nobody has asked for its deletion.
     pub(crate) fn gives_way(&self) -> bool {
-        self.expires.is_some() && self.reason != KeepReason::Replaced
+        self.expires.is_some() && self.reason != KeepReason::Replaced && !self.is_only_copy
     }
 }
 
@@ -265,4 +284,7 @@ pub(crate) struct LiveData {
     pub directory: Option<Directory>,
     pub standby: Option<StandbyCopy>,
     pub knows_lineage: bool,
+    /// The mount points in a bound directory, whose files are in no copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounted_inside: Vec<std::path::PathBuf>,
 }

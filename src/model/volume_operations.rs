@@ -1,5 +1,7 @@
 //! The kinds, annotations and conditions through which users back up, restore and move local-path volumes.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition,
@@ -7,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use crate::object::storage_class::RESTORE_FROM;
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::{Object, custom_kind};
@@ -34,9 +37,6 @@ pub(crate) const PASSWORD_KEY: &str = "password";
 
 /// The PersistentVolume annotation with the uid of the operation that is replacing or moving its data.
 pub(crate) const HELD_BY: &str = "volume.clusterd.io/held-by";
-/// The PersistentVolume annotation that names the [`VolumeBackup`] from which it is still to be filled. The
-/// provisioner takes it from the PVC's `dataSourceRef`, or from the same annotation on the PVC.
-pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
 /// The PersistentVolume annotation with the namespace of [`RESTORE_FROM`], if that is not the PVC's. It is
 /// never taken from a PVC, so only a cluster administrator can set it.
 pub(crate) const RESTORE_NAMESPACE: &str = "volume.clusterd.io/restore-namespace";
@@ -46,6 +46,8 @@ pub(crate) const ORPHANS_NAMESPACE: &str = SYSTEM_NAMESPACE;
 pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
 /// The annotation of the PVCs and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
 pub(crate) const IMPORTING: &str = "volume.clusterd.io/importing";
+/// The VolumeOperation annotation that holds a restore back once its copies are complete.
+pub(crate) const WAIT: &str = "volume.clusterd.io/wait";
 /// What a pod is told while [`is_held`].
 pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
 
@@ -171,7 +173,14 @@ custom_kind!(
 pub(crate) struct OperationSpec {
     #[serde(rename = "type")]
     pub kind: OperationKind,
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub claim: String,
+    /// For a restore: the copy of each PVC that is restored, among them `claim`. No other PVC changes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<String, String>,
+    /// The IDs of the pushed images to restore. The default is all that the namespace had at its deletion.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<String>,
     /// For a restore: the ID or the name of a [`VolumeBackup`]. The default is the newest copy if the data is
     /// missing, and otherwise the newest backup.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -208,6 +217,8 @@ pub(crate) enum OperationKind {
     Move,
     /// Goes on with the standby, because the PVC's node is lost.
     Failover,
+    /// Brings pushed images of the namespace back. It names no PVC.
+    RestoreImages,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -233,6 +244,8 @@ pub(crate) struct OperationStatus {
     pub choices: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether only the annotation [`WAIT`] keeps it from going on.
+    pub waiting: bool,
     /// The cluster that began the work. One that is restored from its snapshot does not go on with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,

@@ -38,6 +38,13 @@ pub(crate) const DEVICES: &str = "clusterd.io/devices";
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";
 /// On a pod: flags for its emptyDir volumes in memory, as in `tmp=noexec,tmp=nosuid`.
 pub(crate) const MOUNT_FLAGS: &str = "clusterd.io/mount-flags";
+/// The entry of [`MOUNT_FLAGS`] for a `hostPath` that the node must not create.
+pub(crate) const NO_CREATE: &str = "nocreate";
+/// On a pod: the PVCs that it uses although its spec does not name them, separated by commas. Its node writes
+/// the list; see `model::stack::claims`.
+pub(crate) const IMPLIED_CLAIMS: &str = "stack.clusterd.io/claims";
+/// On a pod: it starts on the anonymous volumes of an earlier version that still runs.
+pub(crate) const STARTS_FIRST: &str = "stack.clusterd.io/starts-first";
 /// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for

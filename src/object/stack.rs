@@ -12,6 +12,14 @@ pub(crate) const PLURAL: &str = "stacks";
 pub(crate) const CONTROLLER: &str = "system:clusterd:stacks";
 /// The user agent of the requests that the controller makes as the author of a revision.
 pub(crate) const AUTHOR_AGENT: &str = "stack-author";
+
+/// How the names of the PVCs begin that a node creates for a stack's pods; see `model::stack::claims`.
+pub(crate) const ANONYMOUS_PREFIX: &str = "anonymous.";
+pub(crate) const HOST_PATH_PREFIX: &str = "host-path.";
+
+pub(crate) fn is_implied_claim(name: &str) -> bool {
+    name.starts_with(ANONYMOUS_PREFIX) || name.starts_with(HOST_PATH_PREFIX)
+}
 /// The field manager of a stack's objects.
 pub(crate) const FIELD_MANAGER: &str = "clusterd-stack";
 /// Keeps a deleted Stack until its services have stopped. The API server adds it only at the deletion, so
@@ -44,3 +52,6 @@ pub(crate) struct Submission {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<String, Vec<String>>,
 }
+
+/// The parameter of a pod's log with which it begins with the container's runs before its last restart.
+pub(crate) const ALL_RUNS: &str = "allRuns";

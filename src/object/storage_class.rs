@@ -11,6 +11,13 @@ use crate::stdx::encoding::duration;
 pub(crate) const BUILT_IN: &str = "local-path";
 /// The provisioner of the built-in `local-path` StorageClass.
 pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
+/// The CSI volume attribute that names the Node that stores the volume's data.
+pub(crate) const NODE_ATTRIBUTE: &str = "node";
+/// PVC annotation: the node that the scheduler selected, for which the volume is to be provisioned.
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The PersistentVolume annotation that names the VolumeBackup from which it is still to be filled. The
+/// provisioner takes it from the PVC's `dataSourceRef`, or from the same annotation on the PVC.
+pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
 /// The StorageClass parameter that limits a `local-path` volume to its capacity.
 pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
 /// The parameters of a [`DataPolicy`].
@@ -31,6 +38,8 @@ const BETA_IS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class"
 pub(crate) struct DataPolicy {
     /// For how long a deleted claim's data stays on its node.
     pub keep_deleted: Duration,
+    /// The same for a deleted volume that has no backup.
+    pub keep_only_copy: Duration,
     pub standby_interval: Option<Duration>,
     pub fails_over_automatically: bool,
 }
@@ -42,6 +51,7 @@ impl DataPolicy {
 
         Self {
             keep_deleted: keep_deleted.unwrap_or(KEEP_DEFAULT),
+            keep_only_copy: keep_deleted.unwrap_or(7 * KEEP_DEFAULT),
             standby_interval: parameters.get(STANDBY_INTERVAL).and_then(|it| duration::parse(it)),
             fails_over_automatically: parameters
                 .get(STANDBY_FAILOVER)

@@ -127,7 +127,18 @@ pub(crate) async fn call<R: Message + Default>(
     request: &impl Message,
     timeout: Duration,
 ) -> Result<R> {
-    let request = request_head(LOCAL_AUTHORITY, method)
+    call_with(socket, request_head(LOCAL_AUTHORITY, method), request, timeout).await
+}
+
+/// Like [`call`], for a [`request_head`] to which the caller has added headers.
+pub(crate) async fn call_with<R: Message + Default>(
+    socket: &Path,
+    head: request::Builder,
+    request: &impl Message,
+    timeout: Duration,
+) -> Result<R> {
+    let method = head.uri_ref().map_or("", |uri| uri.path()).trim_start_matches('/').to_owned();
+    let request = head
         .header("grpc-timeout", format!("{}S", timeout.as_secs()))
         .body(Full::new(encode_frame(request)))?;
 

@@ -7,6 +7,7 @@ use crate::compose::record::{Record, ServiceRecord};
 use crate::model::stack::images::PINNED_IMAGES;
 use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
 use crate::object::Value;
+use crate::object::annotations::STARTS_FIRST;
 use crate::object::annotations::TRIAL;
 
 const LISTED_MAX: usize = 10;
@@ -79,7 +80,7 @@ fn have_other_settings(before: &ServiceRecord, after: &ServiceRecord) -> bool {
 /// Returns a workload without the parts that can differ between two deployments of the same files.
 fn essence(workload: &Value) -> Value {
     let mut workload = workload.clone();
-    for key in [TRIAL, PINNED_IMAGES] {
+    for key in [TRIAL, PINNED_IMAGES, STARTS_FIRST] {
         set_annotation(template_mut(&mut workload), key, None);
     }
     for key in [DEPENDS_ON, PRIVATE_VARIABLES, EXPOSED_VARIABLES] {

@@ -41,12 +41,14 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
 
     let rollback = stack.spec.rollback.as_ref();
     let restores = rollback.and_then(|rollback| rollback.to.or(rollback_target(&status.history)));
+    let is_saved = stack.spec.restore().is_some_and(|restore| restore.revision.is_some());
     status.history.push(Revision {
         number,
         author: author.user.clone(),
         time: author.time.clone(),
-        restores,
-        is_plain_rollback: rollback.is_some_and(|rollback| rollback.to.is_none()),
+        restores: restores.filter(|_number| !is_saved),
+        is_plain_rollback: rollback.is_some_and(|rollback| rollback.to.is_none()) && !is_saved,
+        restores_data: stack.spec.restore().is_some(),
         ..Revision::default()
     });
 
@@ -98,6 +100,9 @@ pub(super) struct Acceptance {
     pub long_tasks: BTreeSet<String>,
     /// The UIDs of the unfinished tasks that it stops.
     pub abandoned_tasks: BTreeSet<String>,
+    /// The UIDs of the PVCs that it deletes.
+    pub renewed_claims: BTreeSet<String>,
+    pub backup_choices: BTreeMap<String, bool>,
     pub changes: Vec<String>,
     /// Whether all changes are in files that tasks mount, which no rollback restores.
     pub only_reruns_tasks: bool,
@@ -108,7 +113,8 @@ pub(super) struct Acceptance {
 /// Lets a prepared deployment begin its changes.
 pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, found: Acceptance) {
     let Some(mut revision) = status.history.pop() else { return };
-    let restored = revision.restores.and_then(|number| status.revision(number));
+    let saved = stack.spec.restore().and_then(|restore| restore.revision.as_ref());
+    let restored = saved.or(revision.restores.and_then(|number| status.revision(number)));
     revision.private_data =
         restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
     revision.tasks = found.tasks;
@@ -116,6 +122,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     revision.record = Some(record.clone());
     revision.changes = found.changes;
     status.expected_services = found.expected;
+    status.backup_choices = found.backup_choices;
 
     let latest = status.history.iter().rposition(|earlier| earlier.record.is_some());
     revision.earlier_target = latest
@@ -129,6 +136,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     rollout.record = Some(record);
     rollout.services = found.services;
     rollout.abandoned_tasks = found.abandoned_tasks;
+    rollout.renewed_claims = found.renewed_claims;
     rollout.message.clear();
     found.notes.into_iter().for_each(|note| add_line(&mut rollout.notes, &note));
     found.warnings.into_iter().for_each(|warning| add_line(&mut rollout.warnings, &warning));

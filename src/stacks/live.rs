@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
 use super::error::Result;
+use super::objects::PVC;
 use super::objects::{
     Kind, POD, REPLICA_SET, WORKLOADS, annotation, display_name, is_among, kind, service_label,
 };
@@ -27,6 +28,7 @@ pub(super) struct Live {
     sets: BTreeMap<String, Vec<Value>>,
     /// By the labels of their services.
     pods: BTreeMap<String, Vec<Pod>>,
+    pub claims: Vec<Value>,
     /// The nodes on which a service waits to be updated.
     pub nodes: BTreeMap<String, Node>,
     /// The output of the latest health check that has failed, by the pod's UID.
@@ -34,16 +36,18 @@ pub(super) struct Live {
 }
 
 impl Live {
-    /// Reads the workloads with their ReplicaSets and pods, and the objects of some `more` kinds.
+    /// Reads the workloads with their ReplicaSets, pods and PVCs, and the objects of some `more` kinds.
     pub(super) async fn read(scope: &Scope, more: &[&[Kind]]) -> Result<Self> {
         let mut live = Self::default();
         for object in
-            scope.list(&[&WORKLOADS[..], &[REPLICA_SET, POD], &more.concat()].concat()).await?
+            scope.list(&[&WORKLOADS[..], &[REPLICA_SET, POD, PVC], &more.concat()].concat()).await?
         {
             if POD.matches(&object) {
                 let service = service_label(&object).to_owned();
                 let pod = Pod::from_value(object).map_err(Status::internal)?;
                 live.pods.entry(service).or_default().push(pod);
+            } else if PVC.matches(&object) {
+                live.claims.push(object);
             } else if REPLICA_SET.matches(&object) {
                 let owner =
                     meta::controller_of(&object).map_or("", |owner| meta::text(owner, &["uid"]));

@@ -19,6 +19,7 @@
 //! | [`execute`] | the executor, which takes the steps as the author |
 //! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
+//! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
 //! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
@@ -27,6 +28,7 @@ mod changes;
 mod collect;
 mod conditions;
 mod controller;
+mod data;
 mod error;
 mod execute;
 mod history;

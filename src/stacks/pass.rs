@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 
+use super::data;
 use super::error::{Error, Result};
 use super::live::Live;
 use super::objects::{NETWORK, ROUTES};
@@ -111,6 +112,11 @@ impl Pass<'_> {
 
         if is_new {
             *self.memory = Memory::default();
+            if stage(stored) == Stage::Preparing
+                && stored.history.last().is_some_and(|it| it.restores_data)
+            {
+                data::cancel_restore(scope).await?;
+            }
             history::begin(self.stack, status);
         } else {
             if !stored.is_deploying() && status.history == stored.history {
@@ -134,6 +140,9 @@ impl Pass<'_> {
             && (status.history != stored.history || stage(stored) == Stage::Preparing)
         {
             collect::name_kept_images(scope, &live, status).await?;
+        }
+        if history::has_valid_name(self.stack) {
+            data::reconcile(scope, &live, status).await?;
         }
         conditions::summarize(status, &live, scope.context.clock.now());
         Ok(wake_in)
@@ -213,7 +222,8 @@ impl Pass<'_> {
         let facts = Facts {
             record: &record,
             live,
-            is_rollback: self.stack.spec.rollback.is_some(),
+            // After a restore nothing runs, so the services start as they do at a first deployment.
+            is_rollback: self.stack.spec.rollback.is_some() && self.stack.spec.restore().is_none(),
             now: clock.now(),
         };
         self.memory.clocks.begin(clock.monotonic());

@@ -18,6 +18,7 @@ use crate::interfaces::fan_out::FanOut;
 use crate::model::shared_images::PushedImages;
 use crate::model::stack::kind::Stack;
 use crate::model::stack::parts::{self, Parts, PartsError};
+use crate::model::volume_operations::VolumeOperation;
 use crate::object::annotations::{ACCESS_EXPIRES, STACK_LABEL};
 use crate::object::stack::{FIELD_MANAGER, Submission};
 use crate::object::{Status, Value, meta, status, time};
@@ -262,6 +263,21 @@ impl Author {
             .patch(&self.target(object)?, kind, body, &write_options(dry_run, false))
             .await;
         patched.map_err(|status| Error::of_request(&display_name(object), status))
+    }
+
+    /// Creates an operation, unless an earlier attempt has.
+    pub(super) async fn start(&self, operation: &VolumeOperation) -> Result<()> {
+        let mut object = operation.to_value();
+        object["apiVersion"] = <VolumeOperation as k8s_openapi::Resource>::API_VERSION.into();
+        object["kind"] = <VolumeOperation as k8s_openapi::Resource>::KIND.into();
+
+        let target = Target::all(&VolumeOperation::gvr(), &self.scope.namespace);
+        match self.client.create(&target, object, &WriteOptions::default()).await {
+            Err(status) if !status.is_already_exists() => {
+                Err(Error::of_request("cannot restore", status))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Deletes a live object, unless another one has taken its name.

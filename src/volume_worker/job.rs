@@ -12,6 +12,9 @@ use super::lineage::Lineage;
 /// The Btrfs snapshot that a job may leave in the scratch directory of a [`Source`].
 pub(crate) const SNAPSHOT: &str = "snapshot";
 
+/// The only entry in a copy of a single file.
+pub(crate) const SINGLE_FILE: &str = ".clusterd-single-file";
+
 /// The start of the error of a job that has met damage in the repository. Nodes send their errors only as
 /// text.
 pub(crate) const DAMAGE_FOUND: &str = "the backup repository is damaged";
@@ -126,7 +129,7 @@ pub(crate) struct Reserve {
     pub inodes: u64,
 }
 
-/// A directory to read, which pods may be changing.
+/// A directory to read, which pods may be changing. A file is read as a directory with [`SINGLE_FILE`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Source {
@@ -192,6 +195,9 @@ pub(crate) struct Origin {
     pub access_mode: String,
     pub capacity_bytes: i64,
     pub enforce_size: bool,
+    /// The directory or file of the host that the volume stands for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_path: Option<PathBuf>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

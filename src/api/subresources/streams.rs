@@ -162,13 +162,14 @@ fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
     Err(Status::bad_request(text))
 }
 
-const LOG_PARAMETERS: [&str; 8] = [
+const LOG_PARAMETERS: [&str; 9] = [
     "follow",
     "previous",
     "timestamps",
     "sinceSeconds",
     "sinceTime",
     "tailLines",
+    crate::object::stack::ALL_RUNS,
     "limitBytes",
     "stream",
 ];

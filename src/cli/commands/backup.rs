@@ -4,15 +4,18 @@
 //! interrupted.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
+use indicatif::HumanBytes;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::recovery_kit::{self, STANDARD_STREAM};
 use super::shared_settings::{self, repeat_until_done, wait_for_masters};
 use crate::cli::ctl::GlobalFlags;
+use crate::cli::ctl::coverage::Coverage;
 use crate::client::http::Http;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::config::cluster_settings::backups::endpoint::{Command, PATH};
@@ -23,6 +26,7 @@ use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::{Gvr, Status};
 
 const USER_AGENT: &str = concat!("clusterd-backup/", env!("CARGO_PKG_VERSION"));
+const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
 const KIT_FILE: &str = "recovery-kit.json";
 
 /// The arguments of `clusterd backup`.
@@ -108,12 +112,30 @@ async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> an
     let opened = repeat_until_done(async || recovery_kit::open_backups(&kit).await).await;
     opened.context("the masters have the settings, but their backups cannot be read here: see `clusterd ctl status`")?;
 
+    if recovery_kit::lacks_versioning(&kit).await.unwrap_or(false) {
+        eprintln!(
+            "warning: the bucket keeps no old versions, so whoever gets this server's access key can erase \
+             all backups. Turn its versioning on, and have it keep old versions for 30 days."
+        );
+    }
+
+    let coverage = Coverage::measure(client, None, MEASURING_PATIENCE).await?;
+    eprint!("{}", coverage.describe(true));
+    if coverage.covered_bytes() > 0 {
+        eprintln!(
+            "The backups of stacks hold {}, before compression.",
+            HumanBytes(coverage.covered_bytes())
+        );
+    }
+
     if kit.backups.schedules.get("volume-backup-schedule").is_some_and(|schedule| schedule == "off")
     {
         eprintln!(
             "Cluster snapshots are on, but volumes are backed up only on request. Remove \
              `volume-backup-schedule: off` on every master, and run `clusterd reload` there."
         );
+    } else if !coverage.is_complete() {
+        eprintln!("Backups have started, but some data of the stacks above is in none.");
     } else {
         eprintln!("Backups are on.");
     }

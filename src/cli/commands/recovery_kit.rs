@@ -10,11 +10,11 @@ use anyhow::{Context as _, bail, ensure};
 use crate::api::storage;
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::backups::settings::FlagValues;
+use crate::model::shared_images::catalog;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::recovery::snapshots::namespace;
 use crate::recovery::snapshots::storage::{Name, OpenedSnapshot, Storage};
 use crate::recovery::volumes::list_backups;
-use crate::runtime::images::shared;
 use crate::stdx::encoding::text;
 use crate::stdx::os::files::{self, memory_file};
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -105,9 +105,9 @@ pub(super) async fn load(snapshot: OpenedSnapshot, flags: &FlagValues) -> anyhow
 
 /// Returns the images that were pushed to a cluster, as arguments of `ctl image push`.
 pub(super) fn pushed_images(objects: &View) -> anyhow::Result<Vec<String>> {
-    let key = storage::key("configmaps", "", SYSTEM_NAMESPACE, shared::CATALOG_NAME);
+    let key = storage::key("configmaps", "", SYSTEM_NAMESPACE, catalog::NAME);
     let Some(entry) = objects.get(&key) else { return Ok(Vec::new()) };
-    let images = shared::listed_in(&serde_json::from_slice(&entry.value)?)?;
+    let images = catalog::listed_in(&serde_json::from_slice(&entry.value)?)?;
 
     let current = images.iter().filter(|image| !image.is_earlier());
     let arguments = current.map(|image| match image.namespace.as_str() {
@@ -115,6 +115,16 @@ pub(super) fn pushed_images(objects: &View) -> anyhow::Result<Vec<String>> {
         namespace => format!("{} -n {namespace}", image.name),
     });
     Ok(arguments.collect())
+}
+
+/// Whether the kit's snapshots are in a bucket from which a deletion removes them for good.
+pub(super) async fn lacks_versioning(kit: &Kit) -> anyhow::Result<bool> {
+    let flags = snapshot_flags(kit)?;
+    let storage = flags.storage()?;
+    let Storage::Bucket(bucket) = &storage else { return Ok(false) };
+
+    let name = own_snapshots(kit, &storage).await?.pop().context("there is no snapshot")?;
+    Ok(!bucket.is_versioned(&name.to_string()).await?)
 }
 
 /// Opens the newest cluster snapshot and the volume backups with nothing but the kit. Returns a line about

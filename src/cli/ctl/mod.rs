@@ -44,6 +44,7 @@ mod images;
 pub(crate) mod migration;
 mod names;
 mod output;
+mod past_time;
 mod prometheus;
 mod prompt;
 mod resource;
@@ -59,6 +60,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+pub(crate) use self::stack::coverage;
 use crate::stdx::encoding::duration;
 use commands::{Command, dispatch};
 pub(crate) use errors::EXIT_FAILURE;

@@ -59,7 +59,7 @@ pub(crate) enum Command {
 #[derive(clap::Args, Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct AcceptedLosses {
-    /// Go on although the earlier release would hide data that pods keep below an image's VOLUME
+    /// Go on although the earlier release would hide anonymous volumes, or data below an image's VOLUME
     #[arg(long)]
     allow_hidden_data: bool,
     /// Go on although the earlier release would not enforce the confinement of namespaces

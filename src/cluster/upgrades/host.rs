@@ -151,6 +151,7 @@ impl Host {
             has_target,
             failure: installer::last_failure(data_dir).map_err(at(data_dir))?,
             pods_with_declared_volumes: super::hidden_data::pods_in(data_dir),
+            pods_with_anonymous_volumes: super::hidden_data::stack_pods_in(data_dir),
             confines_namespaces: true,
         })
     }

@@ -38,6 +38,9 @@ pub(crate) struct Description {
     /// Whether it puts an image's `VOLUME` on the PVC that is mounted above it.
     #[serde(default, rename = "mountsDeclaredVolumes")]
     pub(crate) mounts_declared_volumes: bool,
+    /// Whether it keeps the anonymous volumes of stacks in PVCs.
+    #[serde(default)]
+    pub(crate) keeps_anonymous_volumes: bool,
     /// Whether it enforces the confinement of a namespace.
     #[serde(default, rename = "confinesNamespaces")]
     pub(crate) confines_namespaces: bool,
@@ -49,6 +52,7 @@ impl Description {
             version: build_info::description().to_owned(),
             supports: format::SUPPORTED,
             mounts_declared_volumes: true,
+            keeps_anonymous_volumes: true,
             confines_namespaces: true,
         }
     }
@@ -87,6 +91,9 @@ pub(super) struct Report {
     /// The host's pods that have an image's `VOLUME` on a PVC.
     #[serde(default)]
     pub(super) pods_with_declared_volumes: Vec<String>,
+    /// The pods whose anonymous volumes are in PVCs on this host.
+    #[serde(default)]
+    pub(super) pods_with_anonymous_volumes: Vec<String>,
     /// Whether the running release enforces the confinement of a namespace.
     #[serde(default)]
     pub(super) confines_namespaces: bool,

@@ -5,7 +5,7 @@
 //! to be scheduled then places them on one node, and the others follow.
 
 use std::collections::{BTreeSet, HashMap, HashSet, LinkedList};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{
@@ -20,47 +20,16 @@ use super::storage::claim_volume;
 use super::workload::{Draft, Spec};
 use super::{Inputs, label_value, non_empty, short_hash, unique};
 use crate::compose::project::model::Project;
+use crate::model::stack::claims::host_path_name;
+use crate::model::stack::system_paths::is_system_path;
 use crate::model::storage::SELECTED_NODE;
 use crate::object::storage_class;
 use crate::object::well_known::label::HOSTNAME;
 use crate::reconcile::Object;
 
-/// Paths that every node has, and that hold no data of an application.
-const SYSTEM_PATHS: [&str; 9] = [
-    "/dev",
-    "/proc",
-    "/sys",
-    "/etc/localtime",
-    "/etc/timezone",
-    "/run/dbus",
-    "/var/run/dbus",
-    "/run/docker.sock",
-    "/var/run/docker.sock",
-];
-/// The same, if they are only read.
-const READ_ONLY_SYSTEM_PATHS: [&str; 9] = [
-    "/etc/group",
-    "/etc/machine-id",
-    "/etc/os-release",
-    "/etc/passwd",
-    "/etc/ssl/certs",
-    "/lib/modules",
-    "/usr/share/ca-certificates",
-    "/usr/share/zoneinfo",
-    "/var/lib/docker",
-];
-/// The same, but the directories below them may be an application's.
-const READ_ONLY_SYSTEM_DIRECTORIES: [&str; 4] = ["/", "/etc/ssl", "/var/log", "/var/run"];
-
 /// The most PVCs and constraints that all pods together may take over from the other services of their
 /// groups. That number grows with the square of a group's size.
 const SHARED_ENTRIES_MAX: usize = 100_000;
-
-fn is_system_path(path: &Path, is_read_only: bool) -> bool {
-    let is_read = READ_ONLY_SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
-        || READ_ONLY_SYSTEM_DIRECTORIES.iter().any(|system| path == Path::new(system));
-    SYSTEM_PATHS.iter().any(|system| path.starts_with(system)) || (is_read_only && is_read)
-}
 
 /// A service, and the data that it has on a node.
 struct Member<'a> {
@@ -259,8 +228,18 @@ impl Placer<'_> {
         }
 
         let label = label_value(&member.draft.workload.service);
+        let mut used = self.cluster.nodes_of(&member.draft.key(), &label);
+        if used.is_empty() {
+            // After `stack rm`, only the PVCs that stand for its paths tell.
+            let names = member.paths.iter().map(|path| host_path_name(&self.inputs.stack, path));
+            let claims = names.filter_map(|name| self.cluster.claims.get(&name));
+            used.extend(
+                claims.filter_map(|claim| claim.annotation(SELECTED_NODE)).map(str::to_owned),
+            );
+        }
+
         let mut nodes = BTreeSet::new();
-        for node in self.cluster.nodes_of(&member.draft.key(), &label) {
+        for node in used {
             if self.cluster.allows(&node, member.constraints()) {
                 nodes.insert(node);
             } else if !member.paths.is_empty() {

@@ -3,6 +3,7 @@
 //! The JSON of a project must stay the same in every release. For example, an empty list in place of an
 //! absent one would restart the pods of a deployed stack, or run its Jobs again.
 
+mod backups;
 mod cluster;
 mod colocation;
 mod container;
@@ -59,6 +60,8 @@ pub(crate) struct Inputs {
     /// Whether `images` are in a registry.
     pub is_pushed: bool,
     pub files: Files,
+    /// Whether pods get copies of the project's read-only files, although the local node has those.
+    pub copies_files: bool,
     /// The stack's Secrets in the cluster. One with the wanted content keeps its name.
     pub secrets: Vec<Value>,
     /// Random, so that the name of a new Secret tells nothing about its content.
@@ -124,6 +127,9 @@ pub(crate) struct Workload {
     /// The ports on which a new version must listen, if the file names them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_for_ports: Option<Vec<u16>>,
+    /// Whether to back up its data, by the name of the first PVC for each mount that the file names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup_choices: BTreeMap<String, bool>,
 }
 
 /// An object that the stack uses and does not create.

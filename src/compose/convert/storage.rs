@@ -19,12 +19,18 @@ use super::{
 };
 use crate::compose::mounted::File;
 use crate::compose::project::model::{self, Data, FileMount, Mount};
+use crate::model::storage::SELECTED_NODE;
 use crate::object::annotations::{
     COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable, MOUNT_FLAGS,
 };
+use crate::object::annotations::{NO_CREATE, STACK_LABEL};
+use crate::reconcile::Object as _;
 
 /// The annotation with a PVC's name in the Compose file.
 const VOLUME_NAME: &str = "stack.clusterd.io/volume";
+
+/// The pod annotation with the Secrets that have the versions of its small, read-only bind mounts.
+const BOUND_FILES: &str = "stack.clusterd.io/bound-files";
 
 /// The mount options that forbid something besides writing. A node applies them to a tmpfs.
 const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
@@ -229,12 +235,7 @@ impl Converter<'_> {
             self.warn(key, "all replicas share this volume, and run on its node");
         }
 
-        if named.is_none() {
-            self.warn(
-                key,
-                "an anonymous volume is emptied by each update; name it to keep its data",
-            );
-        } else if is_tmpfs && self.is_mounted_by_other_pods(mount) {
+        if is_tmpfs && self.is_mounted_by_other_pods(mount) {
             self.warn(
                 key,
                 "each pod gets a tmpfs of its own; remove driver_opts to share the volume",
@@ -315,34 +316,69 @@ impl Converter<'_> {
         }))
     }
 
-    /// A path of the project is copied if nothing writes to it. Otherwise only the local node has it.
-    fn convert_bind(&mut self, key: &str, mount: &Mount) {
+    /// Whether a service of a cluster with several nodes is meant to run on others than the local one.
+    fn may_run_elsewhere(&self) -> bool {
+        let deploy = &self.service.deploy;
+        let is_placed = deploy.mode.as_deref() == Some("global")
+            || deploy.replicas > Some(1)
+            || !deploy.placement.constraints.is_empty()
+            || self.inputs.storage_class.is_some();
+
+        let of_stack = self
+            .cluster
+            .claims
+            .values()
+            .filter(|it| it.label(STACK_LABEL) == Some(&self.inputs.stack));
+        let mut nodes = of_stack.filter_map(|claim| claim.annotation(SELECTED_NODE));
+        self.inputs.cluster.nodes.len() > 1
+            && (is_placed || nodes.any(|node| Some(node) != self.inputs.local_node.as_deref()))
+    }
+
+    /// Decides about a path of the project, and returns whether the pod binds it on the local node.
+    fn binds_local_path(&mut self, key: &str, mount: &Mount, source: &str) -> bool {
         let inputs = self.inputs;
+        let files = inputs.files.get(Path::new(source));
+        let is_written = self.index.written_paths.overlaps(Path::new(source));
+
+        match (files, &inputs.local_node) {
+            (Some(Ok(files)), Some(_)) if !is_written && inputs.copies_files => {
+                self.copy_bind(key, mount, files)
+            }
+            (Some(Ok(files)), Some(_)) if !is_written && self.may_run_elsewhere() => {
+                self.warn(key, "the service may run on other nodes, so it gets a copy that each deployment refreshes");
+                self.copy_bind(key, mount, files);
+            }
+            (Some(Ok(files)), Some(_)) if !is_written => {
+                // The name changes with the files, so a deployment restarts a program that reads them once.
+                let version = self.store_copy(key, source, files).0;
+                self.add_to_list(BOUND_FILES, version);
+                return true;
+            }
+            (_, Some(_)) => return true,
+            (Some(Ok(files)), None) if !is_written => self.copy_bind(key, mount, files),
+            (Some(Err(reason)), None) if !is_written => {
+                let text = format!(
+                    "this machine is not a node, and {source} cannot be copied: {reason}; put \
+                     the files in the image, or deploy from a node"
+                );
+                self.refuse(key, &text);
+            }
+            (_, None) => {
+                let text = "this machine is not a node, so no pod can write to its files; add :ro to \
+                            mount a copy, use a named volume, or deploy from a node";
+                self.refuse(key, text);
+            }
+        }
+        false
+    }
+
+    fn convert_bind(&mut self, key: &str, mount: &Mount) {
         let source = mount.source.as_deref().unwrap_or("");
         if mount.bind.relative {
-            let files = inputs.files.get(Path::new(source));
-            let is_written = self.index.written_paths.overlaps(Path::new(source));
-            match (files, &inputs.local_node) {
-                (Some(Ok(files)), _) if !is_written => return self.copy_bind(key, mount, files),
-                (_, Some(_)) => self.needs_local_files = true,
-                (Some(Ok(files)), None) => {
-                    self.warn(key, "this machine is not a node, so a read-only copy is mounted");
-                    return self.copy_bind(key, mount, files);
-                }
-                (Some(Err(reason)), None) => {
-                    let text = format!(
-                        "this machine is not a node, and {source} cannot be copied: {reason}; put \
-                         the files in the image, or deploy from a node"
-                    );
-                    return self.refuse(key, &text);
-                }
-                (None, None) => {
-                    let text = "this machine is not a node, so no pod can write to its \
-                                directories; add :ro to mount a copy, use a named volume, or \
-                                deploy from a node";
-                    return self.refuse(key, text);
-                }
+            if !self.binds_local_path(key, mount, source) {
+                return;
             }
+            self.needs_local_files = true;
         }
 
         self.is_exclusive |= !mount.read_only;
@@ -355,17 +391,21 @@ impl Converter<'_> {
             self.refuse(key, "shared propagation needs privileged: true; or use rslave");
         }
 
-        if mount.bind.create_host_path == Some(false) {
-            self.warn(key, "a node that lacks this path creates it as a directory");
-        }
-
         let mut entry = mount_at(&mount.target, mount.read_only);
         entry.mount_propagation = propagation.map(str::to_owned);
-        self.mount(host_path(source, None), entry);
+        let name = self.mount(host_path(source, None), entry);
+        if mount.bind.create_host_path == Some(false) {
+            self.add_to_list(MOUNT_FLAGS, format!("{name}={NO_CREATE}"));
+        }
     }
 
-    /// Copies files to a Secret, because they may include keys.
-    fn copy_bind(&mut self, key: &str, mount: &Mount, files: &[File]) {
+    /// Copies files to a Secret, because they may include keys. Returns its name, its items and their owners.
+    fn store_copy(
+        &mut self,
+        key: &str,
+        source: &str,
+        files: &[File],
+    ) -> (String, Vec<KeyToPath>, FileTable) {
         let is_one_file = files.iter().all(|file| file.path.is_empty());
         let mut content = Vec::new();
         let mut items = Vec::new();
@@ -384,19 +424,24 @@ impl Converter<'_> {
         }
 
         let location = self.locate(key);
-        let source = mount.source.as_deref().unwrap_or("");
         let base = source.rsplit('/').next().unwrap_or("");
         let name = self.output.add_once(&location, Origin::Bind(source.to_owned()), |_| {
             Manifest::Secret(self.secrets.build(&format!("bind-{base}"), content))
         });
 
-        let sub_path = is_one_file.then(|| CONTENT.to_owned());
+        (name, items, table)
+    }
+
+    fn copy_bind(&mut self, key: &str, mount: &Mount, files: &[File]) {
+        let (name, items, table) =
+            self.store_copy(key, mount.source.as_deref().unwrap_or(""), files);
+        let sub_path = files.iter().all(|file| file.path.is_empty()).then(|| CONTENT.to_owned());
         let entry = VolumeMount { sub_path, ..mount_at(&mount.target, true) };
         let volume = self.mount(data_volume(Secret::KIND, name, items), entry);
         self.set_file_table(&volume, &table);
 
         if let Some(top) = files.first() {
-            self.warn_if_unreadable(&location, top.access);
+            self.warn_if_unreadable(&self.locate(key), top.access);
         }
     }
 

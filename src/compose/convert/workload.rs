@@ -14,6 +14,7 @@ use super::output::Key;
 use super::placement::affinity;
 use super::{Converter, Workload, annotate, seconds, selector, set_spec_hash, unique};
 use crate::compose::project::model::{Healthcheck, Service, UpdateConfig};
+use crate::object::annotations::STARTS_FIRST;
 use crate::object::annotations::{RESTART, Restart};
 use crate::object::rollout::AUTO_ROLLBACK;
 use crate::reconcile::Object;
@@ -146,6 +147,7 @@ impl Converter<'_> {
         self.note_private_values(&mut metadata);
 
         let workload = Workload {
+            backup_choices: self.convert_backup_choices(),
             service: self.name.to_owned(),
             runs_to_completion,
             has_restart_policy: restart.is_some(),
@@ -236,6 +238,9 @@ impl Converter<'_> {
             count => IntOrString::Int(count),
         };
 
+        if config.order.as_deref() == Some("start-first") {
+            annotate(&mut self.pod_metadata, STARTS_FIRST, "true");
+        }
         let stops_first =
             config.order.as_deref().map_or(self.is_exclusive, |order| order == "stop-first");
         Update {

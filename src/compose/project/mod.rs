@@ -19,7 +19,7 @@ mod files;
 pub(super) mod forms;
 mod merge;
 pub(crate) mod model;
-mod normalize;
+pub(crate) mod normalize;
 pub(crate) mod public;
 mod resolve;
 mod schema;

@@ -149,6 +149,8 @@ pub(crate) struct Service {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Extension {
+    /// Whether to back up the mount at each path of the container, and under `anonymous` all those volumes.
+    pub backup: BTreeMap<String, bool>,
     /// The host names under which the service is a site.
     pub hosts: Vec<String>,
     /// The port to which routes lead, unless they name one.

@@ -40,7 +40,7 @@ impl Scope<'_> {
 }
 
 /// Removes `.` and `..` from an absolute path without following links.
-pub(super) fn clean(path: &Path) -> PathBuf {
+pub(crate) fn clean(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
         if part == Component::ParentDir {
@@ -123,6 +123,12 @@ impl Normalizer<'_> {
             Shape::Fields(fields) => self.fields(node, fields, path)?,
             Shape::List(item) => self.list(node, item, path)?,
             Shape::Map(value) => self.map(node, value, path)?,
+            Shape::FlagsByPath => {
+                let expected = "a mapping such as {/media: false}";
+                for (key, flag) in node.map_mut().ok_or(ValueError::WrongShape { expected })? {
+                    self.visit(flag, &Shape::Flag, &join(path, key));
+                }
+            }
             Shape::Names(value, fields) => {
                 let long = || fields.iter().map(|(key, value)| (*key, *value)).collect();
                 list_to_map(node, &|name| Ok((name.to_owned(), long())))?;

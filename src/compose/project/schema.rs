@@ -33,6 +33,8 @@ pub(super) enum Shape {
     /// A list that a later file replaces.
     Words,
     Map(&'static Shape),
+    /// A mapping from paths in a container to `true` or `false`.
+    FlagsByPath,
     /// A mapping, or a list of its keys, which then have these fields.
     Names(&'static Shape, &'static [(&'static str, &'static str)]),
     /// The function turns a scalar into the shape. An item of a list may become several.
@@ -176,6 +178,7 @@ const SERVICE: Shape = Fields(&[
 pub(super) const EXTENSION: &str = "x-clusterd";
 const PORT_NUMBER: Shape = Then(&Count, normalize::port_number);
 const CLUSTER_SETTINGS: Shape = Fields(&[
+    ("backup", FlagsByPath),
     ("hosts", TEXT_OR_LIST),
     ("port", PORT_NUMBER),
     ("wait_for_ports", List(&PORT_NUMBER)),

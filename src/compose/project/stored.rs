@@ -102,6 +102,25 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    fn compose_files(&self) -> impl Iterator<Item = PathBuf> {
+        let is_compose_file =
+            |path: &&PathBuf| path.extension().is_some_and(|it| it == "yaml" || it == "yml");
+        let files = self.texts.keys().filter(is_compose_file).chain(&self.options.files);
+        files.map(|path| self.options.working_directory.join(path))
+    }
+
+    /// Whether a directory is the project's own, or has that below it.
+    pub(crate) fn is_in(&self, directory: &Path) -> bool {
+        let named = self.options.project_directory.iter();
+        let named = named.map(|path| self.options.working_directory.join(path));
+        self.compose_files().chain(named).any(|path| path.starts_with(directory))
+    }
+
+    /// Whether a path is below the folder of one of the project's files.
+    pub(crate) fn is_above(&self, path: &Path) -> bool {
+        self.compose_files().any(|file| file.parent().is_some_and(|it| path.starts_with(it)))
+    }
+
     /// Returns a variable's values. Those in files that the project no longer reads count only if it has no
     /// other.
     pub(crate) fn values(&self, name: &str) -> BTreeSet<&str> {

@@ -20,6 +20,7 @@ use crate::model::local_path::{
 };
 use crate::model::new_volume::{EPHEMERAL, FINALIZER};
 use crate::model::storage::{PvcOrVolume, claim_key, claim_uid, csi_source, volume_name};
+use crate::model::volume_copies::EXPECTED_BACKUPS;
 use crate::model::volume_copies::{KEEP_PREFIX, Keep, KeepReason, origin_of};
 use crate::model::volume_operations::IMPORTING;
 use crate::reconcile::informer::IndexBy;
@@ -152,14 +153,17 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
 
 /// Returns what the node needs to keep the data for an undelete, unless it is to be erased at once.
 fn keep_request(state: &VolumeControllerState, volume: &PersistentVolume) -> Option<String> {
-    let duration = state.data_policy(volume.class()).keep_deleted;
+    let is_only_copy = volume.annotation(EXPECTED_BACKUPS).is_none();
+    let policy = state.data_policy(volume.class());
+    let duration = if is_only_copy { policy.keep_only_copy } else { policy.keep_deleted };
     let is_scratch = volume.annotation(EPHEMERAL).or(volume.annotation(IMPORTING)).is_some();
     if duration.is_zero() || is_scratch {
         return None;
     }
 
     let origin = origin_of(volume)?;
-    let keep = Keep { origin, reason: KeepReason::Deleted, seconds: Some(duration.as_secs()) };
+    let seconds = Some(duration.as_secs());
+    let keep = Keep { origin, reason: KeepReason::Deleted, seconds, is_only_copy };
     Some(json!(keep).to_string())
 }
 

@@ -1,5 +1,7 @@
 //! Creates the PersistentVolumes of the built-in provisioner; see [`crate::model::local_path`].
 
+use std::path::Path;
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 
@@ -10,7 +12,10 @@ use super::{
 use crate::client::Target;
 use crate::model::local_path::{DRIVER, NODE_ATTRIBUTE};
 use crate::model::new_volume::{self, backup_source};
+use crate::model::stack::claims;
 use crate::model::storage::{PvcOrVolume, SELECTED_NODE, csi_source, volume_name};
+use crate::object::storage_class::BUILT_IN;
+use crate::reconcile::CachedPod;
 use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.
@@ -22,6 +27,10 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     keys: |state| state.claims.keys(),
     watch: |on| {
         on.enqueue_on_object_change(|state| &state.claims, object_own_queue_key);
+        on.enqueue_on_object_change(
+            |state| &state.pods,
+            |_, pod| pod.claim_keys().filter(|key| claims::is_host_path(&key.name)).collect(),
+        );
         on.enqueue_on_object_change(|state| &state.classes, |state, _| state.claims.keys());
     },
     plan,
@@ -42,8 +51,12 @@ pub(super) fn volume_node_name(volume: &PersistentVolume) -> Option<&str> {
 }
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
-    let claim =
-        &*state.claims.get_by_key(key).filter(|it| it.annotation(PROVISIONER) == Some(DRIVER))?;
+    let claim = &*state.claims.get_by_key(key)?;
+    let is_implied = claims::is_implied(claim.name()) && claim.class() == BUILT_IN;
+    if !is_implied && claim.annotation(PROVISIONER) != Some(DRIVER) {
+        return None;
+    }
+
     let name = new_volume::name(claim);
     if claim.is_deleting()
         || !volume_name(claim).is_empty()
@@ -52,9 +65,16 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         return None;
     }
 
-    let class = state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?;
+    // A stack keeps its data whatever has become of the built-in class.
+    let class = match is_implied {
+        true => new_volume::implied_class().into(),
+        false => {
+            state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?
+        }
+    };
     let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
-    let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
+    let disabled = (!state.local_storage && !is_implied)
+        .then_some("the server runs with --disable local-storage");
     if let Some(reason) = disabled.or(unsupported_reason(claim)) {
         return Some(ReconcilePlan::from_changes([warning_event(
             claim,
@@ -70,18 +90,28 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         return Some(ReconcilePlan::from_changes([Change::merge_exact(claim, body)]));
     };
 
+    let mut object = new_volume::manifest(claim, &class, &node);
+    if let Some(path) = claims::host_path_of(claim) {
+        // Anybody can write the annotation. Only a pod that was admitted with the path proves the right.
+        let mut pods = state.pods_referencing_claim(key).into_iter();
+        pods.find(|pod| pod.node_name == node.name() && mounts(pod, path))?;
+        new_volume::link_to(&mut object, claim, path);
+    }
+
     let message = format!("Successfully provisioned volume {name}");
     let changes = [
-        Change::Create {
-            target: Target::all(&PersistentVolume::gvr(), ""),
-            object: new_volume::manifest(claim, &class, &node),
-        },
+        Change::Create { target: Target::all(&PersistentVolume::gvr(), ""), object },
         normal_event(claim, "ProvisioningSucceeded", &message),
     ];
     Some(ReconcilePlan {
         on_failure: Some(warning_event(claim, "ProvisioningFailed", &failed)),
         ..ReconcilePlan::from_changes(changes)
     })
+}
+
+fn mounts(pod: &CachedPod, path: &Path) -> bool {
+    let volumes = pod.decode().and_then(|pod| pod.spec?.volumes).unwrap_or_default();
+    volumes.iter().filter_map(|volume| volume.host_path.as_ref()).any(|it| path == it.path.as_str())
 }
 
 fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {

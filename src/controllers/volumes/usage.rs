@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use super::local_provision::volume_node_name;
 use super::{VolumeControllerState, annotate};
 use crate::controllers::common::pods;
+use crate::model::stack::claims;
 use crate::model::storage::{PvcOrVolume, claim_key, claim_uid};
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::reconcile::{Change, Object};
@@ -43,7 +44,9 @@ fn is_node_local(volume: &PersistentVolume) -> bool {
 }
 
 fn has_started_pod(state: &VolumeControllerState, volume: &PersistentVolume) -> bool {
-    let Some(claim) = claim_key(volume) else { return false };
+    // A running pod may be about to get an implied PVC, and only nodes that record its use know those.
+    let claim = claim_key(volume).filter(|claim| !claims::is_implied(&claim.name));
+    let Some(claim) = claim else { return false };
 
     // A finished pod may have used an earlier PVC of the same name.
     state.pods_referencing_claim(&claim).iter().any(|pod| pods::phase(pod) == "Running")

@@ -4,6 +4,7 @@
 //! holds no name. The image's ID is the SHA-256 of the configuration, which has that of each layer, so the ID
 //! verifies all of it. An upload may leave out the layers that its namespace has pushed before.
 
+pub(crate) mod catalog;
 pub(crate) mod pack;
 pub(crate) mod platform;
 

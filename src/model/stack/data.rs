@@ -1,5 +1,6 @@
 //! Tells which data a pod may change.
 
+use super::system_paths::may_hold_data;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -11,6 +12,12 @@ pub(crate) fn write_same_files(first: &Pod, second: &Pod) -> bool {
     written_data(first)
         .iter()
         .any(|data| others.iter().any(|other| data.starts_with(other) || other.starts_with(data)))
+}
+
+/// Whether a pod has a writable mount of an application's data at, above or below a path of its host.
+pub(crate) fn writes_to(pod: &Pod, path: &Path) -> bool {
+    let overlaps = |data: &Path| data.starts_with(path) || path.starts_with(data);
+    written_data(pod).into_iter().any(|data| may_hold_data(data) && overlaps(data))
 }
 
 /// Returns the host paths that a pod may write to, and the names of such PVCs as relative paths.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -109,6 +110,12 @@ pub(crate) struct StackSpec {
     /// Whether a new volume may start empty in the place of one that has data.
     #[serde(skip_serializing_if = "is_default")]
     pub new_volumes: bool,
+    /// Whether the services start with empty anonymous volumes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub renew_anonymous_volumes: bool,
+    /// Whether pods get copies of the project's read-only files, although `local_node` has those.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copies_files: bool,
     /// Whether it changes only variables. Images then stay, and so do the tasks whose settings are the same.
     #[serde(skip_serializing_if = "is_default")]
     pub variables_only: bool,
@@ -122,6 +129,45 @@ pub(crate) struct Rollback {
     /// The revision to restore. Without one, it is [`StackStatus::rollback_to`].
     #[serde(skip_serializing_if = "is_default")]
     pub to: Option<u32>,
+    /// The data that comes back with the revision.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restore: Option<Restore>,
+}
+
+/// What a rollback restores besides a revision of the history.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Restore {
+    /// A revision from a cluster snapshot, which takes the place of one from the history.
+    #[serde(skip_serializing_if = "is_default")]
+    pub revision: Option<Revision>,
+    /// What the history says of the data.
+    pub description: String,
+    /// The data, in the order in which it is put in place.
+    pub data: Vec<DataRestore>,
+    /// The PVCs of bound paths that keep the files which are there, even if a backup is newer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub accepted_paths: BTreeSet<String>,
+    /// The node that takes the place of each former one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub moves: BTreeMap<String, String>,
+}
+
+/// The PVCs that one VolumeOperation restores.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct DataRestore {
+    pub node: String,
+    /// The ID of a VolumeBackup, by the name of its PVC.
+    pub backups: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub only_if_missing: bool,
+}
+
+impl StackSpec {
+    pub(crate) fn restore(&self) -> Option<&Restore> {
+        self.rollback.as_ref()?.restore.as_ref()
+    }
 }
 
 /// All that the controller needs to go on after a restart, apart from the records that it refers to.
@@ -158,6 +204,9 @@ pub(crate) struct StackStatus {
     /// The pushed builds that were left at the last collection. The next one may remove them.
     #[serde(skip_serializing_if = "is_default")]
     pub known_builds: BTreeSet<String>,
+    /// Whether to back up the data of a PVC, by the name of the first PVC for each mount that the file names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub backup_choices: BTreeMap<String, bool>,
     /// The digest of the history of release 0.4.0 that `history` includes.
     #[serde(skip_serializing_if = "is_default")]
     pub imported_history: String,
@@ -171,6 +220,14 @@ impl StackStatus {
     /// Returns the newest revision that the cluster has accepted. Its variables and sites are the stack's.
     pub(crate) fn latest_accepted(&self) -> Option<&Revision> {
         self.history.iter().rfind(|revision| revision.record.is_some())
+    }
+
+    /// Returns the last revision that was submitted up to a time, and has succeeded.
+    pub(crate) fn success_at(&self, time: Timestamp) -> Option<&Revision> {
+        self.history.iter().rfind(|revision| {
+            let is_early = crate::object::time::parse(&revision.time).is_none_or(|own| own <= time);
+            revision.outcome == Outcome::Succeeded && revision.record.is_some() && is_early
+        })
     }
 
     pub(crate) fn is_deploying(&self) -> bool {
@@ -240,6 +297,9 @@ pub(crate) struct Revision {
     /// Whether it is a rollback that named no revision. A second one restores the same revision.
     #[serde(skip_serializing_if = "is_default")]
     pub is_plain_rollback: bool,
+    /// Whether it has restored data too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restores_data: bool,
     /// If it has only run tasks again, the revision that a plain rollback would have restored before it.
     #[serde(skip_serializing_if = "is_default")]
     pub earlier_target: Option<u32>,
@@ -308,6 +368,9 @@ pub(crate) struct Rollout {
     /// The UIDs of the unfinished tasks that a rollback stops.
     #[serde(skip_serializing_if = "is_default")]
     pub abandoned_tasks: BTreeSet<String>,
+    /// The UIDs of the PVCs that it deletes, so that their services start empty.
+    #[serde(skip_serializing_if = "is_default")]
+    pub renewed_claims: BTreeSet<String>,
     /// Whether the data and the builds that no revision needs have been removed since it ended.
     #[serde(skip_serializing_if = "is_default")]
     pub is_collected: bool,

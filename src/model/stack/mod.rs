@@ -9,12 +9,14 @@
 //! | [`node_calls`] | what the controller asks a node before a deployment |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
+pub(crate) mod claims;
 pub(crate) mod data;
 pub(crate) mod images;
 pub(crate) mod kind;
 pub(crate) mod node_calls;
 pub(crate) mod parts;
 pub(crate) mod pods;
+pub(crate) mod system_paths;
 
 use super::finding::shell_word;
 

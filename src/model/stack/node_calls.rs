@@ -1,6 +1,6 @@
 //! What the stack controller asks a node: about images, about room for a pod, and about a task's files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -25,6 +25,8 @@ pub(crate) enum Question {
         paths: BTreeSet<String>,
         since: Option<Timestamp>,
     },
+    /// Which of these paths exist, and which of those have any content?
+    Paths(BTreeSet<String>),
     /// Replaces the IDs and digests of the images that garbage collection leaves alone.
     Keep(BTreeSet<String>),
 }
@@ -64,4 +66,6 @@ pub(crate) enum Answer {
     /// The image can be pulled only with the token of a pod, and the service has none on this node.
     NeedsPod,
     Digest(String),
+    /// The paths that exist, each with whether it is more than an empty directory.
+    Paths(BTreeMap<String, bool>),
 }

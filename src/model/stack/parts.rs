@@ -115,6 +115,22 @@ impl Parts {
         Ok(bytes)
     }
 
+    /// Like [`Self::read`], for Secrets that are among the objects of a snapshot.
+    pub(crate) fn read_saved<T: DeserializeOwned>(
+        &self,
+        objects: &[serde_json::Value],
+    ) -> Result<T, PartsError> {
+        let mut bytes = Vec::new();
+        for name in self.secret_names() {
+            let secret = objects
+                .iter()
+                .find(|it| it["type"] == SECRET_TYPE && it["metadata"]["name"] == name);
+            let part = secret.and_then(|secret| ByteString::deserialize(&secret["data"][KEY]).ok());
+            bytes.extend(part.ok_or(PartsError::Damaged(name))?.0);
+        }
+        self.unpack(&bytes)
+    }
+
     /// Checks and decodes the content of the Secrets. An error never quotes that content.
     pub(crate) fn unpack<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, PartsError> {
         let damaged = || PartsError::Damaged(format!("{}.0", self.name));

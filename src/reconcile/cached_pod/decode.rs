@@ -9,6 +9,7 @@ use super::cloud_volumes::CloudVolume;
 use super::json::Json;
 use super::shared::{Member, SharedPart};
 use super::{CachedPod, CachedStatus, Condition, PodClaim, PodMetadata, PvcVolume};
+use crate::object::annotations::IMPLIED_CLAIMS;
 use crate::object::raw_json::{items, member, members};
 
 fn find<'a>(members: &[Member<'a>], key: &str) -> Option<&'a [u8]> {
@@ -62,7 +63,11 @@ impl CachedPod {
             node_name,
             hostname: text(find(&spec, "hostname"))?,
             node_affinity: node_affinity.map(from_slice).transpose()?.map(Box::new),
-            claims: read_claims(&spec, metadata.name.as_deref().unwrap_or(""))?,
+            claims: read_claims(
+                &spec,
+                metadata.name.as_deref().unwrap_or(""),
+                implied_claims(&metadata),
+            )?,
             cloud_volumes: CloudVolume::read_all(
                 find(&spec, "volumes").unwrap_or_default(),
                 metadata.namespace.as_deref().unwrap_or(""),
@@ -76,8 +81,23 @@ impl CachedPod {
     }
 }
 
-fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Box<[PvcVolume]>> {
-    let mut claims = Vec::new();
+fn implied_claims(metadata: &PodMetadata) -> Vec<PvcVolume> {
+    let list = metadata.annotations.as_ref().and_then(|all| all.get(IMPLIED_CLAIMS));
+    let names = list.into_iter().flat_map(|list| list.split(',')).filter(|name| !name.is_empty());
+    let claim = |name: &str| PvcVolume {
+        volume_name: String::new(),
+        claim_name: name.to_owned(),
+        is_ephemeral: false,
+    };
+    names.map(claim).collect()
+}
+
+/// Adds the PVCs of the pod's spec to `claims`.
+fn read_claims(
+    spec: &[Member<'_>],
+    pod_name: &str,
+    mut claims: Vec<PvcVolume>,
+) -> Result<Box<[PvcVolume]>> {
     for volume in items(find(spec, "volumes").unwrap_or_default()) {
         let volume = split(Some(volume));
         let source = find(&volume, "persistentVolumeClaim");

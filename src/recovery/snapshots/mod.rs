@@ -22,6 +22,7 @@
 pub mod s3;
 
 mod chunks;
+mod deployments;
 pub mod format;
 pub(crate) mod identity;
 mod ledger;

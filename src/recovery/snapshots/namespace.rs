@@ -42,7 +42,12 @@ pub(crate) struct NamespaceSnapshots {
 struct StorageUnavailable;
 
 impl NamespaceSnapshots {
-    async fn find(&self, namespace: &str, wanted: &str) -> anyhow::Result<SavedNamespace> {
+    async fn find(
+        &self,
+        namespace: &str,
+        wanted: &str,
+        stack: Option<(&str, jiff::Timestamp)>,
+    ) -> anyhow::Result<SavedNamespace> {
         let storage = Storage::parse(&self.location)?;
         let location = self.describe(&storage);
 
@@ -72,12 +77,17 @@ impl NamespaceSnapshots {
             let found = self.read(&storage, &name, namespace).await.with_context(|| {
                 format!("cannot read {name} in {location}; --snapshot chooses another")
             })?;
-            if let Some(saved) = found {
+            if let Some(saved) =
+                found.filter(|saved| stack.is_none_or(|(name, at)| saved.stack(name, at).is_some()))
+            {
                 let snapshot = name.to_string();
                 return Ok(SavedNamespace { snapshot, location, taken_at: name.taken_at, ..saved });
             }
         }
 
+        if let Some((name, at)) = stack {
+            bail!("no snapshot in {location} has a revision that the stack {name} had at {at:.0}");
+        }
         let which = if wanted.is_empty() { "every snapshot" } else { wanted };
         bail!(
             "namespace {namespace} is absent, terminating or half restored in {which} in {location}; see \
@@ -184,7 +194,9 @@ impl Endpoint for NamespaceSnapshots {
         }
 
         let namespace = request.query.get("namespace");
-        let saved = self.find(namespace, request.query.get("snapshot")).await;
+        let stack = crate::object::time::parse(request.query.get("at"))
+            .map(|at| (request.query.get("stack"), at));
+        let saved = self.find(namespace, request.query.get("snapshot"), stack).await;
         let saved = saved.map_err(|error| match error.is::<StorageUnavailable>() {
             true => Status::unavailable(format!("{error:#}")),
             false => Status::bad_request(format!("{error:#}")),

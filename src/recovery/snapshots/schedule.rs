@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tracing::Instrument as _;
 
+use super::deployments::Deployments;
 use super::format::{Passphrase, read_passphrase_file};
 use super::ledger::Ledger;
 use super::passphrase;
@@ -127,14 +128,18 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
     let mut retry = Retry::new(RETRY);
     let mut verification = Verification::new(&plan.storage);
     let mut is_lost = false;
+    let mut deployments = Deployments::of(&source.store);
     loop {
         if let Some(time) = last_taken {
             is_lost |= verification.finds_loss(&ledger, time).await;
         }
 
         let now = source.clock.now();
+        // The masters' own directory is lost with them, so an early snapshot there only pushes out another.
+        let is_early =
+            !plan.generates_passphrase && deployments.need_snapshot(&source.store, last_taken, now);
         match time_until_due(latest_plausible_time(last_taken, now), &plan.schedule, now) {
-            _ if is_lost => {}
+            _ if is_lost || is_early => {}
             Some(Duration::ZERO) => {}
             Some(left) => {
                 tokio::time::sleep(left.min(SLEEP_MAX)).await;
@@ -144,8 +149,9 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
             None => std::future::pending().await,
         }
 
+        let saved = Deployments::of(&source.store);
         let attempt = async {
-            match is_lost {
+            match is_lost || is_early {
                 true => take_and_save_snapshot(source, plan, term).await,
                 false => ensure_snapshot(source, plan, term).await,
             }
@@ -155,6 +161,7 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
                 jobs.saving.succeeded_at(newest.taken_at);
                 last_taken = Some(newest.taken_at);
                 is_lost = false;
+                deployments = saved;
                 retry.reset();
 
                 prune(plan, &ledger, &newest, &jobs.pruning).await;

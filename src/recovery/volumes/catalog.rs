@@ -13,6 +13,9 @@ use crate::model::volume_copies::{INVENTORY_DIGEST, Inventory};
 use crate::reconcile::{Object, ObjectKey, Queue};
 use crate::volume_worker::job::{Backup, Origin};
 
+/// What the backups of pushed images have in place of a namespace. No namespace has a dot in its name.
+pub(super) const IMAGES: &str = "pushed.images";
+
 #[derive(Default)]
 pub(super) struct NodeCopies {
     /// The Node's annotation when the inventory was read.
@@ -104,6 +107,16 @@ impl Catalog {
         volumes.and_then(|volumes| volumes.get(&volume.handle)).cloned().unwrap_or_default()
     }
 
+    /// Returns the backups of pushed images, the newest first.
+    pub fn image_backups(&self) -> Vec<Backup> {
+        let listing = self.repository.lock();
+        let all = listing.backups.get(IMAGES).into_iter().flat_map(HashMap::values).flatten();
+
+        let mut all = Vec::from_iter(all.cloned());
+        all.sort_unstable_by_key(|backup| std::cmp::Reverse(backup.time));
+        all
+    }
+
     pub fn origin_in_repository(&self, handle: &str) -> Option<Origin> {
         let listing = self.repository.lock();
         let backups = listing.backups.values().filter_map(|volumes| volumes.get(handle)).flatten();
@@ -185,12 +198,19 @@ impl Catalog {
         let listing = self.repository.lock();
 
         let on_nodes = nodes.values().flat_map(|known| &known.copies);
-        on_nodes.map(|copy| &copy.origin.namespace).chain(listing.backups.keys()).cloned().collect()
+        on_nodes
+            .map(|copy| &copy.origin.namespace)
+            .chain(listing.backups.keys().filter(|name| *name != IMAGES))
+            .cloned()
+            .collect()
     }
 
     fn notify(&self, namespaces: BTreeSet<&String>) {
         if let Some(queue) = &*self.observer.lock() {
-            namespaces.into_iter().for_each(|name| queue.add(ObjectKey::new("", name)));
+            namespaces
+                .into_iter()
+                .filter(|name| *name != IMAGES)
+                .for_each(|name| queue.add(ObjectKey::new("", name)));
         }
     }
 }

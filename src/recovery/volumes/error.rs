@@ -6,6 +6,7 @@ use indicatif::DecimalBytes;
 
 use super::planner::promote::Refusal;
 use crate::model::volume_names::InvalidHandle;
+use crate::model::volume_operations::WAIT;
 use crate::object::Status;
 use crate::object::restore_testing::BUDGET;
 use crate::volume_worker::job::{DAMAGE_FOUND, UNREACHABLE};
@@ -68,6 +69,20 @@ pub(super) enum Error {
     NotProvisioned(String),
     #[error("PVC {0:?} is deleted with its pod, so its data cannot be replaced or moved")]
     Ephemeral(String),
+    #[error("the path that PVC {0:?} stands for cannot be read: see the PVC's condition BackedUp")]
+    Unreadable(String),
+    #[error(
+        "PVC {0:?} stands for a path of its host, which stays where it is: `clusterd ctl stack restore --node` puts its backup on another node"
+    )]
+    BoundPath(String),
+    #[error(
+        "the copy is of a path of a host, which only a PVC that stands for that path can get: use `clusterd ctl stack restore`, or restore into a new PVC with --to"
+    )]
+    OtherPath,
+    #[error("nothing was changed, because the annotation {WAIT} was not removed within a day")]
+    NotReleased,
+    #[error("no node and no backup has the pushed image {0}: build and push it again")]
+    ImageLost(String),
     #[error("PVC {0:?} is still being restored or moved")]
     Held(String),
     #[error("the volume of PVC {0:?} has changed meanwhile: try again")]

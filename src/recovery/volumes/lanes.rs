@@ -42,12 +42,13 @@ pub(super) enum Lane {
     Standby,
     CleanUp,
     RestoreTest,
+    Size,
     /// The records of the live data. Jobs of the other lanes enter it briefly, so it comes last.
     Lineage,
 }
 
-const LANES: [Lane; 5] =
-    [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::RestoreTest, Lane::Lineage];
+const LANES: [Lane; 6] =
+    [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::RestoreTest, Lane::Size, Lane::Lineage];
 
 /// A background job, and the PVCs that it works on.
 #[derive(Clone)]

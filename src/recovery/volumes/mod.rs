@@ -59,7 +59,8 @@
 //! |---|---|
 //! | [`pvcs`] | background work and automatic failover, with the PVCs' conditions |
 //! | [`operations`] | carries out VolumeOperations |
-//! | [`repository`] | makes, lists, verifies and prunes backups |
+//! | [`repository`] | makes, lists, verifies and prunes backups, and backs up pushed images |
+//! | [`size`] | measures the data of stacks, and marks the large directories among it |
 //! | [`erasure`] | checks the planner's conditions again, and has a node erase unused data |
 //! | [`restore_test`] | restores backups into scratch space, and runs the pods' checks on them |
 //! | [`damage`] | knows which volumes have a sound backup in a damaged repository |
@@ -104,6 +105,7 @@ mod replicas;
 mod repository;
 mod restore_test;
 mod settings;
+mod size;
 mod space;
 mod state;
 mod survey;
@@ -168,6 +170,8 @@ pub(crate) fn start(context: Context, tasks: &Tasks) {
         operations: watch_when_defined(informers.client(), tasks),
         namespaces: informers.of(),
         record_updates: tokio::sync::Mutex::default(),
+        image_work: tokio::sync::Mutex::default(),
+        failing_paths: parking_lot::Mutex::default(),
         nodes: calls::Nodes::new(directory),
         catalog: catalog::Catalog::default(),
         damage: damage::Damage::default(),
@@ -198,5 +202,6 @@ pub(crate) fn start(context: Context, tasks: &Tasks) {
     let mirror = mirror::MirrorController::new(state.clone(), &informers, tasks);
     driver::start(tasks, Arc::new(mirror), executor);
 
+    repository::images::start(state.clone(), tasks);
     repository::start(state, tasks);
 }

@@ -1,5 +1,6 @@
 //! What the controllers of volume data share.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume};
@@ -60,6 +61,10 @@ pub(super) struct State {
     pub repository_use: RwLock<()>,
     /// Held while a record that several tasks write is read and changed.
     pub record_updates: Mutex<()>,
+    /// Held while a pushed image is backed up or restored.
+    pub image_work: Mutex<()>,
+    /// Why the backup of a bound path has failed, by handle. It is backed up alone until it works.
+    pub failing_paths: parking_lot::Mutex<HashMap<String, String>>,
 }
 
 impl State {
@@ -118,7 +123,8 @@ impl State {
 
     pub fn keep(&self, volume: &Origin, reason: KeepReason) -> Keep {
         let duration = lifetime(reason, self.policy(volume).keep_deleted);
-        Keep { origin: volume.clone(), reason, seconds: duration.map(|it| it.as_secs()) }
+        let seconds = duration.map(|it| it.as_secs());
+        Keep { origin: volume.clone(), reason, seconds, is_only_copy: false }
     }
 
     /// Returns the bytes that a copy would need. A node of release 0.2.0 cannot tell.

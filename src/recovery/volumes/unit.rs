@@ -13,7 +13,7 @@ use crate::model::volume_copies::recorded_lineage;
 use crate::reconcile::{Object, ObjectKey};
 
 /// The most PVCs in a unit. Pods that share a PVC have one unit, and each pause stops all of those pods.
-const CLAIMS_MAX: usize = 32;
+const CLAIMS_MAX: usize = 100;
 
 pub(super) struct Unit {
     /// The unit's volumes as the cache has them, in the order of their PVCs' names.

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::error::{Error, Result};
 use super::settings::BackupSchedule;
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
+use crate::model::stack::claims::{BACKUP_CHOICE, awaits_choice};
 use crate::model::storage::{PvcOrVolume, claim_uid, volume_name};
 use crate::model::volume_copies::{KeepReason, UNVERIFIED, origin_of};
 use crate::model::volume_operations::{BACKUP_SCHEDULE, HELD_BY, RESTORED_ALONE, is_held};
@@ -120,6 +121,11 @@ impl LocalVolume {
         &self.origin.node
     }
 
+    /// Whether it stands for a directory or a file of its host.
+    pub fn is_bound_path(&self) -> bool {
+        self.origin.host_path.is_some()
+    }
+
     pub fn has_held_data(&self) -> bool {
         self.object.annotation(HAS_HELD_DATA).map(Usage::parse) != Some(Usage::Unused)
     }
@@ -198,6 +204,8 @@ pub(super) fn is_opted_out(claim: &PersistentVolumeClaim) -> bool {
     let own =
         claim.annotation(BACKUP_SCHEDULE).and_then(|text| text.parse::<BackupSchedule>().ok());
     own.is_some_and(|schedule| schedule.next(Timestamp::UNIX_EPOCH).is_none())
+        || claim.annotation(BACKUP_CHOICE) == Some("false")
+        || awaits_choice(claim)
 }
 
 fn standby_of(volume: &PersistentVolume) -> Option<Standby> {

@@ -254,7 +254,7 @@ impl Telemetry {
 
     /// Starts the rules, the series about API objects, the collection of events and the cleanup of images.
     pub(super) fn start_leader(&self, deps: &Dependencies, tasks: &Tasks) {
-        shared_images::start_cleanup(&self.informers, tasks);
+        shared_images::start_cleanup(&self.informers, deps.clock.clone(), tasks);
 
         if let Some(monitoring) = &self.monitoring {
             let context = monitoring::LeaderContext {

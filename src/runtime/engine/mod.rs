@@ -104,6 +104,18 @@ pub struct Mount {
     pub propagation: Propagation,
 }
 
+/// The only file in a directory that has taken the place of a volume whose data was moved into a PVC.
+pub(crate) const MOVED_NOTE: &str = ".moved-by-clusterd";
+
+/// A directory of the host that an existing container has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HostMount {
+    pub source: PathBuf,
+    pub target: String,
+    /// Whether the engine has made it for a `VOLUME` of the image.
+    pub is_volume: bool,
+}
+
 /// A block device of the host that a container may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
@@ -518,6 +530,15 @@ pub(crate) trait ContainerEngine: Send + Sync {
     /// Returns the directories of an image on which the engine would mount volumes of its own.
     async fn declared_volumes(&self, _image: &str) -> Result<Vec<String>> {
         Ok(Vec::new())
+    }
+
+    /// Returns the mounts of a container. One that is gone has none.
+    async fn host_mounts(&self, _id: &str) -> Result<Vec<HostMount>> {
+        Ok(Vec::new())
+    }
+    /// Returns the directory with all that a container has changed in its image's files, if it has one.
+    async fn writable_layer(&self, _id: &str) -> Result<Option<PathBuf>> {
+        Ok(None)
     }
 
     /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.

@@ -178,7 +178,7 @@ impl PressureMonitor {
             _ => return true,
         }
 
-        usage.retain(|usage| shortage.is_relieved_by(usage));
+        shortage.keep_worth_evicting(&mut usage);
         let Some(victim) = plan::select_victim(signal, &usage) else {
             if !is_idle {
                 self.idle_since = Some(now);

@@ -9,8 +9,10 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::options::{Signal, Threshold};
 use crate::model::predicates::{amounts, pod_requests, tolerates};
+use crate::object::annotations::STACK_LABEL;
 use crate::object::quantity::Quantity;
 use crate::object::well_known::taint;
+use crate::reconcile::Object;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;
@@ -26,6 +28,8 @@ const CONSUMED_BYTES_PER_MILLISECOND: i64 = 400_000;
 const WORTH_EVICTING_DIVISOR: i64 = 100;
 const WORTH_EVICTING_BYTES: i64 = 16 << 20;
 const WORTH_EVICTING_INODES: i64 = 1000;
+/// A pod that holds this share of the threshold is evicted even if that does not end the shortage.
+const LARGE_USE_DIVISOR: i64 = 4;
 
 /// A node condition that reports resource pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,18 +94,29 @@ pub(super) struct Shortage {
 }
 
 impl Shortage {
-    /// Whether evicting a pod would relieve the shortage. Persistent volumes, hostPath volumes and files of
-    /// the host stay when a pod goes, and every pod has a few lines of log.
-    pub fn is_relieved_by(&self, usage: &PodUsage) -> bool {
+    /// Leaves the pods whose eviction would relieve the shortage. Persistent volumes, hostPath volumes and
+    /// files of the host stay when a pod goes, and every pod has some log.
+    ///
+    /// A pod that holds little has not filled the disk, unless the pods together hold as much as the
+    /// threshold. And a stack's pod would lose its own files for nothing.
+    pub fn keep_worth_evicting(&self, pods: &mut Vec<PodUsage>) {
         let signal = self.threshold.signal;
         if signal.pressure() != Pressure::Disk {
-            return true;
+            return;
         }
 
-        let share = self.threshold.amount.resolve(self.observed.capacity) / WORTH_EVICTING_DIVISOR;
+        let threshold = self.threshold.amount.resolve(self.observed.capacity);
         let enough =
             if signal.counts_bytes() { WORTH_EVICTING_BYTES } else { WORTH_EVICTING_INODES };
-        usage.total >= share.clamp(1, enough)
+        let least = (threshold / WORTH_EVICTING_DIVISOR).clamp(1, enough);
+        let together = pods.iter().map(|usage| usage.total).fold(0, i64::saturating_add);
+
+        pods.retain(|usage| {
+            let is_of_stack = usage.pod.label(STACK_LABEL).is_some();
+            let needed = if is_of_stack { threshold } else { threshold - self.observed.available };
+            usage.total >= least
+                && (together >= needed || usage.total >= threshold / LARGE_USE_DIVISOR)
+        });
     }
 }
 
@@ -358,16 +373,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_worth_evicting_for_a_hundredth_of_the_threshold_or_16_mebibytes() {
-        let mut tracker = tracker("--eviction-hard nodefs.available<5%");
-        for (capacity, worth) in [(4000, 2), (1_000_000, 16)] {
-            let observed = Observation { available: 0, capacity: capacity * MIB };
+    fn only_pods_that_have_filled_the_disk_are_worth_evicting() {
+        let mut tracker = tracker("--eviction-hard nodefs.available<1000Mi");
+        let mut worth_evicting = |available: i64, sizes: &[i64]| {
+            let observed = Observation { available: available * MIB, capacity: 20_000 * MIB };
             let assessment = tracker.assess(&[(Signal::NodeFs, observed)].into(), Duration::ZERO);
-            let shortage = assessment.shortage.unwrap();
 
-            assert!(shortage.is_relieved_by(&memory_usage(0, "0", worth)));
-            assert!(!shortage.is_relieved_by(&memory_usage(0, "0", worth - 1)));
-        }
+            let mut pods = sizes.iter().map(|size| memory_usage(0, "0", *size)).collect();
+            assessment.shortage.unwrap().keep_worth_evicting(&mut pods);
+            Vec::from_iter(pods.iter().map(|usage| usage.total / MIB))
+        };
+
+        assert_eq!(worth_evicting(650, &[20, 100]), [0; 0]);
+        assert_eq!(worth_evicting(900, &[9, 20, 100]), [20, 100]);
+        assert_eq!(worth_evicting(0, &[20, 250]), [250]);
     }
 
     #[test]

@@ -23,6 +23,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::nested_mounts::normalize_mount_target;
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::host::{self, HostError};
+use crate::runtime::volumes::stack::anonymous;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::tree;
 use crate::stdx::ids;
@@ -63,6 +64,11 @@ pub(in crate::runtime) async fn mount_from_claims(
             .await
             .context(failure.clone())?
         {
+            // A stack's container gets an anonymous volume there.
+            if anonymous::is_main(model, unit) {
+                continue;
+            }
+
             let message = format!(
                 "{failure}, which has no writable directory there. What is written to it ends with the container"
             );

@@ -20,6 +20,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::sync::CancellationToken;
 
 use super::temporary::never_started_container;
+use crate::model::stack::claims;
 use crate::object::annotations::COPY_FROM_IMAGE;
 use crate::reconcile::Object;
 use crate::runtime::engine::{ContainerOptions, EngineError};
@@ -33,6 +34,12 @@ use crate::stdx::os::confined::{self, Links, Mounts};
 const INCOMPLETE: &str = ".clusterd-copy-incomplete";
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
+/// Whether the pod's annotation asks for the image's files in a volume.
+pub(in crate::runtime) fn is_to_be_filled(model: &PodModel, volume: &str) -> bool {
+    let names = model.pod.annotation(COPY_FROM_IMAGE);
+    names.is_some_and(|names| names.split(',').any(|name| name.trim() == volume))
+}
+
 /// Fills the container's empty volumes that the pod's annotation names.
 pub(in crate::runtime) async fn fill_empty_volumes(
     kubelet: &Kubelet,
@@ -41,13 +48,12 @@ pub(in crate::runtime) async fn fill_empty_volumes(
     image_id: &str,
     volumes: &Volumes,
 ) -> Result<()> {
-    let Some(names) = model.pod.annotation(COPY_FROM_IMAGE) else { return Ok(()) };
     for mount in unit.spec.volume_mounts.iter().flatten() {
         let is_whole = mount.sub_path.is_none() && mount.sub_path_expr.is_none();
-        let is_named = names.split(',').any(|name| name.trim() == mount.name);
+        let is_named = is_to_be_filled(model, &mount.name);
         let mut declared = model.spec().volumes.iter().flatten();
         let is_writable = declared.find(|one| one.name == mount.name).is_some_and(|volume| {
-            volume.empty_dir.is_some()
+            (volume.empty_dir.is_some() && !claims::stands_for_anonymous(&model.pod, volume))
                 || volume.ephemeral.is_some()
                 || volume.persistent_volume_claim.is_some()
         }) && !kubelet.volumes.is_read_only(model, &mount.name);
@@ -62,7 +68,7 @@ pub(in crate::runtime) async fn fill_empty_volumes(
 }
 
 /// Copies the image's `directory` to `root` on the host, unless that has files. Returns whether it was empty.
-pub(super) async fn fill_if_empty(
+pub(in crate::runtime) async fn fill_if_empty(
     kubelet: &Kubelet,
     model: &PodModel,
     image_id: &str,

@@ -9,10 +9,12 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::Query;
 use crate::interfaces::node::NodeBody;
+use crate::object::stack::ALL_RUNS;
 use crate::object::status::{Result, Status};
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::runtime::Host;
+use crate::runtime::engine::OutputStream;
 use crate::runtime::engine::{EngineError, LogQuery, Output};
 
 /// The query parameters of a log request.
@@ -168,6 +170,13 @@ pub async fn stream(
         other => Status::internal(other),
     })?;
 
+    let output = match query.is_set(ALL_RUNS) {
+        true => {
+            earlier_runs(host, pod, container, &id, &request.query).await?.chain(output).boxed()
+        }
+        false => output,
+    };
+
     let mut remaining = request.limit.unwrap_or(u64::MAX);
     let truncated = output.map(move |chunk| {
         let (Output::Stdout(bytes) | Output::Stderr(bytes)) =
@@ -184,6 +193,45 @@ pub async fn stream(
         std::future::ready(take)
     });
     Ok(bounded.map(|chunk| chunk.map(|(bytes, _)| bytes)).boxed())
+}
+
+/// Returns the output of the runs before the container `id`, or as much of it as the query's tail lacks.
+async fn earlier_runs(
+    host: &Host,
+    pod: &core::Pod,
+    container: &str,
+    id: &str,
+    query: &LogQuery,
+) -> Result<OutputStream> {
+    let mut runs = host.started_containers(pod, container).await.map_err(Status::internal)?;
+    runs.truncate(runs.iter().position(|run| run.id == id).unwrap_or(0));
+
+    let mut query = LogQuery { follow: false, ..query.clone() };
+    let mut later = id.to_owned();
+    let mut outputs = Vec::new();
+    for run in runs.into_iter().rev() {
+        if let Some(wanted) = query.tail {
+            let output = host.engine().logs(&later, &query).await.map_err(Status::internal)?;
+            query.tail = Some(wanted.saturating_sub(count_lines(output).await));
+        }
+        if query.tail == Some(0) {
+            break;
+        }
+
+        // Somebody may have pruned the container.
+        let Ok(output) = host.engine().logs(&run.id, &query).await else { break };
+        outputs.push(output);
+        later = run.id;
+    }
+    Ok(futures::stream::iter(outputs.into_iter().rev()).flatten().boxed())
+}
+
+async fn count_lines(mut output: OutputStream) -> u64 {
+    let mut lines = 0;
+    while let Some(Ok(Output::Stdout(bytes) | Output::Stderr(bytes))) = output.next().await {
+        lines += memchr::memchr_iter(b'\n', &bytes).count() as u64;
+    }
+    lines
 }
 
 /// Wraps a log stream in a plain-text HTTP response.

@@ -19,6 +19,8 @@ use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
 use super::worker::Termination;
 use super::{Host, Kubelet, static_pods};
+use crate::model::stack::claims;
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
 
 pub(crate) use logind::LOGIND_DROP_IN;
@@ -125,9 +127,18 @@ async fn stop_pod_group(
 /// Whether a pod stays on this node through a shutdown. A pod that runs to completion is always failed,
 /// because its exit code after SIGTERM could be mistaken for success.
 fn restarts_after_boot(model: &PodModel, has_other_node: bool) -> bool {
-    let can_move = model.pod.controller().is_some_and(|owner| owner.kind != "DaemonSet");
+    let can_move = model.pod.controller().is_some_and(|owner| owner.kind != "DaemonSet")
+        && !is_stack_pod_with_data(model);
     static_pods::is_static(&model.pod)
         || (model.restart_policy() == "Always" && !(can_move && has_other_node))
+}
+
+/// The successor of such a pod would wait for this node, and lack the files and the log of its container.
+fn is_stack_pod_with_data(model: &PodModel) -> bool {
+    let mut volumes = model.spec().volumes.iter().flatten();
+    let has_data = volumes.any(|it| it.persistent_volume_claim.is_some());
+    model.pod.label(STACK_LABEL).is_some()
+        && (has_data || claims::of_pod(&model.pod).next().is_some())
 }
 
 /// Whether `node` is another node that is ready and schedulable.

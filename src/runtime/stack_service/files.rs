@@ -65,6 +65,16 @@ fn add_content(
     Ok(())
 }
 
+/// Returns a path that exists, and whether it is more than an empty directory.
+pub(super) fn look_at(path: String) -> Option<(String, bool)> {
+    let has_content = match std::fs::read_dir(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+        Err(_) => true,
+        Ok(entries) => entries.flatten().any(|entry| entry.file_name() != "lost+found"),
+    };
+    Some((path, has_content))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

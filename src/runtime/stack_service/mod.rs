@@ -12,6 +12,7 @@ use super::images::ahead;
 use super::node::cached::cached_node;
 use super::pod::admission::check_fit;
 use super::pod::model::PodModel;
+use super::volumes::copies::linked;
 use super::worker::check_pod_alone;
 use super::{Kubelet, SharedKubelet};
 use crate::interfaces::fan_out::NodeService;
@@ -43,6 +44,14 @@ async fn answer(kubelet: &Kubelet, question: Question) -> anyhow::Result<Answer>
         Question::Admit { pod, replaces } => admit(kubelet, *pod, &replaces),
         Question::Files { paths, since } => {
             Answer::Digest(spawn_blocking(move || files::digest(&paths, since)).await??)
+        }
+        Question::Paths(paths) => {
+            let storage = kubelet.volumes.storage_dir.clone();
+            let is_there = move |(path, has_content): &(String, bool)| {
+                *has_content || !linked::has_lost_data(&storage, path.as_ref())
+            };
+            let found = paths.into_iter().filter_map(files::look_at).filter(is_there);
+            Answer::Paths(spawn_blocking(move || found.collect()).await?)
         }
         Question::Keep(images) => ahead::keep(kubelet, images).await.map(|()| Answer::Yes)?,
     })

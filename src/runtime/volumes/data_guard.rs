@@ -93,7 +93,8 @@ pub(super) async fn check(
         return Ok(Some(Clearance { location, to_record: None, replaces_data: false }));
     }
 
-    let missing = DataMissing { path: location.path.clone(), volume: record.name.clone() };
+    let path = record.host_path.clone().unwrap_or_else(|| location.path.clone());
+    let missing = DataMissing { path, volume: record.name.clone() };
     let volume: core::PersistentVolume = match get_api_object(kubelet, "", &record.name).await {
         Ok(volume) => volume,
         Err(_) if was_mounted => {

@@ -49,7 +49,7 @@ pub(super) async fn check_mounted(
 
 /// Whether the API has answered 403 or 404. A node may no longer read a volume once a failover has deleted
 /// its pod.
-fn is_withdrawn(error: &anyhow::Error) -> bool {
+pub(super) fn is_withdrawn(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| matches!(status.code, 403 | 404))
 }
 

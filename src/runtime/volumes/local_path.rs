@@ -159,7 +159,10 @@ impl Volume {
         run_on_blocking_thread(move || {
             let dir = &self.directory;
             let shown = dir.display();
-            ensure!(!super::host::is_mount_point(dir)?, "{shown} is a mount point: unmount it");
+            ensure!(
+                dir.is_symlink() || !super::host::is_mount_point(dir)?,
+                "{shown} is a mount point: unmount it"
+            );
             super::clean(dir)?;
 
             let files = [&self.image, &self.partial, &self.resizing];

@@ -48,6 +48,7 @@ pub(crate) enum UnmountError {
 pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
     kubelet.volumes.records.load(&kubelet.config);
     upkeep::start(kubelet);
+    super::stack::rescue::start_reports(kubelet);
     csi::registry::start(kubelet);
 
     // A volume that is created from now on must count as newer than the node, so this cannot wait for the

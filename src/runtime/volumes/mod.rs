@@ -33,6 +33,7 @@ pub(crate) mod record;
 pub(crate) mod resolve;
 mod san;
 pub(crate) mod selinux;
+pub(super) mod stack;
 pub(super) mod state;
 pub(crate) mod system;
 pub(crate) mod tree;
@@ -47,7 +48,7 @@ use self::host::HostError;
 use super::cgroups::CgroupLimits;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
-use crate::object::annotations::MOUNT_FLAGS;
+use crate::object::annotations::{MOUNT_FLAGS, NO_CREATE};
 use crate::object::csi_migration::Plugin;
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
@@ -93,6 +94,8 @@ enum SetUpError {
     HugePages(#[from] huge_pages::HugePagesError),
     #[error("the pod is too large: {0}")]
     PodTooLarge(Exceeded),
+    #[error("{0} does not exist, and create_host_path is false")]
+    NoHostPath(String),
     #[error("cannot mount a tmpfs: {0}")]
     Tmpfs(HostError),
     #[error(transparent)]
@@ -180,6 +183,12 @@ fn prepare_volume(
         // A directory must not take the place of a device that is unplugged.
         if model.is_device_volume(&volume.name) {
             return Ok(PathBuf::from(&source.path));
+        }
+        let mut flags = model.pod.annotation(MOUNT_FLAGS).unwrap_or("").split(',');
+        if flags.any(|flag| flag.split_once('=') == Some((&volume.name, NO_CREATE)))
+            && !Path::new(&source.path).try_exists()?
+        {
+            return Err(SetUpError::NoHostPath(source.path.clone()));
         }
         return Ok(host::set_up_host_path(source)?);
     }

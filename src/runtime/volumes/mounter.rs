@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
 use futures::FutureExt;
@@ -13,15 +14,18 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::attachment::{NodeIsFullError, NotAttachedError};
+use super::copies::linked;
 use super::copies::{live, space};
 use super::local_path::Volume;
 use super::presence::Location;
+use super::record::is_implied;
 use super::record::{MountRecord, VolumeBackend};
 use super::state::RETRY;
 use super::{
     Volumes, builtin, data_guard, expand, flex, is_managed, lineage_guard, pod_view, resolve, san,
     system, tree,
 };
+use crate::model::local_path::ANONYMOUS_VOLUMES_MARKS;
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
@@ -322,7 +326,11 @@ pub(super) async fn remount_if_node_local(
 }
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
-async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
+pub(super) async fn mount(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    volume: &core::Volume,
+) -> Result<PathBuf> {
     let records = &kubelet.volumes.records;
     let mut record = desired_mount_record(kubelet, model, volume).await?;
     let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
@@ -333,6 +341,12 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
         "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
     );
     records.put(&kubelet.config, &record).await?;
+    if let (VolumeBackend::LocalPath { handle, .. }, Some(path)) =
+        (&record.source, &record.host_path)
+    {
+        linked::attach(kubelet, handle, path).await?;
+        linked::finish_replacement(kubelet, handle).await?;
+    }
 
     let missing = kubelet.volumes.data_guard.missing_claims(&record.pod);
     let was_missing = record.claim.as_ref().is_some_and(|claim| missing.contains(claim));
@@ -364,7 +378,9 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
     record.state.path = Some(path.clone());
     records.put(&kubelet.config, &record).await?;
 
-    if let Err(error) = pod_view::show(kubelet, &record, &path).await {
+    if !is_implied(&record.volume)
+        && let Err(error) = pod_view::show(kubelet, &record, &path).await
+    {
         let message = format!("Backup tools will not find volume {:?}: {error:#}", record.name);
         kubelet.pod_event(model, EventType::Warning, "VolumeNotInPodDirectory", message);
     }
@@ -377,6 +393,14 @@ async fn set_up_storage(
     model: &PodModel,
     record: &mut MountRecord,
 ) -> Result<PathBuf> {
+    // The guard has let a missing path pass, so it is created as Docker would.
+    if let Some(path) = &record.host_path {
+        if !tokio::fs::try_exists(path).await? {
+            tokio::fs::create_dir_all(path).await?;
+        }
+        return Ok(path.clone());
+    }
+
     let target = kubelet.config.data_dir.join(record.target());
     let path = match record.source.clone() {
         VolumeBackend::HostPath(source) => {
@@ -459,6 +483,11 @@ pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<(
     let is_last = manager.records.others_sharing_volume(record).is_empty();
     if let Some(location) = Location::of(kubelet, record).filter(|_| is_last) {
         location.mark_released().await;
+    }
+    // A new pod of a stack prefers the anonymous volumes that were freed last. Other volumes have no mark.
+    if let VolumeBackend::LocalPath { handle, .. } = &record.source {
+        let mark = kubelet.config.data_dir.join(ANONYMOUS_VOLUMES_MARKS).join(handle);
+        std::fs::File::open(mark).and_then(|mark| mark.set_modified(SystemTime::now())).ok();
     }
 
     manager.records.remove(&kubelet.config, record).await;

@@ -9,6 +9,7 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -19,10 +20,13 @@ use super::local_path::Volume;
 use super::record::{MountRecord, VolumeBackend};
 use super::system::{self, run_on_blocking_thread};
 use super::{builtin, disk_failure};
+use crate::model::local_path;
 use crate::runtime::Kubelet;
 
 /// The extended attribute of a directory that may be empty.
 const MAY_BE_EMPTY: &str = "user.clusterd.may-be-empty";
+/// The same for a user's own directory, which stays untouched. The attribute is on the link to it.
+const LINK_MAY_BE_EMPTY: &str = "trusted.clusterd.may-be-empty";
 
 /// What a node finds in a volume's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,9 +160,26 @@ fn has_files(dir: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
+/// Whether the path is the link of a volume that stands for a path of the host.
+pub(super) fn is_link(path: &Path) -> bool {
+    path.file_name().and_then(|name| name.to_str()).is_some_and(local_path::is_linked)
+}
+
+/// Returns the value of the mark on a link. It names the very directory that may be empty, so that it
+/// does not hold for the mount point of an absent disk.
+fn link_mark(link: &Path) -> String {
+    let identify = |found: fs::Metadata| format!("{} {:?}", found.ino(), found.created().ok());
+    fs::metadata(link).map(identify).unwrap_or_default()
+}
+
 fn read_mark(dir: &Path) -> rustix::io::Result<usize> {
-    let mut value = [0_u8; 8];
-    rustix::fs::getxattr(dir, MAY_BE_EMPTY, &mut value[..])
+    let mut value = [0_u8; 128];
+    if !is_link(dir) {
+        return rustix::fs::getxattr(dir, MAY_BE_EMPTY, &mut value[..]);
+    }
+
+    let length = rustix::fs::lgetxattr(dir, LINK_MAY_BE_EMPTY, &mut value[..])?;
+    if value[..length] == *link_mark(dir).as_bytes() { Ok(length) } else { Err(Errno::NODATA) }
 }
 
 fn set_mark(path: &Path) -> io::Result<()> {
@@ -166,13 +187,21 @@ fn set_mark(path: &Path) -> io::Result<()> {
         return Ok(());
     }
 
+    if is_link(path) {
+        let mark = link_mark(path);
+        rustix::fs::lsetxattr(path, LINK_MAY_BE_EMPTY, mark.as_bytes(), XattrFlags::empty())?;
+        return fs::File::open(path.parent().unwrap_or(path))?.sync_all();
+    }
     rustix::fs::setxattr(path, MAY_BE_EMPTY, b"1", XattrFlags::empty())?;
     fs::File::open(path)?.sync_all()
 }
 
 fn clear_mark_if_filled(path: &Path) -> io::Result<()> {
     if read_mark(path).is_ok() && has_files(path)? {
-        rustix::fs::removexattr(path, MAY_BE_EMPTY)?;
+        match is_link(path) {
+            true => rustix::fs::lremovexattr(path, LINK_MAY_BE_EMPTY)?,
+            false => rustix::fs::removexattr(path, MAY_BE_EMPTY)?,
+        }
     }
 
     Ok(())

@@ -24,6 +24,13 @@ use crate::runtime::optional_io::or_log;
 
 const FILE: &str = "mounts.json";
 
+/// How the names of the volumes begin that a stack's pod has besides those in its spec, which have no tilde.
+pub(super) const IMPLIED_PREFIX: &str = "~";
+
+pub(super) fn is_implied(volume: &str) -> bool {
+    volume.starts_with(IMPLIED_PREFIX)
+}
+
 /// The storage behind a volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -87,6 +94,9 @@ pub(crate) struct MountRecord {
     /// The PVC's name; `None` for an inline volume.
     pub claim: Option<String>,
     pub source: VolumeBackend,
+    /// The path of the host that a local-path volume stands for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_path: Option<PathBuf>,
     /// Whether `source` is the translation of an in-tree cloud volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub migrated: bool,

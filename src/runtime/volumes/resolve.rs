@@ -7,10 +7,12 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource;
 
 use super::flex::driver::check_name;
+use super::record::is_implied;
 use super::record::{MountProgress, MountRecord, SanSource, VolumeBackend};
 use crate::client::Target;
 use crate::model::local_path;
 use crate::model::storage::affinity_admits;
+use crate::model::volume_copies::origin_of;
 use crate::object::csi_migration::{self, Migrated};
 use crate::object::quantity::Quantity;
 use crate::object::rehearsal::RUN_UNCONFINED;
@@ -130,6 +132,7 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
         name: volume.name.clone(),
         claim: None,
         source,
+        host_path: None,
         migrated: false,
         block: false,
         read_only: read_only == Some(true),
@@ -250,7 +253,14 @@ async fn mount_record_from_claim(
     // A pod that lists the same PVC in two volumes gets one mount, which is writable if either volume is.
     let uses = model.spec().volumes.iter().flatten();
     let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
-    record.read_only |= uses.all(claims_read_only);
+    record.read_only |= !is_implied(&volume.name) && uses.all(claims_read_only);
+
+    // Only a pod that has been admitted with the path may use it, and `fsGroup` must not change its files.
+    record.host_path = origin_of(&found).and_then(|origin| origin.host_path);
+    if let Some(path) = &record.host_path {
+        ensure!(is_implied(&volume.name), "it stands for {}: use a hostPath", path.display());
+        record.read_only = true;
+    }
 
     record.block = spec.volume_mode.as_deref() == Some("Block");
     ensure!(

@@ -37,6 +37,8 @@ pub(in crate::runtime) async fn relabel(
     let owned = declared.filter(|volume| is_relabelled(kubelet, model, volume));
     let mut paths: Vec<PathBuf> =
         owned.filter_map(|volume| volumes.get(&volume.name)).cloned().collect();
+    let anonymous = kubelet.volumes.records.get(model.pod.uid(), super::stack::anonymous::VOLUME);
+    paths.extend(anonymous.and_then(|record| record.state.path));
     paths.extend(generated_files(&kubelet.config.pod_dir(model.pod.uid()), mounts));
 
     for path in paths {

@@ -44,7 +44,7 @@ pub(crate) struct Manager {
     pub(super) unreleased: Mutex<BTreeSet<String>>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Where `local-path` volumes are stored.
-    pub(super) storage_dir: PathBuf,
+    pub(in crate::runtime) storage_dir: PathBuf,
     pub(super) copies: Arc<Store>,
     pub(in crate::runtime) readers: Arc<Readers>,
     /// The requests that are filling slots, by the slot's directory.

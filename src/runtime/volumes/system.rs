@@ -111,3 +111,21 @@ pub(super) fn remove_file(path: &Path) -> Result<()> {
         done => done.with_context(|| format!("cannot remove {}", path.display())),
     }
 }
+
+/// Creates `to` with the files, owners, links and attributes of the directory `from`, and syncs it.
+pub(super) async fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    run(host_command("cp").kill_on_drop(true).args(["-aT", "--"]).arg(from).arg(to), &[0]).await?;
+
+    let to = to.to_owned();
+    run_on_blocking_thread(|| Ok(rustix::fs::syncfs(std::fs::File::open(to)?)?)).await
+}
+
+/// Renames a directory, or copies it if `to` is on another disk. The caller then removes `from`.
+pub(super) async fn move_directory(from: &Path, to: &Path) -> Result<()> {
+    match tokio::fs::rename(from, to).await {
+        Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {
+            copy_directory(from, to).await
+        }
+        renamed => renamed.with_context(|| format!("cannot move the files to {}", to.display())),
+    }
+}

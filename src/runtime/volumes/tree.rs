@@ -67,6 +67,10 @@ pub(crate) struct DiskUsage {
 }
 
 pub(crate) fn disk_usage(root: &Path) -> Result<DiskUsage> {
+    if root.is_file() {
+        return Ok(DiskUsage { bytes: root.metadata()?.len(), inodes: 1 });
+    }
+
     let mut bytes = 0;
     let mut inodes = 0;
     let mut linked = HashSet::new();

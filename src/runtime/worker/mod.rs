@@ -45,6 +45,7 @@ pub mod http_get;
 mod kill;
 mod one_writer;
 mod ops;
+mod own_files;
 pub mod plan;
 pub(super) mod probe_types;
 pub mod probes;

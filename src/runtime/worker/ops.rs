@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::LifecycleHandler;
 use tokio_util::sync::CancellationToken;
 
 use super::kill::KillContainerOperation;
+use super::own_files::Heritage;
 use super::plan::{self, POD_KEY, Round};
 use super::setup::{
     SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
@@ -18,6 +19,7 @@ use super::setup::{
 };
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker, hooks};
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
@@ -33,6 +35,7 @@ use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::pod::{start_error, user};
 use crate::runtime::volumes::copies::restore_test;
+use crate::runtime::volumes::stack::{anonymous, host_paths, rescue};
 use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
@@ -43,6 +46,8 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of container instances retained per container name: the current and the previous one.
 const RETAINED_ATTEMPTS: usize = 2;
+/// The same in a stack, whose log also has the runs before a crash.
+const RETAINED_STACK_ATTEMPTS: usize = 10;
 
 /// The cluster state that a container's environment needs has not arrived.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +63,8 @@ enum InputsError {
 enum TeardownError {
     #[error("{0:#}")]
     Network(anyhow::Error),
+    #[error("{0:#}")]
+    Data(anyhow::Error),
     #[error(transparent)]
     Sandbox(#[from] EngineError),
     #[error(transparent)]
@@ -93,6 +100,7 @@ impl Worker {
             attempt,
             existing: self.sandbox.clone(),
             limits: self.pod_cgroup_limits(),
+            last_runs: self.last_runs(),
         };
         self.spawn_operation(POD_KEY, async move {
             let result = set_up_pod(&kubelet, &model, request, credentials, &stop).await;
@@ -121,6 +129,7 @@ impl Worker {
             addresses: self.addresses.clone(),
             address: self.probe_pod_ip(),
             remove: self.obsolete_containers(name),
+            heritage: Heritage::of(&self.model, unit, &self.attempts),
             stop: self.cancel_starts.clone(),
         };
 
@@ -134,11 +143,22 @@ impl Worker {
     /// Returns the ids of the instances of a container that are removed before its next start.
     fn obsolete_containers(&self, name: &str) -> Vec<String> {
         let list = self.attempts.get(name).map(Vec::as_slice).unwrap_or_default();
-        let old = list.iter().rev().skip(RETAINED_ATTEMPTS - 1);
+        let is_of_stack = self.model.pod.label(STACK_LABEL).is_some();
+        let retained = if is_of_stack { RETAINED_STACK_ATTEMPTS } else { RETAINED_ATTEMPTS };
+        let old = list.iter().rev().skip(retained - 1);
         // Remove a container that was created but never started, because the new one needs its name.
         let unstarted = list.last().filter(|last| last.state == State::Created);
 
         unstarted.into_iter().chain(old).map(|container| container.id.clone()).collect()
+    }
+
+    /// Returns the name and the id of the last instance of each container that has been started.
+    fn last_runs(&self) -> Vec<(String, String)> {
+        let last = self.attempts.iter().filter_map(|(name, list)| {
+            let last = list.iter().rfind(|container| container.state != State::Created)?;
+            Some((name.clone(), last.id.clone()))
+        });
+        last.collect()
     }
 
     pub(super) fn start_pod_teardown(&mut self) {
@@ -149,8 +169,13 @@ impl Worker {
 
         let kubelet = self.kubelet.clone();
         let model = self.model.clone();
+        let last_runs = self.last_runs();
         self.spawn_operation(POD_KEY, async move {
-            let result = teardown(&kubelet, &model, sandbox).await;
+            let result = async {
+                rescue::park(&kubelet, &model, &last_runs).await.map_err(TeardownError::Data)?;
+                teardown(&kubelet, &model, sandbox).await
+            };
+            let result = result.await;
             OperationResult::TearDown(result.map_err(|error| error.to_string()))
         });
     }
@@ -170,11 +195,16 @@ struct StartContainerOperation {
     addresses: Vec<IpAddr>,
     address: Option<IpAddr>,
     remove: Vec<String>,
+    heritage: Option<Heritage>,
     stop: CancellationToken,
 }
 
 impl StartContainerOperation {
     async fn run(self) -> Result<Container, StartError> {
+        if let Some(heritage) = &self.heritage {
+            let kept = heritage.take_back(&self.kubelet).await;
+            kept.map_err(|error| self.create_error(format!("{error:#}")))?;
+        }
         self.remove_old_attempts().await;
 
         let (spec, options) = tokio::select! {
@@ -249,9 +279,8 @@ impl StartContainerOperation {
             target: self.target.as_deref(),
         };
         let mut spec = self.build_base_spec(&inputs).await?;
-        Box::pin(images::declared_volumes::mount_from_claims(kubelet, model, unit, &mut spec))
-            .await
-            .map_err(|error| self.create_error(format!("{error:#}")))?;
+        let mounted = Box::pin(self.mount_lasting_data(&mut spec)).await;
+        mounted.map_err(|error| self.create_error(format!("{error:#}")))?;
 
         Box::pin(volumes::selinux::relabel(kubelet, model, &volumes, &spec.mounts)).await;
         let user = Box::pin(user::apply(kubelet, model, unit, &image, &mut spec)).await;
@@ -279,6 +308,19 @@ impl StartContainerOperation {
 
         Box::pin(volumes::manager::wait_for_copies(kubelet, model.pod.uid())).await;
         Ok((spec, options))
+    }
+
+    /// Puts the image's `VOLUME`s and a stack's anonymous volumes on PVCs, and checks a stack's bind mounts.
+    async fn mount_lasting_data(&self, spec: &mut ContainerSpec) -> anyhow::Result<()> {
+        let Self { kubelet, model, unit, .. } = self;
+        let _lock = kubelet.volumes.acquire_named_lock(model.pod.uid()).await;
+        host_paths::guard(kubelet, model).await?;
+
+        let left = rescue::before_start(kubelet, model, unit, self.attempt == 0).await?;
+        images::declared_volumes::mount_from_claims(kubelet, model, unit, spec).await?;
+        anonymous::add_mounts(kubelet, model, unit, spec).await?;
+        rescue::mount_in_place(spec, &left);
+        Ok(())
     }
 
     /// Builds the part of the container's spec that follows from the pod and its env files.
@@ -348,6 +390,11 @@ impl StartContainerOperation {
         let created = self.create_container(spec, options).await;
         let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");
+        if let Some(heritage) = &self.heritage
+            && let Err(error) = heritage.pass_on(&self.kubelet, &id, &spec.image).await
+        {
+            self.record_failure(&format!("{error:#}"));
+        }
         let cgroup = self.limit_huge_pages(&id).await;
 
         // A start in a frozen cgroup fails, which would count as an exit.

@@ -115,6 +115,13 @@ impl PodRegistry {
         of_workers.chain(others.cloned()).collect()
     }
 
+    /// Whether a pod that is not being deleted is stopped for good all the same, as by an eviction.
+    pub(crate) fn is_stopping(&self, pod: &core::Pod) -> bool {
+        let states = self.states.lock();
+        is_terminal(pod)
+            || states.get(pod.uid()).is_some_and(|it| it.request.lock().termination.is_some())
+    }
+
     /// Whether a pod has a worker, without which it cannot be stopped.
     pub(crate) fn has_worker(&self, pod: &core::Pod) -> bool {
         self.states.lock().contains_key(pod.uid())

@@ -27,6 +27,7 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
 use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::copies::restore_test;
+use crate::runtime::volumes::stack::{host_paths, rescue};
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
 use crate::runtime::{Host, Kubelet, SharedKubelet, devices, labels};
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -35,6 +36,7 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 /// How long a terminating pod waits for its ConfigMaps and Secrets, as after a restart of the kubelet.
 const TERMINATING_SOURCES_TIMEOUT: Duration = Duration::from_secs(2);
+const HOST_PATH_RETRY: Duration = Duration::from_secs(2);
 
 /// A step of a pod's setup has failed. The messages appear in the pod's events.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +53,8 @@ pub(super) enum SetupError {
     Token(#[source] Box<Status>),
     #[error("{0:#}")]
     KubeletDir(anyhow::Error),
+    #[error("{0:#}")]
+    Data(anyhow::Error),
     #[error(transparent)]
     Volume(#[from] VolumeError),
     #[error(transparent)]
@@ -151,6 +155,8 @@ pub(super) struct SandboxRequest {
     pub existing: Option<Container>,
     /// The limits of the pod's cgroup.
     pub limits: CgroupLimits,
+    /// The name and the id of each container that has run.
+    pub last_runs: Vec<(String, String)>,
 }
 
 /// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
@@ -181,6 +187,7 @@ pub(super) async fn set_up_pod(
         return Err(SetupError::Network(anyhow::anyhow!(reason)));
     }
 
+    rescue::park(kubelet, model, &request.last_runs).await.map_err(SetupError::Data)?;
     if !is_adopted {
         one_writer::wait_for_predecessors(kubelet, model, stop)
             .await
@@ -189,6 +196,10 @@ pub(super) async fn set_up_pod(
 
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
     let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
+    match is_adopted {
+        true => rescue::protect_running(kubelet, model, stop),
+        false => Box::pin(wait_for_host_paths(kubelet, model, stop)).await?,
+    }
     devices::prepare_claims(kubelet, model, is_adopted, stop).await?;
 
     let mounts = async {
@@ -224,13 +235,32 @@ pub(super) async fn set_up_pod(
     Ok(ReadySandbox { sandbox: container, addresses, volumes, renew })
 }
 
+/// Waits while a stack's bound directory is missing or being restored. The setup would create an empty one.
+async fn wait_for_host_paths(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    stop: &CancellationToken,
+) -> Result<(), SetupError> {
+    let guarded = stop.run_until_cancelled(async {
+        let mut reported = String::new();
+        while let Err(error) = host_paths::guard(kubelet, model).await {
+            let message = format!("{error:#}");
+            if message != std::mem::replace(&mut reported, message.clone()) {
+                kubelet.pod_event(model, EventType::Warning, "FailedMount", message);
+            }
+            tokio::time::sleep(HOST_PATH_RETRY).await;
+        }
+    });
+    guarded.await.ok_or(SetupError::Terminating)
+}
+
 async fn ensure_sandbox(
     kubelet: &Kubelet,
     model: &PodModel,
     request: SandboxRequest,
     stop: &CancellationToken,
 ) -> Result<AttachedSandbox, SetupError> {
-    let SandboxRequest { attempt, existing, limits } = request;
+    let SandboxRequest { attempt, existing, limits, .. } = request;
     let pod = model.reference();
     let has_pod_network = !model.host_network() && !restore_test::is_check(model);
     let mut prepared = Ok(());
@@ -580,7 +610,8 @@ mod tests {
         let model = pod_model_from_spec(json!({"containers": [{"name": "main"}]}));
         let stop = CancellationToken::new();
         let limits = CgroupLimits::for_pod(&model, None);
-        let request = |attempt, existing| SandboxRequest { attempt, existing, limits };
+        let request =
+            |attempt, existing| SandboxRequest { attempt, existing, limits, last_runs: Vec::new() };
         let sandbox =
             ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap().container;
         Arc::get_mut(&mut host.host).unwrap().network = Arc::new(FailingNetwork);

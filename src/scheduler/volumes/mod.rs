@@ -4,6 +4,7 @@
 //! These plugins read the storage informers directly, and cost nothing for pods without PVCs.
 //! A pod with unbound PVCs is assumed on its node until they are bound ([`super::volume_binding`]).
 
+mod anonymous;
 mod bind;
 mod limits;
 mod needs;

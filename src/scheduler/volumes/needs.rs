@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::VolumePluginState;
+use super::anonymous;
 use crate::model::storage::{
     NO_PROVISIONER, PvcOrVolume, SELECTED_NODE, affinity_admits, allows_topology, capacity,
     check_ephemeral_claim_owner, parse_storage_quantity, pod_claim_keys, requested_storage,
@@ -102,6 +103,13 @@ impl VolumePluginState {
     /// Looks up a pod's PVCs.
     pub(super) fn get_pod_claims(&self, pod: &Pod) -> Result<PodPvcs, ClaimError> {
         let mut claims = PodPvcs::default();
+        if let Some(volume) = anonymous::volume_to_follow(&self.caches, pod) {
+            if is_held(&volume) {
+                return Err(ClaimError::Held);
+            }
+            claims.bound.push(volume);
+        }
+
         for (key, ephemeral) in pod_claim_keys(pod) {
             let Some(claim) = self.caches.claims.get_by_key(&key) else {
                 let claim = key.name.clone();

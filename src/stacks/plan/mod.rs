@@ -152,6 +152,11 @@ impl Planner<'_> {
                 self.steps.push(Step::Delete(task.clone()));
             }
         }
+        for claim in &live.claims {
+            if self.rollout.renewed_claims.contains(meta::uid(claim)) {
+                self.delete(claim);
+            }
+        }
         let transition = network::Transition::new(record, live, &self.rollout.services);
 
         // A rollback must not make an empty volume in place of one that has been deleted.

@@ -19,6 +19,7 @@ use crate::compose::record::{Record, ServiceRecord};
 use crate::model::stack::images::{PINNED_IMAGES, Pin, Pins};
 use crate::model::stack::kind::ServiceProgress;
 use crate::model::stack::pods::{self, Counts, has_condition};
+use crate::object::annotations::STARTS_FIRST;
 use crate::object::annotations::{RESTART, Restart, TRIAL};
 use crate::object::well_known::annotation::RESTART_TIME;
 use crate::object::well_known::label::POD_TEMPLATE_HASH;
@@ -294,6 +295,11 @@ fn in_form_of(wanted: &Value, service: &ServiceRecord, other: &Value) -> Value {
     let mut workload = wanted.clone();
     for key in [TRIAL, PINNED_IMAGES] {
         set_annotation(template_mut(&mut workload), key, template_annotation(other, key));
+    }
+
+    // Release 0.4.0 did not write this mark, and it matters only to a pod that starts.
+    if template_annotation(other, STARTS_FIRST).is_none() {
+        set_annotation(template_mut(&mut workload), STARTS_FIRST, None);
     }
 
     let policy = template_annotation(other, RESTART);

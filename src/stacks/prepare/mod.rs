@@ -1,4 +1,4 @@
-//! Turns a Stack's spec into the record of a revision. It changes no object of the stack.
+//! Turns a Stack's spec into the record of a revision. Only a restore changes the stack meanwhile.
 //!
 //! A pull may take long, so the controller runs this beside its passes, and drops it when a newer spec comes.
 //!
@@ -7,6 +7,8 @@
 //! | [`source`] | converts the project, or reads the revision to restore |
 //! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
 //! | [`volumes`] | refuses a new volume that would leave the data of a renamed one behind |
+//! | [`directories`] | the same for a bound directory that is missing, and the PVCs that are to start empty |
+//! | [`restore`] | brings images and data back |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`images`] | finds the image for which each name stands |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
@@ -14,12 +16,14 @@
 //! | [`room`] | makes sure that a new pod can run before an old one stops |
 
 mod admission;
+mod directories;
 mod forms;
 mod images;
 mod kept_tasks;
+mod restore;
 mod room;
 pub(super) mod source;
-mod updates;
+pub(super) mod updates;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,6 +92,12 @@ pub(super) async fn run(
     }
     preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
 
+    found.renewed_claims = preparation.check_directories(&record, &pods).await?;
+    if let Some(restore) = stack.spec.restore() {
+        preparation.restore_images(&record).await?;
+        found.notes.extend(preparation.restore_data(restore).await?);
+    }
+
     // The pulls may have taken long.
     preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
     let outlook = preparation.outlook(&record, rollout.prune);
@@ -98,6 +108,7 @@ pub(super) async fn run(
         let Some(mut adapted) = refusals.note(adapted)? else { continue };
 
         refusals.note(preparation.check_room(&record, name, admitted, &mut adapted).await)?;
+        preparation.renew_claims(&mut adapted, &mut found.renewed_claims);
         remarks.changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
         found.warnings.extend(admitted.warning(name));
         found.services.insert(name.clone(), adapted.progress);
@@ -112,7 +123,17 @@ pub(super) async fn run(
     record.images.retain(|name, _| images.contains(name));
     found.expected = names.iter().map(|name| label_value(name)).collect();
     describe_changes(stack, latest.as_ref(), &record, remarks, &mut found);
+    describe_data(stack, &record, &mut found);
     Ok(Prepared { record, found })
+}
+
+fn describe_data(stack: &Stack, record: &Record, found: &mut Acceptance) {
+    found.changes.extend(stack.spec.restore().map(|restore| restore.description.clone()));
+
+    // Data that one of its services wants backed up is backed up.
+    for (claim, &is_wanted) in record.services.values().flat_map(|it| &it.workload.backup_choices) {
+        *found.backup_choices.entry(claim.clone()).or_default() |= is_wanted;
+    }
 }
 
 fn describe_changes(

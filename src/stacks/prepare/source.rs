@@ -7,6 +7,7 @@ use crate::compose::convert::Cluster;
 use crate::compose::record::Record;
 use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
 use crate::compose::submission::Draft;
+use crate::model::stack::kind::Revision;
 use crate::model::stack::kind::{Rollout, Stack, StackSpec};
 use crate::object::{Status, Value};
 use crate::reconcile::Object;
@@ -36,7 +37,7 @@ impl Preparation<'_> {
 
         let mut warnings = draft.project.warnings.clone();
         let declared = std::mem::take(&mut draft.declared_volumes);
-        let (mut record, more) = render(draft).await?;
+        let (mut record, more) = self.render_for_namespace(draft).await?;
         warnings.extend(more);
         self.check_renamed_volumes(&record, &declared)?;
 
@@ -48,6 +49,23 @@ impl Preparation<'_> {
             self.keep_unchanged_tasks(&mut record, latest, &mut found);
         }
         Ok(Prepared { record, found })
+    }
+
+    /// Converts a project with copies of its read-only files, if the namespace admits no pod that binds them.
+    async fn render_for_namespace(&self, draft: Draft) -> Result<(Record, Vec<String>)> {
+        let rendered = spawn_blocking(move || (draft.render(), draft)).await;
+        let (rendered, mut draft) = rendered.map_err(Status::internal)?;
+        let rendered = rendered?;
+
+        let mut workloads = rendered.0.services.values().map(|service| &service.workload);
+        if let Some(bound) = workloads.find(|workload| workload.needs_local_files)
+            && !draft.inputs.files.is_empty()
+            && self.admit(&bound.object).await?.refusal.is_some()
+        {
+            draft.copy_files();
+            return render(draft).await;
+        }
+        Ok(rendered)
     }
 
     /// A Secret of `secrets` that has the wanted content keeps its name.
@@ -98,22 +116,33 @@ impl Preparation<'_> {
     }
 
     pub(super) async fn restore(&self, latest: Option<&Record>) -> Result<Prepared> {
+        let restore = self.stack.spec.restore();
+        let revision = match restore.and_then(|restore| restore.revision.as_ref()) {
+            Some(saved) => saved,
+            None => self.revision_to_restore()?,
+        };
+        let parts = revision.record.clone().unwrap_or_default();
+        let mut record: Record = self.author.read(&parts).await?;
+        if let Some(restore) = restore {
+            super::restore::follow_moves(&mut record, &restore.moves);
+        }
+
+        let found = self.tasks_of_rollback(revision, &record, latest);
+        Ok(Prepared { record, found })
+    }
+
+    fn revision_to_restore(&self) -> Result<&Revision> {
         let status = &self.stack.status;
         let Some(number) = status.history.last().and_then(|latest| latest.restores) else {
             let text = "no earlier successful deployment is recorded; deploy the earlier files, or use \
                         `ctl rollout undo` for one service";
             return Err(Error::Refused(text.to_owned()));
         };
-        let Some((revision, parts)) =
-            status.revision(number).and_then(|found| Some((found, found.record.as_ref()?)))
-        else {
-            return Err(Error::Refused(format!(
-                "the history has no revision {number} that was deployed"
-            )));
-        };
-        let record: Record = self.author.read(parts).await?;
-        let found = self.tasks_of_rollback(revision, &record, latest);
-        Ok(Prepared { record, found })
+
+        let found = status.revision(number).filter(|found| found.record.is_some());
+        found.ok_or_else(|| {
+            Error::Refused(format!("the history has no revision {number} that was deployed"))
+        })
     }
 }
 

@@ -15,15 +15,16 @@ use crate::compose::record::{Record, ServiceRecord};
 use crate::compose::routes::ports::FIRST_EPHEMERAL;
 use crate::model::predicates::host_ports;
 use crate::model::request_path::Socket;
+use crate::model::stack::claims;
 use crate::model::stack::data::write_same_files;
 use crate::model::stack::pods::Counts;
-use crate::object::annotations::{PLACEHOLDER_PORT, TRIAL, TRIAL_PORTS_MAX};
+use crate::object::annotations::{PLACEHOLDER_PORT, STARTS_FIRST, TRIAL, TRIAL_PORTS_MAX};
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
 use crate::stacks::nodes;
 use crate::stacks::objects::{
-    SERVICE, WORKLOADS, is_among, items, kind, pod_of, recreates, service_label, set_annotation,
-    stops_first, template, template_mut,
+    SERVICE, WORKLOADS, annotation, is_among, items, kind, pod_of, recreates, service_label,
+    set_annotation, stops_first, template, template_mut,
 };
 use crate::stacks::plan::obsolete;
 use crate::stacks::plan::routes::{self, Backend, port_number};
@@ -141,7 +142,8 @@ impl Preparation<'_> {
             Some(sockets) => listens_on_nothing(sockets, &declared),
             None => old_pod.is_some() && current.is_some_and(stops_first),
         };
-        if is_idle && !service.has_order && !stops_first(manifest) {
+        let is_exclusive = has_exclusive_volumes(manifest, self.live.pods_of(manifest));
+        if ((is_idle && !service.has_order) || is_exclusive) && !stops_first(manifest) {
             stop_first(manifest, current);
         }
 
@@ -250,8 +252,15 @@ fn listens_on_nothing(sockets: &[Socket], declared: &BTreeSet<u16>) -> bool {
     })
 }
 
+/// Whether a new pod of a workload must wait for the anonymous volumes of one that exists.
+pub(in crate::stacks) fn has_exclusive_volumes(workload: &Value, pods: &[Pod]) -> bool {
+    kind(workload) != "Job"
+        && annotation(template(workload), STARTS_FIRST).is_empty()
+        && pods.iter().any(|pod| claims::of_pod(pod).any(claims::is_anonymous))
+}
+
 /// Makes an update stop a single pod first, and replace several pods one by one.
-fn stop_first(manifest: &mut Value, current: Option<&Value>) {
+pub(in crate::stacks) fn stop_first(manifest: &mut Value, current: Option<&Value>) {
     let field = if kind(manifest) == "DaemonSet" { "updateStrategy" } else { "strategy" };
     let present = current.map_or(1, |current| Counts::of(current).wanted);
 

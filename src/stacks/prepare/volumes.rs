@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Preparation;
 use crate::compose::names::object_name;
 use crate::compose::record::Record;
+use crate::model::stack::claims::is_implied;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
@@ -45,7 +46,9 @@ impl Preparation<'_> {
         for name in declared {
             unused.remove(object_name(name).as_str());
         }
-        unused.retain(|_, claim| !meta::is_deleting(claim) && claim["status"]["phase"] == "Bound");
+        unused.retain(|name, claim| {
+            !is_implied(name) && !meta::is_deleting(claim) && claim["status"]["phase"] == "Bound"
+        });
         if new.is_empty() || unused.is_empty() {
             return Ok(());
         }

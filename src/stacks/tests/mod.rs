@@ -160,8 +160,11 @@ impl Simulation {
             4..=6 => self.deploy(true, prune),
             choice @ 7..=9 => {
                 let to = (choice == 9).then(|| self.random.random_range(1..=self.versions + 1));
-                let spec =
-                    StackSpec { rollback: Some(Rollback { to }), prune, ..StackSpec::default() };
+                let spec = StackSpec {
+                    rollback: Some(Rollback { to, restore: None }),
+                    prune,
+                    ..StackSpec::default()
+                };
                 self.request(format!("roll back to {to:?}, prune: {prune}"), |stack| {
                     stack.spec = spec
                 });

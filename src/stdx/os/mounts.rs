@@ -92,6 +92,32 @@ pub(crate) fn bind_isolated(source: &Path, target: &Path) -> io::Result<()> {
     Ok(bound?)
 }
 
+/// Returns the IDs of the processes in containers of any runtime that have a canonical path, or a part of
+/// it, mounted.
+pub(crate) fn containers_using(path: &Path) -> io::Result<Vec<String>> {
+    let own = own()?;
+    let containing = own.iter().filter_map(|it| Some((it, path.strip_prefix(&it.point).ok()?)));
+    let (containing, below) = containing
+        .max_by_key(|(mount, _)| mount.point.as_os_str().len())
+        .ok_or_else(|| io::Error::other(format!("{} is on no file system", path.display())))?;
+    let in_file_system = containing.root.join(below);
+
+    let mut users = Vec::new();
+    for process in std::fs::read_dir("/proc")? {
+        // Not every entry is a process, and a process can end meanwhile.
+        let process = process?;
+        let Ok(mounts) = of_process(&process.path()) else { continue };
+
+        let is_used = mounts.iter().any(|mount| {
+            mount.device == containing.device
+                && mount.root.starts_with(&in_file_system)
+                && !own.contains(mount)
+        });
+        users.extend(is_used.then(|| process.file_name().to_string_lossy().into_owned()));
+    }
+    Ok(users)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

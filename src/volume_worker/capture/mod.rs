@@ -155,7 +155,7 @@ impl Baselines {
 
         let mut volumes = Vec::new();
         for source in sources {
-            let root = Root::open(&source.directory)?;
+            let root = Root::open_source(&source.directory)?;
             let survey = Survey::first(&root, !cgroups.is_empty(), moment)?;
             volumes.push(Baseline { root, survey, stage: Stage::new(source) });
         }

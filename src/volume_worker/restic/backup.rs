@@ -169,8 +169,8 @@ impl<'a> BackupJob<'a> {
         })
     }
 
-    /// Runs the live pass. The result is `None` for a volume that this host cannot read safely while it
-    /// changes.
+    /// Runs the live pass. The result is `None` for a single file, and for a volume that this host cannot
+    /// read safely while it changes.
     pub(super) fn read_live(&mut self, baselines: &Baselines) -> Result<Vec<Option<Saved>>> {
         let sizes = baselines.volumes.iter().map(|baseline| file_bytes(baseline.listing()));
         self.progress.total_bytes = sizes.fold(0, u64::saturating_add);
@@ -185,6 +185,11 @@ impl<'a> BackupJob<'a> {
 
         let mut live = Vec::new();
         for (number, baseline) in baselines.volumes.iter().enumerate() {
+            if baseline.root().single_file.is_some() {
+                live.push(None);
+                continue;
+            }
+
             let mut contents = contents(Pass::Live, baseline.listing(), baseline.size());
             contents.fingerprint = fingerprint(baseline);
 

@@ -92,6 +92,9 @@ impl Label {
             tags.push(("cluster", lineage.cluster.clone()));
             tags.push(("lineage", serde_json::to_string(lineage)?));
         }
+        if let Some(path) = &origin.host_path {
+            tags.push(("host-path", serde_json::to_string(path)?));
+        }
         if !origin.labels.is_empty() {
             tags.push(("labels", serde_json::to_string(&origin.labels)?));
         }
@@ -189,6 +192,7 @@ impl Snapshot {
             access_mode: self.tag("access")?,
             capacity_bytes: self.tag("capacity")?.parse().ok()?,
             enforce_size: self.tag("enforce-size")?.parse().ok()?,
+            host_path: self.json_tag("host-path"),
             labels: self.json_tag("labels").unwrap_or_default(),
             annotations: self.json_tag("annotations").unwrap_or_default(),
             lineage: self.json_tag("lineage"),

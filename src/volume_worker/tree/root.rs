@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -14,6 +14,7 @@ use super::error::At;
 use super::listing::is_plain_name;
 use super::metadata::{Metadata, descriptor_path};
 use crate::stdx::os::confined::{self, Links, Mounts};
+use crate::volume_worker::job::SINGLE_FILE;
 
 /// Refers to an inode without opening it, so that a FIFO cannot block and a device is not touched.
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -24,6 +25,8 @@ const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
 #[derive(Debug)]
 pub(crate) struct Root {
     directory: OwnedFd,
+    /// The only entry that is visible, under the name [`SINGLE_FILE`].
+    pub(crate) single_file: Option<PathBuf>,
 }
 
 /// A name in an open directory.
@@ -41,7 +44,20 @@ impl AsFd for Root {
 impl Root {
     /// `path` itself is trusted, and may lead through links.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { directory: fs::open(path, DIRECTORY, Mode::empty()).at("open", path)? })
+        let directory = fs::open(path, DIRECTORY, Mode::empty()).at("open", path)?;
+        Ok(Self { directory, single_file: None })
+    }
+
+    /// Opens a directory, or a file as if it were alone in its directory. The result is only for reading.
+    pub(crate) fn open_source(path: &Path) -> io::Result<Self> {
+        if !path.is_file() {
+            return Self::open(path);
+        }
+
+        let mut parent = path.canonicalize().at("open", path)?;
+        let single_file = parent.file_name().map(PathBuf::from);
+        parent.pop();
+        Ok(Self { single_file, ..Self::open(&parent)? })
     }
 
     /// Opens a regular file for reading. Returns `None` if the path no longer leads to one with this inode.
@@ -132,6 +148,7 @@ impl Root {
     }
 
     fn resolve(&self, path: &Path) -> Result<OwnedFd, Errno> {
+        let path = self.single_file.as_deref().filter(|_| path == SINGLE_FILE).unwrap_or(path);
         let bytes = path.as_os_str().as_bytes();
         if !bytes.is_empty() && !bytes.split(|&byte| byte == b'/').all(is_plain_name) {
             return Err(Errno::INVAL);

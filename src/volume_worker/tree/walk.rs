@@ -21,6 +21,7 @@ use super::error::At;
 use super::listing::{Entry, Listing, Stamp};
 use super::metadata::{Extras, Metadata};
 use super::root::{Root, open_handle, unless_gone};
+use crate::volume_worker::job::SINGLE_FILE;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// Ends the wait for the clock if someone sets it back.
@@ -182,10 +183,19 @@ impl<'a> Walker<'a> {
         };
         self.earlier_parent = self.earlier.and_then(|earlier| earlier.listing.find(&path));
 
+        // What else happens in the file's directory does not matter.
+        if let Some(name) = &root.single_file {
+            let visited = self.visit(&directory, index, name.as_os_str(), SINGLE_FILE.as_ref());
+            if !visited.at("inspect", name)? {
+                self.walk.disturbed_at = Some(name.clone());
+            }
+            return Ok(());
+        }
+
         // Removing the directory changes its stamp, which is checked below.
         let names = unless_gone(sorted_names(&directory)).at("list", &path)?;
         for name in names.into_iter().flatten() {
-            match self.visit(&directory, index, &name) {
+            match self.visit(&directory, index, &name, &name) {
                 Ok(true) => {}
                 Ok(false) => self.walk.disturbed_at = Some(path.join(name)),
                 Err(error) => return Err(error).at("inspect", &path.join(name)),
@@ -200,7 +210,13 @@ impl<'a> Walker<'a> {
     }
 
     /// Adds an entry, and returns whether it is as it was at the start.
-    fn visit(&mut self, directory: &OwnedFd, parent: usize, name: &OsStr) -> io::Result<bool> {
+    fn visit(
+        &mut self,
+        directory: &OwnedFd,
+        parent: usize,
+        name: &OsStr,
+        listed_name: &OsStr,
+    ) -> io::Result<bool> {
         let Some(status) = unless_gone(inspect(directory, name))? else { return Ok(false) };
         let is_directory = FileType::from_raw_mode(status.stx_mode.into()).is_dir();
 
@@ -227,7 +243,7 @@ impl<'a> Walker<'a> {
         }
 
         self.walk.size.add(&entry, &status);
-        self.walk.listing.push(name, entry)?;
+        self.walk.listing.push(listed_name, entry)?;
         Ok(is_unchanged)
     }
 

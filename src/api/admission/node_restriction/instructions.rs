@@ -2,7 +2,9 @@
 //! limits.
 
 use crate::api::admission::Request;
+use crate::object::annotations::IMPLIED_CLAIMS;
 use crate::object::node_identity::FLOATING_ADDRESSES;
+use crate::object::stack::is_implied_claim;
 use crate::object::{Value, meta};
 
 /// Describes a change in the request that the node is not allowed to make, if there is one.
@@ -18,7 +20,13 @@ pub(super) fn forbidden_change(node: &str, request: &Request) -> Option<String> 
         ("", "nodes") => changed_annotation(old, new, |key| key == FLOATING_ADDRESSES),
         // Network plug-ins write their own annotations with the node's identity.
         ("", "pods") if request.attributes.subresource == "status" => {
-            changed_annotation(old, new, is_our_annotation)
+            let claims = meta::text(new, &["metadata", "annotations", IMPLIED_CLAIMS]);
+            match claims.split(',').all(|name| name.is_empty() || is_implied_claim(name)) {
+                true => changed_annotation(old, new, |key| {
+                    is_our_annotation(key) && key != IMPLIED_CLAIMS
+                }),
+                false => changed_annotation(old, new, is_our_annotation),
+            }
         }
         ("" | "events.k8s.io", "events") if !old.is_null() && !is_reported_by(old, node) => {
             Some("an event that it has not reported".to_owned())

@@ -20,7 +20,9 @@ use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
 use crate::object::csi_migration;
 use crate::object::ingress::SERVING_LABEL;
+use crate::object::stack::is_implied_claim;
 use crate::object::status::Result;
+use crate::object::storage_class::{BUILT_IN, RESTORE_FROM, SELECTED_NODE};
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
 use crate::object::well_known;
 use crate::object::well_known::NODE_LEASE_NAMESPACE;
@@ -96,6 +98,9 @@ impl NodeRestriction {
             ("", "nodes") => check_node(node, request),
             ("", "persistentvolumeclaims") if subresource == "status" => {
                 check_claim_status(node, request)
+            }
+            ("", "persistentvolumeclaims") if request.operation == Operation::Create => {
+                check_implied_claim(node, request)
             }
             ("", "persistentvolumeclaims") => reject("may only update PVC status"),
             ("", "persistentvolumes") => check_volume_record(node, request),
@@ -372,6 +377,19 @@ fn referenced_resource(pod: &Value) -> Option<&'static str> {
         .chain(projected)
         .collect();
     needs.into_iter().next()
+}
+
+/// A node may create only the PVCs that its stacks' pods imply, with new volumes on itself.
+fn check_implied_claim(node: &str, request: &Request) -> Check {
+    let Some(claim) = &request.object else { return reject("unexpected operation") };
+    let spec = &claim["spec"];
+
+    let is_implied = is_implied_claim(meta::name(claim))
+        && claim["metadata"]["annotations"][SELECTED_NODE] == node
+        && claim["metadata"]["annotations"][RESTORE_FROM].is_null()
+        && spec["storageClassName"] == BUILT_IN
+        && ["volumeName", "dataSource", "dataSourceRef"].iter().all(|field| spec[field].is_null());
+    if is_implied { Ok(()) } else { reject("may only update PVC status") }
 }
 
 fn check_pod_status(node: &str, request: &Request) -> Check {

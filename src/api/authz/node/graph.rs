@@ -11,7 +11,10 @@ use memchr::memmem;
 use crate::api::objects::SharedObjects;
 use crate::api::objects::indexes::PodsByNode;
 use crate::api::storage;
+use crate::object::annotations::STACK_LABEL;
 use crate::object::csi_migration;
+use crate::object::stack::is_implied_claim;
+use crate::object::storage_class::NODE_ATTRIBUTE;
 use crate::object::well_known;
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
@@ -138,8 +141,22 @@ impl Graph {
         volume.is_some_and(|volume| {
             let namespace = meta::text(&volume, &["spec", "claimRef", "namespace"]);
             let claim = meta::text(&volume, &["spec", "claimRef", "name"]);
-            !claim.is_empty() && self.needs(node, ReferenceKind::Claim, namespace, claim)
+            // A node writes its pods' lists of implied PVCs, so it gets only those whose data it has.
+            let home = meta::text(&volume, &["spec", "csi", "volumeAttributes", NODE_ATTRIBUTE]);
+            let is_implied = is_implied_claim(claim) && home == node;
+
+            (is_implied && self.has_stack(node, namespace))
+                || (!claim.is_empty() && self.needs(node, ReferenceKind::Claim, namespace, claim))
         })
+    }
+
+    /// Returns whether `node` has a pod of a stack in this namespace.
+    pub(super) fn has_stack(&self, node: &str, namespace: &str) -> bool {
+        let is_of_stack = |pod: &Value| {
+            let mirror = ["metadata", "annotations", well_known::annotation::MIRROR_POD];
+            pod["metadata"]["labels"][STACK_LABEL].is_string() && meta::at(pod, &mirror).is_none()
+        };
+        !namespace.is_empty() && self.any_pod(node, namespace, STACK_LABEL, None, &is_of_stack)
     }
 
     /// Returns whether a PersistentVolume used by `pod` refers to this Secret.

@@ -14,7 +14,9 @@ use super::rbac::rule::Rule;
 use super::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::client::User;
+use crate::object::annotations::STACK_LABEL;
 use crate::object::selector::parse_fields;
+use crate::object::stack::is_implied_claim;
 use crate::object::well_known::{NODE_LEASE_NAMESPACE, NODE_USER_PREFIX, NODES_GROUP};
 
 /// The group of all nodes.
@@ -87,6 +89,7 @@ impl NodeAuthorizer {
                 ("", "persistentvolumeclaims") if attrs.subresource == "status" => {
                     return self.authorize_claim_status(node, attrs);
                 }
+                ("", "persistentvolumeclaims") if self.is_for_stack(node, attrs) => return Ok(()),
                 ("", "persistentvolumeclaims") => {
                     return self.get(node, attrs, |graph| {
                         !attrs.namespace.is_empty()
@@ -140,6 +143,17 @@ impl NodeAuthorizer {
         }
 
         if self.rules.iter().any(|rule| rule.allows(attrs)) { Ok(()) } else { Err(Denial::NoRule) }
+    }
+
+    /// Whether a node finds or creates the PVCs that a stack's pod implies. The NodeRestriction admission
+    /// plugin checks the new ones.
+    fn is_for_stack(&self, node: &str, attrs: &Attributes) -> bool {
+        let is_allowed = match attrs.verb.as_str() {
+            "get" => is_implied_claim(&attrs.name),
+            "list" => attrs.label_selector.starts_with(STACK_LABEL),
+            verb => verb == "create",
+        };
+        is_allowed && attrs.subresource.is_empty() && self.graph.has_stack(node, &attrs.namespace)
     }
 
     fn authorize_if_related(

@@ -159,12 +159,8 @@ impl Restore {
         }
         text += "Once the server runs, delete the Nodes that will not return, and fetch the volumes:\n  \
                  clusterd ctl volume restore --missing -A\n";
-        if !images.is_empty() {
-            text += "No backup holds the images that were pushed to the cluster. Build and push them again:\n";
-            text.extend(images.iter().map(|image| format!("  clusterd ctl image push {image}\n")));
-            text += "A new build has another ID. So run `clusterd ctl rollout restart` for its workloads, \
-                     and then delete their pods that still wait for the old one.\n";
-        }
+        text += "Pushed images come back by themselves. If this server has another name than the old one, \
+                 move each stack to it instead:\n  clusterd ctl stack restore NAME\n";
 
         json["pushedImages"] = json!(images);
         json["omittedSettings"] = json!(kit.omitted_settings);

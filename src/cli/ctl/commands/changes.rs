@@ -1,15 +1,12 @@
 //! `ctl changes`: who changed what, and when.
 
-use std::time::Duration;
-
 use clap::Args;
 use jiff::Timestamp;
 
-use super::query::parse_seconds;
 use crate::cli::ctl::changes::{self, Filter};
 use crate::cli::ctl::output::{self, OutputFormat, notice};
+use crate::cli::ctl::past_time::parse_time;
 use crate::cli::ctl::session::Session;
-use crate::object::time;
 
 const EXAMPLES: &str = "Examples:
   clusterd ctl changes --since 1h                # everything that you may read
@@ -38,12 +35,6 @@ pub struct Changes {
     /// Output format
     #[arg(long, short, value_name = "FORMAT", value_parser = ["json", "yaml"])]
     output: Option<String>,
-}
-
-fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
-    let ago = parse_seconds(text).ok().map(Duration::from_secs);
-    let time = time::parse(text).or_else(|| Timestamp::now().checked_sub(ago?).ok());
-    time.ok_or("use a duration like 15m or 2d, or a time like 2026-01-31T12:00:00Z")
 }
 
 impl Changes {

@@ -7,9 +7,11 @@ use clap::{Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::deploy::{Deploy, RollBack};
+use crate::cli::ctl::stack::export::Export;
 use crate::cli::ctl::stack::logs::LogOptions;
 use crate::cli::ctl::stack::objects::{self, namespace_of, parse_name};
 use crate::cli::ctl::stack::project::ProjectFlags;
+use crate::cli::ctl::stack::restore::Restore;
 use crate::cli::ctl::stack::variables::Env;
 use crate::cli::ctl::stack::{listing, remove};
 use crate::stdx::encoding::duration;
@@ -68,6 +70,10 @@ enum OnStack {
     },
     /// Restore an earlier revision of a stack, with its images, configs and secrets
     Rollback(RollBack),
+    /// Bring back a stack's revision and all its data from the backups, in a way that can be undone
+    Restore(Restore),
+    /// Write a folder in which `docker compose up` runs the stack with its data; run it as root on its node
+    Export(Export),
     /// Remove a stack, except for its volumes and its namespace
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -104,6 +110,8 @@ impl OnStack {
             | Self::Rm { name, .. } => name,
             Self::Env(env) => &env.name,
             Self::Rollback(rollback) => &rollback.name,
+            Self::Restore(restore) => &restore.name,
+            Self::Export(export) => &export.name,
         };
         let session = &Session::open(global)?;
         let stack = &objects::Stack { session, name, namespace: &namespace_of(global, name) };
@@ -114,6 +122,8 @@ impl OnStack {
             Self::Env(env) => env.run(stack).await,
             Self::History { .. } => listing::print_history(stack).await,
             Self::Rollback(rollback) => rollback.run(stack).await,
+            Self::Restore(restore) => Box::pin(restore.run(stack)).await,
+            Self::Export(export) => Box::pin(export.run(stack)).await,
             Self::Rm { volumes, timeout, .. } => remove::run(stack, *volumes, *timeout).await,
         }
     }

@@ -9,7 +9,7 @@
 //! | `request` | the flags, and the reasons to refuse them |
 //! | `objects`, `copy`, `helm`, `fields` | pure: which objects come back, and how they change |
 //! | `claims`, `sets` | pure: where each PVC's data comes from |
-//! | `write`, `fill` | the requests that carry the plan out |
+//! | `write`, `fill`, `outside` | the requests that carry the plan out |
 
 mod access;
 mod claims;
@@ -18,6 +18,7 @@ mod fields;
 mod fill;
 pub(super) mod helm;
 mod objects;
+mod outside;
 mod request;
 mod sets;
 #[cfg(test)]
@@ -73,7 +74,9 @@ pub(crate) async fn run(
     let earlier = earlier_run(request, existing.as_ref())?;
 
     let snapshot = earlier.as_ref().map(|record| &record.snapshot).or(request.snapshot.as_ref());
-    let saved = read_snapshot(session, &request.name, snapshot).await?;
+    let saved =
+        read_snapshot(session, &request.name, &[("snapshot", snapshot.map_or("", String::as_str))])
+            .await?;
     let chosen = earlier.as_ref().map(|record| record.backups.as_slice()).unwrap_or_default();
 
     let is_new = earlier.as_ref().map_or(existing.is_none(), |record| record.is_new);
@@ -105,7 +108,7 @@ pub(crate) async fn run(
     }
 
     set_record(&session.http, target, Some(&record)).await?;
-    if let Err(error) = carry_out(&writer, operations, &objects, &claims).await {
+    if let Err(error) = carry_out(&writer, operations, &saved, &objects, &claims).await {
         bail!("{error:#}\nThe restore is unfinished. Run the command again to go on.");
     }
     if is_new {
@@ -121,6 +124,7 @@ pub(crate) async fn run(
 async fn carry_out(
     writer: &Writer<'_>,
     operations: &Operations<'_>,
+    saved: &SavedNamespace,
     objects: &ObjectPlan,
     claims: &PvcPlan,
 ) -> Result<()> {
@@ -136,6 +140,8 @@ async fn carry_out(
 
     notice!("Restoring the volumes");
     fill::restore_claims(operations, writer.request, &claims.claims).await?;
+    outside::restore_paths(operations, writer.request, saved).await?;
+    outside::restore_images(operations, writer.request).await?;
 
     notice!("Restoring the workloads");
     writer.write_all(&late).await?;
@@ -187,12 +193,13 @@ fn earlier_run(request: &Request, existing: Option<&Namespace>) -> Result<Option
     Ok(record)
 }
 
-async fn read_snapshot(
+/// Reads a namespace from the snapshot that the parameters in `choice` select.
+pub(super) async fn read_snapshot(
     session: &Session,
     namespace: &str,
-    snapshot: Option<&String>,
+    choice: &[(&str, &str)],
 ) -> Result<SavedNamespace> {
-    let query = [("namespace", namespace), ("snapshot", snapshot.map_or("", String::as_str))];
+    let query = [&[("namespace", namespace)], choice].concat();
     match session.bytes(&with_query(PATH.to_owned(), &query), "application/json").await {
         Ok(answer) => serde_json::from_slice(&answer).context("cannot read the master's answer"),
         Err(status) if status.is_not_found() => {

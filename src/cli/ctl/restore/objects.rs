@@ -10,6 +10,7 @@ use crate::cli::ctl::idle;
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::model::confinement_rules::LIMITS_NAME;
 use crate::model::saved_namespace::SavedNamespace;
+use crate::model::stack::claims::is_host_path;
 use crate::model::stack::kind::RESTORING;
 use crate::model::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER};
 use crate::model::volume_operations::{CREATED_BY, IMPORTING, RESTORE_FROM};
@@ -187,6 +188,8 @@ pub(super) fn comes_back(object: &Value, saved: &SavedNamespace) -> bool {
         ("apps", "ReplicaSet") | ("discovery.k8s.io", "EndpointSlice") => controller.is_none(),
         ("batch", "Job") => controller != Some(("batch", "CronJob")),
         ("", "ConfigMap") => name != "kube-root-ca.crt",
+        // `outside` decides about the files at a path of a host.
+        ("", "PersistentVolumeClaim") if is_host_path(name) => false,
         ("", "Pod") => {
             let phase = meta::text(object, &["status", "phase"]);
             controller.is_none() && !["Succeeded", "Failed"].contains(&phase)

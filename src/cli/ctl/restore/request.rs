@@ -36,6 +36,11 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// Returns the request for all that a namespace lacks.
+    pub(crate) fn for_namespace(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
     /// Returns the namespace to which the restore writes.
     pub(super) fn target(&self) -> &str {
         self.to.as_deref().unwrap_or(&self.name)

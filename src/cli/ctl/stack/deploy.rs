@@ -1,15 +1,18 @@
 //! `stack deploy` and `stack rollback`: submit a request, and follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
+use super::coverage::Coverage;
 use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
+use super::import::project::Leftovers;
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of, parse_name};
 use super::project::{ProjectFlags, Submission, report_refused_routes};
-use super::{build, definitions, docker_volumes, local_node, sites, variables};
+use super::{build, definitions, local_node, sites, variables};
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
@@ -22,6 +25,9 @@ use crate::model::stack::kind::{Rollback, Stack as StackObject, StackSpec};
 use crate::model::stack::parts::PartsError;
 use crate::object::{Value, meta};
 
+/// How long a deployment waits for the sizes of its data.
+const MEASURING_PATIENCE: Duration = Duration::from_secs(2);
+
 #[derive(Args, Debug)]
 pub(crate) struct Deploy {
     #[command(flatten)]
@@ -32,6 +38,12 @@ pub(crate) struct Deploy {
     /// Let new volumes start empty, although Docker or the stack has data that seems to be theirs
     #[arg(long)]
     new_volumes: bool,
+    /// Stop the project's containers of Docker Compose or Swarm, and take a copy of all their volumes
+    #[arg(long, conflicts_with_all = ["new_volumes", "renew_anon_volumes"])]
+    import: bool,
+    /// Start the services with empty anonymous volumes
+    #[arg(long, short = 'V')]
+    renew_anon_volumes: bool,
     /// When to pull the images that are not built, whatever their pull_policy; alone, it means always
     #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "always")]
     #[arg(value_parser = ["always", "missing", "never"])]
@@ -70,9 +82,7 @@ impl Deploy {
         // Convert before building, so that an unsupported key is reported at once.
         let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
         let (record, _) = draft.render()?;
-        if submission.spec.local_node.is_some() && !self.new_volumes {
-            docker_volumes::check_none_is_left_behind(stack, &project, &record).await?;
-        }
+        let leftovers = self.find_leftovers(stack, basis.as_ref(), &project, &record).await?;
 
         // A session lists the server's kinds only once, so a new one may be needed.
         let has_routers =
@@ -82,6 +92,10 @@ impl Deploy {
 
         stack.create_namespace().await?;
         let builds = self.build(stack, &project, &submission.spec).await?;
+        if let Some(leftovers) = &leftovers {
+            leftovers.import(stack, submission.spec.local_node.clone()).await?;
+        }
+
         let submitted = loop {
             // Another deployment may have changed the stored variables during the build.
             let latest = stack.find_or_create().await?;
@@ -105,8 +119,36 @@ impl Deploy {
         if deployed.is_ok() && !self.waiting.detach {
             sites::print(stack, &record.sites).await?;
         }
+        if let Some(deployed) = deployed.as_ref().ok().filter(|_stack| !self.waiting.detach) {
+            print_data(stack, deployed).await?;
+        }
         report_refused_routes(&draft.inputs.routes);
+        leftovers.iter().for_each(|leftovers| notice!("{}", leftovers.way_back(stack)));
         deployed.map(drop)
+    }
+
+    /// Returns what `--import` takes over. Without that flag, fails if Docker has data of the project.
+    async fn find_leftovers(
+        &self,
+        stack: &Stack<'_>,
+        object: Option<&StackObject>,
+        project: &Project,
+        record: &Record,
+    ) -> Result<Option<Leftovers>> {
+        let is_on_node = record.spec.as_ref().is_some_and(|spec| spec.local_node.is_some());
+        if self.import {
+            ensure!(
+                is_on_node,
+                "--import needs the project's Docker, so run it on the node that has that"
+            );
+            return Leftovers::for_import(stack, project, record).await.map(Some);
+        }
+
+        if is_on_node && !self.new_volumes {
+            let is_first = object.is_none_or(|object| object.status.latest_accepted().is_none());
+            Leftovers::check_none(stack, project, record, is_first).await?;
+        }
+        Ok(None)
     }
 
     async fn load(
@@ -133,6 +175,7 @@ impl Deploy {
 
         spec.prune = self.prune;
         spec.new_volumes = self.new_volumes;
+        spec.renew_anonymous_volumes = self.renew_anon_volumes;
         spec.pull.clone_from(&self.pull);
         Ok((project, submission))
     }
@@ -184,6 +227,25 @@ impl Deploy {
         }
         Ok(builds)
     }
+}
+
+/// Lists the stack's data after a deployment that has changed something.
+async fn print_data(stack: &Stack<'_>, deployed: &StackObject) -> Result<()> {
+    if deployed.status.deployment.as_ref().is_some_and(|rollout| rollout.is_repeat) {
+        return Ok(());
+    }
+
+    match Coverage::measure(
+        &stack.session.http,
+        Some([stack.namespace, stack.name]),
+        MEASURING_PATIENCE,
+    )
+    .await
+    {
+        Ok(coverage) => output::print(&coverage.describe(false))?,
+        Err(error) => notice!("Warning: cannot list the stack's data: {error:#}"),
+    }
+    Ok(())
 }
 
 /// Returns the objects that tell which sites the stack has. The latest revision knows them even if somebody
@@ -252,7 +314,7 @@ impl RollBack {
 
     async fn submit_and_follow(&self, stack: &Stack<'_>) -> Result<()> {
         let spec = StackSpec {
-            rollback: Some(Rollback { to: self.to }),
+            rollback: Some(Rollback { to: self.to, restore: None }),
             prune: self.prune,
             ..StackSpec::default()
         };

@@ -13,6 +13,7 @@ use super::{SERVICE_LABEL, items, label};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::logs::{ContainerLogSource, print_stream};
 use crate::client::http::{object_path, with_query};
+use crate::object::stack::ALL_RUNS;
 use crate::object::{Status, Value, meta};
 use crate::stdx::encoding::duration;
 
@@ -55,7 +56,7 @@ impl LogOptions {
             ensure!(has_pods, "the service {service:?} has no pods; see `ctl stack ps {name}`");
         }
 
-        let logs = self.logs_of(stack, &pods, self.tail).await?;
+        let logs = self.logs_of(stack, &pods, true).await?;
         if logs.is_empty() {
             notice!("No container has started yet; see `ctl stack ps {name}`.");
         }
@@ -98,7 +99,7 @@ impl LogOptions {
                     Some(printed) = streams.next() => { printed?; }
                 }
             };
-            logs = self.logs_of(stack, &pods, None).await?;
+            logs = self.logs_of(stack, &pods, false).await?;
         }
     }
 
@@ -107,9 +108,10 @@ impl LogOptions {
         &self,
         stack: &Stack<'_>,
         pods: &[Value],
-        tail: Option<u64>,
+        with_past: bool,
     ) -> Result<Vec<Log>> {
-        let tail = tail.map(|lines| lines.to_string()).unwrap_or_default();
+        let tail =
+            self.tail.filter(|_| with_past).map(|lines| lines.to_string()).unwrap_or_default();
         let since = self.since.map(|since| since.as_secs().max(1).to_string()).unwrap_or_default();
 
         let mut logs = Vec::new();
@@ -127,6 +129,7 @@ impl LogOptions {
                     ("follow", if self.follow { "true" } else { "" }),
                     ("timestamps", if self.timestamps { "true" } else { "" }),
                     ("tailLines", &tail),
+                    (ALL_RUNS, if with_past && status["restartCount"] != 0 { "true" } else { "" }),
                     ("sinceSeconds", &since),
                 ];
 

@@ -14,14 +14,16 @@
 //! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
 //! | `listing`, `logs`, `remove` | `stack ls`, `ps` and `history`; `stack logs`; `stack rm` |
 //! | `objects` | lists the objects of a stack |
-//! | `docker_volumes` | finds the volumes that Docker has for the project |
-//! | `import` | copies a Docker volume into a PVC |
+//! | `import` | copies a Docker volume into a PVC, and moves a whole project in |
+//! | `coverage` | lists a stack's data, with its size and whether it is backed up |
+//! | `restore`, `export` | `stack restore` and `stack export` |
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
+pub(crate) mod coverage;
 mod definitions;
 pub(super) mod deploy;
-mod docker_volumes;
+pub(super) mod export;
 mod failure;
 mod files;
 mod follow;
@@ -33,6 +35,7 @@ pub(super) mod objects;
 pub(super) mod project;
 pub(super) mod remove;
 mod request;
+pub(super) mod restore;
 mod sites;
 pub(super) mod variables;
 

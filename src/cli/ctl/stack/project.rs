@@ -148,6 +148,9 @@ impl ProjectFlags {
             self.submission(&mut project, source, &[], &mut warnings)?;
         let namespace = namespace_of(global, &self.name);
         let mut draft = Draft::new([&self.name, &namespace], &spec, data, &[])?;
+        if spec.local_node.is_none() {
+            draft.copy_files();
+        }
         draft.inputs.local_node.get_or_insert_with(local_node::hostname);
 
         let manifests = convert(&draft.project, &draft.inputs)?;

@@ -122,18 +122,7 @@ impl Stack<'_> {
         let http = &self.session.http;
         let options = WriteOptions::default();
         if let Some(data) = data {
-            let (parts, secrets) = parts::pack(stack.name(), stack.generation() + 1, data)?;
-            for secret in secrets {
-                let created = http
-                    .create(
-                        &Target::all(&Secret::gvr(), self.namespace),
-                        secret.to_value(),
-                        &options,
-                    )
-                    .await;
-                created.context("cannot store the project's private values")?;
-            }
-            spec.private_data = Some(parts);
+            spec.private_data = Some(self.store(stack, data).await?);
         }
 
         spec.request = ids::suffix(10);
@@ -156,6 +145,25 @@ impl Stack<'_> {
                 Err(_) => Err(status.into()),
             },
         }
+    }
+
+    /// Stores private data for the next spec of a Stack.
+    pub(super) async fn store(
+        &self,
+        stack: &StackObject,
+        data: &impl serde::Serialize,
+    ) -> Result<parts::Parts> {
+        let (parts, secrets) = parts::pack(stack.name(), stack.generation() + 1, data)?;
+        let target = Target::all(&Secret::gvr(), self.namespace);
+        for secret in secrets {
+            let created = self
+                .session
+                .http
+                .create(&target, secret.to_value(), &WriteOptions::default())
+                .await;
+            created.context("cannot store the project's private values")?;
+        }
+        Ok(parts)
     }
 
     pub(super) fn watch<'a>(&'a self, stack: &'a StackObject) -> Updates<'a> {

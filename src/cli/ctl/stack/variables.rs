@@ -284,7 +284,7 @@ fn has_no_pending_request(stack: &StackObject) -> bool {
     stack.status.observed_generation == stack.generation() && !is_preparing
 }
 
-async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result<PrivateData> {
+pub(super) async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result<PrivateData> {
     let parts = object.status.latest_accepted().and_then(|latest| latest.private_data.as_ref());
     let deploy = command("deploy", stack.name, stack.namespace);
     let parts = parts.with_context(|| {
@@ -311,6 +311,7 @@ async fn edited(
         prune: false,
         pull: None,
         new_volumes: false,
+        renew_anonymous_volumes: false,
         variables_only: true,
         ..old_spec
     };

@@ -7,6 +7,7 @@ use super::{claims, objects};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::mutation::DryRun;
 use crate::client::{Client, WriteOptions};
+use crate::model::stack::claims::is_host_path;
 use crate::model::volume_operations::{OperationKind, OperationSpec};
 use crate::model::{predicates, storage};
 use crate::object::status::Result;
@@ -45,6 +46,7 @@ pub(crate) async fn node_volumes(
     for volume in objects::list::<PersistentVolume>(client, "", "").await? {
         if claims::data_node(&volume) == Some(node)
             && let Some(claim) = storage::claim_key(&volume)
+            && !is_host_path(&claim.name)
         {
             let name = volume.name().to_owned();
             volumes.push(NodeVolume { name, node: node.to_owned(), claim, users: Vec::new() });

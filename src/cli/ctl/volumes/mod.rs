@@ -3,6 +3,7 @@
 //! The cluster does the work. `ctl` only creates VolumeOperations and follows them, so it may end at any
 //! time.
 
+pub(super) mod bound_paths;
 pub(super) mod claims;
 pub(super) mod drain;
 mod follow;

@@ -123,6 +123,7 @@ fn kind_name(kind: OperationKind) -> &'static str {
         OperationKind::Undelete => "undelete",
         OperationKind::Move => "move",
         OperationKind::Failover => "failover",
+        OperationKind::RestoreImages => "restore-images",
     }
 }
 

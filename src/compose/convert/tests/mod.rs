@@ -36,6 +36,11 @@ fn converted(text: &str) -> Manifests {
     try_convert(text, &inputs()).unwrap()
 }
 
+/// Converts a project for a confined namespace, which gets copies of read-only files.
+fn with_copies(text: &str) -> Manifests {
+    try_convert(text, &Inputs { copies_files: true, ..inputs() }).unwrap()
+}
+
 /// Converts a project with the one service `web`, which has these keys besides its image.
 fn web(keys: &str) -> Manifests {
     converted(&format!("services: {{web: {{image: web, {keys}}}}}"))
@@ -198,7 +203,9 @@ fn a_database_never_runs_twice_on_its_volume() {
 }
 
 #[test]
-fn project_files_are_copied_unless_something_writes_to_them() {
+fn project_files_are_bound_on_a_node_and_else_copied_unless_something_writes_to_them() {
+    assert!(pod(&web("volumes: ['./file:/f:ro']"))["volumes"][0]["hostPath"].is_object());
+
     for (volumes, source, is_pinned) in [
         ("'./file:/f:ro'", "secret", false),
         ("'./dir:/d:ro'", "secret", false),
@@ -207,7 +214,8 @@ fn project_files_are_copied_unless_something_writes_to_them() {
         ("'./large:/l:ro'", "hostPath", true),
         ("'/etc/ssl:/ssl:ro'", "hostPath", false),
     ] {
-        let manifests = web(&format!("volumes: [{volumes}]"));
+        let manifests =
+            with_copies(&format!("services: {{web: {{image: x, volumes: [{volumes}]}}}}"));
         assert!(pod(&manifests)["volumes"][0][source].is_object(), "{volumes}");
         assert_eq!(
             pod(&manifests)["affinity"].to_string().contains("here"),
@@ -412,7 +420,7 @@ fn files_keep_their_owner_and_mode_unless_the_service_gives_others() {
         ("secrets: [{source: s, mode: '0444'}]", "content", None),
         ("configs: [c]", "content", None),
     ] {
-        let manifests = converted(&format!(
+        let manifests = with_copies(&format!(
             "{{configs: {{c: {{content: ''}}}}, secrets: {{s: {{file: ./file}}}},
               services: {{web: {{image: x, {keys}}}}}}}"
         ));
@@ -454,8 +462,8 @@ fn protective_mount_options_take_effect_or_are_refused() {
 }
 
 #[test]
-fn volumes_that_keep_or_share_nothing_get_warnings() {
-    assert!(web("volumes: [/data]").warnings[0].contains("anonymous volume"));
+fn volumes_that_share_nothing_get_warnings() {
+    assert!(web("volumes: [/data]").warnings.is_empty());
 
     let manifests = converted(
         "{volumes: {run: {driver_opts: {type: tmpfs}}},
@@ -467,7 +475,9 @@ fn volumes_that_keep_or_share_nothing_get_warnings() {
 #[test]
 fn a_file_that_the_user_cannot_read_gets_a_warning() {
     for (user, warnings) in [("1000:1000", 1), ("70", 0), ("root", 0), ("postgres", 0)] {
-        let manifests = web(&format!("user: '{user}', volumes: ['./file:/key:ro']"));
+        let manifests = with_copies(&format!(
+            "services: {{web: {{image: x, user: '{user}', volumes: ['./file:/key:ro']}}}}"
+        ));
         assert_eq!(manifests.warnings.len(), warnings, "{user}");
     }
 }

@@ -238,6 +238,13 @@ impl Bucket {
         bail!("cannot list {self}: it has too many objects; use a prefix only for snapshots")
     }
 
+    /// Whether the bucket would keep this version of an object if it were deleted.
+    pub async fn is_versioned(&self, name: &str) -> anyhow::Result<bool> {
+        let found = self.client().await?.head(&self.object_key(name)?).await;
+        let found = found.map_err(|error| self.request_error("download from", &error))?;
+        Ok(found.version.is_some_and(|version| version != "null"))
+    }
+
     /// Deletes an object from the bucket.
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
         let client = self.client().await?;

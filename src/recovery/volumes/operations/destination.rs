@@ -13,6 +13,7 @@ use super::run::Run;
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::model::local_path::{DRIVER, ENFORCE_SIZE};
 use crate::model::new_volume;
+use crate::model::stack::claims::is_host_path;
 use crate::model::storage::{PvcOrVolume, SELECTED_NODE, requested_storage};
 use crate::model::volume_operations::{CREATED_BY, RESTORE_FROM};
 use crate::object::quantity::Quantity;
@@ -87,13 +88,27 @@ async fn fill<'a>(
     volumes: &[LocalVolume],
 ) -> Result<Fill<'a>> {
     if let Some(volume) = volumes.iter().find(|volume| volume.origin.claim == key.name) {
+        if volume.is_bound_path() && volume.origin.host_path != source.origin.host_path {
+            return Err(Error::OtherPath);
+        }
         return Ok(Fill { source, origin: volume.origin.clone(), volume: Some(volume.clone()) });
+    }
+
+    // Only a node or an administrator may create a volume that stands for a path.
+    if is_host_path(&key.name) {
+        return Err(Error::OtherPath);
     }
 
     let classes = &run.state.caches.classes;
     let unbound: Option<PersistentVolumeClaim> = fetch_optional(&run.state.client, &key).await?;
     let ObjectKey { namespace, name: claim } = key;
-    let mut origin = Origin { namespace, claim, handle: String::new(), ..source.origin.clone() };
+    let mut origin = Origin {
+        namespace,
+        claim,
+        handle: String::new(),
+        host_path: None,
+        ..source.origin.clone()
+    };
     if let Some(claim) = &unbound {
         claim.class().clone_into(&mut origin.storage_class);
         origin.capacity_bytes = requested_storage(claim).units();
@@ -137,6 +152,10 @@ pub(super) fn choose_node(run: &Run, plan: &RestorePlan<'_>, fills: &[Fill<'_>])
     let current = fills.iter().find_map(|fill| fill.volume.as_ref()).map_or("", LocalVolume::node);
 
     match &run.spec().node {
+        // The pods of a stack that is being restored are about to be replaced, so they do not count.
+        Some(node) if !run.spec().backups.is_empty() => {
+            state.is_node_up(node).then(|| node.clone()).ok_or_else(|| Error::node_down(node))
+        }
         Some(node) if node != current => placement.check(node).map(|()| node.clone()),
         None if plan.adopts => Ok(plan.source.node.clone()),
         _ if state.is_node_up(current) => Ok(current.to_owned()),

@@ -165,6 +165,11 @@ async fn attempt(run: &Run) -> Result<String> {
         OperationKind::Restore | OperationKind::Undelete => restore::restore(run).await,
         OperationKind::Move => relocate::move_volumes(run).await,
         OperationKind::Failover => relocate::fail_over(run).await,
+        OperationKind::RestoreImages => {
+            run.step("restoring pushed images".to_owned());
+            repository::images::restore(&run.state, &run.claim().namespace, &run.spec().images)
+                .await
+        }
     }
 }
 
@@ -175,7 +180,7 @@ async fn back_up(run: &Run) -> Result<String> {
 
     repository::check_ready(state)?;
     let volume = LocalVolume::fetch(&state.client, &claim).await?;
-    let claims = repository::backed_up_with(&Unit::of(state, &volume), &volume);
+    let claims = repository::backed_up_with(state, &Unit::of(state, &volume), &volume);
 
     let mut lanes = Vec::new();
     for member in &claims {
@@ -185,7 +190,9 @@ async fn back_up(run: &Run) -> Result<String> {
     claims.iter().for_each(|member| state.lanes.clear_history(member, Lane::Backup));
 
     let own = backups.iter().find(|backup| backup.origin.claim == claim.name);
-    let id = short_id(&own.ok_or_else(|| Error::Changed(claim.name.clone()))?.id);
+    let id = short_id(&own.ok_or_else(|| Error::Unreadable(claim.name.clone()))?.id);
+    let claims =
+        run.keys(&Vec::from_iter(backups.iter().map(|backup| backup.origin.claim.clone())));
     run.update(|status| {
         status.backup = Some(id.clone());
         status.claims = claims.iter().map(|member| member.name.clone()).collect();

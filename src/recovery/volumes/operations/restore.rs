@@ -14,8 +14,9 @@ use super::staging;
 use super::switch::Switch;
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::restore_testing::{LAST_RESTORE, LastRestore};
+use crate::model::stack::claims::is_host_path;
 use crate::model::storage::claim_uid;
-use crate::model::volume_copies::{KeepReason, origin_of};
+use crate::model::volume_copies::{KeepReason, Request, origin_of};
 use crate::model::volume_operations::{
     OperationKind, RESTORE_FROM, RESTORE_NAMESPACE, RESTORED_ALONE, SAME_POINT_IN_TIME,
 };
@@ -68,6 +69,14 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
         return Err(Error::CatalogIncomplete);
     }
 
+    if !run.spec().only_if_missing && companions.iter().any(|other| is_host_path(other)) {
+        run.warn(format!(
+            "the bind mounts of the pods of PVC {} keep their files: `clusterd ctl stack restore` sets all \
+             data of a stack back to one time",
+            claim.name
+        ));
+    }
+
     tracing::info!(source = %plan.source, partners = plan.partners.len(), "chose the copy to restore");
     run.update(|status| status.backup = Some(plan.source.id.clone()));
     carry_out(run, &planner, &plan, &volumes).await
@@ -77,7 +86,7 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
 fn companions(run: &Run) -> Vec<String> {
     let claim = run.claim();
     let volumes = match run.state.cached_volume(&claim) {
-        _ if run.spec().to.is_some() => Vec::new(),
+        _ if run.spec().to.is_some() || !run.spec().backups.is_empty() => Vec::new(),
         Some(volume) => Unit::of(&run.state, &volume).members,
         None => run.state.companions(&claim),
     };
@@ -90,7 +99,8 @@ fn claims_in_question(run: &Run, companions: &[String]) -> Vec<String> {
     let claim = run.claim();
     let mut claims: BTreeSet<_> = companions.iter().cloned().chain(run.status().claims).collect();
 
-    if run.spec().to.is_none() {
+    claims.extend(run.spec().backups.keys().cloned());
+    if run.spec().to.is_none() && run.spec().backups.is_empty() {
         let copies = run.state.catalog.copies(&claim.namespace, &|it| it.claim == claim.name);
         let is_needed = run.spec().all_claims || run.state.cached_volume(&claim).is_none();
         claims.extend(copies.iter().filter(|_| is_needed).flat_map(|it| it.companions().to_vec()));
@@ -127,7 +137,8 @@ fn decide<'a>(
 
     // Every attempt takes the same source.
     let mut spec = run.spec().clone();
-    spec.backup = run.status().backup.or(spec.backup);
+    spec.backup =
+        run.status().backup.or(spec.backup).or_else(|| spec.backups.get(&spec.claim).cloned());
 
     let facts = survey::facts_of_all(state, volumes);
     let planned =
@@ -246,6 +257,16 @@ async fn carry_out(
         note_restore(run, source, volume, started).await?;
     }
     drop(turn);
+
+    // Nothing is stopped for a restore that would fail afterwards.
+    for (volume, from) in switch.volumes.iter().zip(&candidates) {
+        if volume.is_bound_path() && !run.spec().only_if_missing {
+            let request =
+                Request::CheckReplaceable { volume: volume.origin.clone(), from: from.clone() };
+            state.nodes.run(&switch.target, &request).await?;
+        }
+    }
+    run.wait_for_release().await?;
 
     if run.spec().only_if_missing && has_data_returned(state, &switch.volumes).await? {
         run.update(|status| status.backup = None);

@@ -10,6 +10,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
 use crate::client::{PatchKind, WriteOptions};
+use crate::model::volume_operations::WAIT;
 use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, VolumeOperation};
 use crate::object::Status;
 use crate::reconcile::change::reference_to;
@@ -23,6 +24,7 @@ use crate::volume_worker::job::Progress;
 
 /// The least time between two writes of the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 const RESULT_RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
 pub(super) struct Run {
@@ -35,7 +37,8 @@ pub(super) struct Run {
 
 impl Run {
     pub fn new(state: Arc<State>, operation: Arc<VolumeOperation>) -> Self {
-        let mut status = OperationStatus { phase: Phase::Running, ..operation.status.clone() };
+        let mut status =
+            OperationStatus { phase: Phase::Running, waiting: false, ..operation.status.clone() };
         status.cluster.get_or_insert_with(|| (state.identity)().id);
         Self { state, operation, status: watch::Sender::new(status), writing: Mutex::default() }
     }
@@ -99,6 +102,31 @@ impl Run {
         let target = self.operation.target().sub("status");
         self.state.client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
         Ok(())
+    }
+
+    /// Waits while the operation has the annotation [`WAIT`].
+    pub async fn wait_for_release(&self) -> Result<()> {
+        let operations = &self.state.operations;
+        let mut changes = operations.changes();
+        let is_held = || {
+            operations
+                .get_by_key(&self.operation.key())
+                .is_some_and(|it| it.annotation(WAIT).is_some())
+        };
+        if !is_held() {
+            return Ok(());
+        }
+
+        self.update(|status| status.waiting = true);
+        self.step(format!("waiting until the annotation {WAIT} is removed"));
+        self.save().await?;
+        let released = async { while is_held() && changes.changed().await.is_ok() {} };
+        let released = tokio::time::timeout(WAIT_MAX, released).await;
+
+        // The write fails if the operation was deleted instead.
+        self.update(|status| (status.waiting, status.message) = (false, String::new()));
+        released.map_err(|_| Error::NotReleased)?;
+        self.save().await
     }
 
     /// Publishes the progress of `work`, and then its result.

@@ -77,6 +77,9 @@ impl<'a> Switch<'a> {
             if volume.claim.is_deleting() {
                 return Err(Error::Deleting(volume.origin.claim.clone()));
             }
+            if volume.is_bound_path() && self.run.spec().kind == OperationKind::Move {
+                return Err(Error::BoundPath(volume.origin.claim.clone()));
+            }
             self.pods_to_stop(volume).await?;
         }
 

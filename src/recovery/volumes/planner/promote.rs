@@ -6,6 +6,7 @@ use super::branches::{Side, listed_by_latest, side_of, tips};
 use super::copy::{DataCopy, Place, newest};
 use super::erase::continues;
 use super::facts::{NodeState, Planner, Volume};
+use crate::model::stack::claims::is_host_path;
 use crate::model::volume_copies::KeepReason;
 use crate::model::volume_operations::{OperationKind, OperationSpec, Ownership};
 
@@ -311,6 +312,16 @@ impl Planner {
         let spec = request.spec;
         let source = plan.source;
         let volume = request.volume(&spec.claim);
+        if !spec.backups.is_empty() {
+            for (claim, name) in spec.backups.iter().filter(|(claim, _)| **claim != spec.claim) {
+                let found = self
+                    .copies
+                    .iter()
+                    .find(|copy| copy.is_called(name) && copy.origin.claim == *claim);
+                plan.partners.push(found.ok_or_else(|| Refusal::UnknownBackup(name.clone()))?);
+            }
+            return Ok(());
+        }
         if spec.all_claims {
             plan.partners = self.partners(request, source)?;
             return plan
@@ -487,6 +498,8 @@ fn claims_with(request: &RestoreRequest<'_>, source: &DataCopy) -> Vec<String> {
         claims.extend_from_slice(source.companions());
     }
 
+    // The files at a path of the host are replaced only for somebody who has named that path.
+    claims.retain(|claim| !is_host_path(claim) && !is_host_path(&spec.claim));
     claims.sort_unstable();
     claims.dedup();
     claims

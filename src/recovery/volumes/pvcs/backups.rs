@@ -5,11 +5,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::plan::{Health, Plan, remove_condition, set_condition};
+use crate::model::stack::claims::{
+    AWAITING_CHOICE, HOW_TO_CHOOSE, UNASKED_BYTES_MAX, awaits_choice, describe, uncovered_part,
+};
 use crate::model::storage::is_ephemeral;
 use crate::model::volume_copies::origin_of;
 use crate::model::volume_operations::{
     BACKED_UP, BACKUP_SCHEDULE, Ownership, claim_condition, is_held,
 };
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::recovery::volumes::error::Error;
 use crate::recovery::volumes::lanes::{Lane, LaneJob};
@@ -28,6 +32,19 @@ const DELAY_MAX: Duration = Duration::from_secs(6 * 3600);
 pub(super) fn plan(plan: &mut Plan) {
     let claim = &plan.volume.claim;
     let own = claim.annotation(BACKUP_SCHEDULE).map(str::parse::<BackupSchedule>);
+    if awaits_choice(claim) && plan.state.backups.is_some() {
+        let message = format!(
+            "{} has over {} GiB, and is not backed up until you decide: {HOW_TO_CHOOSE}",
+            describe(claim),
+            UNASKED_BYTES_MAX >> 30
+        );
+        return plan.set_condition(
+            BACKED_UP,
+            &Health::Bad { reason: AWAITING_CHOICE, message },
+            None,
+        );
+    }
+
     let is_off = plan.volume.is_opted_out() || plan.planner.identity.is_rehearsal;
     if is_off || (own.is_none() && is_ephemeral(claim)) {
         plan.remove_condition(BACKED_UP);
@@ -71,13 +88,15 @@ pub(super) fn plan_unsupported(state: &State, key: &ObjectKey) -> Vec<Change> {
     if state.caches.bound_volume(&claim).is_none_or(|volume| origin_of(&volume).is_some()) {
         return Vec::new();
     }
-    if claim.annotation(BACKUP_SCHEDULE).is_none() || is_opted_out(&claim) {
+    let is_expected = claim.annotation(BACKUP_SCHEDULE).is_some()
+        || (state.backups.is_some() && claim.label(STACK_LABEL).is_some());
+    if !is_expected || is_opted_out(&claim) {
         return Vec::from_iter(remove_condition(&claim, BACKED_UP));
     }
 
     let message = format!(
         "only local-path volumes are backed up: put the data in such a PVC with `clusterd ctl volume \
-         import`, or back it up in another way and remove {BACKUP_SCHEDULE}"
+         import`, or back it up in another way and set {BACKUP_SCHEDULE} to off"
     );
     let health = Health::Bad { reason: "BackupUnsupported", message };
     set_condition(&claim, BACKED_UP, &health, None, state.clock.now())
@@ -111,8 +130,12 @@ fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
     let history = plan.state.lanes.history(&volume.claim.key(), Lane::Backup);
 
     // A backup has its node's time. With this leader's own record, a wrong clock there changes no schedule.
-    let started = history.succeeded_at.filter(|started| *started <= plan.now);
+    // A job may have left a bound path out, and so counts for it only once the path has a backup.
     let backups = plan.planner.copies.iter().filter(|copy| is_own_backup(plan, copy));
+    let path_failure = plan.state.failing_paths.lock().get(&volume.origin.handle).cloned();
+    let was_left_out =
+        path_failure.is_some() || (volume.is_bound_path() && backups.clone().next().is_none());
+    let started = history.succeeded_at.filter(|started| *started <= plan.now && !was_left_out);
     let newest =
         backups.map(|backup| backup.time).filter(|time| *time <= plan.now).max().max(started);
 
@@ -123,13 +146,22 @@ fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
     let may_start = !is_held(&volume.object) && !volume.is_unverified();
     let loss = loss(plan);
     if due.is_some_and(|due| loss.is_some() || plan.has_passed(Duration::ZERO, due)) && may_start {
-        plan.jobs.push(LaneJob { lane: Lane::Backup, claims: backed_up_with(plan.unit, volume) });
+        plan.jobs.push(LaneJob {
+            lane: Lane::Backup,
+            claims: backed_up_with(plan.state, plan.unit, volume),
+        });
     }
 
-    let error = history.error.or(plan.unit.check_size().err().map(|error| error.to_string()));
+    let error = history.error.or(path_failure).or(plan
+        .unit
+        .check_size()
+        .err()
+        .map(|error| error.to_string()));
     let failure = error.map(|message| Health::Bad { reason: "BackupFailed", message });
     let by_age = due.map(|due| health_by_age(plan, schedule, due, newest.is_some()));
-    match failure.or(loss).or(problem).or(by_age) {
+    let gap = uncovered_part(&volume.claim)
+        .map(|message| Health::Bad { reason: "BackupIncomplete", message });
+    match failure.or(loss).or(problem).or(gap).or(by_age) {
         Some(health) => plan.set_condition(BACKED_UP, &health, newest),
         None => _ = plan.remove_condition(BACKED_UP),
     }

@@ -32,6 +32,7 @@ use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Controller, InformerEvent, Object, ObjectKey, Queue};
+use crate::recovery::volumes::size;
 
 /// For how long a host must be unreachable before its volumes fail over automatically.
 const FAILOVER_DELAY: Duration = Duration::from_secs(20);
@@ -144,6 +145,9 @@ impl Controller for PvcController {
         stranded::plan(&mut plan);
         plan_first_restore(&mut plan);
         missing_backups::plan(&mut plan);
+        if size::is_wanted(state, &volume) {
+            plan.start_alone(Lane::Size);
+        }
 
         for job in &plan.jobs {
             let work = run_job(state.clone(), key.clone(), job.clone()).boxed();
@@ -200,6 +204,10 @@ async fn run_job(state: Arc<State>, claim: ObjectKey, job: LaneJob) -> Result<()
         Lane::Standby => standby::update(&state, &job.claims).await,
         Lane::CleanUp => clean_up::run(&state, &claim).await,
         Lane::RestoreTest => restore_testing::run(&state, &claim, &job.claims).await,
+        Lane::Size => match state.cached_volume(&claim) {
+            Some(volume) => size::measure(&state, &volume).await.map(drop),
+            None => Ok(()),
+        },
         Lane::Lineage => lineage::review(&state, &claim).await,
     }
 }

@@ -51,8 +51,10 @@ pub(super) fn plan(plan: &mut Plan) {
 
     let last = plan.state.lanes.history(&volume.claim.key(), Lane::RestoreTest).succeeded_at;
     if is_due && last.is_none_or(|last| last > plan.now || plan.has_passed(REPEAT_INTERVAL, last)) {
-        plan.jobs
-            .push(LaneJob { lane: Lane::RestoreTest, claims: backed_up_with(plan.unit, volume) });
+        plan.jobs.push(LaneJob {
+            lane: Lane::RestoreTest,
+            claims: backed_up_with(plan.state, plan.unit, volume),
+        });
     }
 }
 

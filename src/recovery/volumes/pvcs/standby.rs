@@ -8,8 +8,10 @@ use serde_json::json;
 use super::plan::{Health, Plan};
 use crate::controllers::common::failover::Failover;
 use crate::model::host_reachability::unreachable_condition;
+use crate::model::stack::claims::{is_anonymous, is_implied};
 use crate::model::storage::is_ephemeral;
 use crate::model::volume_operations::{OperationKind, OperationSpec, STANDBY_READY, is_held};
+use crate::object::storage_class::DataPolicy;
 use crate::reconcile::{Change, Object, ObjectKey};
 use crate::recovery::volumes::calls::Work;
 use crate::recovery::volumes::error::{Error, Result};
@@ -19,6 +21,7 @@ use crate::recovery::volumes::planner::promote::Refusal;
 use crate::recovery::volumes::replicas::Round;
 use crate::recovery::volumes::settings::time_between;
 use crate::recovery::volumes::state::{State, is_out_of_service};
+use crate::recovery::volumes::unit::Unit;
 use crate::recovery::volumes::volume::{LocalVolume, STANDBY, Standby};
 use crate::recovery::volumes::{generations, replicas, survey};
 
@@ -35,8 +38,20 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(20);
 /// volume.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// Nobody chooses a class for anonymous volumes, so they follow the named volumes of their pods.
+fn policy_of(state: &State, volume: &LocalVolume) -> DataPolicy {
+    if !is_anonymous(&volume.origin.claim) {
+        return state.policy(&volume.origin);
+    }
+
+    let members = Unit::of(state, volume).members;
+    let named = members.iter().find(|member| !is_implied(&member.origin.claim));
+    state.policy(&named.unwrap_or(volume).origin)
+}
+
 fn interval_of(state: &State, volume: &LocalVolume) -> Option<Duration> {
-    state.policy(&volume.origin).standby_interval.filter(|_| !is_ephemeral(&volume.claim))
+    let interval = policy_of(state, volume).standby_interval;
+    interval.filter(|_| !is_ephemeral(&volume.claim) && !volume.is_bound_path())
 }
 
 pub(super) fn plan(plan: &mut Plan, outages: &Failover) {
@@ -154,7 +169,7 @@ fn plan_failover(plan: &mut Plan, outages: &Failover) -> &'static str {
     let Some(copied) = copied else { return "there is no complete standby" };
 
     // Every class must accept the loss.
-    let policies = members.iter().map(|member| plan.state.policy(&member.origin));
+    let policies = members.iter().map(|member| policy_of(plan.state, member));
     let losses = policies.map(|it| it.standby_interval.filter(|_| it.fails_over_automatically));
     let accepted_loss = losses.min().flatten();
 

@@ -11,7 +11,7 @@ use crate::recovery::volumes::lanes::Lane;
 use crate::recovery::volumes::state::State;
 use crate::recovery::volumes::unit::Unit;
 use crate::recovery::volumes::volume::LocalVolume;
-use crate::recovery::volumes::{generations, records, survey};
+use crate::recovery::volumes::{generations, records, size, survey};
 use crate::volume_worker::job::{Backup, BackupOptions, Origin};
 
 /// An unchanged volume gets a new backup this often, which shows that its node can still make one.
@@ -19,15 +19,22 @@ const IDLE_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
 
 /// Returns the PVCs that a backup of `volume` covers.
 pub(in crate::recovery::volumes) fn backed_up_with(
+    state: &State,
     unit: &Unit,
     volume: &LocalVolume,
 ) -> Vec<ObjectKey> {
-    let members = unit.beside(volume);
-    let wanted = members.filter(|it| !it.is_opted_out() || it.origin.claim == volume.origin.claim);
+    let failing = state.failing_paths.lock();
+    let is_failing = |volume: &LocalVolume| failing.contains_key(&volume.origin.handle);
+
+    let wanted = unit.beside(volume).filter(|it| {
+        it.origin.claim == volume.origin.claim
+            || !(it.is_opted_out() || is_failing(it) || is_failing(volume))
+    });
     wanted.map(|member| member.claim.key()).collect()
 }
 
-/// Backs up the volumes of these PVCs. The caller must hold their backup lanes.
+/// Backs up the volumes of these PVCs, without the bound paths that are too large or cannot be read. The
+/// caller must hold their backup lanes.
 pub(in crate::recovery::volumes) async fn back_up(
     state: &State,
     claims: &[ObjectKey],
@@ -39,8 +46,44 @@ pub(in crate::recovery::volumes) async fn back_up(
         return Err(Error::Rehearsal);
     }
 
-    let volumes = LocalVolume::fetch_all(&state.client, claims).await?;
-    let origins = generations::begin_copies(state, &volumes, Lane::Backup).await?;
+    let mut volumes = Vec::new();
+    for volume in LocalVolume::fetch_all(&state.client, claims).await? {
+        // A directory that cannot be measured fails below, where that is reported.
+        let is_measured = !is_manual && size::is_decisive(state, &volume);
+        if !(is_measured && size::measure(state, &volume).await.unwrap_or(false)) {
+            volumes.push(volume);
+        }
+    }
+
+    let may_be_of_path = |error: &Error| !error.shows_outage() && !error.is_transient();
+    let error = match back_up_together(state, &volumes, is_manual, on_progress).await {
+        Err(error) if volumes.len() > 1 && may_be_of_path(&error) => error,
+        result => return result,
+    };
+
+    let count = volumes.len();
+    for path in volumes.clone().iter().filter(|volume| volume.is_bound_path()) {
+        if let Err(error) =
+            back_up_together(state, std::slice::from_ref(path), is_manual, on_progress).await
+            && may_be_of_path(&error)
+        {
+            state.failing_paths.lock().insert(path.origin.handle.clone(), error.to_string());
+            volumes.retain(|other| other.origin.handle != path.origin.handle);
+        }
+    }
+    if volumes.len() == count || volumes.is_empty() {
+        return Err(error);
+    }
+    back_up_together(state, &volumes, is_manual, on_progress).await
+}
+
+async fn back_up_together(
+    state: &State,
+    volumes: &[LocalVolume],
+    is_manual: bool,
+    on_progress: OnProgress<'_>,
+) -> Result<Vec<Backup>> {
+    let origins = generations::begin_copies(state, volumes, Lane::Backup).await?;
     let Some(Origin { node, namespace, .. }) = origins.first() else { return Ok(Vec::new()) };
 
     // If this fails, the next round of the repository's maintenance makes up for it.
@@ -66,6 +109,7 @@ pub(in crate::recovery::volumes) async fn back_up(
     }
     backups.truncate(origins.len());
     state.catalog.add(&backups);
+    state.failing_paths.lock().retain(|handle, _| origins.iter().all(|it| it.handle != *handle));
 
     if let Some(discovery) = doubt {
         if !backups.iter().all(|backup| backup.was_read_back) {

@@ -12,6 +12,7 @@ use crate::model::volume_copies::recorded_lineage;
 use crate::model::volume_operations::Ownership;
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
+use crate::recovery::volumes::catalog::IMAGES;
 use crate::recovery::volumes::error::Result;
 use crate::recovery::volumes::planner::copy::DataCopy;
 use crate::recovery::volumes::planner::facts::ownership;
@@ -44,7 +45,7 @@ pub(super) async fn expired(
         let copies = state.catalog.copies(&namespace, &|_| true);
         by_namespace.insert(namespace, copies);
     }
-    for backup in hidden {
+    for backup in hidden.iter().filter(|backup| backup.origin.namespace != IMAGES) {
         by_namespace
             .entry(backup.origin.namespace.clone())
             .or_default()
@@ -52,7 +53,7 @@ pub(super) async fn expired(
     }
 
     let deleted = deletions(state, retention, &by_namespace, report).await?;
-    let mut ids = Vec::new();
+    let mut ids = super::images::expired(state, hidden).await?;
     for (namespace, copies) in by_namespace {
         let planner = survey::planner(state, copies, &[]);
         let claims = state.caches.claims.list(&namespace);

@@ -2,6 +2,7 @@
 
 mod backup;
 mod expiry;
+pub(super) mod images;
 mod maintenance;
 mod repaired;
 

@@ -199,6 +199,7 @@ impl Disk {
             directory: live.filter(|_| knows_lineage).map(Data::as_directory),
             standby: self.replicas.get(handle).filter(|_| knows_lineage).map(Data::as_standby),
             knows_lineage,
+            mounted_inside: Vec::new(),
         }
     }
 
@@ -300,6 +301,7 @@ impl Disk {
             time: self.now,
             expires: keep.seconds.map(|seconds| self.now + Duration::from_secs(seconds)),
             copied: copied.filter(|_| self.knows_lineage),
+            is_only_copy: keep.is_only_copy,
         };
         self.kept.push((copy, data.writes));
     }

@@ -2,10 +2,13 @@
 //!
 //! In a container that release 0.3.0 created, an image's `VOLUME` covers a part of the PVC that is mounted
 //! above it. Such a volume may hold the only copy of a database, so it is not removed with its container.
+//! The node moves that data into the PVC, unless the pod was deleted while clusterd was not running.
 
 use std::path::Path;
 
 use bollard::models::{ContainerInspectResponse, MountPoint};
+
+use crate::runtime::engine::MOVED_NOTE;
 
 /// The source of a PVC's mount has one of these directories in its path. A `subPath` may be of any volume.
 const CLAIM_DIRECTORIES: [&str; 7] = [
@@ -20,7 +23,8 @@ const CLAIM_DIRECTORIES: [&str; 7] = [
 
 /// Whether a container's volumes must outlast it. If so, the log says where they are.
 pub(super) fn must_be_kept(container: &ContainerInspectResponse) -> bool {
-    let kept = covering_claims(container.mounts.as_deref().unwrap_or_default());
+    let mut kept = covering_claims(container.mounts.as_deref().unwrap_or_default());
+    kept.retain(|volume| !path(&volume.source).join(MOVED_NOTE).exists());
     for volume in &kept {
         tracing::warn!(
             container = container.name,

@@ -73,7 +73,7 @@ fn limitations(info: &SystemInfo) -> Vec<Limitation> {
     found
 }
 
-fn has_containerd_store(info: &SystemInfo) -> bool {
+pub(super) fn has_containerd_store(info: &SystemInfo) -> bool {
     info.driver_status.iter().flatten().any(|pair| *pair == ["driver-type", SNAPSHOTTER])
 }
 

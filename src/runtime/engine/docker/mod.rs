@@ -7,6 +7,7 @@ mod activation;
 mod anonymous_volumes;
 mod convert;
 mod features;
+mod files;
 mod hijack;
 mod image_files;
 mod image_inspection;
@@ -447,6 +448,14 @@ impl ContainerEngine for DockerEngine {
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>> {
         let image = image_inspection::inspect(&self.client().await?, image).await?;
         Ok(image.config.and_then(|config| config.volumes).unwrap_or_default())
+    }
+
+    async fn host_mounts(&self, id: &str) -> Result<Vec<super::HostMount>> {
+        files::host_mounts(&self.client().await?, id).await
+    }
+
+    async fn writable_layer(&self, id: &str) -> Result<Option<std::path::PathBuf>> {
+        files::writable_layer(&self.client().await?, id).await
     }
 
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {

@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::catalog::Catalog;
 use crate::client::pages::Pages;
 use crate::client::{Client, ListOptions, Target};
+use crate::model::shared_images::catalog::Catalog;
 use crate::model::shared_images::{SharedImage, UserKey};
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION};
 use crate::object::status::{Result, Status};

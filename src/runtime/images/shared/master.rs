@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::Namespace;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::catalog::{self, Catalog};
 use super::commit::Terms;
 use super::earlier;
 use super::node::LayerQuery;
@@ -24,6 +23,7 @@ use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{
     HttpService, Parameters, Permission, ServiceRequest, json_response, stream_body,
 };
+use crate::model::shared_images::catalog::{self, Catalog};
 use crate::model::shared_images::{
     API_PATH, ARCHIVE, COMMIT, ImageId, LAYERS_MAX, LayerDigest, PLATFORMS, PULLED, PulledImage,
     Pushed, PushedImages, RBAC_GROUP, RBAC_RESOURCE, SharedImage, UPLOADS, Upload, platform,
@@ -77,7 +77,10 @@ impl ImageService {
         catalog.images.retain(|image| with_earlier || !image.is_earlier());
 
         match namespace {
-            "" => Ok(catalog.images),
+            "" => {
+                catalog.images.retain(|image| !image.namespace.ends_with(catalog::DELETED_SUFFIX));
+                Ok(catalog.images)
+            }
             _ => Ok(catalog.usable_in(namespace).cloned().collect()),
         }
     }

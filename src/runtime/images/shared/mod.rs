@@ -5,7 +5,6 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `catalog` | the ID of each name, by namespace |
 //! | `earlier`, `cleanup` | the builds that revisions keep, and the removal of what nobody needs |
 //! | `master`, `peers` | the masters' API, and their calls to nodes |
 //! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
@@ -15,7 +14,7 @@
 //! | `pulled`, `scratch` | the same transfer for images from registries, and its temporary files |
 
 mod archive;
-mod catalog;
+mod backup;
 mod cleanup;
 mod commit;
 mod earlier;
@@ -38,15 +37,15 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
 
-use self::catalog::Watched;
 use self::pulled::serve::PulledImages;
 use super::reference::canonical_name;
 use crate::model::shared_images::ImageId;
+use crate::model::shared_images::catalog::Watched;
 use crate::reconcile::Object;
 use crate::runtime::static_pods::is_static;
 use crate::runtime::{Host, SharedKubelet};
 
-pub(crate) use catalog::{NAME as CATALOG_NAME, listed_in};
+pub(in crate::runtime) use backup::{add_files, link_files, stored_ids, work_directory};
 pub(crate) use cleanup::start_cleanup;
 pub(crate) use master::ImageService;
 pub(crate) use node::ImageSharing;

@@ -16,7 +16,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use super::archive;
-use super::catalog::Watched;
 use super::commit::Terms;
 use super::layers::Joined;
 use super::placement::COPIES;
@@ -25,6 +24,7 @@ use super::store::Store;
 use crate::interfaces::fan_out::{NodeService, NodeServices};
 use crate::interfaces::node::{NodeBody, full_body};
 use crate::interfaces::service::stream_body;
+use crate::model::shared_images::catalog::Watched;
 use crate::model::shared_images::{ImageId, LayerDigest, PART_BYTES};
 use crate::object::Status;
 use crate::reconcile::informer::CacheSync;

@@ -64,7 +64,7 @@ impl Store {
         Ok(self.dir.join(format!("{PARTIAL_PREFIX}{key}")))
     }
 
-    fn create_directory(&self) -> io::Result<()> {
+    pub(super) fn create_directory(&self) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)
     }
 

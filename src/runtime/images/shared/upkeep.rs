@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::catalog::Catalog;
 use super::node::SharedImages;
 use super::placement::{Position, is_keeper};
+use crate::model::shared_images::catalog::Catalog;
 use crate::reconcile::informer::CacheSync;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Kubelet, SharedKubelet};

@@ -21,7 +21,7 @@ pub(super) fn origin() -> Origin {
 
 /// It has no limit, so that the test does not depend on the free space of its disk.
 pub(super) fn keep() -> Keep {
-    Keep { origin: origin(), reason: KeepReason::Deleted, seconds: None }
+    Keep { origin: origin(), reason: KeepReason::Deleted, seconds: None, is_only_copy: false }
 }
 
 pub(super) fn promote(from: Candidate) -> Request {

@@ -4,10 +4,9 @@
 //! counts as absent once other data is in that place. So code that replaces the data need not know of the
 //! record.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
@@ -45,8 +44,9 @@ fn identify(store: &Store, volume: &Origin) -> Result<Option<Identity>> {
         return Ok(None);
     }
 
-    let metadata =
-        fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    // A user's own file or directory gets a new inode from an editor or a checkout, and is still the same.
+    let metadata = if presence::is_link(&path) { path.symlink_metadata() } else { path.metadata() };
+    let metadata = metadata.with_context(|| format!("cannot read {}", path.display()))?;
     Ok(Some(Identity {
         token: promotion::last_token(store, &volume.handle)?,
         inode: metadata.ino(),
@@ -178,7 +178,10 @@ pub(super) fn forget_orphans(store: &Store) -> Result<()> {
             let Some(handle) = record.file_name().and_then(|name| name.to_str()) else { continue };
 
             let mut places = places(handle).into_iter().map(|place| store.live_path(&place));
-            if places.all(|path| matches!(presence::is_intact(&path), Ok(false))) {
+            let is_linked = |path: &Path| presence::is_link(path) && path.is_symlink();
+            if places
+                .all(|path| !is_linked(&path) && matches!(presence::is_intact(&path), Ok(false)))
+            {
                 forget(store, handle)?;
             }
         }

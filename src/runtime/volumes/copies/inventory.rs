@@ -96,7 +96,7 @@ fn place_of(path: &Path) -> Option<Origin> {
     let name = path.file_name()?.to_str()?;
     let metadata = or_log(fs::metadata(path), path)?;
 
-    let enforce_size = !metadata.is_dir();
+    let enforce_size = !metadata.is_dir() && !presence::is_link(path);
     let handle = if enforce_size { name.strip_suffix(".img")? } else { name };
     let capacity_bytes = if enforce_size { metadata.len().try_into().ok()? } else { 0 };
 

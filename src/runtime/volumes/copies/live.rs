@@ -11,6 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::call::Call;
+use super::linked;
 use super::{description, inventory, promotion, space};
 use crate::model::local_path::DRIVER;
 use crate::model::volume_copies::{Keep, LiveData, Slot};
@@ -101,6 +102,10 @@ pub(super) async fn inspect(kubelet: &Kubelet, origin: &Origin) -> Result<LiveDa
 
 /// Fails if the data cannot be read.
 pub(super) async fn find(kubelet: &Kubelet, origin: &Origin) -> Result<LiveData> {
+    if let Some(path) = origin.host_path.as_ref().filter(|_| origin.node == kubelet.config.name) {
+        linked::attach(kubelet, &origin.handle, path).await?;
+    }
+
     let volume = Volume::new(kubelet, &origin.handle);
     // As for pods, a mounted image keeps its data whatever became of its file.
     let is_mounted = origin.enforce_size && system::is_mounted(&volume.mount_point).await?;
@@ -117,6 +122,10 @@ pub(super) async fn find(kubelet: &Kubelet, origin: &Origin) -> Result<LiveData>
             directory,
             standby: inventory::standby_in(&store.slot_dir(Slot::Replica, &origin.handle)),
             knows_lineage: true,
+            mounted_inside: match &origin.host_path {
+                Some(path) => linked::mounted_inside(&store.storage, path)?,
+                None => Vec::new(),
+            },
         })
     });
     found.await
@@ -152,7 +161,9 @@ pub(in crate::runtime::volumes) async fn remove(
         promotion::recover(store)?;
         for place in description::places(&handle) {
             let data = store.live_path(&place);
-            if presence::is_intact(&data)?
+            // The host's own directory stays where it is, and only the link to it goes.
+            if !presence::is_link(&data)
+                && presence::is_intact(&data)?
                 && let Some(keep) = &keep
             {
                 let copy = description::provenance(store, &place)?.into_retained(keep, now);

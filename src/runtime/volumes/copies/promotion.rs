@@ -136,6 +136,13 @@ pub(in crate::runtime::volumes) async fn ensure_decided(store: &Store, handle: &
     Ok(())
 }
 
+/// Records a promotion that has put no data into the storage directory, because the volume is a link.
+pub(super) fn record_linked(store: &Store, handle: &str, token: String) -> Result<()> {
+    let [copy, copy_dir] = Default::default();
+    let promotion = Promotion { token, copy, copy_dir, live: handle.into(), displaced: None };
+    store::write_record(&record_path(store, handle), &promotion)
+}
+
 pub(super) fn last_token(store: &Store, handle: &str) -> Result<Option<String>> {
     let path = record_path(store, handle);
     match store::read_record::<Promotion>(&path) {

@@ -8,9 +8,12 @@ use bytes::Bytes;
 
 use super::call::Call;
 use super::hooks::Hooks;
+use super::linked;
 use super::readers::Reader;
 use super::store::Store;
 use super::{description, live, space};
+use crate::model::stack::data::writes_to;
+use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::volumes::local_path::Volume;
@@ -59,11 +62,12 @@ pub(super) async fn measure(kubelet: &Kubelet, call: &Call, volume: &Origin) -> 
 
 /// Returns the directory with the volume's files. The caller holds its lock, and calls [`close`] later.
 async fn open(kubelet: &Kubelet, origin: &Origin) -> Result<PathBuf> {
+    linked::finish_replacement(kubelet, &origin.handle).await?;
     let volume = Volume::new(kubelet, &origin.handle);
     ensure!(
         live::find(kubelet, origin).await?.is_present,
         "the data in {} is missing, so it was not copied",
-        volume.data(origin.enforce_size).display()
+        origin.host_path.as_deref().unwrap_or(volume.data(origin.enforce_size)).display()
     );
 
     let expected = origin.clone();
@@ -107,7 +111,7 @@ async fn run_job(
     });
     drop(locks);
 
-    let pods = call.wait(running_pods(kubelet, &reader.handles)).await??;
+    let pods = call.wait(running_pods(kubelet, volumes)).await??;
     let freezers = freezers(kubelet, &pods).await?;
     for source in &mut sources {
         source.cgroups = freezers.values().cloned().collect();
@@ -138,9 +142,15 @@ async fn run_job(
 }
 
 /// A pod without a sandbox is left out. It has yet to pass `Readers::admit_container`.
-async fn running_pods(kubelet: &Kubelet, handles: &[String]) -> Result<RunningPods> {
-    let records = handles.iter().flat_map(|handle| live::mounts(kubelet, handle));
-    let uids: BTreeSet<String> = records.map(|record| record.pod).collect();
+async fn running_pods(kubelet: &Kubelet, volumes: &[Origin]) -> Result<RunningPods> {
+    let records = volumes.iter().flat_map(|volume| live::mounts(kubelet, &volume.handle));
+    let mut uids: BTreeSet<String> = records.map(|record| record.pod).collect();
+
+    // A pod may write to a bound directory through a mount of its own, above or below that directory.
+    for path in volumes.iter().filter_map(|volume| volume.host_path.as_ref()) {
+        let writers = kubelet.workers.active_pods().into_iter().filter(|pod| writes_to(pod, path));
+        uids.extend(writers.map(|pod| pod.uid().to_owned()));
+    }
 
     let mut pods = RunningPods::new();
     for uid in uids {

@@ -10,13 +10,16 @@ use anyhow::{Result, ensure};
 use jiff::Timestamp;
 
 use super::call::Call;
+use super::linked;
 use super::slots::{self, Complete, Reserved};
 use super::store::{IMAGE, Store};
 use super::{description, image, live, promotion};
 use crate::model::volume_copies::{Candidate, Promotion};
+use crate::reconcile::Object;
 use crate::runtime::Kubelet;
 use crate::runtime::volumes::local_path::Volume;
 use crate::runtime::volumes::presence;
+use crate::volume_worker::job::Origin;
 
 struct Replacement {
     member: Promotion,
@@ -61,6 +64,9 @@ pub(super) async fn promote(
         }
     }
 
+    let (bound, set) = set.into_iter().partition(|it| it.member.volume.host_path.is_some());
+    replace_host_paths(kubelet, bound, &token).await?;
+
     let now = kubelet.clock.now();
     let promoted = store.with_lock(move |store| {
         promotion::recover(store)?;
@@ -73,6 +79,51 @@ pub(super) async fn promote(
         Ok(())
     });
     promoted.await
+}
+
+/// Fails if a path of the host could not be replaced even after the pods of its namespace have stopped.
+pub(super) async fn check_ahead(
+    kubelet: &Kubelet,
+    call: &Call,
+    volume: &Origin,
+    from: &Candidate,
+) -> Result<()> {
+    let dir = slots::candidate_dir(kubelet, &volume.handle, from);
+    let reserved = slots::reserve(kubelet, call, dir).await?;
+    let copy = reserved.complete(call).await?;
+
+    let _locks = call.wait(live::lock_all(kubelet, std::slice::from_ref(volume))).await?;
+    let pods = kubelet.pods.list(&volume.namespace);
+    let stopping = Vec::from_iter(pods.iter().map(|pod| pod.uid().to_owned()));
+    linked::check_replaceable(kubelet, volume, &copy.data, &stopping).await
+}
+
+/// Replaces the files at paths of the host, once all of them have been checked.
+async fn replace_host_paths(
+    kubelet: &Kubelet,
+    mut set: Vec<Replacement>,
+    token: &str,
+) -> Result<()> {
+    set.sort_unstable_by(|a, b| a.member.volume.host_path.cmp(&b.member.volume.host_path));
+    for Replacement { member, copy, .. } in &set {
+        linked::check_replaceable(kubelet, &member.volume, &copy.data, &[]).await?;
+    }
+
+    // A directory comes before those inside it, and its retained data has their former files too.
+    let mut replaced = Vec::new();
+    for Replacement { member, copy, reserved } in &set {
+        // A link may lead out of the directory, and may have come back with it only now.
+        let path = member.volume.host_path.clone().unwrap_or_default();
+        let path = tokio::fs::canonicalize(&path).await.unwrap_or(path);
+        let is_inside = replaced.iter().any(|outer| path.starts_with(outer));
+        replaced.push(path);
+
+        let displaced = (!is_inside).then_some(&member.displaced);
+        linked::replace(kubelet, &member.volume, &copy.data, displaced, token).await?;
+        let slot = reserved.dir.clone();
+        kubelet.volumes.copies.with_lock(move |store| store.discard(&slot)).await?;
+    }
+    Ok(())
 }
 
 /// Finds the copies of the members that `token` has not promoted yet.

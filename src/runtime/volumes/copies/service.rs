@@ -10,6 +10,7 @@ use serde::Serialize;
 use tracing::{Instrument, Span};
 
 use super::call::Call;
+use super::pushed_images;
 use super::reading::{self, Purpose};
 use super::{description, inventory, live, replacement, restore_test, slots, space};
 use crate::interfaces::fan_out::StreamingNodeService;
@@ -17,6 +18,7 @@ use crate::interfaces::node::NodeBody;
 use crate::model::local_path::is_valid_volume_handle;
 use crate::model::volume_copies::{Candidate, Keep, Promotion, Request, SERVICE_PATH, Slot};
 use crate::object::Status;
+use crate::runtime::images::shared;
 use crate::runtime::{Kubelet, SharedKubelet};
 use crate::volume_worker::frames::{self, Frame, Frames};
 use crate::volume_worker::job::{Backup, BackupOptions, Origin};
@@ -51,7 +53,10 @@ async fn serve(kubelet: &SharedKubelet, call: &Call, mut input: Frames) -> Resul
         bail!("the node does not understand the request: upgrade it to the masters' release");
     };
     validate(&request)?;
-    let is_query = matches!(request, Request::Inventory | Request::Inspect { .. } | Request::Room);
+    let is_query = matches!(
+        request,
+        Request::Inventory | Request::Inspect { .. } | Request::Room | Request::Images
+    );
 
     let span = request_span(&request);
     let result = tokio::select! {
@@ -92,8 +97,7 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
             to_json(Ok(backup))
         }
         Request::BackupSet { volumes, repository, options } => {
-            let purpose = Purpose::Backup { repository, options };
-            reading::read(kubelet, call, &volumes, purpose).await
+            reading::read(kubelet, call, &volumes, Purpose::Backup { repository, options }).await
         }
         Request::Send { volume, is_final } => send(kubelet, call, &[volume], is_final).await,
         Request::SendSet { volumes, is_final } => send(kubelet, call, &volumes, is_final).await,
@@ -133,6 +137,16 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
         }
         Request::Discard { id } => to_json(slots::discard(kubelet, call, &id).await),
         Request::TestRestore(test) => to_json(restore_test::run(kubelet, call, test).await),
+        Request::CheckReplaceable { volume, from } => {
+            to_json(replacement::check_ahead(kubelet, call, &volume, &from).await)
+        }
+        Request::Images => to_json(shared::stored_ids(kubelet).await),
+        Request::BackUpImage { image, volume, repository } => {
+            pushed_images::back_up(kubelet, call, &image, volume, repository).await
+        }
+        Request::RestoreImage { id, repository } => {
+            pushed_images::restore(kubelet, call, id, repository).await
+        }
         Request::Retire(keep) => to_json(live::retire(kubelet, call, keep).await),
         Request::RetireReplica(keep) => to_json(slots::retire_replica(kubelet, call, keep).await),
     }
@@ -176,7 +190,9 @@ fn named_copies(request: &Request) -> Vec<&String> {
         | Request::Preserve { id }
         | Request::Discard { id }
         | Request::Promote { from: Candidate::Kept(id), .. }
+        | Request::CheckReplaceable { from: Candidate::Kept(id), .. }
         | Request::Measure { copy: Some(Candidate::Kept(id)), .. }
+        | Request::RestoreImage { id, .. }
         | Request::Restore { id, .. } => vec![id],
         Request::TestRestore(test) => test.backups.values().collect(),
         Request::BackupSet { options, .. } => {
@@ -201,15 +217,19 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         | Request::SendKept { .. }
         | Request::Preserve { .. }
         | Request::TestRestore(_)
+        | Request::Images
+        | Request::RestoreImage { .. }
         | Request::Discard { .. } => None,
         Request::Inspect { volume }
         | Request::Backup { volume, .. }
+        | Request::BackUpImage { volume, .. }
         | Request::Restore { volume, .. }
         | Request::Send { volume, .. }
         | Request::SendReplica { volume, .. }
         | Request::Receive { volume, .. }
         | Request::Promote { volume, .. }
         | Request::Describe { volume, .. }
+        | Request::CheckReplaceable { volume, .. }
         | Request::Measure { volume, .. }
         | Request::Retire(Keep { origin: volume, .. })
         | Request::RetireReplica(Keep { origin: volume, .. }) => Some(vec![volume]),

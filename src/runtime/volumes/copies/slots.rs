@@ -130,6 +130,10 @@ pub(super) async fn receive_replicas(
     volumes: &[Origin],
     comparison: Comparison,
 ) -> Result<Bytes> {
+    if let Some(path) = volumes.iter().find_map(|volume| volume.host_path.as_ref()) {
+        anyhow::bail!("{} is a path of its host, and stays there", path.display());
+    }
+
     let store = &kubelet.volumes.copies;
     let dirs: BTreeSet<_> =
         volumes.iter().map(|it| store.slot_dir(Slot::Replica, &it.handle)).collect();

@@ -117,7 +117,7 @@ pub(super) async fn require_for_images(kubelet: &Kubelet, bytes: u64) -> Result<
 }
 
 /// Returns the bytes that new copies may take.
-pub(super) async fn room(kubelet: &Kubelet) -> Result<u64> {
+pub(in crate::runtime::volumes) async fn room(kubelet: &Kubelet) -> Result<u64> {
     erase_discarded(kubelet).await;
     room_above(kubelet, reserve_with_images(kubelet, &[]).await?)
 }
@@ -143,7 +143,7 @@ fn room_above(kubelet: &Kubelet, reserve: Reserve) -> Result<u64> {
 }
 
 /// Returns the disk space of the files in `directory`.
-pub(super) async fn measure(directory: PathBuf) -> Result<u64> {
+pub(in crate::runtime::volumes) async fn measure(directory: PathBuf) -> Result<u64> {
     let failure = format!("cannot measure {}", directory.display());
     let usage = run_on_blocking_thread(move || tree::disk_usage(&directory)).await;
     Ok(usage.context(failure)?.bytes)

@@ -5,6 +5,7 @@
 //! | `kept/ID/`, `incoming/HANDLE/` | `copy.json`, and the directory `data` or the image `data.img` |
 //! | `replica/HANDLE/` | `copy.json`, and the directory `work` of the `Receive` job |
 //! | `promoted/HANDLE` | the token of the volume's last promotion |
+//! | `replacing/HANDLE` | the plan of an unfinished restore into a path of the host |
 //! | `live/HANDLE` | the description of the volume's live data |
 //! | `scratch/NAME/` | the temporary files of a request, or discarded data that is still to be erased |
 //!
@@ -40,6 +41,7 @@ pub(super) const INCOMING: &str = "incoming";
 pub(super) const REPLICA: &str = "replica";
 pub(super) const PROMOTED: &str = "promoted";
 pub(super) const LIVE: &str = "live";
+pub(super) const REPLACING: &str = "replacing";
 const SCRATCH: &str = "scratch";
 
 pub(super) const RECORD: &str = "copy.json";
@@ -94,6 +96,7 @@ impl Provenance {
             time: now,
             expires,
             copied: self.copied,
+            is_only_copy: keep.is_only_copy,
         }
     }
 }
@@ -170,7 +173,7 @@ impl Store {
 
     /// Creates an empty directory, which the upkeep erases once it is no longer pinned. Its name is new, so
     /// the process of a cancelled job cannot write to it.
-    pub(super) fn new_scratch(&self) -> Result<Pinned> {
+    pub(in crate::runtime::volumes) fn new_scratch(&self) -> Result<Pinned> {
         let dir = self.pin(&self.area(SCRATCH).join(ids::uid()));
         create_dir(&dir)?;
         Ok(dir)
@@ -264,7 +267,7 @@ impl Store {
 
     /// Removes the directories that hold nothing, so that `uninstall` does not take them for user data.
     pub(super) fn remove_empty_areas(&self) -> Result<()> {
-        for area in [KEPT, INCOMING, REPLICA, PROMOTED, LIVE, SCRATCH, ""] {
+        for area in [KEPT, INCOMING, REPLICA, PROMOTED, LIVE, REPLACING, SCRATCH, ""] {
             let dir = self.area(area);
             if let Err(error) = fs::remove_dir(&dir)
                 && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
@@ -289,7 +292,7 @@ pub(super) fn data_in(dir: &Path) -> Result<Option<PathBuf>> {
 }
 
 /// Lists a directory in order. One that does not exist is empty.
-pub(super) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+pub(in crate::runtime::volumes) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
     let listing = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         listing => listing.with_context(|| format!("cannot read {}", dir.display()))?,
@@ -318,7 +321,7 @@ pub(super) fn write_record(path: &Path, content: &impl Serialize) -> Result<()> 
 }
 
 /// Creates a directory and its parents durably, since they may get the only copy of a volume.
-pub(super) fn create_dir(dir: &Path) -> Result<()> {
+pub(in crate::runtime::volumes) fn create_dir(dir: &Path) -> Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -329,7 +332,7 @@ pub(super) fn create_dir(dir: &Path) -> Result<()> {
     sync_parent(dir)
 }
 
-pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
+pub(in crate::runtime::volumes) fn rename(from: &Path, to: &Path) -> Result<()> {
     ensure!(!host::is_mount_point(from)?, "{} is a mount point: unmount it", from.display());
     fs::rename(from, to)
         .with_context(|| format!("cannot rename {} to {}", from.display(), to.display()))?;
@@ -344,7 +347,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
     synced.with_context(|| format!("cannot sync {}", dir.display()))
 }
 
-pub(super) fn parent(path: &Path) -> &Path {
+pub(in crate::runtime::volumes) fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

@@ -19,8 +19,10 @@ fn at(second: i64) -> Timestamp {
 }
 
 fn kept(reason: KeepReason, seconds: Option<u64>, time: i64) -> RetainedData {
-    Provenance::default()
-        .into_retained(&Keep { origin: Origin::default(), reason, seconds }, at(time))
+    Provenance::default().into_retained(
+        &Keep { origin: Origin::default(), reason, seconds, is_only_copy: false },
+        at(time),
+    )
 }
 
 fn fill(dir: &Path, rows: &str) {
@@ -202,6 +204,7 @@ fn copies_of(namespace: usize, count: usize) -> impl Iterator<Item = RetainedDat
         id: format!("{namespace}/{number}"),
         origin: Origin { namespace: namespace.to_string(), ..Origin::default() },
         reason: KeepReason::Deleted,
+        is_only_copy: false,
         time: at(0),
         expires: Some(at(1)),
         copied: None,

@@ -33,6 +33,8 @@ impl JobKind {
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
     pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
+    pub(crate) const IMAGE_BACKUPS: Self = Self::new("image-backups", "ImageBackupFailed");
+    pub(crate) const PARKED_DATA: Self = Self::new("parked-data", "DataNotInPvc");
     pub(crate) const HELM: Self = Self::new("helm", "HelmChartFailed");
     pub(crate) const STACKS: Self = Self::new("stacks", "StackDeploymentFailed");
     pub(crate) const ADMISSION_FILES: Self = Self::new("admission-files", "AdmissionFilesFailed");

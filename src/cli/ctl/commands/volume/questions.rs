@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cli::ctl::prompt::ask;
+use crate::cli::ctl::prompt::can_ask;
 use crate::cli::ctl::volumes::{claims, objects};
 use crate::client::Client;
+use crate::model::stack::claims::is_host_path;
 use crate::model::volume_operations::{
     BackupKind, OperationKind, OperationSpec, OperationStatus, VolumeBackup,
 };
@@ -31,10 +33,17 @@ pub(super) async fn wants_all_claims(
     spec: &OperationSpec,
 ) -> anyhow::Result<bool> {
     let claim = &spec.claim;
-    let others = Vec::from_iter(companions(client, namespace, spec).await);
+    let mut others = Vec::from_iter(companions(client, namespace, spec).await);
+    others.retain(|other| !is_host_path(other) && !is_host_path(claim));
     if others.is_empty() {
         return Ok(false);
     }
+    anyhow::ensure!(
+        can_ask(),
+        "PVC {claim} is used together with {}, and restoring it alone can corrupt a database; pass \
+         --all-claims to restore them together, or --only for just this one",
+        others.join(", ")
+    );
 
     let question = format!(
         "PVC {claim} is used together with {}. Restoring it alone can corrupt a database.\nType \"all\" to \

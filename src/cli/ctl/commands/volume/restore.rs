@@ -8,7 +8,6 @@ use super::questions;
 use super::request::{RequestFlags, conclude, format_list, parse_claim};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output::{self, notice};
-use crate::cli::ctl::prompt;
 use crate::cli::ctl::volumes::operations::{self, Operations};
 use crate::cli::ctl::volumes::{claims, objects};
 use crate::client::{Client, Target, WriteOptions};
@@ -96,7 +95,7 @@ impl Destination {
         namespace: &str,
         spec: &mut OperationSpec,
     ) -> anyhow::Result<()> {
-        if !self.all_claims && !self.only && self.to.is_none() && prompt::can_ask() {
+        if !self.all_claims && !self.only && self.to.is_none() {
             spec.all_claims = questions::wants_all_claims(client, namespace, spec).await?;
         }
 

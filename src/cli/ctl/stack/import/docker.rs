@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use tokio::process::Command;
 
-use super::directory;
+use crate::stdx::os::mounts;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -56,7 +56,7 @@ async fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-async fn docker(arguments: &[&str]) -> Result<String> {
+pub(super) async fn docker(arguments: &[&str]) -> Result<String> {
     run(Command::new("docker").args(arguments)).await
 }
 
@@ -109,7 +109,15 @@ impl Volume {
     /// A copy of files that change, such as those of a database, would be inconsistent.
     pub(super) async fn ensure_unused(&self) -> Result<()> {
         if self.driver.is_empty() {
-            return directory::ensure_unused(&self.mountpoint);
+            // Stopping k3s leaves its containers running, so this is easy to miss.
+            let Some(process) = mounts::containers_using(&self.mountpoint)?.pop() else {
+                return Ok(());
+            };
+            anyhow::bail!(
+                "{} is in use by the container of process {process}; first stop its pod, or run \
+                 k3s-killall.sh",
+                self.mountpoint.display()
+            );
         }
 
         let filter = format!("--filter=volume={}", self.name);
@@ -137,7 +145,10 @@ impl Volume {
 }
 
 /// Returns the directory of this host that a container has at `path`.
-pub(super) async fn mount_source(container: &str, path: &str) -> Result<PathBuf> {
+pub(in crate::cli::ctl::stack) async fn mount_source(
+    container: &str,
+    path: &str,
+) -> Result<PathBuf> {
     let text =
         docker(&["container", "inspect", "--format={{json .Mounts}}", "--", container]).await;
     let text = text.context("the node does not use this machine's Docker")?;

@@ -4,12 +4,13 @@
 //! cannot reach. So no pod sees a partial copy, or can place a link for the copy to follow. Meanwhile the new
 //! PVC is Pending, and one write to the PersistentVolume then gives it the complete data.
 
-mod directory;
+mod containers;
 mod docker;
+pub(super) mod project;
 mod space;
 mod staging;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -19,6 +20,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
 use self::docker::Volume;
+pub(super) use self::docker::mount_source;
 use self::space::{Limits, Size};
 use self::staging::Staging;
 use super::objects::{self, POLL_INTERVAL, Stack};
@@ -31,10 +33,23 @@ use crate::compose::names::{external_name, object_name};
 use crate::model::new_volume::{self, IMPORT_NAMESPACE};
 use crate::model::storage::{PvcOrVolume, requested_storage, volume_name};
 use crate::model::volume_operations::IMPORTING;
-use crate::object::meta;
+use crate::object::{Value, meta};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::encoding::duration;
 use crate::stdx::tasks::blocking::spawn_blocking;
+
+/// The annotation of an imported PVC, with the names of its sources.
+const IMPORTED_FROM: &str = "volume.clusterd.io/imported-from";
+
+/// A volume, and the directory that its files get in the PVC.
+struct Part {
+    volume: Volume,
+    inside: PathBuf,
+}
+
+fn names_of(parts: &[Part]) -> String {
+    Vec::from_iter(parts.iter().map(|part| part.volume.name.as_str())).join(", ")
+}
 
 /// Arguments of `ctl volume import`.
 #[derive(Args, Debug)]
@@ -83,31 +98,15 @@ impl Import {
         volume.ensure_unused().await?;
 
         let destination = self.destination(session, &volume).await?;
-        let Destination { namespace, claim, .. } = &destination;
-        destination.unfinished_claim().await?;
-        Stack { session, name: "", namespace }.create_namespace().await?;
-
-        let key = ObjectKey::new(namespace, claim);
         let spec = json!({
             "accessModes": [self.access_mode],
             "resources": {"requests": {"storage": self.size}},
             "storageClassName": self.storage_class,
         });
-        Staging::remove_earlier(session, &key).await?;
-        let mut staging = Staging::create(session, &key, spec).await?;
 
-        notice!("Copying {} to the PVC {claim} in the namespace {namespace}", volume.name);
-        let result = tokio::select! {
-            result = destination.fill(&mut staging, &volume, self.timeout) => result,
-            _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
-        };
-
-        if let Err(error) = destination.clean_up(&staging).await {
-            notice!("Warning: cannot remove the PVC {}: {error:#}", staging.claim.key());
-        }
-        result?;
-
-        output::print(&format!("persistentvolumeclaim/{claim} imported\n"))?;
+        let parts = [Part { volume, inside: PathBuf::new() }];
+        let interrupted = async { tokio::signal::ctrl_c().await.unwrap_or_default() };
+        destination.import(&parts, spec, self.timeout, interrupted).await?;
         Ok(0)
     }
 
@@ -144,6 +143,35 @@ fn claim_name(volume: &Volume) -> String {
 }
 
 impl Destination<'_> {
+    /// Creates the PVC with this spec, and fills it. An earlier part must not have a link where a later goes.
+    async fn import(
+        &self,
+        parts: &[Part],
+        spec: Value,
+        timeout: Duration,
+        interrupted: impl Future<Output = ()>,
+    ) -> Result<()> {
+        let Self { session, namespace, claim, .. } = self;
+        self.unfinished_claim().await?;
+        Stack { session, name: "", namespace }.create_namespace().await?;
+
+        let key = ObjectKey::new(namespace, claim);
+        Staging::remove_earlier(session, &key).await?;
+        let mut staging = Staging::create(session, &key, spec).await?;
+
+        notice!("Copying {} to the PVC {claim} in the namespace {namespace}", names_of(parts));
+        let result = tokio::select! {
+            result = self.fill(&mut staging, parts, timeout) => result,
+            () = interrupted => Err(anyhow!("interrupted")),
+        };
+
+        if let Err(error) = self.clean_up(&staging).await {
+            notice!("Warning: cannot remove the PVC {}: {error:#}", staging.claim.key());
+        }
+        result?;
+        output::print(&format!("persistentvolumeclaim/{claim} imported\n"))
+    }
+
     /// Returns the PVC if an earlier import has left it unfinished. Fails if any other PVC has its name.
     async fn unfinished_claim(&self) -> Result<Option<PersistentVolumeClaim>> {
         let Self { session, namespace, claim, .. } = self;
@@ -159,12 +187,12 @@ impl Destination<'_> {
     async fn fill(
         &self,
         staging: &mut Staging<'_>,
-        volume: &Volume,
+        parts: &[Part],
         timeout: Duration,
     ) -> Result<()> {
-        let source = volume.mountpoint.clone();
-        let size = spawn_blocking(move || space::measure(source)).await?;
-        let size = size.with_context(|| format!("cannot measure {}", volume.name))?;
+        let sources = parts.iter().map(|part| part.volume.mountpoint.clone()).collect();
+        let size = spawn_blocking(move || space::measure(sources)).await?;
+        let size = size.with_context(|| format!("cannot measure {}", names_of(parts)))?;
         let limits = Limits::of_node(self.session, &self.node).await?;
         self.check_room_for_image(&staging.claim, &limits).await?;
 
@@ -178,14 +206,20 @@ impl Destination<'_> {
         ensure_empty(&directory)?;
         limits.check(&directory, size)?;
 
-        let claim = self.create_claim(&staging.claim).await?;
-        tokio::select! {
-            result = volume.copy_to(&directory) => result?,
-            () = limits.exceeded(&directory) => {
-                bail!("the disk of {} has become too full; free some space", directory.display())
+        let claim = self.create_claim(&staging.claim, parts).await?;
+        for Part { volume, inside } in parts {
+            let target = directory.join(inside);
+            tokio::fs::create_dir_all(&target).await?;
+            tokio::select! {
+                result = volume.copy_to(&target) => result?,
+                () = limits.exceeded(&directory) => {
+                    bail!("the disk of {} has become too full; free some space", directory.display())
+                }
             }
         }
-        volume.ensure_unused().await?;
+        for part in parts {
+            part.volume.ensure_unused().await?;
+        }
 
         staging.hand_over(&claim).await?;
         let finished = tokio::time::timeout(timeout, self.finish(&claim, &staging.claim)).await;
@@ -216,16 +250,22 @@ impl Destination<'_> {
     }
 
     /// Creates a PVC that waits for the staged volume. Otherwise a workload could create an empty volume.
-    async fn create_claim(&self, staged: &PersistentVolumeClaim) -> Result<PersistentVolumeClaim> {
+    async fn create_claim(
+        &self,
+        staged: &PersistentVolumeClaim,
+        parts: &[Part],
+    ) -> Result<PersistentVolumeClaim> {
         if let Some(earlier) = self.unfinished_claim().await? {
             self.delete(&earlier).await?;
             staging::wait_until_gone(self.session, &earlier.target(), earlier.uid()).await?;
         }
 
+        let annotations =
+            json!({IMPORTING: staged.annotation(IMPORTING), IMPORTED_FROM: names_of(parts)});
         let mut object = json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
-            "metadata": {"name": self.claim, "annotations": {IMPORTING: staged.annotation(IMPORTING)}},
+            "metadata": {"name": self.claim, "annotations": annotations},
             "spec": staged.spec,
         });
         if let Some(stack) = &self.stack {

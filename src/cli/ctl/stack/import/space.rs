@@ -24,11 +24,10 @@ pub(super) struct Size {
     pub inodes: u64,
 }
 
-/// Returns the disk space of a tree, without its holes. Follows no link, and does blocking I/O.
-pub(super) fn measure(root: PathBuf) -> std::io::Result<Size> {
+/// Returns the disk space of some trees, without their holes. Follows no link, and does blocking I/O.
+pub(super) fn measure(mut directories: Vec<PathBuf>) -> std::io::Result<Size> {
     let mut size = Size::default();
     let mut linked = HashSet::new();
-    let mut directories = vec![root];
 
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
@@ -123,7 +122,7 @@ mod tests {
         std::fs::hard_link(root.join("sparse"), root.join("same")).unwrap();
         std::os::unix::fs::symlink(".", root.join("loop")).unwrap();
 
-        let size = measure(root.to_owned()).unwrap();
+        let size = measure(vec![root.to_owned()]).unwrap();
         assert!(size.inodes == 2 && size.bytes < 1 << 20, "{size:?}");
 
         for (bytes, fits) in [(0, true), (u64::MAX, false)] {

@@ -147,6 +147,7 @@ impl World {
                 time: copy.time,
                 expires,
                 copied: None,
+                is_only_copy: false,
             };
 
             if expires.is_some_and(|time| time <= now) || (is_full && kept.gives_way()) {

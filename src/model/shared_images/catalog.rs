@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::Deserialize;
 
+use super::{ImageId, SharedImage, UserKey};
 use crate::client::{Client, SharedClient, Target, WriteOptions};
-use crate::model::shared_images::{ImageId, SharedImage, UserKey};
 use crate::object::status::{Result, Status};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::{Informer, Object};
@@ -17,29 +17,31 @@ pub(crate) const NAME: &str = "clusterd-images";
 /// The ConfigMap's only key. Another format needs another key.
 const KEY: &str = "images.v1.json";
 
+pub(crate) const DELETED_SUFFIX: &str = ".deleted";
+
 const IMAGES_PER_NAMESPACE_MAX: usize = 200;
 /// With the longest names, this still fits into a ConfigMap.
 const IMAGES_MAX: usize = 1500;
 const WRITE_ATTEMPTS_MAX: usize = 20;
 
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Catalog {
+pub(crate) struct Catalog {
     pub images: Vec<SharedImage>,
 }
 
 /// The cached catalog.
 #[derive(Clone)]
-pub(super) struct Watched(pub Informer<ConfigMap>);
+pub(crate) struct Watched(pub Informer<ConfigMap>);
 
 impl Watched {
-    pub(super) fn start(client: SharedClient, tasks: &Tasks) -> Self {
+    pub(crate) fn start(client: SharedClient, tasks: &Tasks) -> Self {
         let by_name = format!("metadata.name={NAME}");
         // Masters of earlier releases refuse this watch.
         Self(Informer::start_optional(tasks, client, SYSTEM_NAMESPACE, "", &by_name))
     }
 
     /// Returns `None` until an image has been pushed.
-    pub(super) fn get(&self) -> Result<Option<Catalog>> {
+    pub(crate) fn get(&self) -> Result<Option<Catalog>> {
         self.0.get(SYSTEM_NAMESPACE, NAME).map(|stored| Catalog::parse(&stored)).transpose()
     }
 }
@@ -47,6 +49,39 @@ impl Watched {
 /// Returns the images in the catalog's ConfigMap.
 pub(crate) fn listed_in(stored: &ConfigMap) -> Result<Vec<SharedImage>> {
     Ok(Catalog::parse(stored)?.images)
+}
+
+/// Returns the present images.
+pub(crate) async fn listed(client: &dyn Client) -> Result<Vec<SharedImage>> {
+    Ok(Catalog::read(client).await?.unwrap_or_default().images)
+}
+
+/// Returns the name under which the images of a deleted namespace are retained. No namespace has a dot.
+pub(crate) fn deleted_namespace(namespace: &str) -> String {
+    format!("{namespace}{DELETED_SUFFIX}")
+}
+
+/// Gives images their names again. One whose name stands for another image now becomes an earlier build.
+pub(crate) async fn bring_back(client: &dyn Client, images: &[SharedImage]) -> Result<()> {
+    Catalog::update(client, |catalog| {
+        for image in images {
+            let name = image.pushed_name();
+            if catalog
+                .usable_in(&image.namespace)
+                .any(|it| it.id == image.id && it.pushed_name() == name)
+            {
+                continue;
+            }
+
+            let name = match catalog.resolve(&image.namespace, name) {
+                Some(_) => format!("{name}@{}", image.id),
+                None => name.to_owned(),
+            };
+            catalog.insert(SharedImage { name, kept_for: BTreeSet::new(), ..image.clone() })?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 impl Catalog {
@@ -61,7 +96,7 @@ impl Catalog {
     }
 
     /// Reads the catalog past the cache. Returns `None` until an image has been pushed.
-    pub(super) async fn read(client: &dyn Client) -> Result<Option<Self>> {
+    pub(crate) async fn read(client: &dyn Client) -> Result<Option<Self>> {
         get::<ConfigMap>(client, SYSTEM_NAMESPACE, NAME)
             .await?
             .as_ref()
@@ -70,7 +105,7 @@ impl Catalog {
     }
 
     /// Changes the stored catalog. `change` runs again after a conflict.
-    pub(super) async fn update(
+    pub(crate) async fn update(
         client: &dyn Client,
         change: impl Fn(&mut Self) -> Result<()>,
     ) -> Result<()> {
@@ -110,19 +145,19 @@ impl Catalog {
     }
 
     /// Returns the images that the pods of `namespace` may use.
-    pub(super) fn usable_in(&self, namespace: &str) -> impl Iterator<Item = &SharedImage> {
+    pub(crate) fn usable_in(&self, namespace: &str) -> impl Iterator<Item = &SharedImage> {
         let images = self.images.iter();
         images.filter(move |image| image.namespace.is_empty() || image.namespace == namespace)
     }
 
     /// A namespace's own image comes before one for all namespaces.
-    pub(super) fn resolve(&self, namespace: &str, name: &str) -> Option<&SharedImage> {
+    pub(crate) fn resolve(&self, namespace: &str, name: &str) -> Option<&SharedImage> {
         let named = self.usable_in(namespace).filter(|image| image.name == name);
         named.min_by_key(|image| image.namespace.is_empty())
     }
 
     /// Like [`Self::resolve`], but an earlier build that is kept for `user` comes first.
-    pub(super) fn resolve_for(
+    pub(crate) fn resolve_for(
         &self,
         user: &UserKey,
         namespace: &str,
@@ -133,22 +168,22 @@ impl Catalog {
     }
 
     /// Returns the build that the name of `image` stands for, if that is another.
-    pub(super) fn replaced_by(&self, image: &SharedImage) -> Option<&SharedImage> {
+    pub(crate) fn replaced_by(&self, image: &SharedImage) -> Option<&SharedImage> {
         self.resolve(&image.namespace, &image.name).filter(|current| current.id != image.id)
     }
 
-    pub(super) fn ids(&self) -> BTreeSet<ImageId> {
+    pub(crate) fn ids(&self) -> BTreeSet<ImageId> {
         self.images.iter().map(|image| image.id.clone()).collect()
     }
 
     /// Removes a name with its earlier builds. Returns whether there was such an image.
-    pub(super) fn remove(&mut self, namespace: &str, name: &str) -> bool {
+    pub(crate) fn remove(&mut self, namespace: &str, name: &str) -> bool {
         let before = self.images.len();
         self.images.retain(|image| image.namespace != namespace || image.pushed_name() != name);
         self.images.len() < before
     }
 
-    pub(super) fn check_room(&self, namespace: &str, name: &str) -> Result<()> {
+    pub(crate) fn check_room(&self, namespace: &str, name: &str) -> Result<()> {
         let all = self.images.iter().filter(|image| !image.is_earlier());
         let own = all.clone().filter(|image| image.namespace == namespace);
         if own.clone().any(|image| image.name == name) {
@@ -165,7 +200,7 @@ impl Catalog {
         Err(Status::bad_request(format!("{limit} pushed images: remove some with `ctl image rm`")))
     }
 
-    pub(super) fn insert(&mut self, image: SharedImage) -> Result<()> {
+    pub(crate) fn insert(&mut self, image: SharedImage) -> Result<()> {
         self.check_room(&image.namespace, &image.name)?;
         self.images.retain(|other| other.namespace != image.namespace || other.name != image.name);
         self.images.push(image);
@@ -173,7 +208,7 @@ impl Catalog {
     }
 }
 
-pub(super) async fn get<T: Object>(
+pub(crate) async fn get<T: Object>(
     client: &dyn Client,
     namespace: &str,
     name: &str,

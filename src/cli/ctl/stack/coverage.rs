@@ -1,0 +1,173 @@
+//! Lists the data of stacks: how large each part is, and whether it is backed up.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use indicatif::HumanBytes;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::ctl::output::ColumnWidths;
+use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
+use crate::model::local_path::DRIVER;
+use crate::model::stack::claims::{self, BACKUP_CHOICE, HOW_TO_CHOOSE, SIZE, UNASKED_BYTES_MAX};
+use crate::model::storage::PvcOrVolume;
+use crate::model::volume_operations::{BACKED_UP, BACKUP_SCHEDULE, claim_condition};
+use crate::object::annotations::STACK_LABEL;
+use crate::object::well_known::annotation::BETA_STORAGE_PROVISIONER;
+use crate::reconcile::Object;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protection {
+    /// It is backed up if the cluster's backups are on.
+    Covered,
+    OptedOut,
+    Undecided,
+    Partial,
+    NotLocal,
+}
+
+fn protection(claim: &PersistentVolumeClaim) -> Protection {
+    if claim.annotation(BACKUP_CHOICE) == Some("false")
+        || claim.annotation(BACKUP_SCHEDULE) == Some("off")
+    {
+        Protection::OptedOut
+    } else if claims::awaits_choice(claim) {
+        Protection::Undecided
+    } else if claims::uncovered_part(claim).is_some() {
+        Protection::Partial
+    } else if is_local(claim) {
+        Protection::Covered
+    } else {
+        Protection::NotLocal
+    }
+}
+
+fn is_local(claim: &PersistentVolumeClaim) -> bool {
+    claims::is_implied(claim.name())
+        || claim.annotation(BETA_STORAGE_PROVISIONER) == Some(DRIVER)
+        || claim.annotation(SIZE).is_some()
+}
+
+fn size_of(claim: &PersistentVolumeClaim) -> Option<u64> {
+    claim.annotation(SIZE)?.parse().ok()
+}
+
+/// The PVCs of one stack or of all.
+pub(crate) struct Coverage {
+    claims: Vec<PersistentVolumeClaim>,
+    /// The sizes from before they were measured again, by the UIDs of the PVCs.
+    earlier_sizes: BTreeMap<String, u64>,
+}
+
+impl Coverage {
+    /// Has the data measured, and waits for that up to `patience`. `stack` has a namespace and a name.
+    pub(crate) async fn measure(
+        client: &dyn Client,
+        stack: Option<[&str; 2]>,
+        patience: Duration,
+    ) -> Result<Self> {
+        let mut coverage =
+            Self { claims: list(client, stack).await?, earlier_sizes: BTreeMap::new() };
+        for claim in &coverage.claims {
+            if let Some(size) = size_of(claim) {
+                coverage.earlier_sizes.insert(claim.uid().to_owned(), size);
+                let patch = json!({"metadata": {"annotations": {SIZE: null}}});
+                client
+                    .patch(&claim.target(), PatchKind::Merge, patch, &WriteOptions::default())
+                    .await?;
+            }
+        }
+
+        let started = Instant::now();
+        while !coverage.claims.is_empty() {
+            sleep(POLL_INTERVAL.max(started.elapsed() / 4)).await;
+            coverage.claims = list(client, stack).await?;
+
+            let is_awaited =
+                |claim: &PersistentVolumeClaim| is_local(claim) && size_of(claim).is_none();
+            if !coverage.claims.iter().any(is_awaited) || started.elapsed() > patience {
+                break;
+            }
+        }
+        Ok(coverage)
+    }
+
+    fn size(&self, claim: &PersistentVolumeClaim) -> Option<u64> {
+        size_of(claim).or(self.earlier_sizes.get(claim.uid()).copied())
+    }
+
+    /// Whether all data is backed up once backups are on, or has been opted out.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.claims
+            .iter()
+            .all(|claim| matches!(protection(claim), Protection::Covered | Protection::OptedOut))
+    }
+
+    /// Returns the bytes that backups cover, before they are compressed.
+    pub(crate) fn covered_bytes(&self) -> u64 {
+        let covered = self.claims.iter().filter(|claim| protection(claim) == Protection::Covered);
+        covered.filter_map(|claim| self.size(claim)).sum()
+    }
+
+    /// Returns a table with its advice, or nothing if there is no data. Unless backups `are_on` for sure, the
+    /// PVCs' conditions tell.
+    pub(crate) fn describe(&self, are_on: bool) -> String {
+        if self.claims.is_empty() {
+            return String::new();
+        }
+
+        let are_on =
+            are_on || self.claims.iter().any(|claim| claim_condition(claim, BACKED_UP).is_some());
+        let mut rows = vec![["STACK", "DATA", "SIZE", "BACKED UP"].map(str::to_owned).to_vec()];
+        for claim in &self.claims {
+            let verdict = match protection(claim) {
+                Protection::Covered if are_on => "yes",
+                Protection::Covered => "not until `clusterd backup enable`",
+                Protection::OptedOut => "no, as the stack asks",
+                Protection::Undecided => "not until you decide",
+                Protection::Partial => "only in part",
+                Protection::NotLocal => "no: only local-path volumes are",
+            };
+            let size = self
+                .size(claim)
+                .map_or("unknown".to_owned(), |bytes| HumanBytes(bytes).to_string());
+            let stack = claim.label(STACK_LABEL).unwrap_or_default().to_owned();
+            rows.push(vec![stack, claims::describe(claim), size, verdict.to_owned()]);
+        }
+
+        let mut text = ColumnWidths::default().lines(&rows);
+        if self.claims.iter().any(|claim| protection(claim) == Protection::Undecided) {
+            text += &format!(
+                "For a directory of over {} GiB, {HOW_TO_CHOOSE}.\n",
+                UNASKED_BYTES_MAX >> 30
+            );
+        }
+        let partial = self.claims.iter().filter(|claim| protection(claim) == Protection::Partial);
+        for advice in partial.filter_map(claims::uncovered_part) {
+            text += &format!("{advice}.\n");
+        }
+        text
+    }
+}
+
+async fn list(client: &dyn Client, stack: Option<[&str; 2]>) -> Result<Vec<PersistentVolumeClaim>> {
+    let (namespace, label_selector) = match stack {
+        Some([namespace, name]) => (namespace, format!("{STACK_LABEL}={name}")),
+        None => ("", STACK_LABEL.to_owned()),
+    };
+    let options = ListOptions { label_selector, ..ListOptions::default() };
+
+    let mut claims = Vec::new();
+    for json in
+        client.list(&Target::all(&PersistentVolumeClaim::gvr(), namespace), &options).await?.items
+    {
+        let claim = PersistentVolumeClaim::from_json(&json)?;
+        claims.extend((claim.phase() == "Bound" && !claim.is_deleting()).then_some(claim));
+    }
+    Ok(claims)
+}

@@ -1,0 +1,90 @@
+//! Finds the revision to restore: in the Stack's history, or else in a cluster snapshot.
+
+use anyhow::{Context as _, Result};
+use jiff::Timestamp;
+
+use crate::cli::ctl::restore::read_snapshot;
+use crate::cli::ctl::stack::objects::Stack;
+use crate::compose::record::Record;
+use crate::compose::submission::PrivateData;
+use crate::model::stack::kind::{Outcome, Revision, Stack as StackObject};
+use crate::model::volume_operations::{BackupKind, VolumeBackup};
+use crate::object::time;
+
+pub(super) struct Version {
+    pub revision: Revision,
+    pub record: Record,
+    pub data: Option<PrivateData>,
+    /// Whether it comes from a snapshot.
+    pub is_saved: bool,
+}
+
+impl Version {
+    async fn of_history(stack: &Stack<'_>, revision: &Revision) -> Result<Self> {
+        let (client, namespace) = (&stack.session.http, stack.namespace);
+        let record = revision.record.clone().unwrap_or_default().read(client, namespace).await?;
+        let data = match &revision.private_data {
+            Some(parts) => Some(parts.read(client, namespace).await?),
+            None => None,
+        };
+        Ok(Self { revision: revision.clone(), record, data, is_saved: false })
+    }
+
+    /// Returns the revision that ran at a time.
+    pub(super) async fn at(
+        stack: &Stack<'_>,
+        object: Option<&StackObject>,
+        at: Timestamp,
+    ) -> Result<Self> {
+        if let Some(revision) = object.and_then(|object| object.status.success_at(at)) {
+            return Self::of_history(stack, revision).await;
+        }
+
+        let lacking =
+            || format!("the cluster has no revision of the stack {} of that time", stack.name);
+        let choice = [("stack", stack.name), ("at", &time::seconds(at))];
+        let saved =
+            read_snapshot(stack.session, stack.namespace, &choice).await.with_context(lacking)?;
+        let found =
+            saved.stack(stack.name, at).and_then(|object| object.status.success_at(at).cloned());
+        let revision = found.with_context(lacking)?;
+
+        let record = revision.record.clone().unwrap_or_default().read_saved(&saved.objects)?;
+        let data = revision
+            .private_data
+            .as_ref()
+            .map(|parts| parts.read_saved(&saved.objects))
+            .transpose()?;
+        Ok(Self { revision, record, data, is_saved: true })
+    }
+
+    /// Returns the revision that ran before the last restore, and when that restore was asked for.
+    pub(super) async fn before_last_restore(
+        stack: &Stack<'_>,
+        object: Option<&StackObject>,
+        copies: &[VolumeBackup],
+    ) -> Result<(Self, Timestamp)> {
+        let history = object.map_or(&[][..], |object| &object.status.history);
+        let replaced = copies.iter().filter(|copy| copy.spec.kind == BackupKind::Replaced);
+        let last_replacement = replaced.map(|copy| copy.spec.time).max();
+
+        // One that was overtaken or refused may have replaced data, too.
+        let position = history.iter().rposition(|it| {
+            let began = time::parse(&it.time).unwrap_or_default();
+            it.restores_data && (it.record.is_some() || last_replacement >= Some(began))
+        });
+        let position = position.context("--undo: the stack's history has no restore")?;
+        let attempts = history[..position].iter().rev();
+        let attempts =
+            attempts.take_while(|it| it.restores_data && it.outcome != Outcome::Succeeded);
+        let position = position - attempts.count();
+
+        let before = history[..position]
+            .iter()
+            .rfind(|it| it.outcome == Outcome::Succeeded && it.record.is_some());
+        let before =
+            before.context("--undo: the history has no revision from before the restore")?;
+        let since = time::parse(&history[position].time).unwrap_or_default();
+        Ok((Self::of_history(stack, before).await?, since))
+    }
+}

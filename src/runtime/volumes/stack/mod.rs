@@ -1,0 +1,13 @@
+//! Keeps what a stack's container keeps under Docker Compose, in the PVCs of [`crate::model::stack::claims`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `implied` | finds, creates and mounts those PVCs |
+//! | [`host_paths`] | a PVC for each bound directory or file, which guards it and has it backed up |
+//! | [`anonymous`] | anonymous volumes and an image's `VOLUME`s, and which replica has which |
+//! | [`rescue`] | takes the data of containers from earlier releases into their PVCs |
+
+pub(in crate::runtime) mod anonymous;
+pub(in crate::runtime) mod host_paths;
+mod implied;
+pub(in crate::runtime) mod rescue;
