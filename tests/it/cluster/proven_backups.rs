@@ -149,11 +149,10 @@ fn restore_from_the_kit(site: &Site) {
     );
 
     let printed = site.on_host("clusterd snapshot restore --kit recovery-kit.json");
-    assert!(printed.contains("image push docker.io/library/db:1 -n default"), "{printed}");
+    assert!(printed.contains("Pushed images come back by themselves"), "{printed}");
 
     site.0.script(&["start", "host1"]);
     site.0.wait_for_output("get events", "VolumeDataMissing");
-    site.on_host("clusterd ctl image push docker.io/library/db:1 -n default");
     site.0.ctl("volume restore --missing -A");
     assert_eq!(site.in_pod("cat /db/data/seed /db/data/row"), "own\ntea\n");
 }

@@ -182,7 +182,8 @@ fn back_up_between_hooks(shop: &Shop) -> String {
 
 fn restore_in_place(shop: &Shop) {
     shop.run("db-0", "printf b >/plain/row; printf B >/sized/row; : >/sized/later");
-    shop.ctl("volume restore sized");
+    shop.assert_refused("-n shop volume restore sized", "used together with plain");
+    shop.ctl("volume restore sized --only");
 
     assert_eq!(shop.run("db-0", &format!("{READ}; ls /sized")), "bArow\n");
     shop.wait_for_output(CONDITIONS, "ClaimsDifferInTime");
@@ -216,7 +217,7 @@ fn bring_back_a_deleted_namespace(shop: &Shop, backup: &str) {
     shop.ctl("delete namespace shop");
     shop.ctl("volume undelete sized");
     shop.ctl("volume undelete plain --to latest");
-    shop.ctl(&format!("volume restore plain --backup {backup}"));
+    shop.ctl(&format!("volume restore plain --backup {backup} --only"));
     assert_eq!(
         shop.ctl("get pvc -l chart=shop -o jsonpath={.items[*].metadata.name}"),
         "plain sized"

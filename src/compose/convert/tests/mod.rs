@@ -227,7 +227,8 @@ fn project_files_are_bound_on_a_node_and_else_copied_unless_something_writes_to_
     let convert = |volume| {
         try_convert(&format!("services: {{web: {{image: x, volumes: ['{volume}']}}}}"), &remote)
     };
-    assert!(convert("./file:/f").unwrap().warnings[0].contains("read-only copy"));
+    assert!(pod(&convert("./file:/f:ro").unwrap())["volumes"][0]["secret"].is_object());
+    assert!(convert("./file:/f").err().unwrap().contains("add :ro"));
     assert!(convert("./large:/l:ro").err().unwrap().contains("larger than 1 MiB"));
     assert!(convert("./data:/d").err().unwrap().contains("use a named volume"));
 }
