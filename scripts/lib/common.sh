@@ -97,9 +97,20 @@ need_upstream() {
 # where there is no sudo, and nobody would read why.
 docker_answers() { docker version >/dev/null 2>&1 || (as_root docker version) >/dev/null 2>&1; }
 
-# Docker outlives the caller, so it must not use the caller's temporary directory. Once that directory is
-# removed, every exec would fail.
+# remove_stale_pid_file FILE PROGRAM: a killed daemon leaves its PID file. Docker takes any process or thread
+# that has since got that number for the daemon, and then does not start.
+remove_stale_pid_file() {
+  local pid
+  pid=$(as_root cat "$1" 2>/dev/null) || return 0
+  [ "$(cat "/proc/$pid/comm" 2>/dev/null)" = "$2" ] || as_root rm -f "$1"
+}
+
 start_dockerd() {
+  remove_stale_pid_file /var/run/docker.pid dockerd
+  remove_stale_pid_file /var/run/docker/containerd/containerd.pid containerd
+
+  # Docker outlives the caller, so it must not use the caller's temporary directory. Once that directory is
+  # removed, every exec would fail.
   as_root env -u TMPDIR sh -c 'PATH=$PATH:/usr/sbin:/sbin setsid nohup dockerd >/tmp/dockerd.log 2>&1 &'
 }
 
