@@ -35,6 +35,7 @@ pub(crate) enum Risk {
     NoVolumeBackups,
     LocalSnapshots,
     LocalVolumeBackups,
+    NfsNotBackedUp,
     NoVerifiedKit,
     RestoreNotTested,
     NoRestoreTests,

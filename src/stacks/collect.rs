@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 
 use super::error::{Error, Result};
 use super::history::{self, last_success_before};
+use super::left_variables;
 use super::live::Live;
 use super::objects::{
     DATA, OTHER_WORKLOADS, POD, REVISIONS, ROUTES, SECRET, WORKLOADS, annotation, display_name,
@@ -69,6 +70,9 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
         stack.status.history.iter().flat_map(|revision| [&revision.record, &revision.private_data]);
     let referenced = revisions.chain([&stack.spec.private_data, &rollout.record]).flatten();
     delete_parts(scope, &referenced.collect::<Vec<_>>(), stack.generation()).await?;
+    if let Some(current) = stack.status.variables_source() {
+        left_variables::forget_all_but(scope, current).await?;
+    }
 
     // The pass that follows deletes the dropped revision's Secrets, and counts again.
     let lacks_room = lacks_room_for_secrets(scope, status).await?;

@@ -1,14 +1,17 @@
 //! Applies what a stack asks for to the PVCs that its nodes create after a deployment.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use serde_json::json;
 
 use super::error::Result;
 use super::live::Live;
-use super::objects::{Kind, PVC, annotation, kind, stops_first};
+use super::objects::{Kind, PVC, annotation, items, kind, service_label, stops_first, template};
 use super::prepare::updates::{has_exclusive_volumes, stop_first};
 use super::scope::{Scope, if_found};
 use crate::client::{DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
-use crate::model::stack::claims::{self, BACKUP_CHOICE};
+use crate::model::stack::claims::{self, BACKUP_CHOICE, HOST_PATH};
 use crate::model::stack::kind::StackStatus;
 use crate::model::volume_operations::{VolumeOperation, WAIT};
 use crate::object::annotations::STACK_LABEL;
@@ -16,9 +19,18 @@ use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
 pub(super) async fn reconcile(scope: &Scope, live: &Live, status: &StackStatus) -> Result<()> {
+    let paths_in_use = paths_in_use(live, status);
     for claim in &live.claims {
         let name = meta::name(claim);
-        let wanted = status.backup_choices.get(claims::first_name(name)).map(bool::to_string);
+        let mut wanted = status.backup_choices.get(claims::first_name(name)).map(bool::to_string);
+
+        // A path that the stack no longer binds is the user's again, who may delete it without an alert.
+        let path = Path::new(annotation(claim, HOST_PATH));
+        let is_given_up = paths_in_use.as_ref().is_some_and(|paths| !paths.contains(path));
+        if claims::is_host_path(name) && is_given_up {
+            wanted = Some(false.to_string());
+        }
+
         if annotation(claim, BACKUP_CHOICE) != wanted.as_deref().unwrap_or("") {
             let target = Target::object(&PVC.gvr(), &scope.namespace, name);
             merge(scope, &target, json!({"metadata": {"annotations": {BACKUP_CHOICE: wanted}}}))
@@ -33,6 +45,23 @@ pub(super) async fn reconcile(scope: &Scope, live: &Live, status: &StackStatus) 
         }
     }
     Ok(())
+}
+
+/// Returns the paths that the stack's workloads and pods bind. Returns `None` unless the stack has all its
+/// workloads, because a missing one may return.
+fn paths_in_use<'a>(live: &'a Live, status: &StackStatus) -> Option<BTreeSet<&'a Path>> {
+    let present = BTreeSet::from_iter(live.workloads().map(service_label));
+    let is_whole = status.expected_services.iter().all(|label| present.contains(label.as_str()));
+    if !is_whole || present.is_empty() || status.is_deploying() {
+        return None;
+    }
+
+    let planned =
+        live.workloads().flat_map(|workload| items(&template(workload)["spec"]["volumes"]));
+    let planned = planned.filter_map(|volume| volume["hostPath"]["path"].as_str());
+    let running = live.all_pods().filter_map(|pod| pod.spec.as_ref()?.volumes.as_ref()).flatten();
+    let running = running.filter_map(|volume| Some(volume.host_path.as_ref()?.path.as_str()));
+    Some(planned.chain(running).map(Path::new).collect())
 }
 
 async fn make_stop_first(scope: &Scope, workload: &Value) -> Result<()> {

@@ -33,6 +33,7 @@ mod error;
 mod execute;
 mod history;
 mod keep;
+mod left_variables;
 mod live;
 mod nodes;
 mod objects;

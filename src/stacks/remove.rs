@@ -1,6 +1,6 @@
 //! Removes a deleted Stack's objects, with the rights of the user who has deleted it.
 //!
-//! The PVCs stay, and so do its builds and the certificates of its sites.
+//! The PVCs stay, and so do its variables, its builds and the certificates of its sites.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::live::Live;
 use super::objects::{DATA, NETWORK, ROUTES};
 use super::plan::stopping;
 use super::scope::{Scope, if_found};
-use super::{collect, conditions, execute, history};
+use super::{collect, conditions, execute, history, left_variables};
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::object::stack::FINALIZER;
@@ -37,7 +37,10 @@ pub(super) async fn run(
     {
         let live = Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
         let failure = match delete_objects(scope, stack, &live).await {
-            Ok(true) => return release(scope, stack, &mut finalizers).await,
+            Ok(true) => {
+                left_variables::leave(scope, &live, &stack.status).await?;
+                return release(scope, stack, &mut finalizers).await;
+            }
             Ok(false) => None,
             Err(Error::Refused(reason)) => Some(reason),
             Err(passing) => return Err(passing),

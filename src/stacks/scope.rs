@@ -230,6 +230,14 @@ impl Author {
         listed.map_err(|status| Error::of_request("cannot read the stack", status))
     }
 
+    /// Lists the objects of all stacks. A user who may not do that sees none.
+    pub(super) async fn list_everywhere(&self, kind: Kind) -> Result<Vec<Value>> {
+        match list(&*self.client, kind, "", STACK_LABEL).await {
+            Err(status) if status.code == 403 => Ok(Vec::new()),
+            listed => Ok(listed?),
+        }
+    }
+
     /// Reads private data or a record. Messages may quote them, so the user must be allowed to read them.
     pub(super) async fn read<T: DeserializeOwned + Send + 'static>(
         &self,

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Volume;
 
 use super::Converter;
 use crate::compose::names::label_value;
-use crate::model::stack::claims::{anonymous_name, host_path_name};
+use crate::model::stack::claims::{OPTED_OUT_EXPORTS, anonymous_name, host_path_name};
 use crate::model::stack::system_paths::may_hold_data;
 
 /// The key for all anonymous volumes of a service, among them the `VOLUME`s of its image.
@@ -18,6 +18,12 @@ impl Converter<'_> {
     pub(super) fn convert_backup_choices(&mut self) -> BTreeMap<String, bool> {
         let mut choices = BTreeMap::new();
         for (target, &is_wanted) in &self.service.extension.backup {
+            let export = self.volume_at(target).filter(|volume| volume.nfs.is_some() && !is_wanted);
+            if let Some(name) = export.map(|volume| volume.name.clone()) {
+                self.add_to_list(OPTED_OUT_EXPORTS, name);
+                continue;
+            }
+
             match self.claim_at(target) {
                 Ok(claim) => choices.extend(claim.map(|claim| (claim, is_wanted))),
                 Err(reason) => self.refuse("x-clusterd.backup", &format!("{target}: {reason}")),
@@ -26,19 +32,22 @@ impl Converter<'_> {
         choices
     }
 
+    fn volume_at(&self, target: &str) -> Option<&Volume> {
+        let mut mounts = self.container.volume_mounts.iter().flatten();
+        let mount = mounts.find(|mount| Path::new(&mount.mount_path) == Path::new(target))?;
+        self.pod.volumes.iter().flatten().find(|volume| volume.name == mount.name)
+    }
+
     /// Returns the PVC for a path of the container. A copy of local files has none, and is part of the stack.
     fn claim_at(&self, target: &str) -> Result<Option<String>, &'static str> {
         if target == ANONYMOUS {
             return Ok(Some(anonymous_name(&label_value(self.name))));
         }
 
-        let mut mounts = self.container.volume_mounts.iter().flatten();
-        let mount = mounts.find(|mount| Path::new(&mount.mount_path) == Path::new(target));
-        let mut volumes = self.pod.volumes.iter().flatten();
         let is_external =
             |name: &str| self.output.external.iter().any(|external| external.name == name);
 
-        match mount.and_then(|mount| volumes.find(|volume| volume.name == mount.name)) {
+        match self.volume_at(target) {
             None => Err(
                 "name the path in the container of one of the service's volumes, or `anonymous`",
             ),

@@ -19,15 +19,13 @@ use super::{
 };
 use crate::compose::mounted::File;
 use crate::compose::project::model::{self, Data, FileMount, Mount};
+use crate::model::stack::claims::VOLUME_NAME;
 use crate::model::storage::SELECTED_NODE;
 use crate::object::annotations::{
     COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable, MOUNT_FLAGS,
 };
 use crate::object::annotations::{NO_CREATE, STACK_LABEL};
 use crate::reconcile::Object as _;
-
-/// The annotation with a PVC's name in the Compose file.
-const VOLUME_NAME: &str = "stack.clusterd.io/volume";
 
 /// The pod annotation with the Secrets that have the versions of its small, read-only bind mounts.
 const BOUND_FILES: &str = "stack.clusterd.io/bound-files";
@@ -189,7 +187,7 @@ impl Converter<'_> {
         name
     }
 
-    fn add_to_list(&mut self, annotation: &str, item: String) {
+    pub(super) fn add_to_list(&mut self, annotation: &str, item: String) {
         let list =
             self.pod_metadata.annotations.get_or_insert_default().entry(annotation.to_owned());
         list.and_modify(|others| others.extend([",", &item])).or_insert(item);

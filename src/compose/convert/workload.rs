@@ -120,6 +120,7 @@ impl Converter<'_> {
     pub(super) fn convert_workload(mut self) -> Draft {
         let service = self.service;
         self.check_dependencies();
+        let backup_choices = self.convert_backup_choices();
 
         let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
         let runs_to_completion = mode.ends_with("-job")
@@ -147,7 +148,7 @@ impl Converter<'_> {
         self.note_private_values(&mut metadata);
 
         let workload = Workload {
-            backup_choices: self.convert_backup_choices(),
+            backup_choices,
             service: self.name.to_owned(),
             runs_to_completion,
             has_restart_policy: restart.is_some(),

@@ -93,6 +93,24 @@ pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source
     load_with_edits(&source.options, &source.texts, &stored, edits)
 }
 
+/// Computes the stored values again that were made from a variable in `changes`, such as a URL with a
+/// password.
+pub(crate) fn follow_formulas(stored: &Variables, changes: Edits) -> Result<Variables> {
+    let mut shared = variables::Shared::new();
+    shared.stored = stored.clone();
+    shared.edits = changes;
+
+    let mut followed = stored.clone();
+    shared.follow_formulas(&mut followed.project)?;
+    for (file, values) in &mut followed.files {
+        shared.env_file = Some(file.clone());
+        shared.follow_formulas(values)?;
+    }
+
+    followed.set_formulas(&[shared.formulas, shared.stored.formulas].concat());
+    Ok(followed)
+}
+
 /// Reads an environment file. A relative `path` starts at `directory`.
 pub(crate) fn read_variables(directory: &Path, path: &Path, disk: &dyn Disk) -> Result<Pairs> {
     let mut reader = Reader::new(disk, directory.to_owned());

@@ -9,7 +9,7 @@ use super::{ImageId, SharedImage, UserKey};
 use crate::client::{Client, SharedClient, Target, WriteOptions};
 use crate::object::status::{Result, Status};
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::reconcile::{Informer, Object};
+use crate::reconcile::{Informer, Object, get};
 use crate::stdx::encoding::format::newer_release_message;
 use crate::stdx::tasks::Tasks;
 
@@ -205,18 +205,6 @@ impl Catalog {
         self.images.retain(|other| other.namespace != image.namespace || other.name != image.name);
         self.images.push(image);
         Ok(())
-    }
-}
-
-pub(crate) async fn get<T: Object>(
-    client: &dyn Client,
-    namespace: &str,
-    name: &str,
-) -> Result<Option<T>> {
-    match client.get(&Target::object(&T::gvr(), namespace, name)).await {
-        Ok(value) => <T as Deserialize>::deserialize(value).map(Some).map_err(Status::internal),
-        Err(status) if status.is_not_found() => Ok(None),
-        Err(status) => Err(status),
     }
 }
 

@@ -25,6 +25,12 @@ use crate::object::stack::{ANONYMOUS_PREFIX, HOST_PATH_PREFIX};
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
+/// The PVC annotation with the volume's name in the Compose file.
+pub(crate) const VOLUME_NAME: &str = "stack.clusterd.io/volume";
+/// The pod annotation that lists the NFS volumes whose lack of backups the Compose file accepts.
+pub(crate) const OPTED_OUT_EXPORTS: &str = "stack.clusterd.io/opted-out-exports";
+/// Tells the owner of an NFS volume how to accept that.
+pub(crate) const HOW_TO_OPT_OUT: &str = "back it up on its server, and give its service `x-clusterd: {backup: {PATH-IN-CONTAINER: false}}`";
 /// The PVC annotation with the path that it stands for. The volume's own attribute decides.
 pub(crate) const HOST_PATH: &str = "stack.clusterd.io/host-path";
 /// The PVC annotation with the choice in the Compose file, `true` or `false`, about its backups.

@@ -213,6 +213,12 @@ pub(crate) struct StackStatus {
 }
 
 impl StackStatus {
+    /// Returns the private data that has the stack's variables. A rollback to a revision from before the
+    /// controller has none of its own.
+    pub(crate) fn variables_source(&self) -> Option<&Parts> {
+        self.history.iter().rev().find_map(|revision| revision.private_data.as_ref())
+    }
+
     pub(crate) fn revision(&self, number: u32) -> Option<&Revision> {
         self.history.iter().find(|revision| revision.number == number)
     }

@@ -23,6 +23,11 @@ pub(crate) const DATA_OF: &str = "stack.clusterd.io/data-of";
 /// Secrets before the spec that refers to them, so those for the next generation are not unused.
 pub(crate) const FOR_GENERATION: &str = "stack.clusterd.io/for-generation";
 
+/// Takes the place of [`DATA_OF`] on the Secrets that keep the variables of a removed stack.
+pub(crate) const LEFT_BY: &str = "stack.clusterd.io/left-by";
+/// The annotation of each such Secret with the [`Parts`] to which it belongs, as JSON.
+pub(crate) const REFERENCE: &str = "stack.clusterd.io/parts";
+
 pub(crate) const SECRET_TYPE: &str = "stack.clusterd.io/data";
 /// The Secrets' only key. Another format needs another key.
 const KEY: &str = "part.v1";

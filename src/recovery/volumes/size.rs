@@ -38,10 +38,21 @@ pub(super) async fn measure(state: &State, volume: &LocalVolume) -> Result<bool>
     if is_large || bytes <= UNASKED_BYTES_MAX {
         annotations[LARGE_DIRECTORY] = json!(is_large.then(|| bytes.to_string()));
     }
-    if volume.is_bound_path() {
-        let found = state.nodes.inspect(volume.node(), &volume.origin).await?;
-        annotations[MOUNTED_INSIDE] = json!(found.mounted_inside.first());
-    }
+    note_mounts(state, volume).await?;
     volume.annotate_claim(&state.client, annotations).await?;
     Ok(is_large)
+}
+
+/// Notes on a bound directory's PVC whether it has a mount point, whose files no backup will have.
+pub(super) async fn note_mounts(state: &State, volume: &LocalVolume) -> Result<()> {
+    if !volume.is_bound_path() {
+        return Ok(());
+    }
+
+    let found = state.nodes.inspect(volume.node(), &volume.origin).await?;
+    let point = found.mounted_inside.first().map(|point| point.to_string_lossy());
+    if point.as_deref() != volume.claim.annotation(MOUNTED_INSIDE) {
+        volume.annotate_claim(&state.client, json!({MOUNTED_INSIDE: point})).await?;
+    }
+    Ok(())
 }

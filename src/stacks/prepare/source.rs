@@ -37,9 +37,12 @@ impl Preparation<'_> {
 
         let mut warnings = draft.project.warnings.clone();
         let declared = std::mem::take(&mut draft.declared_volumes);
+        let names = draft.project.volumes.values().filter_map(|volume| volume.name.clone());
+        let names = BTreeSet::from_iter(names);
         let (mut record, more) = self.render_for_namespace(draft).await?;
         warnings.extend(more);
         self.check_renamed_volumes(&record, &declared)?;
+        self.check_shared_names(&record, &names).await?;
 
         let notes =
             if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Preparation;
 use crate::compose::names::object_name;
 use crate::compose::record::Record;
-use crate::model::stack::claims::is_implied;
+use crate::model::stack::claims::{VOLUME_NAME, is_implied};
 use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
-use crate::stacks::objects::{PVC, items, label, service_label, template};
+use crate::stacks::objects::{PVC, annotation, items, label, service_label, template};
 
 /// Returns the PVCs that a workload mounts, by their paths in the container.
 fn mounted_claims(workload: &Value) -> BTreeMap<&str, &str> {
@@ -82,6 +82,41 @@ impl Preparation<'_> {
                 {
                     return Err(left_behind(name, path, claim, former));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a new PVC has one of the `names` that the file gives, and a stack in another namespace has a
+    /// volume of that name. Under Docker Compose, the two would be one.
+    pub(super) async fn check_shared_names(
+        &self,
+        record: &Record,
+        names: &BTreeSet<String>,
+    ) -> Result<()> {
+        let present = BTreeSet::from_iter(self.claims.iter().map(meta::name));
+        let claims = record.objects.iter().filter(|object| PVC.matches(object));
+        let new = claims.filter(|claim| !present.contains(meta::name(claim)));
+        let mut new = BTreeSet::from_iter(new.map(|claim| annotation(claim, VOLUME_NAME)));
+        new.retain(|name| names.contains(*name));
+        if new.is_empty() || self.stack.spec.new_volumes {
+            return Ok(());
+        }
+
+        for other in self.author.list_everywhere(PVC).await? {
+            let namespace = meta::namespace(&other);
+            let stack = label(&other, STACK_LABEL);
+            let name = annotation(&other, VOLUME_NAME);
+            let shared = new.get(name).or(new.get(format!("{stack}_{name}").as_str()));
+
+            if let Some(shared) = shared
+                && namespace != self.scope().namespace
+                && !meta::is_deleting(&other)
+            {
+                return Err(Error::Refused(format!(
+                    "the volume {shared} would start empty, although the stack {stack} has it; deploy with \
+                     `--namespace {namespace}` to use that data, or pass --new-volumes to start empty"
+                )));
             }
         }
         Ok(())

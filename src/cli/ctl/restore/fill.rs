@@ -15,7 +15,7 @@ use super::claims::{PlannedPvc, Source};
 use super::request::Request;
 use super::{fields, objects, write};
 use crate::cli::ctl::output;
-use crate::cli::ctl::volumes::objects::{get, manifest};
+use crate::cli::ctl::volumes::objects::manifest;
 use crate::cli::ctl::volumes::operations::{Operations, outcome};
 use crate::client::{Client, DeleteOptions, Target};
 use crate::model::new_volume;
@@ -25,8 +25,8 @@ use crate::model::volume_operations::{
     VolumeOperation,
 };
 use crate::object::{Value, meta};
-use crate::reconcile::Object;
 use crate::reconcile::change::reference_to;
+use crate::reconcile::{Object, get};
 
 const BIND_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

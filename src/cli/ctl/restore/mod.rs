@@ -39,14 +39,14 @@ pub(crate) use self::request::Request;
 use self::write::Writer;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::volumes::objects::{get, list};
+use crate::cli::ctl::volumes::objects::list;
 use crate::cli::ctl::volumes::operations::Operations;
 use crate::client::http::with_query;
 use crate::client::{Client, Target, WriteOptions};
 use crate::model::saved_namespace::{PATH, RESTORING, SavedNamespace};
 use crate::model::volume_operations::{ORPHANS_NAMESPACE, VolumeBackup};
 use crate::object::{meta, time};
-use crate::reconcile::Object;
+use crate::reconcile::{Object, get};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -108,26 +108,32 @@ pub(crate) async fn run(
     }
 
     set_record(&session.http, target, Some(&record)).await?;
-    if let Err(error) = carry_out(&writer, operations, &saved, &objects, &claims).await {
-        bail!("{error:#}\nThe restore is unfinished. Run the command again to go on.");
-    }
+    let failures = match carry_out(&writer, operations, &saved, &objects, &claims).await {
+        Ok(failures) => failures,
+        Err(error) => {
+            bail!("{error:#}\nThe restore is unfinished. Run the command again to go on.")
+        }
+    };
     if is_new {
         let namespace = Target::object(&Namespace::gvr(), "", target);
         write::restore_managers(&session.http, &namespace, &saved.namespace).await?;
     }
     set_record(&session.http, target, None).await?;
 
+    let failures = failures.join("\n- ");
+    ensure!(failures.is_empty(), "namespace {target} is restored, except for this:\n- {failures}");
     output::print(&format!("namespace/{target} restored\n"))?;
     Ok(0)
 }
 
+/// Returns a line about each pushed image and bound path that could not be restored.
 async fn carry_out(
     writer: &Writer<'_>,
     operations: &Operations<'_>,
     saved: &SavedNamespace,
     objects: &ObjectPlan,
     claims: &PvcPlan,
-) -> Result<()> {
+) -> Result<Vec<String>> {
     // An existing workload is reset before its data, which a later version of it might migrate. But a
     // StatefulSet that gets its replicas back would create a missing PVC, and start on it.
     let has_all_claims = objects.items.iter().all(|it| it.exists || it.stage != Stage::Claims);
@@ -140,15 +146,14 @@ async fn carry_out(
 
     notice!("Restoring the volumes");
     fill::restore_claims(operations, writer.request, &claims.claims).await?;
-    outside::restore_paths(operations, writer.request, saved).await?;
-    outside::restore_images(operations, writer.request).await?;
+    let failures = outside::restore(operations, writer.request, saved).await?;
 
     notice!("Restoring the workloads");
     writer.write_all(&late).await?;
     for item in &objects.items {
         writer.finish(item).await.with_context(|| format!("cannot finish {}", item.name))?;
     }
-    Ok(())
+    Ok(failures)
 }
 
 /// Returns the namespace if it exists. If it is being deleted, this waits until it is gone, because a restore

@@ -1,18 +1,20 @@
 //! Lists the data of stacks: how large each part is, and whether it is backed up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
 use indicatif::HumanBytes;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::ctl::output::ColumnWidths;
 use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
 use crate::model::local_path::DRIVER;
-use crate::model::stack::claims::{self, BACKUP_CHOICE, HOW_TO_CHOOSE, SIZE, UNASKED_BYTES_MAX};
+use crate::model::stack::claims::{
+    self, BACKUP_CHOICE, HOW_TO_CHOOSE, HOW_TO_OPT_OUT, OPTED_OUT_EXPORTS, SIZE, UNASKED_BYTES_MAX,
+};
 use crate::model::storage::PvcOrVolume;
 use crate::model::volume_operations::{BACKED_UP, BACKUP_SCHEDULE, claim_condition};
 use crate::object::annotations::STACK_LABEL;
@@ -57,9 +59,31 @@ fn size_of(claim: &PersistentVolumeClaim) -> Option<u64> {
     claim.annotation(SIZE)?.parse().ok()
 }
 
-/// The PVCs of one stack or of all.
+/// An NFS volume of a stack.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Export {
+    stack: String,
+    address: String,
+    is_opted_out: bool,
+}
+
+fn exports_of(pod: &Pod) -> impl Iterator<Item = Export> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter_map(|volume| {
+        let mut opted_out = pod.annotation(OPTED_OUT_EXPORTS).unwrap_or("").split(',');
+        let source = volume.nfs.as_ref()?;
+        Some(Export {
+            stack: pod.label(STACK_LABEL)?.to_owned(),
+            address: format!("{}:{}", source.server, source.path),
+            is_opted_out: opted_out.any(|name| name == volume.name),
+        })
+    })
+}
+
+/// The data of one stack or of all.
 pub(crate) struct Coverage {
     claims: Vec<PersistentVolumeClaim>,
+    exports: BTreeSet<Export>,
     /// The sizes from before they were measured again, by the UIDs of the PVCs.
     earlier_sizes: BTreeMap<String, u64>,
 }
@@ -71,8 +95,11 @@ impl Coverage {
         stack: Option<[&str; 2]>,
         patience: Duration,
     ) -> Result<Self> {
-        let mut coverage =
-            Self { claims: list(client, stack).await?, earlier_sizes: BTreeMap::new() };
+        let mut coverage = Self {
+            claims: bound_claims(client, stack).await?,
+            exports: list::<Pod>(client, stack).await?.iter().flat_map(exports_of).collect(),
+            earlier_sizes: BTreeMap::new(),
+        };
         for claim in &coverage.claims {
             if let Some(size) = size_of(claim) {
                 coverage.earlier_sizes.insert(claim.uid().to_owned(), size);
@@ -86,7 +113,7 @@ impl Coverage {
         let started = Instant::now();
         while !coverage.claims.is_empty() {
             sleep(POLL_INTERVAL.max(started.elapsed() / 4)).await;
-            coverage.claims = list(client, stack).await?;
+            coverage.claims = bound_claims(client, stack).await?;
 
             let is_awaited =
                 |claim: &PersistentVolumeClaim| is_local(claim) && size_of(claim).is_none();
@@ -103,9 +130,9 @@ impl Coverage {
 
     /// Whether all data is backed up once backups are on, or has been opted out.
     pub(crate) fn is_complete(&self) -> bool {
-        self.claims
-            .iter()
-            .all(|claim| matches!(protection(claim), Protection::Covered | Protection::OptedOut))
+        let mut protections = self.claims.iter().map(protection);
+        protections.all(|found| matches!(found, Protection::Covered | Protection::OptedOut))
+            && self.exports.iter().all(|export| export.is_opted_out)
     }
 
     /// Returns the bytes that backups cover, before they are compressed.
@@ -117,7 +144,7 @@ impl Coverage {
     /// Returns a table with its advice, or nothing if there is no data. Unless backups `are_on` for sure, the
     /// PVCs' conditions tell.
     pub(crate) fn describe(&self, are_on: bool) -> String {
-        if self.claims.is_empty() {
+        if self.claims.is_empty() && self.exports.is_empty() {
             return String::new();
         }
 
@@ -140,7 +167,18 @@ impl Coverage {
             rows.push(vec![stack, claims::describe(claim), size, verdict.to_owned()]);
         }
 
-        let mut text = ColumnWidths::default().lines(&rows);
+        for Export { stack, address, is_opted_out } in &self.exports {
+            let verdict = if *is_opted_out { "no, as the stack asks" } else { "no: it is on NFS" };
+            rows.push([stack, address, "unknown", verdict].map(str::to_owned).to_vec());
+        }
+        ColumnWidths::default().lines(&rows) + &self.advice()
+    }
+
+    fn advice(&self) -> String {
+        let mut text = String::new();
+        if self.exports.iter().any(|export| !export.is_opted_out) {
+            text += &format!("For an NFS volume, {HOW_TO_OPT_OUT}.\n");
+        }
         if self.claims.iter().any(|claim| protection(claim) == Protection::Undecided) {
             text += &format!(
                 "For a directory of over {} GiB, {HOW_TO_CHOOSE}.\n",
@@ -155,19 +193,27 @@ impl Coverage {
     }
 }
 
-async fn list(client: &dyn Client, stack: Option<[&str; 2]>) -> Result<Vec<PersistentVolumeClaim>> {
+async fn bound_claims(
+    client: &dyn Client,
+    stack: Option<[&str; 2]>,
+) -> Result<Vec<PersistentVolumeClaim>> {
+    let mut claims = list::<PersistentVolumeClaim>(client, stack).await?;
+    claims.retain(|claim| claim.phase() == "Bound");
+    Ok(claims)
+}
+
+/// Lists the objects of one stack or of all, except for those that are being deleted.
+async fn list<T: Object>(client: &dyn Client, stack: Option<[&str; 2]>) -> Result<Vec<T>> {
     let (namespace, label_selector) = match stack {
         Some([namespace, name]) => (namespace, format!("{STACK_LABEL}={name}")),
         None => ("", STACK_LABEL.to_owned()),
     };
     let options = ListOptions { label_selector, ..ListOptions::default() };
 
-    let mut claims = Vec::new();
-    for json in
-        client.list(&Target::all(&PersistentVolumeClaim::gvr(), namespace), &options).await?.items
-    {
-        let claim = PersistentVolumeClaim::from_json(&json)?;
-        claims.extend((claim.phase() == "Bound" && !claim.is_deleting()).then_some(claim));
+    let mut objects = Vec::new();
+    for json in client.list(&Target::all(&T::gvr(), namespace), &options).await?.items {
+        objects.push(T::from_json(&json)?);
     }
-    Ok(claims)
+    objects.retain(|object| !object.is_deleting());
+    Ok(objects)
 }

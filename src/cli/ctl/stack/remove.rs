@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::kind;
 use super::objects::{POLL_INTERVAL, Stack, WORKLOADS};
-use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::output;
 use crate::client::{Client, DeleteOptions};
 use crate::model::stack::kind::Stack as StackObject;
 use crate::object::{Value, meta};
@@ -63,9 +63,6 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
         })??;
     }
     output::print(&describe(&others, if wait.is_zero() { "is being deleted" } else { "deleted" }))?;
-    if object.is_some() && !claims.is_empty() && !with_volumes {
-        notice!("The stack's variables are deleted too, so its next deployment must set them.");
-    }
     output::print(&describe(
         &claims,
         if with_volumes { "deleted" } else { "kept; --volumes deletes it" },

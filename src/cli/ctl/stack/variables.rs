@@ -11,27 +11,35 @@ use k8s_openapi::api::core::v1::Secret;
 use super::files::{self, LocalDisk};
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
-use super::objects::{Stack, WORKLOADS, decode, parse_name};
+use super::objects::{self, Stack, WORKLOADS, decode, parse_name};
 use super::{SERVICE_LABEL, items, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::compose::names::label_value;
 use crate::compose::project::model::{Pairs, Project};
-use crate::compose::project::stored::{Edits, Formula, Source, Variables};
+use crate::compose::project::stored::{Edits, Source, Variables};
 use crate::compose::project::{self, read_variables};
 use crate::compose::record::Record;
 use crate::compose::routes::{Request, Routes};
 use crate::compose::submission::{self, Draft, PrivateData};
 use crate::model::stack::command;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec, Stage};
-use crate::model::stack::parts::{Parts, PartsError};
+use crate::model::stack::parts::{LEFT_BY, Parts, PartsError, REFERENCE};
 use crate::object::meta;
 use crate::reconcile::Object;
 use crate::stdx::ids;
 
-/// Returns the private data that has a stack's variables. A rollback to a revision from before the controller
-/// has none of its own.
+/// Returns the private data that has a stack's variables.
 pub(super) fn stored_in(stack: Option<&StackObject>) -> Option<&Parts> {
-    stack?.status.history.iter().rev().find_map(|revision| revision.private_data.as_ref())
+    stack?.status.variables_source()
+}
+
+/// Returns the private data that a removed stack of this name has left with its PVCs.
+async fn left_behind(stack: &Stack<'_>) -> Result<Option<Parts>> {
+    let selector = format!("{LEFT_BY}={}", stack.name);
+    let secrets = objects::list(stack.session, &["secrets"], stack.namespace, &selector).await?;
+
+    let reference = |secret| meta::text(secret, &["metadata", "annotations", REFERENCE]);
+    Ok(secrets.iter().find_map(|secret| serde_json::from_str(reference(secret)).ok()))
 }
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -48,7 +56,11 @@ pub(super) async fn load(
     let mut is_current = object
         .and_then(|object| object.status.latest_accepted())
         .is_some_and(|latest| latest.private_data.is_some());
-    if let Some(parts) = stored_in(object) {
+    let parts = match stored_in(object) {
+        Some(parts) => Some(parts.clone()),
+        None => left_behind(stack).await?,
+    };
+    if let Some(parts) = parts {
         match parts.read::<PrivateData>(&stack.session.http, stack.namespace).await {
             Err(error @ PartsError::Damaged(_)) => {
                 notice!("Warning: the stack's variables are lost, because {error}");
@@ -62,7 +74,12 @@ pub(super) async fn load(
     if !running.is_empty() {
         recover(&running, &mut stored, &load);
     }
-    let (project, source) = load(&stored)?;
+    let (mut project, mut source) = load(&stored)?;
+    let replaced = replaced_values(&stored, &source);
+    let followed = project::follow_formulas(&stored, replaced.clone())?;
+    if followed != stored {
+        (project, source) = load(&followed)?;
+    }
     check_nothing_is_lost(&running, &project)?;
 
     let kept = source.kept.names();
@@ -72,24 +89,20 @@ pub(super) async fn load(
             joined(kept.iter().copied())
         );
     }
-    let replaced = &stored.all() - &source.variables.all();
-    let replaced = BTreeSet::from_iter(
-        replaced.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name)),
-    );
-    for Formula { name, inputs, .. } in &source.variables.formulas {
-        let is_kept = kept.contains(name.as_str());
-        if let Some(input) =
-            inputs.keys().find(|input| is_kept && replaced.contains(input.as_str()))
-        {
-            notice!(
-                "Warning: {name} was made from the former value of {input}; set {name} too, or use `stack env`"
-            );
-        }
-    }
     if !replaced.is_empty() {
-        notice!("Replacing the stored value of {} with that of this machine.", joined(replaced));
+        let names = joined(replaced.keys().map(String::as_str));
+        notice!("Replacing the stored value of {names} with that of this machine.");
     }
     Ok((project, source))
+}
+
+/// Returns the values that this machine gives to variables for which the stack has stored others.
+fn replaced_values(stored: &Variables, source: &Source) -> Edits {
+    let gone = &stored.all() - &source.variables.all();
+    let names = gone.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name));
+
+    let new_value = |name: &str| source.values(name).first().map(|value| (*value).to_owned());
+    names.map(|name| (name.to_owned(), new_value(name))).collect()
 }
 
 /// A variable that a running service gets from its Secret.

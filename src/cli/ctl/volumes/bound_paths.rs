@@ -9,12 +9,11 @@ use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use tokio::time::{Instant, sleep};
 
-use super::objects::get;
 use crate::client::{Client, Target, WriteOptions};
 use crate::model::new_volume::{self, implied_claim, implied_class, link_to};
 use crate::model::storage::PvcOrVolume;
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 
 const BIND_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

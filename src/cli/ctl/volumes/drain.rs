@@ -12,7 +12,7 @@ use crate::model::volume_operations::{OperationKind, OperationSpec};
 use crate::model::{predicates, storage};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 use crate::stdx::sort::StableSort;
 
 #[derive(Debug, thiserror::Error)]
@@ -132,7 +132,7 @@ pub(crate) async fn move_volumes(
     let mut failed = Vec::new();
     for NodeVolume { name, node, claim, .. } in volumes {
         // It may have moved together with another PVC of its pod.
-        let current = objects::get::<PersistentVolume>(operations.client, "", name).await?;
+        let current = get::<PersistentVolume>(operations.client, "", name).await?;
         if current.as_ref().and_then(claims::data_node) != Some(node) {
             continue;
         }

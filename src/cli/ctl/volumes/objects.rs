@@ -31,18 +31,6 @@ pub(crate) async fn check_supported(client: &dyn Client, namespace: &str) -> any
     }
 }
 
-pub(crate) async fn get<T: Object>(
-    client: &dyn Client,
-    namespace: &str,
-    name: &str,
-) -> Result<Option<T>> {
-    match client.get(&Target::object(&T::gvr(), namespace, name)).await {
-        Ok(object) => T::from_value(object).map(Some).map_err(Status::internal),
-        Err(status) if status.is_not_found() => Ok(None),
-        Err(status) => Err(status),
-    }
-}
-
 /// Lists the objects that match a field selector. An empty `namespace` means all.
 pub(crate) async fn list<T: Object>(
     client: &dyn Client,

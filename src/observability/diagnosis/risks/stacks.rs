@@ -1,4 +1,4 @@
-//! The risks of Compose stacks: private values that viewers can read, and sites without HTTPS.
+//! The risks of Compose stacks: private values that viewers can read, sites without HTTPS, and NFS volumes.
 //!
 //! An observation names variables and objects, and never quotes a value.
 
@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::objects::at;
 use crate::model::risk::{Observation, Risk};
+use crate::model::stack::claims::OPTED_OUT_EXPORTS;
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
 };
@@ -37,7 +38,20 @@ pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
 
     let readable = services.iter().filter_map(|(id, objects)| readable_variables(id, objects));
     let ingresses = inventory.all(INGRESS).iter();
-    readable.chain(ingresses.filter_map(|ingress| without_https(inventory, ingress))).collect()
+    let plain = ingresses.filter_map(|ingress| without_https(inventory, ingress));
+    let exports = inventory.all(Kind::POD).iter().filter_map(export_without_backup);
+    readable.chain(plain).chain(exports).collect()
+}
+
+fn export_without_backup(pod: &Item) -> Option<Observation> {
+    if !pod.metadata.labels.contains_key(STACK_LABEL) || !pod.mentions("nfs") {
+        return None;
+    }
+
+    let mut exports = pod.pod().spec.volumes.iter().filter(|volume| volume.nfs.is_some());
+    let export =
+        exports.find(|export| listed(pod, OPTED_OUT_EXPORTS).all(|name| name != export.name))?;
+    Some(at(pod, Risk::NfsNotBackedUp, &format!("the volume {} is on NFS", export.name)))
 }
 
 fn listed<'a>(item: &'a Item, annotation: &str) -> impl Iterator<Item = &'a str> + use<'a> {

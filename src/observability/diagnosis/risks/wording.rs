@@ -175,6 +175,13 @@ pub(super) const ALL: &[Wording] = &[
         command: "sudo clusterd backup enable --relocate 's3://BUCKET?endpoint=URL&credentials=FILE'",
     },
     Wording {
+        risk: Risk::NfsNotBackedUp,
+        summary: "A stack has an NFS volume, which is in no backup",
+        advice: "Back it up on its server. Then give its service `x-clusterd: {backup: \
+                 {PATH-IN-CONTAINER: false}}`, and deploy.",
+        command: "clusterd ctl stack deploy NAME",
+    },
+    Wording {
         risk: Risk::NoVerifiedKit,
         summary: "Only this cluster can open its backups",
         advice: "Without their passwords, the backups cannot be opened once the cluster is lost. \

@@ -48,7 +48,8 @@ pub(in crate::recovery::volumes) async fn back_up(
 
     let mut volumes = Vec::new();
     for volume in LocalVolume::fetch_all(&state.client, claims).await? {
-        // A directory that cannot be measured fails below, where that is reported.
+        // A directory that cannot be inspected or measured fails below, where that is reported.
+        size::note_mounts(state, &volume).await.ok();
         let is_measured = !is_manual && size::is_decisive(state, &volume);
         if !(is_measured && size::measure(state, &volume).await.unwrap_or(false)) {
             volumes.push(volume);

@@ -30,6 +30,7 @@ use crate::model::shared_images::{
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
+use crate::reconcile::get;
 use crate::runtime::images::reference::{canonical_name, with_tag};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::encoding::format::LAYERED_IMAGES;
@@ -88,7 +89,7 @@ impl ImageService {
     async fn parse_push(&self, namespace: &str, parameters: &Parameters) -> Result<Push> {
         let mut namespace_uid = String::new();
         if !namespace.is_empty() {
-            let found = catalog::get::<Namespace>(&*self.client, "", namespace).await?;
+            let found = get::<Namespace>(&*self.client, "", namespace).await?;
             let found = found.ok_or_else(|| Status::not_found(&Namespace::gvr(), namespace))?;
             namespace_uid = found.uid().to_owned();
         }

@@ -32,7 +32,7 @@ use crate::stdx::os::mounts;
 use crate::volume_worker::job::{Origin, SINGLE_FILE};
 
 /// An unfinished restore.
-#[derive(Clone, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Plan {
     token: String,
@@ -44,6 +44,9 @@ struct Plan {
     is_ready: bool,
     /// The record for the replaced files, unless they are kept elsewhere.
     displaced: Option<RetainedData>,
+    /// Whether the target had data. A directory that pods have left empty counts, so that an undo empties it.
+    #[serde(default)]
+    was_intact: bool,
 }
 
 /// Creates the link of a volume, unless it exists.
@@ -163,6 +166,7 @@ pub(super) async fn replace(
     let path = volume.host_path.clone().context("the volume stands for no path")?;
     attach(kubelet, &volume.handle, &path).await?;
 
+    let was_intact = presence::is_intact(&kubelet.volumes.storage_dir.join(&volume.handle))?;
     let is_file = is_single_file(copy)?;
     tokio::fs::create_dir_all(if is_file { store::parent(&path) } else { &path }).await?;
     let target = tokio::fs::canonicalize(&path).await.unwrap_or(path);
@@ -173,7 +177,8 @@ pub(super) async fn replace(
     let place = volume.clone();
     let provenance = store.with_lock(move |store| description::provenance(store, &place)).await?;
     let displaced = displaced.map(|keep| provenance.into_retained(keep, kubelet.clock.now()));
-    let plan = Plan { token: token.to_owned(), target, is_file, work, is_ready: false, displaced };
+    let token = token.to_owned();
+    let plan = Plan { token, target, is_file, work, is_ready: false, displaced, was_intact };
 
     let file = plan_path(store, &volume.handle);
     write_plan(&file, &plan).await?;
@@ -231,8 +236,13 @@ pub(in crate::runtime::volumes) async fn finish_replacement(
 
 async fn retain_former_files(kubelet: &Kubelet, plan: &Plan) -> Result<()> {
     let old = plan.work.join("old");
-    let has_files = !store::entries(&old)?.is_empty();
-    let Some(record) = plan.displaced.clone().filter(|_| has_files) else { return Ok(()) };
+    let Some(record) = plan.displaced.clone() else { return Ok(()) };
+    if store::entries(&old)?.is_empty() {
+        if !plan.was_intact || plan.is_file || !old.try_exists()? {
+            return Ok(());
+        }
+        presence::mark_restored(&old)?;
+    }
 
     let store = &kubelet.volumes.copies;
     let scratch = store.with_lock(Store::new_scratch).await?;
@@ -308,8 +318,7 @@ mod tests {
     fn plan(target: &Path, home: &Path, is_file: bool) -> Plan {
         let work = home.join(".work");
         fs::create_dir_all(work.join("new")).unwrap();
-        let (token, target) = (String::new(), target.to_owned());
-        Plan { token, target, is_file, work, is_ready: true, displaced: None }
+        Plan { target: target.to_owned(), is_file, work, is_ready: true, ..Plan::default() }
     }
 
     #[test]

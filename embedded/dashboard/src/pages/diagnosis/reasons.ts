@@ -254,6 +254,7 @@ const REASONS: Titles = {
   NoSnapshots: "未启用定时快照",
   NoStandbyCopy: "没有备用副本",
   NoUpgradeKey: "升级未校验签名",
+  NfsNotBackedUp: "NFS 存储卷未备份",
   NoVolumeBackups: "未启用存储卷备份",
   OneMaster: "只有一个主节点",
   OnlyAdministrator: "没有个人身份",

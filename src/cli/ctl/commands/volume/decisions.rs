@@ -16,7 +16,7 @@ use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};
 use crate::model::volume_operations::{BACKUPS_PRESENT, claim_condition};
 use crate::object::Value;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -104,12 +104,11 @@ struct BoundPvc {
 impl BoundPvc {
     async fn read(client: &dyn Client, key: &ObjectKey) -> anyhow::Result<Self> {
         let unbound = || Error::NoVolume(key.clone());
-        let claim =
-            objects::get::<PersistentVolumeClaim>(client, &key.namespace, &key.name).await?;
+        let claim = get::<PersistentVolumeClaim>(client, &key.namespace, &key.name).await?;
         let claim = claim.filter(|claim| !volume_name(claim).is_empty()).ok_or_else(unbound)?;
 
         // A PVC can name any volume, so only the volume's own reference proves the binding.
-        let volume = objects::get::<PersistentVolume>(client, "", volume_name(&claim)).await?;
+        let volume = get::<PersistentVolume>(client, "", volume_name(&claim)).await?;
         let volume =
             volume.filter(|volume| claim_uid(volume) == claim.uid()).ok_or_else(unbound)?;
         Ok(Self { claim, volume })

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::model::restore_testing::{LAST_RESTORE, LastRestore};
 use crate::model::volume_operations::{ORPHANS_NAMESPACE, Ownership, VolumeBackup};
 use crate::object::time;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 use crate::stdx::sort::StableSort;
 
 const HEADER: [&str; 9] =
@@ -59,7 +59,7 @@ impl List {
             }
         } else if self.all_namespaces {
             notice!("No backups found.");
-        } else if let Ok(None) = objects::get::<Namespace>(client, "", namespace).await {
+        } else if let Ok(None) = get::<Namespace>(client, "", namespace).await {
             notice!(
                 "Namespace {namespace} does not exist. If it was deleted, create it again to list \
                  its backups."

@@ -6,6 +6,7 @@ use crate::cli::ctl::volumes::objects;
 use crate::client::Client;
 use crate::model::volume_operations::{PASSWORD_KEY, PASSWORD_SECRET};
 use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::reconcile::get;
 
 #[derive(Debug, thiserror::Error)]
 enum PasswordError {
@@ -22,8 +23,7 @@ enum PasswordError {
 }
 
 pub(super) async fn read(client: &dyn Client) -> anyhow::Result<String> {
-    let Some(secret) = objects::get::<Secret>(client, SYSTEM_NAMESPACE, PASSWORD_SECRET).await?
-    else {
+    let Some(secret) = get::<Secret>(client, SYSTEM_NAMESPACE, PASSWORD_SECRET).await? else {
         objects::check_supported(client, SYSTEM_NAMESPACE).await?;
         return Err(PasswordError::NotGenerated.into());
     };

@@ -12,7 +12,7 @@ use crate::cli::ctl::volumes::operations::{self, Operations};
 use crate::cli::ctl::volumes::{claims, objects};
 use crate::client::{Client, Target, WriteOptions};
 use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
-use crate::reconcile::Object;
+use crate::reconcile::{Object, get};
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -238,7 +238,7 @@ impl Summary {
 
 /// Creates the namespace if it is gone, since an operation has to be in the namespace of its PVC.
 async fn ensure_namespace(client: &dyn Client, name: &str) -> anyhow::Result<()> {
-    match objects::get::<Namespace>(client, "", name).await {
+    match get::<Namespace>(client, "", name).await {
         Ok(None) => {}
         Ok(Some(found)) if found.is_deleting() => {
             return Err(NamespaceTerminating(name.to_owned()).into());

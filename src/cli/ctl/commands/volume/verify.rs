@@ -14,7 +14,7 @@ use crate::cli::ctl::volumes::objects;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::model::restore_testing::{RESTORE_TESTED, VERIFY};
 use crate::model::volume_operations::claim_condition;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 
 const REQUESTED: &str = "requested";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,11 +89,10 @@ async fn wait_for_end(
         sleep(POLL_INTERVAL).await;
         let is_overdue = last_progress.elapsed() > PATIENCE;
 
-        let claim =
-            match objects::get::<PersistentVolumeClaim>(client, &key.namespace, &key.name).await {
-                Err(status) if status.code >= 500 && !is_overdue => continue,
-                claim => claim?.ok_or_else(|| Error::NoVolume(key.clone()))?,
-            };
+        let claim = match get::<PersistentVolumeClaim>(client, &key.namespace, &key.name).await {
+            Err(status) if status.code >= 500 && !is_overdue => continue,
+            claim => claim?.ok_or_else(|| Error::NoVolume(key.clone()))?,
+        };
 
         match claim.annotation(VERIFY) {
             None => return Ok(claim),

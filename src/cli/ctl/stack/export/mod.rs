@@ -26,7 +26,7 @@ use super::objects::{self, Stack, parse_name};
 use super::{local_node, variables};
 use crate::cli::ctl::images::docker;
 use crate::cli::ctl::output::{self, notice};
-use crate::cli::ctl::volumes::objects::{get, list};
+use crate::cli::ctl::volumes::objects::list;
 use crate::compose::mounted::Files;
 use crate::compose::names::{external_name, label_value};
 use crate::compose::project::model::Project;
@@ -41,7 +41,7 @@ use crate::model::volume_copies::origin_of;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::meta;
 use crate::object::schema::encode;
-use crate::reconcile::Object;
+use crate::reconcile::{Object, get};
 
 #[derive(Args, Debug)]
 pub(crate) struct Export {

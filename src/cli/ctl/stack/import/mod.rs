@@ -27,14 +27,13 @@ use super::objects::{self, POLL_INTERVAL, Stack};
 use super::{STACK_LABEL, local_node};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::volumes::objects::get;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::compose::names::{external_name, object_name};
 use crate::model::new_volume::{self, IMPORT_NAMESPACE};
 use crate::model::storage::{PvcOrVolume, requested_storage, volume_name};
 use crate::model::volume_operations::IMPORTING;
 use crate::object::{Value, meta};
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 use crate::stdx::encoding::duration;
 use crate::stdx::tasks::blocking::spawn_blocking;
 

@@ -13,7 +13,7 @@ use super::docker;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::stack::objects::POLL_INTERVAL;
-use crate::cli::ctl::volumes::objects::{get, list};
+use crate::cli::ctl::volumes::objects::list;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::model::new_volume::{self, IMPORT_NAMESPACE};
 use crate::model::predicates::is_terminal;
@@ -21,7 +21,7 @@ use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_operations::{BACKUP_SCHEDULE, IMPORTING};
 use crate::object::{Value, meta};
 use crate::reconcile::change::reference_to;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 
 /// The image of the pod that keeps the volume mounted. Every node has this image without a registry.
 const HOLDER_IMAGE: &str = "clusterd/sample:v1";

@@ -19,14 +19,14 @@ use super::objects::{self, Stack, empty_if_unreadable, parse_name};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::past_time::parse_time;
 use crate::cli::ctl::volumes::bound_paths;
-use crate::cli::ctl::volumes::objects::{get, list};
+use crate::cli::ctl::volumes::objects::list;
 use crate::cli::ctl::volumes::operations::Operations;
 use crate::cli::ctl::{prompt, restore};
 use crate::compose::project::normalize::clean;
 use crate::model::stack::command;
 use crate::model::stack::kind::{Revision, Rollback, Stack as StackObject, StackSpec};
 use crate::object::time;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Object, ObjectKey, get};
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
