@@ -1,8 +1,5 @@
 # Objects that every cluster starts with; those that depend on its configuration are built in code.
-# Only a new cluster gets the annotation, because restore tests download backups, which can cost money.
-apiVersion: v1
-kind: Namespace
-metadata: {name: kube-system, annotations: {backup.clusterd.io/restore-test-interval: 7d}}
+{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}
 ---
 {apiVersion: v1, kind: Namespace, metadata: {name: kube-public}}
 ---

@@ -38,7 +38,6 @@ pub(crate) enum Risk {
     NfsNotBackedUp,
     NoVerifiedKit,
     RestoreNotTested,
-    NoRestoreTests,
     MonitoringOff,
     NoAlertReceiver,
     SiteWithoutHttps,

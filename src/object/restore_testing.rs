@@ -1,7 +1,6 @@
 //! The cluster's settings for scheduled restore tests.
 //!
-//! They are annotations of the namespace `kube-system`, and not flags. So they are equal on all masters, only
-//! a new cluster has them from its start, and a release without restore tests ignores them.
+//! They are annotations of the namespace `kube-system`, and not flags. So they are equal on all masters.
 
 use std::time::Duration;
 
@@ -9,9 +8,9 @@ use super::quantity::Quantity;
 use super::schedule::means_off;
 use crate::stdx::encoding::duration;
 
-/// The time between two tests of a PVC, or `off`. Without this annotation, no test is scheduled.
-pub(crate) const INTERVAL: &str = "backup.clusterd.io/restore-test-interval";
-pub(crate) const DEFAULT_INTERVAL: &str = "7d";
+/// The time between two tests of a PVC, or `off`.
+const INTERVAL: &str = "backup.clusterd.io/restore-test-interval";
+const DEFAULT_INTERVAL: &str = "7d";
 /// How much the scheduled tests may download in one calendar month.
 pub(crate) const BUDGET: &str = "backup.clusterd.io/restore-test-budget";
 
@@ -36,7 +35,8 @@ impl Settings {
     pub(crate) fn read<'a>(
         annotation: impl Fn(&str) -> Option<&'a str>,
     ) -> Result<Self, InvalidSetting> {
-        let interval = annotation(INTERVAL).filter(|text| !means_off(text)).map(parse_interval);
+        let interval = annotation(INTERVAL).unwrap_or(DEFAULT_INTERVAL);
+        let interval = (!means_off(interval)).then(|| parse_interval(interval));
         let budget = annotation(BUDGET).map_or(Ok(DEFAULT_BUDGET_BYTES), parse_budget);
         Ok(Self { interval: interval.transpose()?, budget_bytes: budget? })
     }
@@ -64,12 +64,12 @@ mod tests {
     }
 
     #[test]
-    fn tests_are_scheduled_only_on_request() {
+    fn tests_are_weekly_unless_they_are_turned_off() {
         let weekly =
             Settings { interval: Some(Duration::from_secs(604_800)), budget_bytes: 50_000_000_000 };
         assert_eq!(with(INTERVAL, DEFAULT_INTERVAL).unwrap(), weekly);
         assert_eq!(with(INTERVAL, "off").unwrap().interval, None);
-        assert_eq!(with(BUDGET, "1k").unwrap(), Settings { interval: None, budget_bytes: 1000 });
+        assert_eq!(with(BUDGET, "1k").unwrap(), Settings { budget_bytes: 1000, ..weekly });
 
         for [key, value] in
             [[INTERVAL, "weekly"], [INTERVAL, "1s"], [BUDGET, "50GB"], [BUDGET, "-1"]]

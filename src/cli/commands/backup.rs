@@ -10,20 +10,16 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 
 use super::recovery_kit::{self, STANDARD_STREAM};
 use super::shared_settings::{self, repeat_until_done, wait_for_masters};
 use crate::cli::ctl::GlobalFlags;
 use crate::cli::ctl::coverage::Coverage;
 use crate::client::http::Http;
-use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::config::cluster_settings::backups::endpoint::{Command, PATH};
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::backups::settings::Destination;
-use crate::object::restore_testing::{DEFAULT_INTERVAL, INTERVAL};
-use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::object::{Gvr, Status};
+use crate::object::Status;
 
 const USER_AGENT: &str = concat!("clusterd-backup/", env!("CARGO_PKG_VERSION"));
 const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
@@ -98,7 +94,6 @@ async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> an
     eprintln!("Testing {}", destination.location);
     let kit: Kit = send(client, &Command::Enable { destination, may_relocate }).await?;
     recovery_kit::write(file, &kit).context("backups are being turned on, but there is no kit yet: repeat the command with another --file")?;
-    schedule_restore_tests(client).await?;
 
     if let (Some(old), Some(new)) = (&earlier.backups.snapshots, &kit.backups.snapshots)
         && old.location != new.location
@@ -140,17 +135,6 @@ async fn enable(client: &Http, url: &str, file: &Path, may_relocate: bool) -> an
         eprintln!("Backups are on.");
     }
     advise_on_kit(file);
-    Ok(())
-}
-
-/// Turns restore tests on in an upgraded cluster, unless they were turned off on purpose.
-async fn schedule_restore_tests(client: &Http) -> anyhow::Result<()> {
-    let target = Target::object(&Gvr::new("", "v1", "namespaces"), "", SYSTEM_NAMESPACE);
-    if client.get(&target).await?["metadata"]["annotations"][INTERVAL].is_null() {
-        let patch = json!({"metadata": {"annotations": {INTERVAL: DEFAULT_INTERVAL}}});
-        client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
-        eprintln!("Weekly restore tests are on. By default, they download at most 50 GB a month.");
-    }
     Ok(())
 }
 

@@ -84,8 +84,8 @@ impl State {
     /// Returns the settings of scheduled restore tests. A rehearsal has none.
     pub fn test_settings(&self) -> restore_testing::Settings {
         let system = self.namespaces.get("", SYSTEM_NAMESPACE);
-        match restore_testing::Settings::read(|key| system.as_ref()?.annotation(key)) {
-            Ok(settings) if !(self.identity)().is_rehearsal => settings,
+        match system.map(|system| restore_testing::Settings::read(|key| system.annotation(key))) {
+            Some(Ok(settings)) if !(self.identity)().is_rehearsal => settings,
             _ => restore_testing::Settings::default(),
         }
     }
@@ -123,7 +123,7 @@ impl State {
 
     pub fn keep(&self, volume: &Origin, reason: KeepReason) -> Keep {
         let duration = lifetime(reason, self.policy(volume).keep_deleted);
-        let seconds = duration.map(|it| it.as_secs());
+        let seconds = duration.map(|duration| duration.as_secs());
         Keep { origin: volume.clone(), reason, seconds, is_only_copy: false }
     }
 

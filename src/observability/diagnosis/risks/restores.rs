@@ -49,10 +49,6 @@ pub(super) fn assess(inventory: &Inventory, annotations: &Value) -> Vec<Observat
             problem(inventory, claim, interval).map(|problem| Observation { command, ..problem }),
         );
     }
-
-    if interval.is_none() && claims.iter().any(has_backups) {
-        seen.push(Risk::NoRestoreTests.seen("the namespace kube-system sets no interval for them"));
-    }
     seen
 }
 

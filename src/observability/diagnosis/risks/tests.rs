@@ -272,7 +272,7 @@ fn a_backup_is_a_risk_until_it_has_been_restored_lately() {
     assert_eq!(risks(&weekly, lately, "False"), [Risk::RestoreTestFailing]);
     assert_eq!(risks(&weekly, lately, "Unknown"), [Risk::RestoreNotTested]);
     assert_eq!(risks(&weekly, "2030-02-01T00:00:00Z", "True"), [Risk::RestoreNotTested]);
-    assert_eq!(risks(&json!({}), "never", "True"), [Risk::RestoreNotTested, Risk::NoRestoreTests]);
+    assert_eq!(risks(&json!({}), "never", "True"), [Risk::RestoreNotTested]);
 }
 
 #[test]

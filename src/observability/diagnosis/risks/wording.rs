@@ -196,14 +196,6 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl volume verify --help",
     },
     Wording {
-        risk: Risk::NoRestoreTests,
-        summary: "No restore tests are scheduled",
-        advice: "Have each pod's newest backup restored into scratch space once a week. By \
-                 default, those tests download at most 50 GB a month.",
-        command: "clusterd ctl annotate --overwrite namespace kube-system \
-                  backup.clusterd.io/restore-test-interval=7d",
-    },
-    Wording {
         risk: Risk::MonitoringOff,
         summary: "No alert can fire",
         advice: "Remove monitoring from the setting disable, unless another system watches the \

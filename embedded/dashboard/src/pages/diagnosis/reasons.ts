@@ -278,7 +278,6 @@ const REASONS: Titles = {
   BackupsMissing: "备份或快照已丢失",
   RestoreTestFailing: "备份未通过恢复测试",
   RestoreNotTested: "备份未经恢复测试",
-  NoRestoreTests: "未设置定期恢复测试",
   NoVerifiedKit: "恢复包未经验证",
   DataOutsidePvc: "Pod 的数据不在 PVC 上",
   ClaimNotMounted: "Pod 未挂载其 PVC",
