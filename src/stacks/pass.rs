@@ -113,7 +113,7 @@ impl Pass<'_> {
         if is_new {
             *self.memory = Memory::default();
             if stage(stored) == Stage::Preparing
-                && stored.history.last().is_some_and(|it| it.restores_data)
+                && stored.history.last().is_some_and(|last| last.restores_data)
             {
                 data::cancel_restore(scope).await?;
             }

@@ -43,7 +43,8 @@ pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Stat
     hosts.retain(|(_, old)| !old.mounts_declared_volumes || !old.keeps_anonymous_volumes);
 
     let request = ReportRequest::default();
-    let (mut declared, mut anonymous) = (Vec::new(), Vec::new());
+    let mut declared = Vec::new();
+    let mut anonymous = Vec::new();
     for batch in hosts.chunks(CONCURRENT_CALLS_MAX) {
         let reports = join_all(batch.iter().map(|(host, _)| cluster.report(host, &request))).await;
         for ((_, old), report) in batch.iter().zip(reports) {

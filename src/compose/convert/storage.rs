@@ -326,7 +326,7 @@ impl Converter<'_> {
             .cluster
             .claims
             .values()
-            .filter(|it| it.label(STACK_LABEL) == Some(&self.inputs.stack));
+            .filter(|claim| claim.label(STACK_LABEL) == Some(&self.inputs.stack));
         let mut nodes = of_stack.filter_map(|claim| claim.annotation(SELECTED_NODE));
         self.inputs.cluster.nodes.len() > 1
             && (is_placed || nodes.any(|node| Some(node) != self.inputs.local_node.as_deref()))

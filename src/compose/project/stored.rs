@@ -103,8 +103,9 @@ pub(crate) struct Source {
 
 impl Source {
     fn compose_files(&self) -> impl Iterator<Item = PathBuf> {
-        let is_compose_file =
-            |path: &&PathBuf| path.extension().is_some_and(|it| it == "yaml" || it == "yml");
+        let is_compose_file = |path: &&PathBuf| {
+            path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+        };
         let files = self.texts.keys().filter(is_compose_file).chain(&self.options.files);
         files.map(|path| self.options.working_directory.join(path))
     }
@@ -118,7 +119,8 @@ impl Source {
 
     /// Whether a path is below the folder of one of the project's files.
     pub(crate) fn is_above(&self, path: &Path) -> bool {
-        self.compose_files().any(|file| file.parent().is_some_and(|it| path.starts_with(it)))
+        self.compose_files()
+            .any(|file| file.parent().is_some_and(|folder| path.starts_with(folder)))
     }
 
     /// Returns a variable's values. Those in files that the project no longer reads count only if it has no

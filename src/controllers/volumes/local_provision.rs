@@ -111,7 +111,10 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
 
 fn mounts(pod: &CachedPod, path: &Path) -> bool {
     let volumes = pod.decode().and_then(|pod| pod.spec?.volumes).unwrap_or_default();
-    volumes.iter().filter_map(|volume| volume.host_path.as_ref()).any(|it| path == it.path.as_str())
+    volumes
+        .iter()
+        .filter_map(|volume| volume.host_path.as_ref())
+        .any(|source| path == source.path.as_str())
 }
 
 fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {

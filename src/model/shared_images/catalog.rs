@@ -68,7 +68,7 @@ pub(crate) async fn bring_back(client: &dyn Client, images: &[SharedImage]) -> R
             let name = image.pushed_name();
             if catalog
                 .usable_in(&image.namespace)
-                .any(|it| it.id == image.id && it.pushed_name() == name)
+                .any(|listed| listed.id == image.id && listed.pushed_name() == name)
             {
                 continue;
             }

@@ -129,7 +129,7 @@ impl Parts {
         for name in self.secret_names() {
             let secret = objects
                 .iter()
-                .find(|it| it["type"] == SECRET_TYPE && it["metadata"]["name"] == name);
+                .find(|secret| secret["type"] == SECRET_TYPE && secret["metadata"]["name"] == name);
             let part = secret.and_then(|secret| ByteString::deserialize(&secret["data"][KEY]).ok());
             bytes.extend(part.ok_or(PartsError::Damaged(name))?.0);
         }

@@ -27,8 +27,10 @@ impl Deployments {
             let stack = decode(&entry.value).unwrap_or_default();
             let mut history = stack["status"]["history"].as_array().into_iter().flatten();
             let success = history.rfind(|revision| revision["outcome"] == "Succeeded");
-            revisions
-                .extend(success.and_then(|it| Some((entry.key.clone(), it["number"].as_u64()?))));
+            revisions.extend(
+                success
+                    .and_then(|revision| Some((entry.key.clone(), revision["number"].as_u64()?))),
+            );
         }
         Self(revisions)
     }

@@ -24,8 +24,9 @@ pub(super) fn is_wanted(state: &State, volume: &LocalVolume) -> bool {
 /// Whether the size decides about a volume's backups. One that has backups keeps them, however it grows.
 pub(super) fn is_decisive(state: &State, volume: &LocalVolume) -> bool {
     let Some(path) = &volume.origin.host_path else { return false };
-    let copies =
-        state.catalog.copies(&volume.origin.namespace, &|it| it.host_path.as_ref() == Some(path));
+    let copies = state
+        .catalog
+        .copies(&volume.origin.namespace, &|origin| origin.host_path.as_ref() == Some(path));
     !state.is_listing() && !has_choice(&volume.claim) && !copies.iter().any(|copy| copy.is_backup())
 }
 

@@ -136,7 +136,7 @@ fn restarts_after_boot(model: &PodModel, has_other_node: bool) -> bool {
 /// The successor of such a pod would wait for this node, and lack the files and the log of its container.
 fn is_stack_pod_with_data(model: &PodModel) -> bool {
     let mut volumes = model.spec().volumes.iter().flatten();
-    let has_data = volumes.any(|it| it.persistent_volume_claim.is_some());
+    let has_data = volumes.any(|volume| volume.persistent_volume_claim.is_some());
     model.pod.label(STACK_LABEL).is_some()
         && (has_data || claims::of_pod(&model.pod).next().is_some())
 }

@@ -32,7 +32,8 @@ impl Heritage {
         attempts: &BTreeMap<String, Vec<Container>>,
     ) -> Option<Self> {
         let list = attempts.get(unit.name()).filter(|_| anonymous::is_main(model, unit))?;
-        let stopped = list.iter().rfind(|it| matches!(it.state, State::Exited { .. }))?.clone();
+        let stopped =
+            list.iter().rfind(|container| matches!(container.state, State::Exited { .. }))?.clone();
         let unstarted = list.last().filter(|last| last.state == State::Created);
         Some(Self { stopped, unstarted: unstarted.map(|container| container.id.clone()) })
     }

@@ -119,7 +119,7 @@ impl PodRegistry {
     pub(crate) fn is_stopping(&self, pod: &core::Pod) -> bool {
         let states = self.states.lock();
         is_terminal(pod)
-            || states.get(pod.uid()).is_some_and(|it| it.request.lock().termination.is_some())
+            || states.get(pod.uid()).is_some_and(|state| state.request.lock().termination.is_some())
     }
 
     /// Whether a pod has a worker, without which it cannot be stopped.

@@ -43,7 +43,8 @@ pub(super) fn volume_to_follow(
 
 /// Whether `pod` is the next version of `user`, and starts before that stops.
 fn gives_way(user: &impl Object, pod: &Pod) -> bool {
-    let [old, new] = [user.controller(), pod.controller()].map(|owner| owner.map(|it| &it.uid));
+    let [old, new] =
+        [user.controller(), pod.controller()].map(|owner| owner.map(|reference| &reference.uid));
     old != new && pod.annotation(STARTS_FIRST).is_some()
 }
 

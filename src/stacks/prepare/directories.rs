@@ -40,7 +40,7 @@ impl Preparation<'_> {
             .live
             .claims
             .iter()
-            .filter(|it| is_host_path(meta::name(it)) && !meta::is_deleting(it))
+            .filter(|claim| is_host_path(meta::name(claim)) && !meta::is_deleting(claim))
         {
             claims
                 .entry(annotation(claim, SELECTED_NODE))
@@ -68,7 +68,7 @@ impl Preparation<'_> {
             let mut left = Vec::from_iter(claims.keys().copied());
             left.retain(|path| {
                 found.get(*path) == Some(&true)
-                    && !wanted.iter().any(|it| Path::new(path).starts_with(it))
+                    && !wanted.iter().any(|outer| Path::new(path).starts_with(outer))
             });
 
             for &path in wanted.iter().filter(|path| found.get(**path) != Some(&true)) {
@@ -87,8 +87,9 @@ impl Preparation<'_> {
 
             // The PVC of a path that the user has given up and removed would only raise alerts.
             let is_bound = |path: &str| {
-                let mut bound = self.live.workloads().flat_map(|it| bound_paths(it).into_values());
-                wanted.contains(path) || bound.any(|it| it == path)
+                let mut bound =
+                    self.live.workloads().flat_map(|workload| bound_paths(workload).into_values());
+                wanted.contains(path) || bound.any(|other| other == path)
             };
             let abandoned =
                 claims.iter().filter(|(path, _)| !found.contains_key(**path) && !is_bound(path));

@@ -131,7 +131,9 @@ fn describe_data(stack: &Stack, record: &Record, found: &mut Acceptance) {
     found.changes.extend(stack.spec.restore().map(|restore| restore.description.clone()));
 
     // Data that one of its services wants backed up is backed up.
-    for (claim, &is_wanted) in record.services.values().flat_map(|it| &it.workload.backup_choices) {
+    for (claim, &is_wanted) in
+        record.services.values().flat_map(|service| &service.workload.backup_choices)
+    {
         *found.backup_choices.entry(claim.clone()).or_default() |= is_wanted;
     }
 }

@@ -194,9 +194,10 @@ impl Preparation<'_> {
         let scope = self.scope();
         loop {
             let live = Live::read(scope, &[]).await?;
-            let running = Vec::from_iter(
-                live.workloads().filter(|it| meta::is_deleting(it) || !live.has_finished(it)),
-            );
+            let running =
+                Vec::from_iter(live.workloads().filter(|workload| {
+                    meta::is_deleting(workload) || !live.has_finished(workload)
+                }));
             let stopping = stopping::next(&running, &live, scope.context.clock.now());
             for workload in stopping.due {
                 execute::delete(&self.author, workload).await?;

@@ -96,7 +96,8 @@ pub(crate) fn bind_isolated(source: &Path, target: &Path) -> io::Result<()> {
 /// it, mounted.
 pub(crate) fn containers_using(path: &Path) -> io::Result<Vec<String>> {
     let own = own()?;
-    let containing = own.iter().filter_map(|it| Some((it, path.strip_prefix(&it.point).ok()?)));
+    let containing =
+        own.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.point).ok()?)));
     let (containing, below) = containing
         .max_by_key(|(mount, _)| mount.point.as_os_str().len())
         .ok_or_else(|| io::Error::other(format!("{} is on no file system", path.display())))?;

@@ -111,7 +111,7 @@ impl Run {
         let is_held = || {
             operations
                 .get_by_key(&self.operation.key())
-                .is_some_and(|it| it.annotation(WAIT).is_some())
+                .is_some_and(|current| current.annotation(WAIT).is_some())
         };
         if !is_held() {
             return Ok(());

@@ -26,9 +26,9 @@ pub(in crate::recovery::volumes) fn backed_up_with(
     let failing = state.failing_paths.lock();
     let is_failing = |volume: &LocalVolume| failing.contains_key(&volume.origin.handle);
 
-    let wanted = unit.beside(volume).filter(|it| {
-        it.origin.claim == volume.origin.claim
-            || !(it.is_opted_out() || is_failing(it) || is_failing(volume))
+    let wanted = unit.beside(volume).filter(|member| {
+        member.origin.claim == volume.origin.claim
+            || !(member.is_opted_out() || is_failing(member) || is_failing(volume))
     });
     wanted.map(|member| member.claim.key()).collect()
 }
@@ -110,7 +110,10 @@ async fn back_up_together(
     }
     backups.truncate(origins.len());
     state.catalog.add(&backups);
-    state.failing_paths.lock().retain(|handle, _| origins.iter().all(|it| it.handle != *handle));
+    state
+        .failing_paths
+        .lock()
+        .retain(|handle, _| origins.iter().all(|origin| origin.handle != *handle));
 
     if let Some(discovery) = doubt {
         if !backups.iter().all(|backup| backup.was_read_back) {

@@ -78,7 +78,7 @@ impl Holders {
 
     fn of(&self, image: &ImageId) -> Option<&String> {
         let mut all = self.0.iter();
-        all.find(|(_, images)| images.as_ref().is_some_and(|it| it.contains(image)))
+        all.find(|(_, images)| images.as_ref().is_some_and(|held| held.contains(image)))
             .map(|(node, _)| node)
     }
 
@@ -93,7 +93,8 @@ impl Holders {
 
         let handle = handle_of(&image.id);
         let backups = state.catalog.image_backups();
-        let Some(backup) = backups.iter().find(|it| it.origin.handle == handle && !it.is_damaged)
+        let Some(backup) =
+            backups.iter().find(|backup| backup.origin.handle == handle && !backup.is_damaged)
         else {
             let is_unknown = self.0.is_empty() || self.0.values().any(Option::is_none);
             return if is_unknown { Ok(false) } else { Err(Error::ImageLost(image.name.clone())) };
@@ -221,15 +222,15 @@ pub(super) async fn expired(state: &State, hidden: &[Backup]) -> Result<Vec<Stri
     }
 
     let present =
-        BTreeSet::from_iter(listed(&*state.client).await?.iter().map(|it| handle_of(&it.id)));
+        BTreeSet::from_iter(listed(&*state.client).await?.iter().map(|image| handle_of(&image.id)));
     let is_expired = |backup: &&Backup| {
         let handle = &backup.origin.handle;
         let is_old =
             state.clock.is_settled() && state.clock.now().duration_since(backup.time) > LIFETIME;
         (is_old && !present.contains(handle))
-            || backups
-                .iter()
-                .any(|it| it.origin.handle == *handle && it.time > backup.time && !it.is_damaged)
+            || backups.iter().any(|later| {
+                later.origin.handle == *handle && later.time > backup.time && !later.is_damaged
+            })
     };
     Ok(backups.iter().filter(is_expired).map(|backup| backup.id.clone()).collect())
 }

@@ -58,7 +58,8 @@ async fn clean_up_forever(
             }
         }
 
-        let has_earlier = catalog.images.iter().any(|it| it.is_earlier() || is_retained(it));
+        let has_earlier =
+            catalog.images.iter().any(|image| image.is_earlier() || is_retained(image));
         tokio::select! {
             changed = catalog_changes.changed() => changed?,
             changed = namespace_changes.changed() => changed?,

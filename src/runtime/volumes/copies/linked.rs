@@ -85,10 +85,13 @@ pub(in crate::runtime) fn has_lost_data(storage: &Path, path: &Path) -> bool {
 /// Returns the mount points below a path that are in no copy, because no volume stands for them.
 pub(super) fn mounted_inside(storage: &Path, path: &Path) -> Result<Vec<PathBuf>> {
     let Ok(path) = path.canonicalize() else { return Ok(Vec::new()) };
-    let covered = Vec::from_iter(links(storage)?.iter().filter_map(|it| it.canonicalize().ok()));
+    let covered =
+        Vec::from_iter(links(storage)?.iter().filter_map(|link| link.canonicalize().ok()));
 
     let points = mounts::own()?.into_iter().map(|mount| mount.point);
-    Ok(points.filter(|it| it.starts_with(&path) && *it != path && !covered.contains(it)).collect())
+    Ok(points
+        .filter(|point| point.starts_with(&path) && *point != path && !covered.contains(point))
+        .collect())
 }
 
 fn is_single_file(copy: &Path) -> Result<bool> {
@@ -109,7 +112,8 @@ pub(super) async fn check_replaceable(
     };
 
     if path.metadata()?.dev() != copy.metadata()?.dev() {
-        let (needed, room) = (space::measure(path.clone()).await?, space::room(kubelet).await?);
+        let needed = space::measure(path.clone()).await?;
+        let room = space::room(kubelet).await?;
         ensure!(
             needed <= room,
             "the node has no room to keep the {} MiB that {} has now: free some space",
@@ -118,7 +122,8 @@ pub(super) async fn check_replaceable(
         );
     }
 
-    let (copy, stopping) = (copy.to_owned(), stopping.to_vec());
+    let copy = copy.to_owned();
+    let stopping = stopping.to_vec();
     let pods = kubelet.workers.active_pods();
     run_on_blocking_thread(move || {
         let shown = path.display();
@@ -196,7 +201,8 @@ fn plan_path(store: &Store, handle: &str) -> PathBuf {
 }
 
 async fn write_plan(file: &Path, plan: &Plan) -> Result<()> {
-    let (file, plan) = (file.to_owned(), plan.clone());
+    let file = file.to_owned();
+    let plan = plan.clone();
     run_on_blocking_thread(move || store::write_record(&file, &plan)).await
 }
 
@@ -293,7 +299,7 @@ impl Plan {
             fs::remove_dir(&self.target)?;
         } else if !self.is_file {
             copy_access(&self.target, old)?;
-            for entry in store::entries(&self.target)?.iter().filter(|it| **it != self.work) {
+            for entry in store::entries(&self.target)?.iter().filter(|entry| **entry != self.work) {
                 fs::rename(entry, old.join(entry.strip_prefix(&self.target)?))?;
             }
         }
@@ -304,7 +310,8 @@ impl Plan {
 }
 
 fn copy_access(from: &Path, to: &Path) -> Result<()> {
-    let (wanted, present) = (from.metadata()?, to.metadata()?);
+    let wanted = from.metadata()?;
+    let present = to.metadata()?;
     if (wanted.uid(), wanted.gid()) != (present.uid(), present.gid()) {
         chown(to, Some(wanted.uid()), Some(wanted.gid()))?;
     }

@@ -64,7 +64,7 @@ pub(super) async fn promote(
         }
     }
 
-    let (bound, set) = set.into_iter().partition(|it| it.member.volume.host_path.is_some());
+    let (bound, set) = set.into_iter().partition(|entry| entry.member.volume.host_path.is_some());
     replace_host_paths(kubelet, bound, &token).await?;
 
     let now = kubelet.clock.now();

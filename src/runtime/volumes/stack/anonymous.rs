@@ -62,7 +62,9 @@ pub(in crate::runtime) async fn add_mounts(
     let mount_points = kubelet.config.pod_dir(model.pod.uid()).join("volume-subpaths").join(VOLUME);
     for (number, (target, is_filled)) in targets.into_iter().enumerate() {
         let source = mount_points.join(number.to_string());
-        let (root, directory, mount_point) = (root.clone(), directory_for(&target), source.clone());
+        let root = root.clone();
+        let directory = directory_for(&target);
+        let mount_point = source.clone();
         run_on_blocking_thread(move || Ok(host::mount_sub_path(&root, &directory, &mount_point)?))
             .await?;
 
@@ -102,7 +104,7 @@ async fn targets(
     spec: &ContainerSpec,
 ) -> Result<BTreeSet<(PathBuf, bool)>> {
     let covered =
-        BTreeSet::from_iter(spec.mounts.iter().map(|it| normalize_mount_target(&it.target)));
+        BTreeSet::from_iter(spec.mounts.iter().map(|mount| normalize_mount_target(&mount.target)));
     let declared = pod.kubelet.engine().declared_volumes(&spec.image).await?;
     let declared = declared.iter().map(|path| normalize_mount_target(path));
     let mut targets = BTreeSet::from_iter(
@@ -115,9 +117,10 @@ async fn targets(
         .volumes
         .iter()
         .flatten()
-        .filter(|it| claims::stands_for_anonymous(&pod.model.pod, it))
+        .filter(|volume| claims::stands_for_anonymous(&pod.model.pod, volume))
     {
-        let mounts = unit.spec.volume_mounts.iter().flatten().filter(|it| it.name == volume.name);
+        let mounts =
+            unit.spec.volume_mounts.iter().flatten().filter(|mount| mount.name == volume.name);
         let is_filled = populate::is_to_be_filled(pod.model, &volume.name);
         targets.extend(mounts.map(|mount| (normalize_mount_target(&mount.mount_path), is_filled)));
     }
@@ -204,7 +207,7 @@ fn owner_of(pod: &impl Object) -> Option<String> {
 fn holder_of(pod: StackPod<'_>, claim: &PersistentVolumeClaim) -> Holder {
     let StackPod { kubelet, model, .. } = pod;
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-    let records = kubelet.volumes.records.filter(|it| Some(it.name.as_str()) == volume);
+    let records = kubelet.volumes.records.filter(|record| Some(record.name.as_str()) == volume);
     let neighbours = kubelet.pods.list(model.pod.namespace());
 
     let holders = records.iter().filter(|record| record.volume == VOLUME).map(|record| {
@@ -224,14 +227,15 @@ fn holder_of(pod: StackPod<'_>, claim: &PersistentVolumeClaim) -> Holder {
 fn is_alone(pod: StackPod<'_>) -> bool {
     let own = &*pod.model.pod;
     let others = pod.kubelet.workers.active_pods();
-    !others
-        .iter()
-        .any(|it| it.uid() != own.uid() && !it.is_deleting() && owner_of(&**it) == owner_of(own))
+    !others.iter().any(|other| {
+        other.uid() != own.uid() && !other.is_deleting() && owner_of(&**other) == owner_of(own)
+    })
 }
 
 /// Notes that the node has data which release 0.4.0 would hide. The mark's time is that of the last use.
 async fn mark_for_rollback(pod: StackPod<'_>) -> Result<()> {
-    let Some(VolumeBackend::LocalPath { handle, .. }) = pod.record(VOLUME).map(|it| it.source)
+    let Some(VolumeBackend::LocalPath { handle, .. }) =
+        pod.record(VOLUME).map(|record| record.source)
     else {
         return Ok(());
     };

@@ -96,8 +96,8 @@ fn parking_places(kubelet: &Kubelet) -> [PathBuf; 2] {
 /// Returns the names of the PVCs to which the pod's parked data may belong.
 fn possible_claims(model: &PodModel) -> impl Iterator<Item = String> {
     let sources = model.spec().volumes.iter().flatten();
-    let named =
-        sources.filter_map(|it| Some(it.persistent_volume_claim.as_ref()?.claim_name.clone()));
+    let named = sources
+        .filter_map(|source| Some(source.persistent_volume_claim.as_ref()?.claim_name.clone()));
     named.chain(claims::anonymous_name_of(&model.pod))
 }
 
@@ -138,13 +138,15 @@ fn is_temporary(model: &PodModel, mount: &HostMount) -> bool {
     let mut volumes = model.spec().volumes.iter().flatten();
     let is_source = |name: &str| mount.source.ends_with(format!("kubernetes.io~empty-dir/{name}"));
     mount.is_volume
-        || volumes.any(|it| claims::stands_for_anonymous(&model.pod, it) && is_source(&it.name))
+        || volumes.any(|volume| {
+            claims::stands_for_anonymous(&model.pod, volume) && is_source(&volume.name)
+        })
 }
 
 fn park_directory(source: &Path, places: &[PathBuf; 2]) -> Result<()> {
     if !source.try_exists()?
         || source.join(MOVED_NOTE).try_exists()?
-        || places.iter().any(|it| it.exists())
+        || places.iter().any(|place| place.exists())
     {
         return Ok(());
     }
@@ -198,12 +200,13 @@ async fn inherit(kubelet: &Kubelet, groups: &[PathBuf; 2], heir: &str) -> Result
     for owner in [store::entries(&groups[0])?, store::entries(&groups[1])?].concat() {
         let uid = owner.file_name().unwrap_or_default().to_string_lossy();
         let containers = kubelet.engine().list(labels::POD_UID, &uid).await?;
-        let is_in_use = containers.iter().any(|it| matches!(it.state, State::Running { .. }))
-            || kubelet
-                .workers
-                .active_pods()
-                .iter()
-                .any(|pod| pod.uid() == uid && !pod.is_deleting());
+        let is_in_use =
+            containers.iter().any(|container| matches!(container.state, State::Running { .. }))
+                || kubelet
+                    .workers
+                    .active_pods()
+                    .iter()
+                    .any(|pod| pod.uid() == uid && !pod.is_deleting());
         if is_in_use {
             continue;
         }
@@ -286,7 +289,9 @@ async fn move_in(
 /// Renames a directory to a path in a volume, which pods may change meanwhile. Files that are there are set
 /// aside. Returns false if the volume is on another disk.
 async fn put(directory: &Path, root: &Path, inside: &Path) -> Result<bool> {
-    let (directory, root, inside) = (directory.to_owned(), root.to_owned(), inside.to_owned());
+    let directory = directory.to_owned();
+    let root = root.to_owned();
+    let inside = inside.to_owned();
     run_on_blocking_thread(move || {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut parent = rustix::fs::open(&root, flags, Mode::empty())?;
@@ -328,7 +333,9 @@ pub(in crate::runtime) fn protect_running(
         return;
     }
 
-    let (shared, model, stop) = (kubelet.clone(), model.clone(), stop.clone());
+    let shared = kubelet.clone();
+    let model = model.clone();
+    let stop = stop.clone();
     let shutdown = kubelet.tasks.stop_token();
     let work = async move {
         let mut retry = Retry::new(BACKOFF);

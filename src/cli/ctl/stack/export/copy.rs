@@ -30,14 +30,14 @@ pub(super) async fn mounted_directory(pods: &[&Pod], claim: &str) -> Result<Opti
     let mut mounts = pods.iter().filter(|pod| pods::is_running(pod)).filter_map(|pod| {
         let spec = pod.spec.as_ref()?;
         let mut volumes = spec.volumes.iter().flatten();
-        let volume = volumes.find(|it| {
-            it.persistent_volume_claim.as_ref().is_some_and(|it| it.claim_name == claim)
+        let volume = volumes.find(|volume| {
+            volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
         })?;
 
         let mut mounts = spec.containers.first()?.volume_mounts.iter().flatten();
         Some((
             container_id(pod)?,
-            mounts.find(|it| it.name == volume.name && it.sub_path.is_none())?,
+            mounts.find(|mount| mount.name == volume.name && mount.sub_path.is_none())?,
         ))
     });
 
@@ -88,7 +88,8 @@ pub(super) async fn at_one_time(
     }
 
     let work = tempfile::TempDir::new_in(folder)?;
-    let (mut sent, mut replicas) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut replicas = Vec::new();
     for (index, directory) in sources.values().enumerate() {
         let [scratch, replica] =
             ["scratch", "copy"].map(|name| work.path().join(format!("{name}-{index}")));

@@ -101,7 +101,11 @@ impl Export {
         notice!(
             "It has the stack's passwords and keys, so only its owner can read it. Copy it with `cp -a` or `tar`."
         );
-        if object.status.latest_accepted().is_some_and(|it| it.outcome != Outcome::Succeeded) {
+        if object
+            .status
+            .latest_accepted()
+            .is_some_and(|latest| latest.outcome != Outcome::Succeeded)
+        {
             notice!(
                 "Warning: the exported revision has not succeeded; `ctl stack rollback` goes back to one that has"
             );
@@ -154,7 +158,7 @@ impl Source<'_> {
             .objects
             .iter()
             .map(meta::name)
-            .chain(self.record.external.iter().map(|it| &*it.name));
+            .chain(self.record.external.iter().map(|external| &*external.name));
         let mut wanted = BTreeSet::from_iter(named.map(str::to_owned));
         for service in self.record.services.keys() {
             // The first PVC may be that of a replica which is long gone.
@@ -300,7 +304,8 @@ impl Source<'_> {
         project: &Project,
         document: &mut serde_json::Value,
     ) -> Result<()> {
-        let (client, namespace) = (&self.stack.session.http, self.stack.namespace);
+        let client = &self.stack.session.http;
+        let namespace = self.stack.namespace;
         for (section, all) in [("secrets", &project.secrets), ("configs", &project.configs)] {
             for (key, data) in all {
                 if let Some(file) = &data.file {

@@ -102,8 +102,9 @@ impl Leftovers {
             let volume = &project.volumes[*key];
             let own_name = volume.name.clone().or(volume.external.then(|| (*key).to_owned()));
             let projects = [containers.project.as_str(), stack.name, &project.name_in_compose];
-            let mut names =
-                projects.iter().map(|it| own_name.clone().unwrap_or_else(|| format!("{it}_{key}")));
+            let mut names = projects
+                .iter()
+                .map(|project| own_name.clone().unwrap_or_else(|| format!("{project}_{key}")));
 
             if let Some(name) = names.find(|name| present.contains(name.as_str())) {
                 let source = Source {
@@ -169,7 +170,9 @@ impl Leftovers {
             return Ok(());
         };
         transfers.retain(|claim, transfer| {
-            present.get(claim).is_none_or(|it| is_first && transfer.is_newer(&containers, it))
+            present
+                .get(claim)
+                .is_none_or(|present| is_first && transfer.is_newer(&containers, present))
         });
 
         let sources = transfers.values().flat_map(|transfer| &transfer.sources);
@@ -180,7 +183,7 @@ impl Leftovers {
             let shared = container.mounts.iter().filter(|mount| {
                 mount.is_writable
                     && may_hold_data(&mount.source)
-                    && bound.iter().any(|it| mount.source == Path::new(it))
+                    && bound.iter().any(|path| mount.source == Path::new(path))
             });
             lines.extend(shared.map(|it| {
                 format!(

@@ -186,7 +186,9 @@ impl Cluster {
         let is_whole = |copy: &BackupSpec| {
             let mut others = copy.companions.iter().filter(|other| all.contains(other.as_str()));
             copy.kind == BackupKind::Deleted
-                || others.all(|other| copies().any(|it| it.claim == *other && it.time == copy.time))
+                || others.all(|other| {
+                    copies().any(|sibling| sibling.claim == *other && sibling.time == copy.time)
+                })
         };
         let rank = |copy: &&BackupSpec| {
             (copy.ownership != Ownership::Foreign, !copy.other_branch, is_whole(copy), copy.time)
@@ -239,7 +241,8 @@ impl Cluster {
                 Some("it is the project's folder")
             } else if self.is_shared(wish.stack, path, &item.node) {
                 Some("another stack uses it")
-            } else if self.hides_other_claims && !source.is_some_and(|it| it.is_above(path)) {
+            } else if self.hides_other_claims && !source.is_some_and(|source| source.is_above(path))
+            {
                 Some("a stack that you cannot see may use it")
             } else {
                 None
@@ -265,7 +268,7 @@ impl Cluster {
             self.claims.iter().filter(|claim| claim.label(STACK_LABEL) != Some(stack));
         let others = of_namespace
             .chain(&self.other_claims)
-            .filter(|it| it.annotation(SELECTED_NODE) == Some(node));
+            .filter(|claim| claim.annotation(SELECTED_NODE) == Some(node));
         others
             .filter_map(host_path_of)
             .any(|other| other.starts_with(path) || path.starts_with(other))
@@ -298,8 +301,9 @@ impl Cluster {
         items: &[Item],
         wanted: Option<&str>,
     ) -> Result<BTreeMap<String, String>> {
-        let mut moves =
-            BTreeMap::from_iter(items.iter().map(|it| (it.former_node.clone(), it.node.clone())));
+        let mut moves = BTreeMap::from_iter(
+            items.iter().map(|item| (item.former_node.clone(), item.node.clone())),
+        );
         let local_node = record.spec.as_ref().and_then(|spec| spec.local_node.as_ref());
         for workload in record.services.values().map(|service| &service.workload) {
             let is_local = workload.needs_local_files || workload.needs_local_image;
@@ -319,8 +323,9 @@ impl Cluster {
         let times = items.iter().filter(|item| item.is_restored()).map(|item| {
             let condition =
                 self.claim(&item.claim).and_then(|claim| claim_condition(claim, BACKED_UP));
-            let checked =
-                condition.and_then(|it| it.last_probe_time.as_ref()).filter(|_time| newest);
+            let checked = condition
+                .and_then(|condition| condition.last_probe_time.as_ref())
+                .filter(|_time| newest);
             item.copy.as_ref().map(|copy| copy.time).max(checked.map(|time| time.0))
         });
         times.max()?

@@ -21,7 +21,8 @@ pub(super) struct Version {
 
 impl Version {
     async fn of_history(stack: &Stack<'_>, revision: &Revision) -> Result<Self> {
-        let (client, namespace) = (&stack.session.http, stack.namespace);
+        let client = &stack.session.http;
+        let namespace = stack.namespace;
         let record = revision.record.clone().unwrap_or_default().read(client, namespace).await?;
         let data = match &revision.private_data {
             Some(parts) => Some(parts.read(client, namespace).await?),
@@ -69,19 +70,20 @@ impl Version {
         let last_replacement = replaced.map(|copy| copy.spec.time).max();
 
         // One that was overtaken or refused may have replaced data, too.
-        let position = history.iter().rposition(|it| {
-            let began = time::parse(&it.time).unwrap_or_default();
-            it.restores_data && (it.record.is_some() || last_replacement >= Some(began))
+        let position = history.iter().rposition(|revision| {
+            let began = time::parse(&revision.time).unwrap_or_default();
+            revision.restores_data && (revision.record.is_some() || last_replacement >= Some(began))
         });
         let position = position.context("--undo: the stack's history has no restore")?;
         let attempts = history[..position].iter().rev();
-        let attempts =
-            attempts.take_while(|it| it.restores_data && it.outcome != Outcome::Succeeded);
+        let attempts = attempts.take_while(|revision| {
+            revision.restores_data && revision.outcome != Outcome::Succeeded
+        });
         let position = position - attempts.count();
 
         let before = history[..position]
             .iter()
-            .rfind(|it| it.outcome == Outcome::Succeeded && it.record.is_some());
+            .rfind(|revision| revision.outcome == Outcome::Succeeded && revision.record.is_some());
         let before =
             before.context("--undo: the history has no revision from before the restore")?;
         let since = time::parse(&history[position].time).unwrap_or_default();
