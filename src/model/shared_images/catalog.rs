@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use serde::Deserialize;
 
 use super::{ImageId, SharedImage, UserKey};
 use crate::client::{Client, SharedClient, Target, WriteOptions};

@@ -10,7 +10,6 @@ use serde_json::json;
 use super::request::parse_claim;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::prompt;
-use crate::cli::ctl::volumes::objects;
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::model::storage::{claim_uid, volume_name};
 use crate::model::volume_copies::{DISCARD_BRANCHES, EXPECTED_BACKUPS, recorded_lineage};

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep};
 use super::request::parse_claim;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::volumes::claims::bound_claims;
-use crate::cli::ctl::volumes::objects;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::model::restore_testing::{RESTORE_TESTED, VERIFY};
 use crate::model::volume_operations::claim_condition;
