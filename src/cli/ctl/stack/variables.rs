@@ -102,7 +102,15 @@ fn replaced_values(stored: &Variables, source: &Source) -> Edits {
     let names = gone.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name));
 
     let new_value = |name: &str| source.values(name).first().map(|value| (*value).to_owned());
-    names.map(|name| (name.to_owned(), new_value(name))).collect()
+    let mut replaced = Edits::from_iter(names.map(|name| (name.to_owned(), new_value(name))));
+
+    // A stored `env_file` may still have the former value of a variable that the project uses too.
+    for (name, value) in &source.variables.project {
+        if stored.project.get(name).is_some_and(|former| former != value) {
+            replaced.insert(name.clone(), Some(value.clone()));
+        }
+    }
+    replaced
 }
 
 /// A variable that a running service gets from its Secret.
