@@ -75,6 +75,8 @@ pub(crate) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
 
 /// On the ServiceAccount of `ctl access grant`: when its token expires.
 pub(crate) const ACCESS_EXPIRES: &str = "clusterd.io/access-expires";
+/// On the same ServiceAccount, with the value `true`: it may write although its namespace is not confined.
+pub(crate) const ACCESS_UNCONFINED: &str = "clusterd.io/access-unconfined";
 
 /// Sends the requests for a target port to another port of the pods of one revision. It is written as
 /// `REVISION:TARGET=PORT`, and lets two versions that listen on different ports serve together.

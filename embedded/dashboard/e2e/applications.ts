@@ -197,7 +197,10 @@ export const APPLICATION_STEPS: Record<string, (page: Page) => Promise<void>> = 
   "application: grant access, use it and revoke it": async (page) => {
     await visit(page, "/ui/access?namespace=journal");
     const editor = await grant(page, "robin", "edit");
-    ctl(`--kubeconfig ${editor} create configmap from-robin`);
+    const write = () => ctl(`--kubeconfig ${editor} create configmap from-robin`);
+    assert.throws(write, /not confined/);
+    ctl("annotate sa journal.robin -n clusterd-access clusterd.io/access-unconfined=true");
+    write();
     assert.throws(() => ctl(`--kubeconfig ${editor} get pods -n default`), /orbidden/);
     assert.match(ctl("access ls"), /journal +robin +edit +\S+ \(in (29|30)d/);
 

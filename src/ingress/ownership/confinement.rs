@@ -2,6 +2,8 @@
 //!
 //! Only a user with a cluster-wide permission can change what confines a namespace. So even a tenant that is
 //! bound to `cluster-admin` within the namespace cannot lift it. `confined_routes` has the rule for routes.
+//!
+//! A grant writes only while its namespace is confined, unless the administrator has exempted the grant.
 
 use std::sync::Arc;
 
@@ -18,6 +20,7 @@ use crate::model::confinement_rules::{
     LEVEL_VERSION_LABEL, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
     has_label,
 };
+use crate::object::annotations::ACCESS_UNCONFINED;
 use crate::object::status::Result;
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Value, meta};
@@ -27,6 +30,7 @@ const CONFINED: [&str; 3] = ["metadata", "labels", LABEL];
 const ALLOWED: [&str; 3] = ["metadata", "annotations", ALLOW_ANNOTATION];
 const LEVEL: [&str; 3] = ["metadata", "labels", POD_SECURITY];
 const LEVEL_VERSION: [&str; 3] = ["metadata", "labels", LEVEL_VERSION_LABEL];
+const EXEMPTION: [&str; 3] = ["metadata", "annotations", ACCESS_UNCONFINED];
 /// The most existing pods, and the most existing Services, that the confinement of a namespace warns about.
 const WARNINGS_MAX: usize = 10;
 
@@ -72,6 +76,19 @@ impl Confinement {
         Err(request.forbidden(
             "only an administrator of the cluster can change the confinement of a namespace",
         ))
+    }
+
+    /// Returns the name of the grantee who makes a request, if the grant needs a confinement that its
+    /// namespace lacks.
+    fn grantee_without_confinement<'a>(&self, request: &'a Request) -> Option<&'a str> {
+        let Attributes { user, namespace, .. } = &request.attributes;
+        let account = user.name.strip_prefix("system:serviceaccount:")?;
+        let account = account.strip_prefix(GRANTEES_NAMESPACE)?.strip_prefix(':')?;
+        let name = account.strip_prefix(namespace.as_str())?.strip_prefix('.')?;
+
+        let stored = self.objects.get("serviceaccounts", "", GRANTEES_NAMESPACE, account);
+        let is_exempt = stored.is_some_and(|stored| meta::text(&stored, &EXEMPTION) == "true");
+        (!is_exempt && !is_confined(&*self.objects, namespace)).then_some(name)
     }
 
     /// Returns a warning for each existing pod and Service that would now be refused.
@@ -163,6 +180,15 @@ impl Plugin for Confinement {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
+        if let Some(name) = self.grantee_without_confinement(request) {
+            let namespace = &request.attributes.namespace;
+            return Err(request.forbidden(format!(
+                "the grant of {name} can only read, because the namespace is not confined; an \
+                 administrator must run `clusterd ctl access confine {namespace}`, or grant again \
+                 with --unconfined"
+            )));
+        }
+
         // The subresources of a Namespace can change its labels too. The boxes keep this future small, which
         // every write of every kind allocates.
         if request.is_sub("", "namespaces", &request.attributes.subresource) {
@@ -190,6 +216,7 @@ mod tests {
     use super::*;
     use crate::api::admission::tests::{request, update};
     use crate::api::objects::MemoryObjects;
+    use crate::client::User;
 
     /// Allows everything within a namespace, and beyond that only if it stands for an administrator.
     struct Rights {
@@ -234,6 +261,27 @@ mod tests {
 
             let unchanged = update(resource, "", "shop", object.clone(), object);
             assert_eq!(refusal(false, &unchanged).await, None);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_grant_writes_only_in_a_confined_namespace_unless_it_is_exempt() {
+        let account =
+            json!({"metadata": {"name": "blog.trusted", "namespace": GRANTEES_NAMESPACE}});
+        let objects = Arc::new(MemoryObjects::with([
+            ("namespaces", "", confined("shop")),
+            ("serviceaccounts", "", with(account, &EXEMPTION, "true")),
+        ]));
+        let authorizer = Arc::new(Rights { is_administrator: false });
+        let plugin = Confinement { objects, authorizer };
+
+        for (namespace, name, is_admitted) in
+            [("shop", "ci", true), ("blog", "ci", false), ("blog", "trusted", true)]
+        {
+            let name = format!("system:serviceaccount:{GRANTEES_NAMESPACE}:{namespace}.{name}");
+            let mut request = request("pods", "", namespace, json!({}));
+            request.attributes.user = Arc::new(User { name, ..User::default() });
+            assert_eq!(plugin.validate(&request).await.is_ok(), is_admitted, "{request:?}");
         }
     }
 

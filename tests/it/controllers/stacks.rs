@@ -328,7 +328,7 @@ async fn a_confined_user_gets_no_pod_that_admission_refuses() {
 #[tokio::test]
 async fn a_deployment_ends_with_the_access_of_its_author() {
     let shop = Shop::start().await;
-    shop.ctl("access grant ci --role edit -n shop --server https://192.0.2.1:6443");
+    shop.ctl("access grant ci --role edit -n shop --unconfined --server https://192.0.2.1:6443");
     shop.write("compose.yaml", "services: {first: {image: a, restart: 'no'},
         web: {image: web, scale: 0, depends_on: {first: {condition: service_completed_successfully, required: false}}}}");
     shop.assert_refused(

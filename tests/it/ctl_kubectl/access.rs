@@ -11,12 +11,13 @@ pub(super) fn check(tools: &Tools) {
     a_grant_works_at_an_address_that_the_certificate_lacks(tools);
     foreign_objects_are_left_alone(&tools.ctl);
     no_role_in_a_namespace_lifts_its_confinement(tools);
+    a_writing_grant_confines_its_namespace(tools);
 
     tools.ctl.must("create role pusher --verb=create --resource=images.clusterd.io");
 }
 
 fn grant(tools: &Tools, role: &str) {
-    let kubeconfig = tools.ctl.must(&format!("access grant robin --role {role}"));
+    let kubeconfig = tools.ctl.must(&format!("access grant robin --role {role} --unconfined"));
     assert!(!kubeconfig.contains("127.0.0.1") && !kubeconfig.contains("client-key"));
 
     tools.write(&format!("{role}.yaml"), kubeconfig);
@@ -120,10 +121,29 @@ fn no_role_in_a_namespace_lifts_its_confinement(tools: &Tools) {
     ctl.must("--kubeconfig=tenant.yaml delete ingress early");
 
     ctl.must("access confine tenant --undo");
-    ctl.must("--kubeconfig=tenant.yaml create ingress login --rule=live.test/admin*=web:80");
+    let login = "create ingress login -n tenant --rule=live.test/admin*=web:80";
+    assert!(ctl.fails(&format!("--kubeconfig=tenant.yaml {login}")).contains("can only read"));
+    ctl.must(login);
     ctl.fails("get resourcequota clusterd-confinement -n tenant");
     ctl.must("delete ingress live");
     ctl.must("delete namespace tenant --wait=false");
+}
+
+fn a_writing_grant_confines_its_namespace(tools: &Tools) {
+    let ctl = &tools.ctl;
+    ctl.must("create namespace team");
+    ctl.must("create deployment probe -n team --image=web --replicas=0");
+    ctl.must(r#"patch deploy probe -n team -p {"spec":{"template":{"spec":{"hostPID":true}}}}"#);
+
+    let error = ctl.fails("access grant ci --role edit -n team");
+    assert!(error.contains("deployment/probe") && error.contains("--unconfined"), "{error}");
+    ctl.fails("get resourcequota clusterd-confinement -n team");
+
+    ctl.must("delete deployment probe -n team");
+    tools.write("team.yaml", ctl.must("access grant ci --role edit -n team"));
+    ctl.must("get resourcequota clusterd-confinement -n team");
+    ctl.must("--kubeconfig=team.yaml create configmap by-ci");
+    ctl.must("delete namespace team --wait=false");
 }
 
 fn foreign_objects_are_left_alone(ctl: &Tool) {

@@ -35,16 +35,9 @@ export const grantText = defineMessages({
     (name: string) => `The earlier kubeconfig of ${name} will stop working.`,
     (name: string) => `${name} 先前的 kubeconfig 将失效。`,
   ],
-  canHarm: [
-    (name: string) =>
-      `The namespace ${name} is not confined, so its users can harm other namespaces. To prevent that, run:`,
-    (name: string) => `命名空间 ${name} 未被隔离，其用户可能损害其他命名空间。如需防止，请运行：`,
-  ],
-  canBeRoot: [
-    (name: string) =>
-      `The namespace ${name} is not confined, so whoever may create pods in it can become root on a node. To prevent that, run:`,
-    (name: string) =>
-      `命名空间 ${name} 未被隔离，能在其中创建 Pod 的人可以获得节点的 root 权限。如需防止，请运行：`,
+  needsConfinement: [
+    (name: string) => `This grant can only read until you confine the namespace ${name}:`,
+    (name: string) => `在隔离命名空间 ${name} 之前，此授权只能读取。请运行：`,
   ],
   issued: [
     (name: string) => `The kubeconfig of ${name}`,
@@ -71,14 +64,9 @@ function ConfinementWarning({ namespace: { metadata } }: { namespace: Namespace 
   const { name, labels = {} } = metadata;
   if (labels["clusterd.io/confined"] === "true") return null;
 
-  const level = labels["pod-security.kubernetes.io/enforce"] ?? "";
   return (
     <>
-      <Notice tone="warn">
-        {["baseline", "restricted"].includes(level)
-          ? grantText.canHarm(name)
-          : grantText.canBeRoot(name)}
-      </Notice>
+      <Notice tone="warn">{grantText.needsConfinement(name)}</Notice>
       <Command text={commandLine("clusterd", "ctl", "access", "confine", name)} />
     </>
   );

@@ -65,6 +65,9 @@ pub(super) struct Confine {
     /// End the confinement; the Pod Security level stays
     #[arg(long, conflicts_with_all = ["allow", "disallow", "cpu", "memory", "storage", "pods", "load_balancers", "dry_run"])]
     undo: bool,
+    /// Whether to fail if the namespace already exceeds a quota. A grant must stop no workload.
+    #[arg(skip)]
+    must_fit: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -84,9 +87,9 @@ struct Plan {
 }
 
 impl Confine {
-    /// Returns the command that confines a namespace with the default limits.
-    pub(super) fn with_defaults(namespace: &str) -> Self {
-        Self { name: namespace.to_owned(), ..Self::default() }
+    /// Returns the command that confines a namespace with the default limits, and asks no question.
+    pub(super) fn for_grant(namespace: &str) -> Self {
+        Self { name: namespace.to_owned(), yes: true, must_fit: true, ..Self::default() }
     }
 
     /// Runs the command, and gives its output to `print`.
@@ -102,8 +105,8 @@ impl Confine {
         let quota = find(&session.http, &self.target("resourcequotas")).await?;
         let plan = self.plan(&namespace, quota.as_ref().unwrap_or(&Value::Null))?;
 
+        self.check_usage(session, &plan).await?;
         print(&plan.describe(name))?;
-        self.warn_about_usage(session, &plan).await?;
         // The master answers with a warning for each object that breaks a rule.
         let dry_run = WriteOptions { dry_run: true, ..WriteOptions::default() };
         self.patch_namespace(session, plan.namespace_patch(), &dry_run).await?;
@@ -162,8 +165,8 @@ impl Confine {
         Ok(Plan { level: level.to_owned(), hard, allowed })
     }
 
-    /// Warns about each quota that the namespace's pods and PVCs already exceed.
-    async fn warn_about_usage(&self, session: &Session, plan: &Plan) -> Result<()> {
+    /// Reports each quota that the namespace's pods and PVCs already exceed.
+    async fn check_usage(&self, session: &Session, plan: &Plan) -> Result<()> {
         let mut pods = self.list(session, "pods").await?;
         pods.retain(|pod| !matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed"));
         let containers = pods.iter().filter_map(|pod| pod["spec"]["containers"].as_array());
@@ -183,10 +186,14 @@ impl Confine {
         ] {
             let hard = meta::text(&plan.hard, &[resource]);
             if Quantity::parse(hard).is_ok_and(|hard| used > hard) {
-                notice!(
-                    "Warning: the namespace needs {used} of {resource}, so the quota of {hard} will \
-                     refuse new or replaced pods and PVCs; raise it with {flag}"
+                let text = format!(
+                    "the namespace needs {used} of {resource}, so the quota of {hard} will refuse \
+                     new or replaced pods and PVCs; raise it with `clusterd ctl access confine {} \
+                     {flag} AMOUNT`",
+                    self.name
                 );
+                ensure!(!self.must_fit, "{text}");
+                notice!("Warning: {text}");
             }
         }
         Ok(())
@@ -353,7 +360,7 @@ mod tests {
             load_balancers: Some(0),
             allow: vec!["namespace/cache".parse().unwrap()],
             disallow: vec!["192.0.2.7:25".parse().unwrap()],
-            ..Confine::with_defaults("shop")
+            ..Confine::for_grant("shop")
         };
 
         let plan = command.plan(&namespace, &quota).unwrap();
@@ -368,7 +375,7 @@ mod tests {
     #[test]
     fn a_privileged_namespace_gets_the_baseline_level() {
         let namespace = json!({"metadata": {"labels": {POD_SECURITY: "privileged"}}});
-        let plan = Confine::with_defaults("shop").plan(&namespace, &Value::Null).unwrap();
+        let plan = Confine::for_grant("shop").plan(&namespace, &Value::Null).unwrap();
 
         assert_eq!(plan.namespace_patch()["metadata"]["labels"][POD_SECURITY], "baseline");
     }

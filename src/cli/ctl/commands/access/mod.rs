@@ -1,31 +1,30 @@
 //! `ctl access`: gives a person or a CI job an expiring kubeconfig for one namespace, and confines it.
 //!
-//! A grant consists of ordinary objects, so it needs no support from the server. Its arguments are
-//! checked before the grant that it replaces is touched.
+//! A grant consists of ordinary objects. Its arguments are checked before the namespace is confined, and
+//! before the grant that it replaces is touched.
 
 mod addresses;
 mod confine;
 mod kubeconfig;
 mod objects;
+mod obstacles;
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
-use crate::cli::ctl::prompt;
 use crate::cli::ctl::session::{GlobalFlags, Session};
-use crate::model::confinement_rules::{forbids_privileged_pods, has_label};
+use crate::model::confinement_rules::has_label;
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Value, meta, time};
 use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::stdx::encoding::duration;
 use confine::Confine;
 use kubeconfig::Destination;
-use objects::Grantee;
+use objects::{Grantee, Terms};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The shortest lifetime of a grant. The API issues no token that expires sooner.
@@ -70,9 +69,12 @@ enum Action {
 struct Grant {
     /// Name of the person or job
     name: String,
-    /// view, edit, admin, or another ClusterRole or Role; edit and admin may also push images
+    /// view, edit, admin, or another ClusterRole or Role; any role but view confines the namespace
     #[arg(long)]
     role: String,
+    /// Do not confine the namespace, although a role other than view can then become root on the hosts
+    #[arg(long)]
+    unconfined: bool,
     /// How long the kubeconfig works, such as 8h or 90d
     #[arg(long, default_value = "30d", value_parser = parse_lifetime)]
     duration: Duration,
@@ -118,7 +120,18 @@ impl Grant {
         let grantee = Grantee::new(&session.http, namespace, name)?;
         let destination = Destination::find(global, session, self.server.as_deref()).await?;
         let owner = session.get(&objects::namespace_target(namespace)).await?;
-        let issued = grantee.grant(&owner, role, self.duration).await?;
+        let role_kind = grantee.check(role).await?;
+        if role != VIEW && !self.unconfined {
+            confine_for_grant(session, &owner).await.with_context(|| {
+                format!(
+                    "nothing was granted, because the role {role} needs a confined namespace \
+                     (--unconfined skips that, and lets {name} become root on the hosts)"
+                )
+            })?;
+        }
+
+        let terms = Terms { role, role_kind, lifetime: self.duration, unconfined: self.unconfined };
+        let issued = grantee.grant(&owner, &terms).await?;
         destination.print(namespace, name, &issued.token)?;
 
         notice!(
@@ -130,36 +143,24 @@ impl Grant {
         if issued.replaces_earlier {
             notice!("The earlier kubeconfig of {name} no longer works.");
         }
-        if role != VIEW {
-            offer_confinement(session, &owner).await;
-        }
         Ok(())
     }
 }
 
-/// Offers to confine a namespace at a terminal, and warns if its users can still become root on a node.
-///
-/// The grant has been issued, so nothing here fails the command.
-async fn offer_confinement(session: &Session, namespace: &Value) {
+/// Confines a namespace, unless that would stop one of its workloads or leave a way out of it.
+async fn confine_for_grant(session: &Session, namespace: &Value) -> Result<()> {
     let name = meta::name(namespace);
+    let obstacles = obstacles::find(session, name).await?;
+    ensure!(
+        obstacles.is_empty(),
+        "change these objects, or move them out of the namespace {name}:\n  {}",
+        obstacles.join("\n  ")
+    );
+
     if has_label(namespace) {
-        return;
+        return Ok(());
     }
-
-    if prompt::can_ask() {
-        notice!("The namespace {name} is not confined, so its users can harm other namespaces.");
-        match Confine::with_defaults(name).run(session, print_as_notice).await {
-            Ok(()) => return,
-            Err(error) => notice!("{error:#}"),
-        }
-    }
-
-    if !forbids_privileged_pods(meta::text(namespace, &["metadata", "labels", POD_SECURITY])) {
-        notice!(
-            "Warning: whoever may create pods in {name} can become root on a node. To prevent \
-             that:\n  clusterd ctl access confine {name}"
-        );
-    }
+    Confine::for_grant(name).run(session, print_as_notice).await
 }
 
 /// Prints to standard error, because the standard output of `grant` is the kubeconfig.

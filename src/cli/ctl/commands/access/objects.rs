@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
-use crate::object::annotations::ACCESS_EXPIRES;
+use crate::object::annotations::{ACCESS_EXPIRES, ACCESS_UNCONFINED};
 use crate::object::selector::is_dns_subdomain;
 use crate::object::well_known::{RBAC_GROUP, RBAC_V1};
 use crate::object::{Gvr, Value, meta};
@@ -33,6 +33,16 @@ pub(super) struct Grantee<'a> {
     binding: Target,
     push_binding: Target,
     push_role: Target,
+}
+
+/// What a grant allows, and for how long.
+pub(super) struct Terms<'a> {
+    pub role: &'a str,
+    /// The result of [`Grantee::check`].
+    pub role_kind: &'static str,
+    pub lifetime: Duration,
+    /// Whether the grantee may write even while the namespace is not confined.
+    pub unconfined: bool,
 }
 
 /// The result of granting.
@@ -79,26 +89,26 @@ impl<'a> Grantee<'a> {
         [&self.account, &self.binding, &self.push_binding, &self.push_role]
     }
 
-    /// Replaces any earlier grant. `owner` is the granted Namespace, whose deletion ends the grant.
-    pub(super) async fn grant(
-        &self,
-        owner: &Value,
-        role: &str,
-        lifetime: Duration,
-    ) -> Result<Issued> {
+    /// Fails if the role is missing, or if a name of the grant's objects is taken. Returns the role's kind.
+    pub(super) async fn check(&self, role: &str) -> Result<&'static str> {
         let role_kind = self.find_role_kind(role).await?;
         for target in self.targets() {
             exists_as_ours(self.client, target).await?;
         }
+        Ok(role_kind)
+    }
+
+    /// Replaces any earlier grant. `owner` is the granted Namespace, whose deletion ends the grant.
+    pub(super) async fn grant(&self, owner: &Value, terms: &Terms<'_>) -> Result<Issued> {
         ensure_grantees_namespace(self.client).await?;
 
         let replaces_earlier = self.revoke().await?;
         let issuing = async {
-            self.bind(&self.binding, role_kind, role).await?;
-            if ROLES_THAT_PUSH.contains(&role) {
+            self.bind(&self.binding, terms.role_kind, terms.role).await?;
+            if ROLES_THAT_PUSH.contains(&terms.role) {
                 self.allow_pushing().await?;
             }
-            self.create_account(owner, lifetime).await
+            self.create_account(owner, terms).await
         };
         let response = issuing.await.context("the grant is incomplete, and gives no access")?;
 
@@ -174,8 +184,8 @@ impl<'a> Grantee<'a> {
     }
 
     /// Creates the ServiceAccount, requests a token for it, and returns the server's TokenRequest.
-    async fn create_account(&self, owner: &Value, lifetime: Duration) -> Result<Value> {
-        let account = json!({
+    async fn create_account(&self, owner: &Value, terms: &Terms<'_>) -> Result<Value> {
+        let mut account = json!({
             "apiVersion": "v1",
             "kind": "ServiceAccount",
             "metadata": {"ownerReferences": [{
@@ -185,13 +195,16 @@ impl<'a> Grantee<'a> {
                 "uid": meta::uid(owner),
             }]},
         });
+        if terms.unconfined {
+            meta::set(&mut account, &["metadata", "annotations", ACCESS_UNCONFINED], "true");
+        }
         create(self.client, &self.account, self.namespace, account).await?;
 
         let options = WriteOptions::default();
         let request = json!({
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenRequest",
-            "spec": {"expirationSeconds": lifetime.as_secs()},
+            "spec": {"expirationSeconds": terms.lifetime.as_secs()},
         });
         let token = self.account.clone().sub("token");
         let response = self.client.create(&token, request, &options).await?;

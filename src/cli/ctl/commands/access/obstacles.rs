@@ -1,0 +1,112 @@
+//! Finds the objects because of which `grant` does not confine a namespace by itself.
+//!
+//! A workload that breaks the rules could not replace its pods. Until then, the grantee could enter those
+//! pods. The grantee could also use the tokens of the namespace's ServiceAccounts.
+
+use anyhow::Result;
+
+use crate::cli::ctl::session::Session;
+use crate::client::ListOptions;
+use crate::model::confinement_rules::forbidden_in;
+use crate::object::well_known::label::POD_SECURITY;
+use crate::object::{Map, Value, meta, pod_security};
+
+/// The resources that run pods, each with the path of its pod template.
+const WORKLOADS: [(&str, &[&str]); 5] = [
+    ("deployments", &["spec", "template"]),
+    ("statefulsets", &["spec", "template"]),
+    ("daemonsets", &["spec", "template"]),
+    ("cronjobs", &["spec", "jobTemplate", "spec", "template"]),
+    ("pods", &[]),
+];
+
+/// Returns a line for each obstacle.
+pub(super) async fn find(session: &Session, namespace: &str) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for (resource, path) in WORKLOADS {
+        // A pod would only repeat what is wrong with its workload.
+        if resource == "pods" && !lines.is_empty() {
+            break;
+        }
+
+        for workload in list(session, resource, namespace).await? {
+            let reason = meta::at(&workload, path).and_then(broken_rule);
+            lines.extend(reason.map(|reason| format!("{} {reason}", display_name(&workload))));
+        }
+    }
+
+    for resource in ["clusterrolebindings", "rolebindings"] {
+        let bindings = list(session, resource, "").await?;
+        lines.extend(bindings.iter().filter_map(|binding| outside_rights(binding, namespace)));
+    }
+    Ok(lines)
+}
+
+async fn list(session: &Session, resource: &str, namespace: &str) -> Result<Vec<Value>> {
+    let kind = session.kind(resource).await?;
+    let target = session.target(kind, namespace, "");
+    Ok(session.list(kind, &target, &ListOptions::default()).await?.0)
+}
+
+fn display_name(object: &Value) -> String {
+    format!("{}/{}", meta::text(object, &["kind"]).to_lowercase(), meta::name(object))
+}
+
+/// Says why a confined namespace would refuse a pod or a pod template.
+fn broken_rule(pod: &Value) -> Option<String> {
+    if matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed") {
+        return None;
+    }
+
+    let labels = Map::from_iter([(POD_SECURITY.to_owned(), Value::from("baseline"))]);
+    match pod_security::enforce(Some(&labels), pod) {
+        Err(refusal) => Some(refusal.to_string()),
+        Ok(()) => forbidden_in(pod).map(|forbidden| format!("has {forbidden}")),
+    }
+}
+
+/// Says which ServiceAccount of the namespace gets rights outside of it from a binding.
+fn outside_rights(binding: &Value, namespace: &str) -> Option<String> {
+    let place = match meta::namespace(binding) {
+        own if own == namespace => return None,
+        "" => "the whole cluster".to_owned(),
+        other => format!("the namespace {other}"),
+    };
+
+    let mut subjects = binding["subjects"].as_array()?.iter();
+    let account = subjects
+        .find(|subject| subject["kind"] == "ServiceAccount" && subject["namespace"] == namespace)?;
+    let name = meta::text(account, &["name"]);
+    Some(format!("serviceaccount/{name} has rights in {place}, from {}", display_name(binding)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_with_a_path_of_the_host_is_an_obstacle_until_it_ends() {
+        let mut pod = json!({"spec": {"volumes": [{"name": "root", "hostPath": {"path": "/"}}]}});
+        assert!(broken_rule(&pod).unwrap().contains("hostPath"));
+
+        pod["status"] = json!({"phase": "Succeeded"});
+        assert_eq!(broken_rule(&pod), None);
+        assert_eq!(broken_rule(&json!({"spec": {"containers": [{"name": "web"}]}})), None);
+    }
+
+    #[test]
+    fn an_account_is_an_obstacle_only_with_rights_in_other_namespaces() {
+        let mut binding = json!({"kind": "ClusterRoleBinding", "metadata": {"name": "all"},
+            "subjects": [{"kind": "ServiceAccount", "namespace": "shop", "name": "robot"}]});
+        assert_eq!(
+            outside_rights(&binding, "shop").unwrap(),
+            "serviceaccount/robot has rights in the whole cluster, from clusterrolebinding/all"
+        );
+        assert_eq!(outside_rights(&binding, "blog"), None);
+
+        binding["metadata"]["namespace"] = "shop".into();
+        assert_eq!(outside_rights(&binding, "shop"), None);
+    }
+}
