@@ -370,6 +370,15 @@ groups:
       summary: A snapshot of the cluster has disappeared or is damaged.
       description: >-
         The last snapshot in "{{ $labels.target }}" was lost. See how with: clusterd ctl get events -n default
+  - alert: SnapshotPassphraseMissing
+    expr: max by (target) (clusterd_background_job_failing{namespace="", name="snapshot-passphrase"}) == 1
+    keep_firing_for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: You have no passphrase for the cluster's snapshots.
+      description: >-
+        Snapshots for "{{ $labels.target }}" are held back, or readable by whoever gets them.
+        Set snapshot-passphrase-file on every master, or run: clusterd backup enable URL
   - alert: SnapshotPruningFailing
     expr: >-
       max by (target)

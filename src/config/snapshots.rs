@@ -14,7 +14,6 @@ use crate::recovery::snapshots::storage::Storage;
 use crate::recovery::snapshots::{self, ScheduleConfig, passphrase};
 
 const DEFAULT_SCHEDULE: &str = "12h";
-const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 /// How long a master leads before the default schedule begins. The start is left to work that users wait
 /// for, and a master in a restart loop writes no snapshots.
 const DEFAULT_START_DELAY: Duration = Duration::from_secs(60);
@@ -55,6 +54,7 @@ impl ServerOptions {
     }
 
     /// Builds the schedule, unless it is off. Invalid values fail before startup.
+    /// [`ScheduleConfig::in_effect`] then decides on a schedule without `--snapshot-passphrase-file`.
     pub(crate) fn schedule_config(&self) -> anyhow::Result<Option<ScheduleConfig>> {
         let Some(schedule) = self.effective_snapshot_schedule() else { return Ok(None) };
         let schedule = parse_schedule(schedule)?;
@@ -69,6 +69,7 @@ impl ServerOptions {
             location,
             passphrase_file: self.snapshot_passphrase_file.clone(),
             generates_passphrase: false,
+            data_dir: self.data_dir.clone(),
         };
 
         if self.snapshot_schedule.is_some() {
@@ -76,7 +77,7 @@ impl ServerOptions {
                 .context("--snapshot-passphrase-file")?;
         } else {
             config.start_delay = DEFAULT_START_DELAY;
-            config.max_bytes.get_or_insert(DEFAULT_MAX_BYTES);
+            config.max_bytes.get_or_insert(ScheduleConfig::DEFAULT_MAX_BYTES);
 
             if let (Storage::Directory(dir), None) = (&config.storage, &config.passphrase_file) {
                 config.passphrase_file = Some(passphrase::file_in(dir));
@@ -106,14 +107,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_default_schedule_generates_a_passphrase() {
-        let mut server = ServerOptions::defaults().unwrap();
+    fn the_default_schedule_generates_a_passphrase() {
+        let server = ServerOptions::defaults().unwrap();
         let config = server.schedule_config().unwrap().unwrap();
         assert!(config.generates_passphrase);
         assert_eq!(config.passphrase_file, Some(server.data_dir.join("snapshots/passphrase")));
-
-        server.snapshot_schedule = Some("6h".to_owned().into());
-        assert_eq!(server.schedule_config().unwrap().unwrap().passphrase_file, None);
     }
 
     #[test]

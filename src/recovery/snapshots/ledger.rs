@@ -14,6 +14,8 @@ use crate::store::{Keyspace, Op, Store, Txn};
 
 /// The store key with the names of the snapshots on other branches, in any location.
 const OTHER_BRANCH_KEY: &str = "snapshots/other-branch";
+/// The prefix of each [`Ledger::expected_key`].
+pub(super) const EXPECTED_PREFIX: &str = "snapshots/expected/";
 
 pub(super) struct Ledger {
     pub store: Store,

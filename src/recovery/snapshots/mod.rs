@@ -7,6 +7,7 @@
 //! | `format` | the file format |
 //! | `storage`, `s3`, `chunks` | directory and bucket storage |
 //! | `schedule`, `verification` | take automatic snapshots, and replace the last one if it is lost |
+//! | `protection`, `passphrase` | decide where snapshots may go, and with which passphrase |
 //! | `stored` | lists and saves snapshots through the API |
 //! | `namespace` | reads one namespace out of a stored snapshot |
 //! | `upgrade` | snapshots before an upgrade |
@@ -28,6 +29,7 @@ pub(crate) mod identity;
 mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod passphrase;
+pub(crate) mod protection;
 pub mod restore;
 mod schedule;
 mod source;

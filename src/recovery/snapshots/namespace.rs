@@ -14,6 +14,8 @@ use http::Method;
 use tokio::sync::Mutex;
 
 use super::format::{Reader, SnapshotPart, read_passphrase_file};
+use super::protection::MissingPassphrase;
+use super::schedule::ScheduleConfig;
 use super::storage::{Name, Storage};
 use super::{identity, passphrase};
 use crate::api::authn::MASTERS;
@@ -32,6 +34,8 @@ pub(crate) struct NamespaceSnapshots {
     /// A directory or an S3 URL.
     pub location: String,
     pub passphrase_file: Option<PathBuf>,
+    /// The configured schedule, unless it is off.
+    pub plan: Option<ScheduleConfig>,
     /// Held while a snapshot is read, because all of it is then in memory.
     pub reading: Arc<Mutex<()>>,
 }
@@ -48,7 +52,7 @@ impl NamespaceSnapshots {
         wanted: &str,
         stack: Option<(&str, jiff::Timestamp)>,
     ) -> anyhow::Result<SavedNamespace> {
-        let storage = Storage::parse(&self.location)?;
+        let storage = self.storage(wanted)?;
         let location = self.describe(&storage);
 
         let mut names: Vec<Name> = storage
@@ -93,6 +97,20 @@ impl NamespaceSnapshots {
             "namespace {namespace} is absent, terminating or half restored in {which} in {location}; see \
              `clusterd snapshot ls` on each master"
         )
+    }
+
+    /// Returns where to look for the snapshot `wanted`, or for the newest if that is empty. While the
+    /// configured location is refused, the cluster's own snapshots are in the data directory.
+    fn storage(&self, wanted: &str) -> anyhow::Result<Storage> {
+        let records = self.store.view(Keyspace::Internal);
+        match self.plan.as_ref().map(|plan| plan.in_effect(&records)) {
+            Some((plan, Some(MissingPassphrase::Refused(_))))
+                if Path::new(&plan.location).join(wanted).exists() =>
+            {
+                Ok(plan.storage)
+            }
+            _ => Storage::parse(&self.location),
+        }
     }
 
     /// Returns the IDs of this cluster and its ancestors. Others may share the location.

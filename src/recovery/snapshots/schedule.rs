@@ -20,7 +20,7 @@ use tracing::Instrument as _;
 
 use super::deployments::Deployments;
 use super::format::{Passphrase, read_passphrase_file};
-use super::ledger::Ledger;
+use super::ledger::{EXPECTED_PREFIX, Ledger};
 use super::passphrase;
 use super::source::Source;
 use super::storage::{Name, Storage};
@@ -36,7 +36,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Op, Store, Txn};
 
 /// The store key whose value is the last snapshot's time and location, separated by a space.
-const LAST_SNAPSHOT_KEY: &str = "snapshots/last";
+pub(super) const LAST_SNAPSHOT_KEY: &str = "snapshots/last";
 /// A snapshot time further in the future than this is attributed to a wrong clock and ignored.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 /// Maximum sleep before the wall clock is read again, because it may jump.
@@ -63,9 +63,14 @@ pub struct ScheduleConfig {
     pub passphrase_file: Option<PathBuf>,
     /// Whether the passphrase file is created if it does not exist.
     pub generates_passphrase: bool,
+    /// The master's data directory.
+    pub data_dir: PathBuf,
 }
 
 impl ScheduleConfig {
+    /// The size limit of snapshots that nobody has asked for in their location.
+    pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
+
     /// Does blocking I/O.
     fn passphrase(&self) -> anyhow::Result<Option<Passphrase>> {
         match &self.passphrase_file {
@@ -93,17 +98,41 @@ impl Jobs {
 
 /// Starts taking scheduled snapshots as the Raft leader of `term`, until `tasks` stop.
 pub fn start(source: Source, plan: ScheduleConfig, term: u64, tasks: &Tasks) {
-    let jobs = Jobs::new(&plan);
     tasks.spawn("snapshots", RESTART, move |stop| {
         let source = source.clone();
         let plan = plan.clone();
-        let jobs = jobs.clone();
         async move {
-            let result = stop.run_until_cancelled(run(&source, &plan, &jobs, term)).await;
+            let result = stop.run_until_cancelled(protect_and_run(&source, &plan, term)).await;
             plan.storage.abort_incomplete_uploads().await;
             result.unwrap_or(Ok(()))
         }
     });
+}
+
+/// Runs the schedule that is in effect, and reports for that time if the user has to give a passphrase.
+async fn protect_and_run(
+    source: &Source,
+    configured: &ScheduleConfig,
+    term: u64,
+) -> anyhow::Result<()> {
+    let records = source.store.linearizable_view(Keyspace::Internal).await?;
+    let (plan, missing) = configured.in_effect(&records);
+    drop(records);
+
+    let job = BackgroundJob::with_target(JobKind::SNAPSHOT_PASSPHRASE, &configured.storage);
+    if let Some(missing) = missing {
+        tracing::warn!("{missing}");
+        job.failed(missing);
+    }
+
+    if let Some(record) = plan.protection_record() {
+        let txn = Txn::new(Keyspace::Internal).then(record).in_term(term);
+        if let Err(error) = source.store.txn(txn).await {
+            tracing::debug!(%error, "failed to record the location; the next snapshot records it");
+        }
+    }
+
+    run(source, &plan, &Jobs::new(&plan), term).await
 }
 
 async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> anyhow::Result<()> {
@@ -181,7 +210,7 @@ fn ledger_of(source: &Source, plan: &ScheduleConfig, term: u64) -> Ledger {
     Ledger {
         store: source.store.clone(),
         term,
-        expected_key: format!("snapshots/expected/{}", location_id(&source.store, plan)),
+        expected_key: format!("{EXPECTED_PREFIX}{}", location_id(&source.store, plan)),
         retained_min: if plan.max_bytes.is_some() { 1 } else { plan.keep },
     }
 }
@@ -276,7 +305,12 @@ async fn take_and_save_snapshot(
     plan.storage.save(&name, Box::new(write)).await?;
 
     let record = format!("{} {}", time::seconds(name.taken_at), location_id(&source.store, plan));
-    let txn = Txn::new(Keyspace::Internal).then(Op::put(LAST_SNAPSHOT_KEY, record)).in_term(term);
+    let mut txn =
+        Txn::new(Keyspace::Internal).then(Op::put(LAST_SNAPSHOT_KEY, record)).in_term(term);
+    if let Some(protection) = plan.protection_record() {
+        txn = txn.then(protection);
+    }
+
     // The snapshot exists now, so later errors must not cause a retry.
     if let Err(error) = source.store.txn(txn).await {
         tracing::warn!(%name, %error, "failed to write the last-snapshot time to the datastore");
@@ -345,6 +379,7 @@ mod tests {
     use super::*;
     use crate::certificates::Pki;
     use crate::certificates::tests::temporary_pki;
+    use crate::recovery::snapshots::protection::MissingPassphrase;
     use crate::recovery::snapshots::restore::restore;
     use crate::stdx::clock::SharedClock;
     use crate::store;
@@ -425,8 +460,48 @@ mod tests {
             location,
             passphrase_file: None,
             generates_passphrase: false,
+            data_dir: dir.join("data"),
         };
         (source, plan)
+    }
+
+    #[tokio::test]
+    async fn only_an_earlier_schedule_leaves_the_data_directory_without_a_passphrase() {
+        let (dir, clock, pki) = temporary_pki();
+        let tasks = Tasks::new();
+        let (source, plan) =
+            test_source_and_schedule(dir.path(), clock.clone(), pki, true, &tasks).await;
+        let term = source.store.leadership().borrow().term;
+        let in_effect =
+            |plan: &ScheduleConfig| plan.in_effect(&source.store.view(Keyspace::Internal));
+        let refused = Some(MissingPassphrase::Refused(plan.location.clone()));
+
+        let (local, missing) = in_effect(&plan);
+        assert_eq!(missing, refused);
+        assert_eq!(Path::new(&local.location), dir.path().join("data/snapshots"));
+        assert_eq!(local.passphrase_file, Some(dir.path().join("data/snapshots/passphrase")));
+
+        // A given schedule in the data directory is encrypted too.
+        let given = ScheduleConfig { passphrase_file: None, generates_passphrase: false, ..local };
+        let (encrypted, missing) = in_effect(&given);
+        assert!(encrypted.generates_passphrase && missing.is_none());
+
+        // An earlier release saves a snapshot.
+        take_and_save_snapshot(&source, &plan, term).await.unwrap();
+        let (earlier, missing) = in_effect(&plan);
+        assert_eq!(missing, Some(MissingPassphrase::Exposed(plan.location.clone())));
+        assert!(earlier.location == plan.location && earlier.passphrase_file.is_none());
+
+        // The user gives a passphrase, and removes the setting later.
+        let file = dir.path().join("phrase");
+        std::fs::write(&file, "correct horse").unwrap();
+        let confirmed = ScheduleConfig { passphrase_file: Some(file), ..plan.clone() };
+        assert_eq!(in_effect(&confirmed).1, None);
+
+        clock.advance(Duration::from_secs(60));
+        take_and_save_snapshot(&source, &confirmed, term).await.unwrap();
+        assert_eq!(in_effect(&plan).1, refused);
+        tasks.shutdown().await;
     }
 
     #[tokio::test]

@@ -5,12 +5,15 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use anyhow::ensure;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::json;
 use tokio::sync::Mutex;
 
 use super::format::read_passphrase_file;
+use super::protection::is_in_data_dir;
+use super::schedule::ScheduleConfig;
 use super::source::Source;
 use super::storage::{Name, Storage};
 use crate::api::masters::records;
@@ -18,7 +21,7 @@ use crate::api::object_store::failure;
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
-use crate::store;
+use crate::store::{self, Keyspace};
 
 /// The path of [`StoredSnapshots`].
 pub(crate) const PATH: &str = "/clusterd/v1/snapshots";
@@ -30,8 +33,9 @@ pub(crate) struct Settings {
     pub(crate) schedule: Option<String>,
     pub(crate) retention: usize,
     pub(crate) passphrase_file: Option<PathBuf>,
-    /// Encrypts the scheduled snapshots, but not manual ones, if there is no other passphrase.
-    pub(crate) generated_passphrase_file: Option<PathBuf>,
+    pub(crate) data_dir: PathBuf,
+    /// The configured schedule, unless it is off.
+    pub(crate) plan: Option<ScheduleConfig>,
 }
 
 /// GET lists the snapshots in this master's snapshot location. POST saves a manual one there.
@@ -47,8 +51,20 @@ impl StoredSnapshots {
         Self { source, settings, saving: Mutex::new(()) }
     }
 
+    /// Returns where the master saves snapshots, and the file with the generated passphrase of the
+    /// scheduled ones if they have one.
+    fn location(&self) -> anyhow::Result<(Storage, Option<PathBuf>)> {
+        let Some(configured) = &self.settings.plan else {
+            return Ok((Storage::parse(&self.settings.location)?, None));
+        };
+
+        let (plan, _) = configured.in_effect(&self.source.store.view(Keyspace::Internal));
+        let generated = if plan.generates_passphrase { plan.passphrase_file } else { None };
+        Ok((plan.storage, generated))
+    }
+
     async fn list(&self) -> anyhow::Result<Value> {
-        let storage = Storage::parse(&self.settings.location)?;
+        let (storage, generated) = self.location()?;
         let entry = |(name, size): &(Name, u64)| {
             json!({"name": name.to_string(), "revision": name.revision, "sizeBytes": size,
                 "takenAt": time::seconds(name.taken_at), "manual": name.manual})
@@ -57,21 +73,25 @@ impl StoredSnapshots {
 
         let store = &self.source.store;
         let master = records::list(store).remove(&store.member_id()).unwrap_or_default();
-        let generated = self.settings.generated_passphrase_file.as_ref();
         Ok(json!({
             "master": master.name,
             "location": storage.to_string(),
             "schedule": self.settings.schedule,
             "retention": self.settings.retention,
             "encrypted": self.settings.passphrase_file.is_some() || generated.is_some(),
-            "generatedPassphraseFile": generated.map(|file| file.to_string_lossy()),
+            "generatedPassphraseFile": generated.as_ref().map(|file| file.to_string_lossy()),
             "snapshots": snapshots,
         }))
     }
 
     async fn save(&self) -> anyhow::Result<Value> {
-        let storage = Storage::parse(&self.settings.location)?;
+        let (storage, _) = self.location()?;
         let passphrase = read_passphrase_file(self.settings.passphrase_file.as_deref())?;
+        ensure!(
+            passphrase.is_some() || is_in_data_dir(&storage, &self.settings.data_dir),
+            "a snapshot in {storage} must be encrypted: run `clusterd backup enable URL`, or set \
+             snapshot-passphrase-file on every master"
+        );
 
         let taken = self.source.take(false).await?;
         let name = Name { manual: true, ..taken.name.clone() };

@@ -292,11 +292,14 @@ fn report_a_wrong_password(shop: &Shop) {
 }
 
 fn restore_the_cluster(shop: &Shop) {
-    shop.on_host("host1", "clusterd snapshot save --dir saved");
+    shop.on_host(
+        "host1",
+        "echo horse >phrase; clusterd snapshot save --dir saved --passphrase-file phrase",
+    );
     shop.0.script(&["kill", "host1"]);
     shop.on_host("host1", "clusterd uninstall --yes --volumes --snapshots; test ! -e data");
 
-    shop.on_host("host1", "clusterd snapshot restore saved/*.snapshot");
+    shop.on_host("host1", "clusterd snapshot restore saved/*.snapshot --passphrase-file phrase");
     shop.set_password(PASSWORD);
     shop.start_master("off");
     shop.wait_for_output("get events", "VolumeDataMissing");

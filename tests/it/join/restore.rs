@@ -82,7 +82,9 @@ fn agents_reconnect_to_a_master_restored_from_a_snapshot() {
     });
     let kept = tempfile::tempdir().unwrap();
     let dir = kept.path().display();
-    let snapshot = lan.masters[2].must(&format!("snapshot save --dir {dir}"));
+    std::fs::write(kept.path().join("passphrase"), "correct horse").unwrap();
+    let save = format!("snapshot save --dir {dir} --passphrase-file {dir}/passphrase");
+    let snapshot = lan.masters[2].must(&save);
     agent.signal(Signal::CONT);
     let late = wait_for_phase(first, "late", "Running");
     let container = running(&agent, "late");

@@ -9,11 +9,12 @@ fn record(host: &Host) -> Value {
 }
 
 fn copy_of(original: &Host, restore_flags: &str, server_flags: &str) -> Host {
-    let name = original.must("snapshot save");
+    let name = original.must(&format!("snapshot save {PHRASE}"));
     let file = format!("{}/{}", original.text("kept"), name.trim());
 
     let mut copy = Host::new();
-    let printed = copy.must(&format!("snapshot restore {file} --data-dir data {restore_flags}"));
+    let printed =
+        copy.must(&format!("snapshot restore {file} --data-dir data {PHRASE} {restore_flags}"));
     assert!(printed.contains("Inherited volume backups"), "{printed}");
     copy.start("data", "kubeconfig", server_flags);
     copy
@@ -36,7 +37,7 @@ fn a_copy_yields_to_its_original_until_it_takes_over() {
 
     let listing = original.json("ctl get --raw /clusterd/v1/snapshots");
     assert_eq!(listing["encrypted"], true);
-    assert_eq!(listing["generatedPassphraseFile"], original.text("kept/passphrase"));
+    assert_eq!(listing["generatedPassphraseFile"], original.text("data/snapshots/passphrase"));
 
     let mut copy = copy_of(&original, "", "");
     let before = record(&copy);

@@ -19,6 +19,9 @@ use crate::support::wait::{eventually, print_log_on_failure, text};
 mod copies;
 mod s3;
 
+/// Names the passphrase that each [`Host`] has.
+const PHRASE: &str = "--passphrase-file phrase";
+
 /// A temporary directory with data directories, and the server that runs on one of them.
 pub struct Host {
     dir: tempfile::TempDir,
@@ -29,6 +32,7 @@ pub struct Host {
 impl Host {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("phrase"), "correct horse\n").unwrap();
         Self { dir, ports: [free_port(), free_port()], server: None }
     }
 
@@ -163,16 +167,17 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
     assert!(rejected.contains("only members of system:masters"), "{rejected}");
 
     let before = host.json("ctl get secret pass -o json");
-    std::fs::write(host.path("phrase"), "correct horse\n").unwrap();
-    let plain = host.must("snapshot save");
+    let rejected = text(&host.run("snapshot save"));
+    assert!(rejected.contains("must be encrypted"), "{rejected}");
+    let kept = host.must(&format!("snapshot save {PHRASE}"));
     let encrypted = host.must("snapshot save --dir sealed --passphrase-file phrase");
     // A write after the snapshot is lost, and its revision must not be reused.
     host.must("ctl label secret pass late=yes");
     let late = host.json("ctl get secret pass -o json");
 
-    let (plain, encrypted) = (plain.trim(), encrypted.trim());
-    assert!(host.must("snapshot ls").contains(plain));
-    let report = host.must(&format!("snapshot inspect {plain}"));
+    let (kept, encrypted) = (kept.trim(), encrypted.trim());
+    assert!(host.must("snapshot ls").contains(kept));
+    let report = host.must(&format!("snapshot inspect {kept}"));
     assert!(report.contains("secrets: ") && report.contains("whole:       yes"), "{report}");
     let bytes = std::fs::read(host.path("sealed").join(encrypted)).unwrap();
     std::fs::write(host.path("cut"), &bytes[..bytes.len() - 40]).unwrap();
@@ -181,10 +186,10 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
     let report: Value = serde_json::from_slice(&truncated.stdout).unwrap();
     assert!(!truncated.status.success() && report["valid"] == false, "{report}");
     check_json_output(&host);
-    let rejected = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
+    let rejected = text(&host.run(&format!("snapshot restore {kept} --data-dir data {PHRASE}")));
     assert!(rejected.contains("stop it first"), "{rejected}");
     host.stop();
-    let rejected = text(&host.run(&format!("snapshot restore {plain} --data-dir data")));
+    let rejected = text(&host.run(&format!("snapshot restore {kept} --data-dir data {PHRASE}")));
     assert!(rejected.contains("already contains a cluster"), "{rejected}");
 
     let restore = format!("snapshot restore sealed/{encrypted} --data-dir new");
@@ -225,8 +230,8 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
     let id = |data: &str| std::fs::read_to_string(host.path(data).join("cluster-id")).unwrap();
     assert_ne!(id("data"), id("new"));
     // Snapshot names contain the cluster ID, so neither cluster prunes the other's snapshots.
-    let next = host.must("snapshot save");
-    for (name, data) in [(plain, "data"), (next.trim(), "new")] {
+    let next = host.must(&format!("snapshot save {PHRASE}"));
+    for (name, data) in [(kept, "data"), (next.trim(), "new")] {
         let fits = name.contains(&id(data)[..8]) && name.ends_with("-manual.snapshot");
         assert!(fits, "{name} of {}", id(data));
     }
@@ -236,7 +241,7 @@ fn a_restore_keeps_credentials_and_changes_the_cluster_id() {
 /// Runs every `snapshot` subcommand with `-o json`, in a directory of its own.
 fn check_json_output(host: &Host) {
     let run = |line: &str| host.json(&format!("snapshot {line} --dir json -o json"));
-    let saved = run("save");
+    let saved = run(&format!("save {PHRASE}"));
     let name = saved["name"].as_str().unwrap();
     let size = std::fs::metadata(host.path("json").join(name)).unwrap().len();
     let entry = json!({"name": name, "revision": saved["revision"], "sizeBytes": size,
@@ -244,7 +249,7 @@ fn check_json_output(host: &Host) {
     assert_eq!(run("ls"), json!({"location": "json", "snapshots": [entry]}));
     let report = run(&format!("inspect {name}"));
     assert!(report["valid"] == true && report["objects"]["secrets"].is_u64(), "{report}");
-    let restored = run(&format!("restore {name} --data-dir from-json"));
+    let restored = run(&format!("restore {name} --data-dir from-json {PHRASE}"));
     assert_eq!(restored["revision"], saved["revision"]);
     assert_eq!(run("prune --keep 1"), json!({"deleted": []}));
     assert_eq!(run(&format!("delete {name}")), json!({"deleted": [name]}));
@@ -255,7 +260,8 @@ fn a_failing_snapshot_has_an_event_a_series_and_an_alert() {
     let mut host = Host::new();
     std::fs::write(host.path("kept"), "not a directory").unwrap();
     let intervals = "--rule-evaluation-interval 1s --monitoring-scrape-interval 1s";
-    host.start("data", "kubeconfig", &format!("--snapshot-schedule 1h {intervals}"));
+    let schedule = "--snapshot-schedule 1h --snapshot-passphrase-file phrase";
+    host.start("data", "kubeconfig", &format!("{schedule} {intervals}"));
 
     for (command, expected) in [
         ("ctl get events", "SnapshotFailed"),
@@ -268,13 +274,37 @@ fn a_failing_snapshot_has_an_event_a_series_and_an_alert() {
 }
 
 #[test]
+fn without_a_passphrase_snapshots_are_encrypted_and_stay_in_the_data_directory() {
+    let mut host = Host::new();
+    let intervals = "--rule-evaluation-interval 1s --monitoring-scrape-interval 1s";
+    host.start("data", "kubeconfig", &format!("--snapshot-schedule 1h {intervals}"));
+
+    let name = eventually("a snapshot", || {
+        let listed = host.json("snapshot ls --dir data/snapshots -o json");
+        listed["snapshots"][0]["name"].as_str().map(str::to_owned)
+    });
+    let report = host.json(&format!("snapshot inspect data/snapshots/{name} -o json"));
+    assert_eq!(report["encrypted"], true);
+    assert!(!host.path("kept").exists());
+
+    eventually("the alert", || {
+        text(&host.run("ctl alerts")).contains("SnapshotPassphraseMissing").then_some(())
+    });
+    host.stop();
+    host.must(&format!("snapshot restore data/snapshots/{name} --data-dir new"));
+}
+
+#[test]
 fn scheduled_snapshots_are_taken_and_pruned() {
     let mut host = Host::new();
     let location = host.text("auto");
     host.start(
         "data",
         "kubeconfig",
-        &format!("--snapshot-schedule 1s --snapshot-retention 2 --snapshot-dir {location}"),
+        &format!(
+            "--snapshot-schedule 1s --snapshot-retention 2 --snapshot-dir {location} \
+             --snapshot-passphrase-file phrase"
+        ),
     );
     let names = || {
         let files = std::fs::read_dir(&location).into_iter().flatten();
@@ -302,14 +332,13 @@ fn scheduled_snapshots_are_taken_and_pruned() {
     };
     let listed = run_with_config("snapshot ls");
     assert!(listed.contains(&left[0]) && listed.contains(&location), "{listed}");
-    run_with_config(&format!("snapshot restore {}", left[0]));
+    run_with_config(&format!("snapshot restore {} {PHRASE}", left[0]));
     assert!(host.path("new/store").exists());
 }
 
 #[test]
 fn the_api_saves_and_lists_snapshots_with_the_configured_passphrase() {
     let mut host = Host::new();
-    std::fs::write(host.path("phrase"), "correct horse\n").unwrap();
     host.start("data", "kubeconfig", "--snapshot-passphrase-file phrase");
     let list = "ctl get --raw /clusterd/v1/snapshots";
     assert_eq!(host.json(list)["snapshots"], json!([]));

@@ -57,7 +57,7 @@ fn check_round_trip(host: &mut Host, port: u16) {
     std::fs::write(host.path("credentials"), CREDENTIALS).unwrap();
     let location = dir_flag(&format!("http://127.0.0.1:{port}"));
     host.start("data", "kubeconfig", "");
-    let small = host.must(&format!("snapshot save {location}"));
+    let small = host.must(&format!("snapshot save {location} --passphrase-file phrase"));
     for number in 0..8 {
         let mut noise = vec![0_u8; 700_000];
         rand::fill(&mut noise[..]);
@@ -65,7 +65,7 @@ fn check_round_trip(host: &mut Host, port: u16) {
         let secret = json!({"metadata": {"name": format!("noise-{number}")}, "data": data});
         host.post("/api/v1/namespaces/default/secrets", secret);
     }
-    let name = host.must(&format!("snapshot save {location}"));
+    let name = host.must(&format!("snapshot save {location} --passphrase-file phrase"));
     let listed = host.json(&format!("snapshot ls {location} -o json"));
     assert_eq!(listed["snapshots"][1]["name"], name.trim());
     assert!(listed["snapshots"][1]["sizeBytes"].as_u64().unwrap() > 5 << 20, "{listed}");
@@ -78,7 +78,9 @@ fn check_round_trip(host: &mut Host, port: u16) {
     }
     let before = host.json("ctl get secret noise-7 -o json");
     host.stop();
-    host.must(&format!("snapshot restore {name} {location} --data-dir new"));
+    host.must(&format!(
+        "snapshot restore {name} {location} --data-dir new --passphrase-file phrase"
+    ));
     host.start("new", "kubeconfig.new", "");
     assert_eq!(host.json("ctl get secret noise-7 -o json"), before);
     host.stop();

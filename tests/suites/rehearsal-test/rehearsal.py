@@ -36,6 +36,7 @@ CONFIG = EXPORTS | {
     "alert-webhook-url": f"{OUTSIDE}/alerts",
     "snapshot-dir": f"s3://shared/cluster?{S3_ACCESS}",
     "snapshot-schedule": "5m",
+    "snapshot-passphrase-file": f"{WORK}/passphrase",
     "volume-backup-repository": f"s3://shared/volumes?{S3_ACCESS}",
     "volume-backup-schedule": "1m",
     "volume-backup-retention": "last=1000",
@@ -233,6 +234,7 @@ def main() -> None:
     parser.add_argument("--keep", action="store_true", help="leave the hosts running")
     options = parser.parse_args()
     (WORK / "credentials").write_text("[default]\naws_access_key_id = test\naws_secret_access_key = test\n")
+    (WORK / "passphrase").write_text("correct horse\n")
 
     with (
         running_cluster("rehearsal", CONFIG, agents=len(COPIES), keep=options.keep) as cluster,

@@ -30,6 +30,7 @@ use crate::object::Value;
 use crate::object::{rehearsal, time};
 use crate::recovery::snapshots;
 use crate::recovery::snapshots::format::{Header, Reader, Writer, read_passphrase_file};
+use crate::recovery::snapshots::protection::is_in_data_dir;
 use crate::recovery::snapshots::storage::{Name, OpenedSnapshot, Producer, Storage, open_file};
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
@@ -58,8 +59,8 @@ pub struct Snapshot {
 enum SnapshotSubcommand {
     /// Take a snapshot of the running cluster and print its name
     Save {
-        /// Encrypt the snapshot with the passphrase in this file [default: without --dir, the
-        /// `snapshot-passphrase-file` of this host's configuration]
+        /// Encrypt the snapshot with the passphrase in this file [default: the `snapshot-passphrase-file`
+        /// of this host's configuration]. A snapshot outside the data directory needs one
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
         /// Use the master's local state, which may be stale; works without a quorum
@@ -130,13 +131,11 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
 
     let output = options.output;
     match options.action {
-        SnapshotSubcommand::Save { mut passphrase_file, stale } => {
-            // The configured location may be trusted only with encrypted snapshots.
-            let is_configured = options.dir == std::env::var(DIR_VARIABLE).ok();
-            if passphrase_file.is_none() && is_configured {
-                passphrase_file = snapshot_passphrase_path()?;
-            }
-
+        SnapshotSubcommand::Save { passphrase_file, stale } => {
+            let passphrase_file = match passphrase_file {
+                Some(file) => Some(file),
+                None => configured_passphrase_for(&storage)?,
+            };
             save(&options.global, &storage, passphrase_file.as_deref(), stale, output).await
         }
         SnapshotSubcommand::Ls { .. } => list(&storage, output).await,
@@ -161,6 +160,18 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
         SnapshotSubcommand::Restore(restore) => restore.run(&storage, kit.as_ref(), output).await,
     }?;
     Ok(0)
+}
+
+/// Returns this host's `snapshot-passphrase-file`. Only a snapshot in the data directory may do without one,
+/// since the cluster's keys are there anyway.
+fn configured_passphrase_for(storage: &Storage) -> anyhow::Result<Option<PathBuf>> {
+    let file = snapshot_passphrase_path()?;
+    ensure!(
+        file.is_some() || is_in_data_dir(storage, &LocalPaths::find()?.data_dir),
+        "a snapshot in {storage} must be encrypted, because it holds every Secret and the cluster's keys: pass \
+         --passphrase-file FILE, and keep a copy of that file elsewhere"
+    );
+    Ok(file)
 }
 
 fn is_rehearsal(data_dir: &Path) -> bool {
@@ -243,7 +254,7 @@ async fn save(
         eprintln!("saved in {storage}");
         match passphrase_file {
             Some(file) => eprintln!("encrypted with the passphrase in {}", file.display()),
-            None => eprintln!("it holds every Secret unencrypted: --passphrase-file encrypts it"),
+            None => eprintln!("for a snapshot that may leave this host, pass --passphrase-file"),
         }
     }
     Ok(())
@@ -280,7 +291,7 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     let passphrase = passphrase_beside(storage, "").map(|file| file.display().to_string());
     if !output.is_json() {
         if let Some(file) = &passphrase {
-            eprintln!("the default schedule's snapshots are encrypted: copy {file} with them");
+            eprintln!("the passphrase of the scheduled snapshots is in {file}");
         }
         eprintln!("snapshots in {storage}:");
     }

@@ -175,13 +175,13 @@ impl BackupEndpoint {
     }
 
     /// Returns the snapshots' passphrase and the volumes' password. A new one is generated only if the
-    /// cluster has none.
+    /// cluster has none. A passphrase that a master has stored beside its snapshots does not count, because
+    /// whoever could read those knows it.
     fn passwords(&self, running: &Settings, shared: &Settings) -> anyhow::Result<[String; 2]> {
-        let unused = [
-            read_password(self.options.snapshot_passphrase_file.as_deref())?,
-            generated_password(&self.store),
-        ];
-        let known = [running.passwords(), shared.passwords(), unused];
+        let configured = read_password(self.options.snapshot_passphrase_file.as_deref())?;
+        let [_, volumes] = running.passwords();
+        let known =
+            [[configured, volumes], shared.passwords(), [None, generated_password(&self.store)]];
 
         Ok([0, 1].map(|index| {
             let password = known.iter().find_map(|pair| pair[index].clone());

@@ -126,7 +126,10 @@ pub(super) fn running_settings(options: &ServerOptions, store: &Store) -> anyhow
     let mut settings = Settings::default();
 
     if let Some(location) = &options.snapshot_dir {
-        let generated = options.schedule_config()?.and_then(|schedule| schedule.passphrase_file);
+        let records = store.view(Keyspace::Internal);
+        let plan = options.schedule_config()?.map(|plan| plan.in_effect(&records).0);
+        let generated = plan.filter(|plan| plan.location == *location);
+        let generated = generated.and_then(|plan| plan.passphrase_file);
         let file =
             options.snapshot_passphrase_file.clone().or(generated.filter(|file| file.exists()));
         let location = if location.starts_with("s3:") {

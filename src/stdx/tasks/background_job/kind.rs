@@ -15,6 +15,8 @@ impl JobKind {
         Self::new("snapshot-pruning", "SnapshotPruningFailed");
     pub(crate) const SNAPSHOT_VERIFICATION: Self =
         Self::new("snapshot-verification", "SnapshotLost");
+    pub(crate) const SNAPSHOT_PASSPHRASE: Self =
+        Self::new("snapshot-passphrase", "SnapshotPassphraseMissing");
     pub(crate) const UPGRADE: Self = Self::new("upgrade", "UpgradeFailed");
     pub(crate) const UPGRADE_SNAPSHOT: Self =
         Self::new("upgrade-snapshot", "UpgradeSnapshotFailed");

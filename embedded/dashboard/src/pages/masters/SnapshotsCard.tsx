@@ -33,8 +33,8 @@ const m = defineMessages({
   encryption: ["Encryption", "加密"],
   encrypted: ["With the configured passphrase", "使用已配置的口令"],
   generated: [
-    (file: string) => `Scheduled snapshots, with ${file}; copy it with them. Manual ones: none.`,
-    (file: string) => `定时快照使用 ${file} 加密，请一并复制该文件。手动快照不加密。`,
+    (file: string) => `Scheduled snapshots, with the generated passphrase in ${file}`,
+    (file: string) => `定时快照使用 ${file} 中自动生成的口令加密`,
   ],
   unencrypted: [
     "None. A snapshot contains every Secret; set snapshot-passphrase-file to encrypt it.",
