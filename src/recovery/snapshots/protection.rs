@@ -24,15 +24,15 @@ const PROTECTED_PREFIX: &str = "snapshots/protected/";
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MissingPassphrase {
     #[error(
-        "no snapshot is saved in {0}, because you have no passphrase for it. They are saved in the leader's \
-         data directory instead. Run `clusterd backup enable URL`, or set snapshot-passphrase-file on every \
-         master and keep a copy of that file elsewhere"
+        "no snapshot is saved in {0}, because you have no passphrase for it. They are saved in \
+         the leader's data directory instead. Run `clusterd backup enable URL`, or set \
+         snapshot-passphrase-file on every master and keep a copy of that file elsewhere"
     )]
     Refused(String),
     #[error(
-        "whoever can read {0} can read every Secret and the cluster's keys. To encrypt new snapshots, run \
-         `clusterd backup enable URL`, or set snapshot-passphrase-file on every master and keep a copy of \
-         that file elsewhere. Then delete the earlier snapshots"
+        "whoever can read {0} can read every Secret and the cluster's keys. To encrypt new \
+         snapshots, run `clusterd backup enable URL`, or set snapshot-passphrase-file on every \
+         master and keep a copy of that file elsewhere. Then delete the earlier snapshots"
     )]
     Exposed(String),
 }
