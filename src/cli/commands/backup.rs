@@ -16,6 +16,7 @@ use super::shared_settings::{self, repeat_until_done, wait_for_masters};
 use crate::cli::ctl::GlobalFlags;
 use crate::cli::ctl::coverage::Coverage;
 use crate::client::http::Http;
+use crate::config::absolute_path;
 use crate::config::cluster_settings::backups::endpoint::{Command, PATH};
 use crate::config::cluster_settings::backups::kit::Kit;
 use crate::config::cluster_settings::backups::settings::Destination;
@@ -23,7 +24,8 @@ use crate::object::Status;
 
 const USER_AGENT: &str = concat!("clusterd-backup/", env!("CARGO_PKG_VERSION"));
 const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
-const KIT_FILE: &str = "recovery-kit.json";
+/// The working directory would be no safe place, since it may be a Git repository or the context of a build.
+const KIT_FILE: &str = "~/recovery-kit.json";
 
 /// The arguments of `clusterd backup`.
 #[derive(Args, Debug)]
@@ -65,9 +67,12 @@ enum Action {
 pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<i32> {
     let client = command.global.client(USER_AGENT);
     match command.action {
-        Action::Enable { url, file, relocate } => enable(&client?, &url, &file, relocate).await?,
+        Action::Enable { url, file, relocate } => {
+            enable(&client?, &url, &expand_default(file)?, relocate).await?;
+        }
         Action::Kit { verify: Some(file), .. } => verify(client, &file).await?,
         Action::Kit { file, .. } => {
+            let file = expand_default(file)?;
             let kit: Kit = send(&client?, &Command::Kit).await?;
             let has_backups = kit.backups.snapshots.is_some() || kit.backups.volumes.is_some();
             ensure!(
@@ -80,6 +85,14 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<i32> {
         }
     }
     Ok(0)
+}
+
+/// Expands the `~` in the default of `--file`, which no shell has seen.
+fn expand_default(file: PathBuf) -> anyhow::Result<PathBuf> {
+    if file != Path::new(KIT_FILE) {
+        return Ok(file);
+    }
+    absolute_path(KIT_FILE).context("cannot find your home directory: pass --file")
 }
 
 async fn send<T: DeserializeOwned>(client: &Http, command: &Command) -> anyhow::Result<T> {

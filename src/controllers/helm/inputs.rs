@@ -130,20 +130,41 @@ pub(super) fn secret_key<'a>(secret: &'a Secret, key: &str) -> Result<&'a [u8]> 
 }
 
 /// Converts an entry of `spec.set` to helm's argument, with k3s's rules for types and commas.
-pub(super) fn set_argument(key: &str, value: &Value) -> String {
-    let Some(text) = value.as_str() else { return format!("--set={key}={value}") };
+///
+/// A string may be a password, and every user of the host can read arguments. So `add_file` stores it, and
+/// returns a path. A values file would not do, because it replaces a whole list where `a[0].b` changes one item.
+pub(super) fn set_argument(
+    key: &str,
+    value: &Value,
+    add_file: &mut dyn FnMut(&[u8]) -> Result<String>,
+) -> Result<String> {
+    let Some(text) = value.as_str() else { return Ok(format!("--set={key}={value}")) };
     if ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
-        return format!("--set={key}={text}");
+        return Ok(format!("--set={key}={text}"));
     }
 
-    let mut argument = format!("--set-string={key}=");
-    let mut is_escaped = false;
-    for character in text.chars() {
-        if character == ',' && !is_escaped {
-            argument.push('\\');
-        }
-        argument.push(character);
-        is_escaped = character == '\\' && !is_escaped;
+    // With the key `a=/etc/shadow,b`, helm would read a file of the host.
+    if characters(key).any(|(character, is_escaped)| !is_escaped && "=,".contains(character)) {
+        return Err(Error::Invalid("spec.set: a key needs a backslash before each = and comma"));
     }
-    argument
+
+    // Braces make a list. It has one item, because commas separate nothing.
+    let item = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+    let content: String =
+        characters(item.unwrap_or(text)).map(|(character, _)| character).collect();
+    let path = add_file(content.as_bytes())?;
+
+    Ok(match item {
+        Some(_) => format!("--set-file={key}={{{path}}}"),
+        None => format!("--set-file={key}={path}"),
+    })
+}
+
+/// Returns the characters that helm reads from a part of `--set`, and whether a backslash has escaped each.
+fn characters(text: &str) -> impl Iterator<Item = (char, bool)> + '_ {
+    let mut rest = text.chars();
+    std::iter::from_fn(move || match rest.next()? {
+        '\\' => Some((rest.next()?, true)),
+        character => Some((character, false)),
+    })
 }

@@ -17,6 +17,8 @@ use crate::object::names;
 use crate::reconcile::ObjectKey;
 
 const NAME_LENGTH_MAX: usize = 53;
+/// Each string of `spec.set` takes a file descriptor.
+const SET_STRINGS_MAX: usize = 256;
 /// Without it, a rollback leaves the history unpruned.
 const HISTORY_MAX: &str = "--history-max=10";
 
@@ -105,7 +107,13 @@ impl Release {
         for values in &inputs.values {
             arguments.push(format!("--values={}", self.session.add_file(values)?));
         }
-        arguments.extend(spec.set.iter().map(|(key, value)| set_argument(key, value)));
+
+        if spec.set.values().filter(|value| value.is_string()).count() > SET_STRINGS_MAX {
+            return Err(Error::Invalid("spec.set has over 256 strings: move some to spec.values"));
+        }
+        for (key, value) in &spec.set {
+            arguments.push(set_argument(key, value, &mut |text| self.session.add_file(text))?);
+        }
         Ok(arguments)
     }
 

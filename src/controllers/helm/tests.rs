@@ -40,16 +40,23 @@ fn paths_flags_and_other_schemes_are_not_charts() {
 }
 
 #[test]
-fn set_keeps_types_and_commas() {
-    assert_eq!(set_argument("a.b", &3.into()), "--set=a.b=3");
+fn set_keeps_types_and_commas_and_passes_strings_as_files() {
+    let in_brackets = &mut |text: &[u8]| -> Result<String, Error> {
+        Ok(format!("<{}>", String::from_utf8_lossy(text)))
+    };
+    assert_eq!(set_argument("a.b", &3.into(), in_brackets).unwrap(), "--set=a.b=3");
 
     for (value, expected) in [
         ("True", "--set=a=True"),
-        ("3", "--set-string=a=3"),
-        (r"x,y\,z\\,", r"--set-string=a=x\,y\,z\\\,"),
+        ("3", "--set-file=a=<3>"),
+        (r"x,y\,z\\,", r"--set-file=a=<x,y,z\,>"),
+        ("{x}", "--set-file=a={<x>}"),
     ] {
-        assert_eq!(set_argument("a", &value.into()), expected);
+        assert_eq!(set_argument("a", &value.into(), in_brackets).unwrap(), expected);
     }
+
+    assert!(set_argument("a=/file,b", &"x".into(), in_brackets).is_err());
+    assert!(set_argument(r"a\=b", &"x".into(), in_brackets).is_ok());
 }
 
 #[test]

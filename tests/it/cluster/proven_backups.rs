@@ -88,16 +88,18 @@ fn start_database(site: &Site) {
 
 fn enable_backups(site: &Site) {
     site.assert_not_verified("volume backups are off");
-    site.on_host("clusterd backup enable $PWD/backups");
+    site.on_host("HOME=$PWD clusterd backup enable $PWD/backups");
     site.wait_for_risk("NoVerifiedKit");
 
     // A second run changes no password, and reloads nothing.
     let state = "cat recovery-kit.json data/clusterd.pid";
     let before = site.on_host(state);
-    site.on_host("clusterd backup enable $PWD/backups/");
+    site.on_host("HOME=$PWD clusterd backup enable $PWD/backups/");
     assert_eq!(site.on_host(state), before);
 
-    assert!(site.on_host("! clusterd backup enable $PWD/elsewhere").contains("--relocate"));
+    assert!(
+        site.on_host("! HOME=$PWD clusterd backup enable $PWD/elsewhere").contains("--relocate")
+    );
     assert!(site.on_host("! clusterd backup kit --file config.yaml").contains("is no kit"));
 
     let mistyped =
