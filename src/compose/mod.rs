@@ -8,11 +8,13 @@
 //! | [`mounted`] | the local files that become Secrets and ConfigMaps |
 //! | [`routes`] | decides which host names lead to which services |
 //! | [`convert`] | turns a project into manifests |
+//! | [`isolation`] | the NetworkPolicy of a service |
 //! | [`names`] | the names of a project's objects and images |
 //! | [`submission`] | what a client submits, and its conversion to a record |
 //! | [`record`] | what a stack keeps of one revision |
 
 pub(crate) mod convert;
+pub(crate) mod isolation;
 pub(crate) mod mounted;
 pub(crate) mod names;
 pub(crate) mod project;

@@ -19,6 +19,7 @@
 //! | [`execute`] | the executor, which takes the steps as the author |
 //! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
+//! | [`isolation`], [`shared_networks`] | the policies of older stacks, and of networks that stacks share |
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
@@ -32,6 +33,7 @@ mod data;
 mod error;
 mod execute;
 mod history;
+mod isolation;
 mod keep;
 mod left_variables;
 mod live;
@@ -44,6 +46,7 @@ mod preparations;
 mod prepare;
 mod remove;
 mod scope;
+mod shared_networks;
 mod takeover;
 mod tasks;
 #[cfg(test)]
@@ -54,6 +57,7 @@ use std::sync::Arc;
 
 use self::controller::StackController;
 pub(crate) use self::scope::Context;
+use self::shared_networks::SharedNetworks;
 use self::takeover::TakeoverController;
 use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::{Executor, Informers, Recorder, driver};
@@ -74,6 +78,7 @@ pub(crate) fn start(context: Context, informers: &Informers, tasks: &Tasks) -> E
     let stacks = watch_when_defined(informers.client(), tasks);
     keep::start(context.nodes.clone(), stacks.clone(), tasks);
 
+    driver::start(tasks, Arc::new(SharedNetworks::new(informers)), executor.clone());
     let takeover = TakeoverController::new(context.clone(), stacks.clone(), informers);
     driver::start(tasks, Arc::new(takeover), executor.clone());
     let controller = StackController::new(context, stacks, informers, tasks);

@@ -28,8 +28,8 @@ pub(super) const DEPLOYMENT: Kind = named("apps/v1", "Deployment", "deployments"
 pub(super) const WORKLOADS: [Kind; 3] =
     [DEPLOYMENT, named("apps/v1", "DaemonSet", "daemonsets"), named("batch/v1", "Job", "jobs")];
 pub(super) const SERVICE: Kind = named("v1", "Service", "services");
-pub(super) const NETWORK: [Kind; 2] =
-    [SERVICE, named("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies")];
+pub(super) const POLICY: Kind = named("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies");
+pub(super) const NETWORK: [Kind; 2] = [SERVICE, POLICY];
 pub(super) const ROUTES: [Kind; 3] = [
     named("networking.k8s.io/v1", "Ingress", "ingresses"),
     named(TRAEFIK, "IngressRoute", "ingressroutes"),

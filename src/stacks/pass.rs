@@ -17,7 +17,7 @@ use super::plan::{self, Facts, Step};
 use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
-use super::{collect, conditions, execute, history, pins, remove, takeover, tasks};
+use super::{collect, conditions, execute, history, isolation, pins, remove, takeover, tasks};
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Phase, Stack, StackStatus, Stage};
@@ -100,6 +100,7 @@ impl Pass<'_> {
         let mut wake_in = None;
         if history::has_valid_name(self.stack) {
             if !stored.is_deploying() {
+                isolation::add_missing_policies(scope, &live).await?;
                 takeover::import(scope, status).await?;
             }
             if !(is_changing && stored.is_deploying())

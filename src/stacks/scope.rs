@@ -145,7 +145,10 @@ impl Scope {
     }
 
     pub(super) async fn read_record(&self, parts: &Parts) -> Result<Record> {
-        unpack(parts, parts.fetch(self.client(), &self.namespace).await?).await
+        let bytes = parts.fetch(self.client(), &self.namespace).await?;
+        let mut record: Record = unpack(parts, bytes).await?;
+        record.add_missing_policies();
+        Ok(record)
     }
 
     /// Like [`Self::read_record`], for work that must go on after somebody has deleted the record.

@@ -2,7 +2,7 @@
 //!
 //! The index is built once, because a search for each service would take quadratic time.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use super::Inputs;
@@ -24,13 +24,11 @@ pub(super) struct Index<'a> {
     pub written_paths: Paths<()>,
     /// The images that were built, by their name in the file without `:latest`.
     built_images: HashMap<String, &'a String>,
-    /// The services that share no network with some other service.
-    pub separate_services: HashSet<&'a str>,
 }
 
 impl<'a> Index<'a> {
     pub(super) fn new(project: &'a Project, inputs: &'a Inputs) -> Self {
-        let mut index = Self { separate_services: separate_services(project), ..Self::default() };
+        let mut index = Self::default();
         for (name, service) in &project.services {
             index.add_service(name, service);
 
@@ -83,37 +81,4 @@ impl<'a> Index<'a> {
 
 fn without_latest(image: &str) -> &str {
     image.trim_end_matches(":latest")
-}
-
-/// Returns the services that share no network with some other service. Those without a network do not count.
-fn separate_services(project: &Project) -> HashSet<&str> {
-    // The services that have the same networks form a class, and get the same answer.
-    let mut classes: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
-    for (name, service) in &project.services {
-        let networks = BTreeSet::from_iter(service.networks.keys().map(String::as_str));
-        if !networks.is_empty() {
-            classes.entry(networks).or_default().push(name);
-        }
-    }
-
-    let mut classes_in: HashMap<&str, usize> = HashMap::new();
-    for network in classes.keys().flatten() {
-        *classes_in.entry(network).or_default() += 1;
-    }
-
-    let mut separate = HashSet::new();
-    for (networks, services) in &classes {
-        // Counting usually decides: one network has all classes, or all networks together have too few.
-        // Only the remaining classes are compared with every other class.
-        let counts = Vec::from_iter(networks.iter().map(|network| classes_in[network]));
-        if counts.contains(&classes.len()) {
-            continue;
-        }
-
-        let reaches_too_few = counts.iter().sum::<usize>() < classes.len();
-        if reaches_too_few || classes.keys().any(|other| other.is_disjoint(networks)) {
-            separate.extend(services);
-        }
-    }
-    separate
 }

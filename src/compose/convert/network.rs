@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::output::{Key, Manifest};
 use super::{Converter, annotate, non_empty, object_name, unique};
+use crate::compose::isolation::is_loopback;
 use crate::compose::project::model::Port;
 use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES};
 use crate::object::annotations::{
@@ -70,8 +71,9 @@ impl Converter<'_> {
     pub(super) fn convert_network(&mut self) {
         let service = self.service;
         let mode = service.network_mode.as_deref();
+        let mut published = BTreeSet::new();
         match mode {
-            None | Some("bridge" | "default" | "none") => self.publish_ports(),
+            None | Some("bridge" | "default" | "none") => self.publish_ports(&mut published),
             Some("host") => {
                 self.is_exclusive = true;
                 self.pod.host_network = Some(true);
@@ -88,7 +90,7 @@ impl Converter<'_> {
         self.convert_extra_hosts();
         if mode != Some("host") {
             self.convert_hostname();
-            self.add_policy();
+            self.add_policy(published);
         }
     }
 
@@ -176,7 +178,8 @@ impl Converter<'_> {
         all.map(str::to_lowercase).filter(|alias| *alias != object_name(self.name)).collect()
     }
 
-    fn publish_ports(&mut self) {
+    /// Adds to `open` the container ports that clients outside the host can reach.
+    fn publish_ports(&mut self, open: &mut BTreeSet<(u16, String)>) {
         let service = self.service;
         if service.ports.len() > PUBLISHED_PORTS_MAX {
             let text = format!("publish at most {PUBLISHED_PORTS_MAX}, or use network_mode: host");
@@ -197,6 +200,10 @@ impl Converter<'_> {
             }
 
             let protocol = port.protocol.to_uppercase();
+            if !host_ip(port).is_some_and(is_loopback) {
+                open.insert((port.target, protocol.clone()));
+            }
+
             let place = (is_fixed, host_ip(port), number, port.protocol.as_str());
             if let Some(earlier) = targets.insert(place, port.target) {
                 // The same port may be given for both 0.0.0.0 and [::].

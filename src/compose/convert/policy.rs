@@ -1,106 +1,70 @@
 //! Converts a service's networks to labels of its pods, and to a NetworkPolicy.
 
-use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
-    NetworkPolicyPort, NetworkPolicySpec,
-};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use std::collections::BTreeSet;
 
 use super::output::Manifest;
-use super::{Converter, label_value, pairs, selector};
-use crate::compose::project::model::{Network, Port};
-use crate::model::network_policy::{COMPONENT_LABEL, DNS_COMPONENT, ROUTES_COMPONENT};
-use crate::object::annotations::STACK_LABEL;
-use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::object::well_known::label::NAMESPACE_NAME;
-
-/// Followed by a network's name, the label of the pods in it.
-const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
-
-fn component_peer(component: &str) -> NetworkPolicyPeer {
-    NetworkPolicyPeer {
-        namespace_selector: Some(selector(pairs([(NAMESPACE_NAME, SYSTEM_NAMESPACE)]))),
-        pod_selector: Some(selector(pairs([(COMPONENT_LABEL, component)]))),
-        ip_block: None,
-    }
-}
-
-/// Admits the peers and the namespace's routes to all ports, and everybody to the published ports.
-fn ingress_rules(peers: &[NetworkPolicyPeer], published: &[Port]) -> Vec<NetworkPolicyIngressRule> {
-    let mut rules = vec![NetworkPolicyIngressRule { from: Some(peers.to_vec()), ports: None }];
-
-    if !published.is_empty() {
-        let ports = published.iter().map(|port| NetworkPolicyPort {
-            port: Some(IntOrString::Int(port.target.into())),
-            protocol: Some(port.protocol.to_uppercase()),
-            end_port: None,
-        });
-        rules.push(NetworkPolicyIngressRule { from: None, ports: Some(ports.collect()) });
-    }
-
-    let routes = vec![component_peer(ROUTES_COMPONENT)];
-    rules.push(NetworkPolicyIngressRule { from: Some(routes), ports: None });
-    rules
-}
+use super::{Converter, label_value};
+use crate::compose::isolation::{Isolation, NETWORK_PREFIX, Reach};
+use crate::compose::project::model::Network;
 
 impl Converter<'_> {
-    /// Lets only the pods of the service's networks and its namespace's routes reach it, unless the whole
-    /// stack is in one plain network.
-    pub(super) fn add_policy(&mut self) {
+    /// Lets only the service's networks and its namespace's routes reach it, and everybody the `published`
+    /// container ports.
+    pub(super) fn add_policy(&mut self, published: BTreeSet<(u16, String)>) {
+        let project = self.project;
+        let inputs = self.inputs;
         let service = self.service;
-        let mut peers = Vec::new();
-        let mut is_internal = !service.networks.is_empty();
-        for name in service.networks.keys() {
-            let Some(network) = self.project.networks.get(name) else { continue };
-            peers.push(self.join_network(name, network));
-            is_internal &= network.internal;
-        }
-
-        let is_offline = service.network_mode.as_deref() == Some("none");
-        if !is_offline && !is_internal && !self.index.separate_services.contains(self.name) {
-            return;
-        }
-
-        let mut types = vec!["Ingress".to_owned()];
-        if is_offline || is_internal {
-            types.push("Egress".to_owned());
-        }
-
-        let mut spec = NetworkPolicySpec {
-            pod_selector: Some(selector(self.labels())),
-            policy_types: Some(types),
-            ingress: (!is_offline).then(|| ingress_rules(&peers, &service.ports)),
-            egress: None,
+        let reach = if service.network_mode.as_deref() == Some("none") {
+            Reach::Nowhere
+        } else if self.is_internal() {
+            Reach::OwnNetworks
+        } else {
+            Reach::Anywhere
         };
-        if is_internal {
-            peers.push(component_peer(DNS_COMPONENT));
-            spec.egress = Some(vec![NetworkPolicyEgressRule { to: Some(peers), ports: None }]);
+
+        let mut isolation = Isolation {
+            stack: &inputs.stack,
+            keys: BTreeSet::new(),
+            own_networks: BTreeSet::new(),
+            named_networks: BTreeSet::new(),
+            reach,
+            published,
+        };
+        for key in service.networks.keys() {
+            let Some(network) = project.networks.get(key) else { continue };
+            self.join_network(key, network);
+
+            isolation.keys.insert(label_value(key));
+            match network.name.as_ref().or(network.external.then_some(key)) {
+                Some(name) => isolation.named_networks.insert(name.clone()),
+                None => isolation.own_networks.insert(format!("{}_{key}", inputs.stack)),
+            };
         }
 
-        let policy = NetworkPolicy { metadata: self.metadata(""), spec: Some(spec) };
+        let policy = isolation.policy(self.metadata(""));
         self.output.add(&self.locate("networks"), Manifest::NetworkPolicy(policy));
     }
 
-    /// Labels the pods as members of a network, and returns the peer that selects all its members.
-    fn join_network(&mut self, name: &str, network: &Network) -> NetworkPolicyPeer {
-        let key = format!("{NETWORK_PREFIX}{}", label_value(name));
-        self.pod_metadata.labels.get_or_insert_default().insert(key.clone(), "true".to_owned());
+    /// Whether the service has networks, and all of them are `internal`.
+    pub(super) fn is_internal(&self) -> bool {
+        let networks = &self.service.networks;
+        let is_internal =
+            |key: &String| self.project.networks.get(key).is_some_and(|network| network.internal);
+        !networks.is_empty() && networks.keys().all(is_internal)
+    }
 
-        let location = self.project.locate(&["networks", name]);
+    /// Labels the pods as members of a network.
+    fn join_network(&mut self, key: &str, network: &Network) {
+        let label = format!("{NETWORK_PREFIX}{}", label_value(key));
+        self.pod_metadata.labels.get_or_insert_default().insert(label, "true".to_owned());
+
+        let location = self.project.locate(&["networks", key]);
         if !matches!(network.driver.as_deref(), None | Some("bridge" | "overlay")) {
             let text = "pods have one network; use the driver bridge or overlay";
             self.output.refuse(&location, text);
         }
-
-        let mut peer = NetworkPolicyPeer::default();
         if network.external {
             self.output.warn(&location, "other stacks have names such as SERVICE.STACK");
-            peer.namespace_selector = Some(LabelSelector::default());
-        } else {
-            let labels = pairs([(STACK_LABEL, &self.inputs.stack), (&key, "true")]);
-            peer.pod_selector = Some(selector(labels));
         }
-        peer
     }
 }

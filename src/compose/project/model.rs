@@ -354,6 +354,8 @@ pub(crate) struct UpdateConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Network {
+    /// Only if the file gives one.
+    pub name: Option<String>,
     pub external: bool,
     pub internal: bool,
     pub enable_ipv6: bool,

@@ -355,7 +355,7 @@ const UPDATE_CONFIG: Shape = Fields(&[
 ]);
 
 const NETWORK_DEFINITION: Shape = Fields(&[
-    ("attachable", Warn("only the services of the stack join its networks")),
+    ("attachable", Warn("only the services of stacks join a network")),
     ("driver", Text),
     ("driver_opts", NETWORK),
     ("enable_ipv4", NETWORK),
@@ -364,7 +364,7 @@ const NETWORK_DEFINITION: Shape = Fields(&[
     ("internal", Flag),
     ("ipam", Warn("the cluster assigns addresses")),
     ("labels", NETWORK),
-    ("name", Warn("networks are not shared between stacks by name")),
+    ("name", Text),
 ]);
 
 const VOLUME: Shape = Fields(&[

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::routes::{self, Backend};
+use crate::compose::isolation::{NAMED_NETWORKS, OWN_NETWORKS};
 use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Phase, ServiceProgress};
@@ -200,6 +201,12 @@ fn widened_policy(wanted: &Value, current: &Value) -> Value {
         types.push(name);
     }
 
+    for key in [OWN_NETWORKS, NAMED_NETWORKS] {
+        let names = [wanted, current].map(|form| annotation(form, key).split_terminator(','));
+        let names = Vec::from_iter(BTreeSet::from_iter(names.into_iter().flatten()));
+        set_annotation(&mut policy, key, Some(&names.join(",")));
+    }
+
     policy["spec"]["policyTypes"] = json!(types);
     policy
 }
@@ -215,9 +222,12 @@ pub(super) fn is_transitional(wanted: &Value, live: &Live) -> bool {
                     .iter()
                     .any(|key| annotation(current, key) != annotation(wanted, key))
         }
-        ("NetworkPolicy", current) => {
-            current.is_none_or(|current| current["spec"] != wanted["spec"])
-        }
+        ("NetworkPolicy", current) => current.is_none_or(|current| {
+            current["spec"] != wanted["spec"]
+                || [OWN_NETWORKS, NAMED_NETWORKS]
+                    .iter()
+                    .any(|key| annotation(current, key) != annotation(wanted, key))
+        }),
         _ => false,
     }
 }

@@ -15,7 +15,7 @@ use crate::stacks::error::{Error, Result};
 use crate::stacks::history::Acceptance;
 use crate::stacks::live::{Live, service_of};
 use crate::stacks::nodes;
-use crate::stacks::objects::{SECRET, SERVICE};
+use crate::stacks::objects::{POLICY, SECRET, SERVICE};
 use crate::stacks::scope::Scope;
 use crate::stdx::ids;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -41,6 +41,7 @@ impl Preparation<'_> {
         let names = BTreeSet::from_iter(names);
         let (mut record, more) = self.render_for_namespace(draft).await?;
         warnings.extend(more);
+        record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         self.check_renamed_volumes(&record, &declared)?;
         self.check_shared_names(&record, &names).await?;
 
@@ -126,6 +127,8 @@ impl Preparation<'_> {
         };
         let parts = revision.record.clone().unwrap_or_default();
         let mut record: Record = self.author.read(&parts).await?;
+        record.add_missing_policies();
+        record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         if let Some(restore) = restore {
             super::restore::follow_moves(&mut record, &restore.moves);
         }
@@ -201,7 +204,9 @@ pub(in crate::stacks) async fn with_found_ports(
     rollout.notes.extend(found.map(|(name, port)| format!("{name}: listens on port {port}")));
 
     let (Record { objects, sites, unrouted, .. }, _) = render(draft).await?;
-    Ok(Some(Record { objects, sites, unrouted, ..record.clone() }))
+    let mut record = Record { objects, sites, unrouted, ..record.clone() };
+    record.keep_filters_of_user(&scope.select(&[POLICY], "").await?);
+    Ok(Some(record))
 }
 
 fn describe_bound_services(record: &Record) -> Vec<String> {

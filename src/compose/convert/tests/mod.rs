@@ -8,6 +8,7 @@ use crate::object::{meta, names};
 
 mod colocation;
 mod devices;
+mod isolation;
 mod routes;
 
 fn inputs() -> Inputs {
@@ -78,7 +79,7 @@ fn a_service_without_ports_resolves_by_all_its_names() {
     let annotations = &find(&manifests, "Service", "my-db")["metadata"]["annotations"];
     assert_eq!(annotations["clusterd.io/dns-aliases"], "db.local,my_db,sql,store");
     assert_eq!(annotations["clusterd.io/all-ports"], "true");
-    assert_eq!(manifests.objects.len(), 2, "one network needs no policy");
+    assert_eq!(manifests.objects.len(), 4, "each service has a Service and a policy");
     assert_eq!(manifests.warnings, [""; 0]);
     let manifests = web("deploy: {endpoint_mode: dnsrr}");
     assert_eq!(find(&manifests, "Service", "web")["spec"]["clusterIP"], "None");
@@ -176,7 +177,7 @@ fn separate_networks_become_policies() {
            proxy: {image: x, networks: [front], ports: ['80:80']}}}",
     );
     let policy = |name| &find(&manifests, "NetworkPolicy", name)["spec"];
-    assert!(policy("app").is_null(), "all services share a network with it");
+    assert_eq!(items(&policy("app")["ingress"][0]["from"]).len(), 2);
     let labels = json!({STACK_LABEL: "app", "network.stack.clusterd.io/back": "true"});
     assert_eq!(
         policy("db")["ingress"][0],
@@ -254,7 +255,8 @@ fn the_name_of_a_secret_is_salted_and_stays_while_its_content_does() {
     let text = "{secrets: {s: {file: ./file}}, services: {web: {image: x, secrets: [s]}}}";
     let secret = |salt: &str, secrets: Vec<Value>| {
         let inputs = Inputs { salt: salt.to_owned(), secrets, ..inputs() };
-        try_convert(text, &inputs).unwrap().objects.remove(0)
+        let objects = try_convert(text, &inputs).unwrap().objects;
+        objects.into_iter().find(|object| kind(object) == "Secret").unwrap()
     };
     let (first, second) = (secret("one", vec![]), secret("two", vec![]));
     assert_ne!(meta::name(&first), meta::name(&second));

@@ -39,7 +39,7 @@ fn labels_become_routes_only_on_request() {
           traefik.http.routers.shop.middlewares: sso
           traefik.http.middlewares.sso.forwardauth.address: http://sso:9091/verify";
     let manifests = with_routes(text, &Request::default());
-    assert!(manifests.objects.iter().all(|object| kind(object) == "Service"));
+    assert!(manifests.objects.iter().all(|object| !kind(object).starts_with("Ingress")));
 
     let manifests =
         with_routes(text, &Request { uses_proxy_routes: Some(true), ..Request::default() });

@@ -1,0 +1,78 @@
+//! Tests of who may connect to a service.
+
+use super::*;
+use crate::compose::isolation::{NAMED_NETWORKS, OWN_NETWORKS, missing_policies};
+use crate::compose::record::{Record, ServiceRecord};
+
+fn record_of(manifests: Manifests) -> Record {
+    let services = manifests.workloads.into_iter().map(|workload| {
+        (workload.service.clone(), ServiceRecord { workload, ..ServiceRecord::default() })
+    });
+    Record { services: services.collect(), objects: manifests.objects, ..Record::default() }
+}
+
+fn policy_of_user(ingress: Value) -> Value {
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"namespace": "app", "name": "mine"},
+        "spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress}})
+}
+
+#[test]
+fn a_port_on_the_loopback_address_is_closed_to_other_stacks() {
+    let manifests = web("ports: ['8080:80', '127.0.0.1:5432:5432']");
+    let rules = &find(&manifests, "NetworkPolicy", "web")["spec"]["ingress"];
+    assert_eq!(rules[1], json!({"ports": [{"port": 80, "protocol": "TCP"}]}));
+}
+
+#[test]
+fn a_policy_names_its_networks_as_docker_does() {
+    let manifests = converted(
+        "{networks: {back: {}, proxy: {external: true}, mail: {name: post}}, services: {
+           web: {image: x, networks: [back, proxy, mail]}, old: {image: x, network_mode: bridge}}}",
+    );
+    let policy = |name| find(&manifests, "NetworkPolicy", name);
+    let expected = json!({OWN_NETWORKS: "app_back", NAMED_NETWORKS: "post,proxy"});
+    assert_eq!(policy("web")["metadata"]["annotations"], expected);
+
+    assert_eq!(policy("old")["metadata"]["annotations"][NAMED_NETWORKS], "bridge");
+    assert_eq!(items(&policy("old")["spec"]["ingress"]).len(), 1, "only routes are admitted");
+}
+
+#[test]
+fn a_revision_of_an_earlier_release_gets_the_policies_of_a_new_deployment() {
+    let new = record_of(converted(
+        "{networks: {back: {internal: true}}, services: {
+           web: {image: x, ports: ['80:8080', '53/udp', '127.0.0.1:81:81', '192.0.2.1:82:82']},
+           db: {image: x, networks: [back]}, off: {image: x, network_mode: none},
+           agent: {image: x, network_mode: host}}}",
+    ));
+
+    let mut old = new.clone();
+    old.objects.retain(|object| kind(object) != "NetworkPolicy" || meta::name(object) != "web");
+    for policy in old.objects.iter_mut().filter(|object| kind(object) == "NetworkPolicy") {
+        meta::remove(policy, &["metadata", "annotations"]);
+        policy["spec"]["ingress"] = json!([{"from": [{"namespaceSelector": {}}]}]);
+    }
+
+    old.add_missing_policies();
+    assert_eq!(old.objects.len(), new.objects.len());
+    for object in &new.objects {
+        assert!(old.objects.contains(object), "{object}");
+    }
+}
+
+#[test]
+fn what_a_policy_of_the_user_closes_stays_closed() {
+    let office = policy_of_user(json!([{"from": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]));
+    let manifests = web("ports: ['80:80']");
+    let workload = &manifests.workloads[0].object;
+    assert_eq!(missing_policies([workload], &[]).len(), 1);
+    assert!(missing_policies([workload], std::slice::from_ref(&office)).is_empty());
+
+    let scraper = policy_of_user(json!([{"from": [{"podSelector": {}}]}]));
+    for (policy, rules) in [(office, 2), (scraper, 3)] {
+        let mut record = record_of(web("ports: ['80:80']"));
+        record.keep_filters_of_user(&[policy]);
+        assert_eq!(items(&record.objects[0]["spec"]["ingress"]).len(), rules);
+    }
+}
