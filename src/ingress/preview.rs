@@ -1,6 +1,6 @@
 //! Tells the migration check how a new cluster would serve the routes of another one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
@@ -10,7 +10,7 @@ use super::control::{check_backend, default_class, service_backends};
 use super::filters::TraefikRouter;
 use super::node::{Classes, Translation, class_name, translate_with_middlewares};
 use super::table::budget::object_charge;
-use super::table::{ObjectName, References, Router, SecretHandle, Source};
+use super::table::{ObjectName, References, Router, SecretHandle, Source, Uninvited};
 use super::traefik::{self, IngressRoute, Lookups, Middlewares, translate_ingress_route};
 use super::{acme, gateway};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
@@ -71,6 +71,25 @@ pub(crate) fn check(objects: &Inventory, findings: &mut Findings) {
     }
 
     gateway::preview::check(objects, &|secret| preview.check_secret(secret), findings);
+}
+
+/// Returns the Ingresses and IngressRoutes that are not served on a host, because its owner has not shared
+/// it. Each is listed once for each such host. `objects` needs those two kinds and the IngressClasses.
+pub(crate) fn uninvited_routes(objects: &Inventory) -> Vec<Uninvited> {
+    let preview = Preview::new(objects);
+    for ingress in objects.cache::<Ingress>().list("") {
+        preview.check_ingress(&ingress);
+    }
+    for route in objects.cache::<IngressRoute>().list("") {
+        preview.check_ingress_route(&route);
+    }
+
+    let table = preview.router.table();
+    let mut by_object = BTreeMap::new();
+    for waiting in table.uninvited() {
+        by_object.insert((&waiting.route.source, &waiting.route.host), waiting.clone());
+    }
+    by_object.into_values().collect()
 }
 
 fn id_of(source: &Source) -> ObjectId {
@@ -206,7 +225,7 @@ impl<'a> Preview<'a> {
 
     fn add_conflicts(&self, findings: &mut Findings) {
         for conflict in self.router.table().conflicts() {
-            let step = "Give each host and path to one object (docs/reference/ingress.md#hosts-that-namespaces-share).";
+            let step = "Share the host, and give each path to one object (docs/reference/ingress.md#hosts-that-namespaces-share).";
             let finding = NeedsStep.because(conflict.message(), step);
             findings.add(&id_of(&conflict.source), [finding]);
         }

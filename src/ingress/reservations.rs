@@ -8,10 +8,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::filters::server_aliases;
 use super::table::{
-    HostMatch, PathMatch, REGEX_OPERATORS, ReservationTime, Route, RouteSet, literal_start,
+    HostMatch, PathMatch, REGEX_OPERATORS, Reservation, ReservationTime, Route, RouteSet,
+    literal_start,
 };
 use crate::model::ownership::sharing::{self, SHARED_WITH};
 use crate::model::ownership::{Record, ReservationKey, Reservations};
+use crate::model::published_dashboard;
 
 /// The endings with which a prefix is usually written as a regular expression.
 const PREFIX_ENDINGS: [&str; 4] = ["(/|$)(.*)", "/?(.*)", "(.*)", ".*"];
@@ -137,6 +139,11 @@ pub(super) fn shared_with(metadata: &ObjectMeta) -> Option<Arc<str>> {
 
 /// Sets the times and the sharing of an object's routes and certificates, which nothing else refers to yet.
 pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
+    let namespace = metadata.namespace.as_deref().unwrap_or_default();
+    if published_dashboard::has_name(namespace, metadata.name.as_deref().unwrap_or_default()) {
+        return date_before_all_others(set);
+    }
+
     if let Some(shared_with) = shared_with(metadata) {
         for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
             route.reservation.shared_with = Some(shared_with.clone());
@@ -166,5 +173,16 @@ pub(super) fn date_routes(metadata: &ObjectMeta, set: &mut RouteSet) {
         {
             traefik.reserved_at = record.listed(&key);
         }
+    }
+}
+
+/// Gives the published dashboard its host name even if another route had it first. Login links lead to that
+/// name, so whoever else served it could sign in as their users.
+fn date_before_all_others(set: &mut RouteSet) {
+    for offer in &mut set.certificates {
+        offer.since = 0;
+    }
+    for route in set.routes.iter_mut().filter_map(Arc::get_mut) {
+        route.reservation = Reservation::since(ReservationTime::At(0));
     }
 }

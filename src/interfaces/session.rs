@@ -9,6 +9,10 @@ use crate::object::status::Result;
 /// The prefix that distinguishes a session token from other bearer tokens.
 pub(crate) const SESSION_TOKEN_PREFIX: &str = "clusterd-session.";
 
+/// The header with which the ingress marks the requests for the published dashboard. The masters accept only
+/// sessions in such a request. A client that sends the header itself only restricts itself.
+pub(crate) const PUBLISHED_HEADER: &str = "clusterd-published-dashboard";
+
 /// What a request authenticated with. It is secret, so it does not implement `Debug`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Credential {

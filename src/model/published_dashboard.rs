@@ -10,6 +10,11 @@ use crate::object::{Gvr, meta};
 /// The name of the Ingress and of its Service.
 pub(crate) const NAME: &str = "clusterd-dashboard";
 
+/// Returns whether an object has the namespace and name of the dashboard's Ingress and Service.
+pub(crate) fn has_name(namespace: &str, name: &str) -> bool {
+    name == NAME && namespace == SYSTEM_NAMESPACE
+}
+
 pub(crate) fn ingress() -> Target {
     Target::object(&Gvr::new("networking.k8s.io", "v1", "ingresses"), SYSTEM_NAMESPACE, NAME)
 }

@@ -119,17 +119,6 @@ pub(crate) struct Served {
     pub warnings: Vec<String>,
     /// It names the object of another namespace.
     pub conflict: Option<String>,
-    /// A path that another namespace has added to one of the object's hosts, without an invitation.
-    pub guest: Option<Guest>,
-}
-
-/// An object that serves a path on another namespace's host.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Guest {
-    pub id: RouteId,
-    /// The host and the path.
-    pub rule: String,
 }
 
 /// The rule that takes a GET request for a URL.

@@ -42,6 +42,8 @@ pub(super) struct TrafficOptions {
     pub disable_network_policy: bool,
     pub ingress: IngressOptions,
     pub cluster: ClusterSettings,
+    /// The cluster's CAs, in PEM.
+    pub ca_pem: String,
     /// A client with the node's identity.
     pub client: SharedClient,
     pub informers: Informers,
@@ -53,6 +55,7 @@ impl TrafficOptions {
     pub(super) fn of_master(
         options: &ServerOptions,
         cluster: &ClusterSettings,
+        ca_pem: &str,
         client_for: impl FnOnce(&str) -> SharedClient,
         informers: Informers,
         clock: SharedClock,
@@ -74,6 +77,7 @@ impl TrafficOptions {
             disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
             ingress: options.ingress.clone(),
             cluster: cluster.clone(),
+            ca_pem: ca_pem.to_owned(),
             informers,
             clock,
         })
@@ -137,6 +141,7 @@ fn start_ingress(
         node_ips: options.ips,
         families: options.cluster.stacks.families(),
         cluster_domain: options.cluster.cluster_domain.clone(),
+        ca_pem: options.ca_pem.clone(),
         informers: options.informers.clone(),
         clock: options.clock.clone(),
     };

@@ -11,8 +11,9 @@ use crate::api::authn::{self, Credentials};
 use crate::api::authz::node::NODES;
 use crate::api::state::Api;
 use crate::client::User;
-use crate::interfaces::session::{Credential, SESSION_TOKEN_PREFIX, Session};
+use crate::interfaces::session::{Credential, PUBLISHED_HEADER, SESSION_TOKEN_PREFIX, Session};
 use crate::object::status::{Result, Status};
+use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::stdx::net::websocket::offered_protocols;
 
 /// The user of a request without credentials.
@@ -64,8 +65,9 @@ pub(super) async fn identify_session(
     api: &Api,
     headers: &HeaderMap,
 ) -> Result<Option<(User, User)>> {
-    let token = extract_bearer_token(headers).filter(|it| it.starts_with(SESSION_TOKEN_PREFIX));
-    let Some((token, sessions)) = token.zip(api.sessions()) else { return Ok(None) };
+    let Some((token, sessions)) = session_token(headers).zip(api.sessions()) else {
+        return Ok(None);
+    };
     let Session { user, credential } =
         sessions.find(&token).await?.ok_or_else(Status::unauthorized)?;
 
@@ -73,6 +75,43 @@ pub(super) async fn identify_session(
     let certificates = credential.certificates.into_iter().map(Into::into).collect();
     let credentials = Credentials { certificates, bearer: credential.bearer };
     Ok(Some((Box::pin(authenticate(api, &credentials)).await?, user)))
+}
+
+/// Returns the request's bearer token, if it has the form of a dashboard session's.
+pub(super) fn session_token(headers: &HeaderMap) -> Option<String> {
+    extract_bearer_token(headers).filter(|token| token.starts_with(SESSION_TOKEN_PREFIX))
+}
+
+/// Returns whether a user is the service account of a grant.
+pub(super) fn is_grantee(user: &str) -> bool {
+    let account = user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
+    account.is_some_and(|(namespace, _)| namespace == GRANTEES_NAMESPACE)
+}
+
+/// Checks a request without a session. Through the published dashboard's name, such a request may only load
+/// the login page, check health, or sign in a person. The tokens that pods hold are of no use there.
+pub(super) fn check_without_session(headers: &HeaderMap, path: &str, user: &str) -> Result<()> {
+    if !headers.contains_key(PUBLISHED_HEADER) {
+        return Ok(());
+    }
+
+    let is_dashboard = path == "/ui" || path.starts_with("/ui/");
+    if user == ANONYMOUS && (is_dashboard || is_open(path)) {
+        return Ok(());
+    }
+    if !is_dashboard {
+        let message = "this host name accepts only the dashboard's sessions: sign in at /ui/, or \
+                       use the API's own port";
+        return Err(Status::failure(401, "Unauthorized", message));
+    }
+
+    // Only the users of an OIDC provider have a token and a name without this prefix.
+    if is_grantee(user) || !user.starts_with("system:") {
+        return Ok(());
+    }
+    let message = "under this host name, only the token of a grant or an OpenID Connect ID token \
+                   can sign in: open a link from `clusterd ctl dashboard` instead";
+    Err(Status::failure(403, "Forbidden", message))
 }
 
 async fn authenticate(api: &Api, credentials: &Credentials) -> Result<User> {
@@ -176,6 +215,31 @@ mod tests {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, token.parse().unwrap());
         strip_credentials(&mut headers);
         assert!(headers.is_empty(), "{headers:?}");
+    }
+
+    #[test]
+    fn the_published_name_lets_only_people_exchange_a_token() {
+        let mut headers = HeaderMap::new();
+        let account = "system:serviceaccount:default:operator";
+        assert!(check_without_session(&headers, "/api/v1/secrets", account).is_ok());
+
+        headers.insert(PUBLISHED_HEADER, HeaderValue::from_static("true"));
+        let grantee = format!("system:serviceaccount:{GRANTEES_NAMESPACE}:robin");
+        for (user, path, expected) in [
+            (ANONYMOUS, "/ui/app.js", None),
+            (ANONYMOUS, "/readyz", None),
+            (ANONYMOUS, "/api/v1/namespaces/a/pods/b/proxy/", Some(401)),
+            (grantee.as_str(), "/ui/auth/session", None),
+            (grantee.as_str(), "/api/v1/secrets", Some(401)),
+            ("ada@example.com", "/ui/auth/session", None),
+            ("ada@example.com", "/uid", Some(401)),
+            (account, "/ui/auth/session", Some(403)),
+            (account, "/api/v1/secrets", Some(401)),
+            ("system:bootstrap:abcdef", "/ui/auth/links", Some(403)),
+        ] {
+            let refusal = check_without_session(&headers, path, user).err();
+            assert_eq!(refusal.map(|status| status.code), expected, "{user} {path}");
+        }
     }
 
     #[test]

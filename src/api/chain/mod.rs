@@ -4,7 +4,7 @@
 //! 2. parsing of method, path and query ([`super::router`]);
 //! 3. panic recovery, which logs and returns a 500, and request metrics;
 //! 4. authentication ([`identity`]): certificate or token (401 if invalid), else anonymous. The audit
-//!    policy applies to this user;
+//!    policy applies to this user. The published dashboard's name accepts only sessions;
 //! 5. impersonation ([`impersonate`]), which is itself authorized;
 //! 6. flow control, which may queue or reject a request, unless it is a stream other than a watch;
 //! 7. authorization;
@@ -13,7 +13,8 @@
 //!
 //! Before step 1, a node's watch may wait for a turn on the CPU.
 //! After step 5, a request to monitoring, log search or the dashboard continues in `service`.
-//! For a grantee's long request, `revocation` repeats steps 4, 5 and 7 for as long as the request lasts.
+//! For a long request of a grantee or a dashboard session, `revocation` repeats steps 4, 5 and 7 for as long
+//! as the request lasts.
 //!
 //! The server's security depends on this order, so the steps are called in sequence in this file.
 
@@ -331,6 +332,10 @@ async fn effective_user(
     }
 
     let mut user = user?;
+    if session_user.is_none() {
+        identity::check_without_session(&parts.headers, path, &user.name)?;
+    }
+
     let authenticated = user.name.clone();
     if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {
         user = impersonate::continue_session(api, user, wanted).await?;

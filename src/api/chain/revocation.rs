@@ -1,10 +1,10 @@
-//! Ends the long requests, such as watches, of a user whose grant has been revoked or replaced, or has
-//! expired.
+//! Ends the long requests, such as watches, of a dashboard session that has ended, and of a user whose grant
+//! has been revoked or replaced, or has expired.
 //!
 //! Each such request is authenticated and authorized again every two seconds. If that is refused, the
 //! client's connection is cut below HTTP. That ends watches, terminals, port forwards, proxied connections
-//! and log streams alike, and no handler has to take part. The requests of users without a grant go on, as in
-//! Kubernetes, whose clients keep a watch open for longer than their short-lived tokens last.
+//! and log streams alike, and no handler has to take part. Other requests go on, as in Kubernetes, whose
+//! clients keep a watch open for longer than their short-lived tokens last.
 
 use std::io;
 use std::pin::Pin;
@@ -20,14 +20,13 @@ use http_body_util::BodyExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::service::ServiceRoute;
-use super::{Peer, effective_user, request_attributes};
+use super::{Peer, effective_user, identity, request_attributes};
 use crate::api::authorize::authorize;
 use crate::api::body::Reply;
 use crate::api::query::Query;
 use crate::api::router::Route;
 use crate::api::state::Api;
 use crate::object::status::Result;
-use crate::stdx::budget::GRANTEES_NAMESPACE;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -51,7 +50,7 @@ impl Switch {
     fn check(&self, waker: &AtomicWaker, context: &Context<'_>) -> io::Result<()> {
         waker.register(context.waker());
         match self.is_cut.load(Ordering::SeqCst) {
-            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the grant has ended")),
+            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the access has ended")),
             false => Ok(()),
         }
     }
@@ -131,10 +130,11 @@ impl OpenRequest {
     }
 }
 
-/// Starts the checks of a long request, if the user who has authenticated is a grantee.
+/// Starts the checks of a long request, if it has a session or the user who has authenticated is a grantee.
 pub(super) fn watch(api: &Arc<Api>, peer: &Peer, parts: &Parts, route: &Arc<Route>, user: &str) {
-    let account = user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
-    let Some((GRANTEES_NAMESPACE, _)) = account else { return };
+    if !identity::is_grantee(user) && identity::session_token(&parts.headers).is_none() {
+        return;
+    }
     let Some(request) = parts.extensions.get::<Arc<OpenRequest>>() else { return };
 
     let mut parts = parts.clone();
@@ -143,7 +143,7 @@ pub(super) fn watch(api: &Arc<Api>, peer: &Peer, parts: &Parts, route: &Arc<Rout
     let request = Arc::downgrade(request);
 
     let stop = api.tasks.stop_token();
-    api.tasks.spawn_once("check of a grant", async move {
+    api.tasks.spawn_once("check of an open request", async move {
         stop.run_until_cancelled(check.repeat(request)).await;
     });
 }
@@ -163,7 +163,10 @@ impl Check {
 
             if self.run().await.is_err_and(|status| matches!(status.code, 401 | 403)) {
                 let path = self.parts.uri.path();
-                tracing::info!(path, "closing a connection, because its grant has ended");
+                tracing::info!(
+                    path,
+                    "closing a connection, because its grant or session has ended"
+                );
                 return switch.cut();
             }
         }

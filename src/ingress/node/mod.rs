@@ -24,12 +24,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
 
 pub(crate) use self::translate::{Translation, service_backends, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};
-use super::table::Router;
+use super::table::{BackendTls, Router};
 pub(crate) use crate::model::ingress_classes::{Classes, class_name, is_ours};
 use crate::model::network_policy::{BY_GROUP, HOSTS_GROUP, PodView, members_of_slice};
 use crate::model::ownership::holders::addresses_of;
@@ -37,6 +39,7 @@ use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::{DualStack, Family, IpCidr};
 use crate::stdx::net::sockets;
+use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// What the ingress needs to know about its node.
@@ -47,6 +50,8 @@ pub(crate) struct NodeContext {
     /// The families of the cluster's pods and Services.
     pub(crate) families: DualStack<Family>,
     pub(crate) cluster_domain: String,
+    /// The cluster's CAs, in PEM.
+    pub(crate) ca_pem: String,
     /// Informers with the node's identity.
     pub(crate) informers: Informers,
     pub(crate) clock: SharedClock,
@@ -70,6 +75,16 @@ fn has_address(node: &Node, address: IpAddr) -> bool {
     gateways.any(|gateway| gateway == address) || addresses_of(node).contains(&address)
 }
 
+/// Returns the TLS with which the published dashboard's route accepts only the masters. It checks the same
+/// name as the pods do.
+fn masters_tls(ca_pem: &str) -> anyhow::Result<BackendTls> {
+    let listed = CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(Result::ok);
+    let trusted = TrustedCertificates::new(listed.collect::<Vec<_>>());
+    let config = trusted.client_builder()?.with_no_client_auth();
+
+    Ok(BackendTls::new(ServerName::try_from("kubernetes.default.svc")?, config))
+}
+
 /// Starts the node's ingress. It binds no port until there is a route.
 pub(crate) fn start(
     context: NodeContext,
@@ -80,6 +95,11 @@ pub(crate) fn start(
     options.ingress_bind_address.get_or_insert(context.default_bind_address());
 
     let router = Arc::new(Router::default());
+    match masters_tls(&context.ca_pem) {
+        Ok(tls) => _ = router.tls_policies().of_masters.set(Arc::new(tls)),
+        Err(error) => tracing::warn!(%error, "cannot serve a published dashboard without the CA"),
+    }
+
     let service_endpoints = endpoints::start(&router, &context, tasks);
     controller::start(&router, &context, tasks);
     route_events::start(&router, &context, tasks);

@@ -114,12 +114,6 @@ fn find_problems(router: &Router) -> Vec<Problem> {
         });
     }
 
-    for guest in table.guests() {
-        let message = guest.message_for_owner();
-        let uid = router.uid_of(&guest.owner);
-        problems.push(Problem { source: guest.owner, uid, reason: "HostJoined", message });
-    }
-
     problems
 }
 

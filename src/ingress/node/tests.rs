@@ -36,6 +36,7 @@ impl Fixture {
             node_ips: "192.0.2.1".parse().unwrap(),
             families: DualStack::first_of_each(Family::ALL).unwrap(),
             cluster_domain: "cluster.local".to_owned(),
+            ca_pem: String::new(),
             informers: Informers::new(server.client(), &tasks),
             clock,
         };

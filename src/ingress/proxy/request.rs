@@ -29,6 +29,7 @@ use crate::ingress::filters::{self, Exchange, Filters, RequestInfo};
 use crate::ingress::table::{
     Action, Backend, Effort, NeedsEffort, Origin, Route, RouteRequest, WeightedBackend,
 };
+use crate::interfaces::session::PUBLISHED_HEADER;
 use crate::stdx::budget::{Tenant, Turns};
 use crate::stdx::tasks::blocking::run_in_place;
 
@@ -182,6 +183,7 @@ async fn respond(
     }
 
     let backend = usable_backend(&route, chosen).ok_or(Failure::InvalidBackend)?;
+    mark_if_for_dashboard(backend, request);
     let tls = required_tls(&client.state.router, target, backend)?;
     let of_backend = chosen.filters.as_ref().map(|it| route.filters.settings.with(&it.settings));
     let settings = of_backend.as_ref().unwrap_or(&route.filters.settings);
@@ -211,6 +213,13 @@ async fn respond(
             redirect_loop::leads_back(&asked, response.status(), response.headers());
     }
     Ok(response)
+}
+
+/// Tells the masters that a request has come through the published dashboard's name.
+fn mark_if_for_dashboard(backend: &Backend, request: &mut Parts) {
+    if backend.is_dashboard() {
+        request.headers.insert(PUBLISHED_HEADER, HeaderValue::from_static("true"));
+    }
 }
 
 /// Takes the forwarding headers out of a request. Only those of a trusted proxy are believed.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 use super::names::ObjectName;
+use crate::model::published_dashboard;
 use crate::stdx::budget::Charge;
 
 /// A port of a Service.
@@ -94,6 +95,11 @@ impl Backend {
         }
     }
 
+    /// Whether this is the Service through which the published dashboard reaches the masters.
+    pub(crate) fn is_dashboard(&self) -> bool {
+        published_dashboard::has_name(&self.service.namespace, &self.service.name)
+    }
+
     pub(crate) fn endpoints(&self) -> Guard<Arc<Endpoints>> {
         self.endpoints.load()
     }
@@ -143,15 +149,19 @@ pub(crate) struct PortPolicy {
 
 /// The policies of all Services. A change needs no translation and no new table.
 #[derive(Default)]
-pub(crate) struct TlsPolicies(ArcSwap<BTreeMap<ObjectName, Vec<PortPolicy>>>);
+pub(crate) struct TlsPolicies {
+    by_service: ArcSwap<BTreeMap<ObjectName, Vec<PortPolicy>>>,
+    /// How the published dashboard's route verifies the masters. A host reloads when the CAs change.
+    pub(crate) of_masters: OnceLock<Arc<BackendTls>>,
+}
 
 impl TlsPolicies {
     pub(crate) fn replace(&self, by_service: BTreeMap<ObjectName, Vec<PortPolicy>>) {
-        self.0.store(Arc::new(by_service));
+        self.by_service.store(Arc::new(by_service));
     }
 
     pub(crate) fn of(&self, backend: &Backend) -> Option<TlsPolicy> {
-        let by_service = self.0.load();
+        let by_service = self.by_service.load();
         let policies = by_service.get(&backend.service)?;
 
         let endpoints = backend.endpoints();

@@ -14,7 +14,7 @@ use super::router::Warnings;
 use super::search_cost::Effort;
 use super::secret::Certificate;
 use crate::model::request_path::{
-    Backend, Guest, Matched, Offer, RouteId, RouteQuery, Served, Table, Url, rule_name,
+    Backend, Matched, Offer, RouteId, RouteQuery, Served, Table, Url, rule_name,
 };
 
 const NAMED_RULES_MAX: usize = 5;
@@ -34,7 +34,8 @@ impl RouteTable {
         let mut objects: BTreeMap<Source, Served> = BTreeMap::new();
 
         for (_, routes) in self.routes.iter().filter(|(host, _)| concerns(url, host)) {
-            for route in routes.main_routes() {
+            let uninvited = routes.uninvited.iter().map(|waiting| &waiting.route);
+            for route in routes.main_routes().chain(uninvited) {
                 if query.namespaces.contains(&route.source.namespace) {
                     add_rule(objects.entry(route.source.clone()).or_default(), route);
                 }
@@ -54,13 +55,6 @@ impl RouteTable {
         for conflict in self.conflicts() {
             if let Some(served) = objects.get_mut(&conflict.source) {
                 served.conflict = Some(conflict.message());
-            }
-        }
-
-        for guest in self.guests() {
-            let described = Guest { id: route_id(&guest.source), rule: guest.rule };
-            if let Some(served) = objects.get_mut(&guest.owner) {
-                served.guest.get_or_insert(described);
             }
         }
 

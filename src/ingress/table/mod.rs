@@ -37,6 +37,7 @@ pub(crate) use self::backend::{
     Backend, BackendTls, Endpoints, NamespaceId, PortPolicy, ServicePort, TlsPolicy,
 };
 pub(crate) use self::backlog::{Backlog, RETRY_INTERVAL, Translated};
+pub(crate) use self::guests::Uninvited;
 use self::hosts::HostMap;
 pub(crate) use self::matches::{
     Conditions, HostMatch, Origin, PathMatch, REGEX_OPERATORS, RouteRequest, SEARCH_COST_MAX,

@@ -1,17 +1,19 @@
 //! Decides between namespaces that name the same host.
 //!
-//! They may share it, each with its own paths. A path belongs to the namespace that reserved it
-//! first, however another spells it. The certificate and the ACME challenges belong to the one that
-//! reserved the host first.
+//! If the owner invites the others (`guests`), they share it, each with its own paths. A path belongs to the
+//! namespace that reserved it first, however another spells it. The certificate and the ACME challenges
+//! belong to the one that reserved the host first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::RouteTable;
+use super::guests::{Uninvited, is_dashboard};
 use super::matches::{HostMatch, PathMatch, literal_start};
 use super::names::{Listener, Source};
 use super::paths::{HostRoutes, specificity};
 use super::route::{HostCertificate, ReservationTime, Route, TieBreak};
+use crate::model::ownership::sharing::SHARED_WITH;
 use crate::stdx::sort::StableSort;
 
 /// Whoever answers the paths below it can get a certificate for the host.
@@ -75,19 +77,29 @@ pub(crate) struct Conflict {
     loss: Loss,
 }
 
-/// A path, certificate or port, and the object that has it.
+/// A host, path, certificate or port, and the object that has it.
 pub(super) struct Loss {
     what: String,
     winner: Source,
+    /// Whether the winner can end the conflict by sharing its host.
+    needs_invitation: bool,
 }
 
 impl Loss {
     pub(super) fn new(what: &str, winner: &Source) -> Self {
-        Self { what: what.to_owned(), winner: winner.clone() }
+        Self { what: what.to_owned(), winner: winner.clone(), needs_invitation: false }
     }
 
     fn message(&self, winner: &str) -> String {
-        format!("{winner} was first to reserve {}; remove that from one of the two", self.what)
+        let what = &self.what;
+        if self.needs_invitation {
+            return format!(
+                "{winner} was first to reserve {what}; use another host, or have this namespace \
+                 listed in that object's annotation {SHARED_WITH}"
+            );
+        }
+
+        format!("{winner} was first to reserve {what}; remove that from one of the two")
     }
 }
 
@@ -121,7 +133,7 @@ fn stem(route: &Route) -> &str {
     }
 }
 
-pub(super) fn trimmed_stem(route: &Route) -> &str {
+fn trimmed_stem(route: &Route) -> &str {
     stem(route).trim_end_matches('/')
 }
 
@@ -253,7 +265,7 @@ impl RouteTable {
         by_route.chain(by_offer).min()
     }
 
-    /// Returns one conflict for each object that loses a path, a certificate or a challenge.
+    /// Returns one conflict for each object that loses a host, a path, a certificate or a challenge.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
         let mut losses = BTreeMap::new();
         for (host, routes) in self.routes.iter() {
@@ -262,6 +274,11 @@ impl RouteTable {
             }
             self.find_challenge_conflicts(&host, routes, &mut losses);
             self.find_stream_conflicts(&host, routes, &mut losses);
+        }
+        for Uninvited { route, owner } in self.uninvited() {
+            let loss = Loss::new(&format!("the host {}", route.host), owner);
+            let loss = Loss { needs_invitation: !is_dashboard(owner), ..loss };
+            losses.insert(route.source.clone(), loss);
         }
         for (host, offers) in self.certificates.iter() {
             find_certificate_conflicts(&host, offers, &mut losses);

@@ -7,7 +7,7 @@ use super::tests::{find, router_with, tls_data};
 use super::*;
 
 /// A route whose object is named like its namespace. `path` starts with `=` if it is exact, with `~` if it is
-/// an expression, and with `^` if it is a prefix of characters.
+/// an expression, and with `^` if it is a prefix of characters. It shares its host with all namespaces.
 fn route(namespace: &str, since: i64, host: &str, path: &str) -> Route {
     let path = match path.split_at(1) {
         ("=", path) => PathMatch::exact(path),
@@ -28,7 +28,8 @@ fn route(namespace: &str, since: i64, host: &str, path: &str) -> Route {
         path,
         Action::Forward(Vec::new()),
     );
-    Route { reservation: Reservation::since(ReservationTime::At(since)), ..route }
+    let reservation = Reservation::since(ReservationTime::At(since));
+    Route { reservation: Reservation { shared_with: Some("*".into()), ..reservation }, ..route }
 }
 
 fn losers(router: &Router) -> Vec<String> {
@@ -44,24 +45,58 @@ fn a_conflict_names_the_winner_only_to_an_administrator() {
     assert!(conflict.message_for_tenant().starts_with("an Ingress of another namespace was first"));
 }
 
+fn unshared(mut route: Route) -> Route {
+    route.reservation.shared_with = None;
+    route
+}
+
 #[test]
-fn the_owner_learns_of_a_path_that_it_has_not_invited() {
-    for (shared_with, path, expected) in [
-        (None, "/login", Some("h/login")),
-        (Some("other"), "/login", Some("h/login")),
-        (Some("other, later"), "/login", None),
-        (Some("*"), "/login", None),
-        (None, "/", None),
+fn a_second_namespace_needs_an_invitation_to_join_a_host() {
+    for (shared_with, expected) in [
+        (None, "first"),
+        (Some("other"), "first"),
+        (Some("other, later"), "later"),
+        (Some("*"), "later"),
     ] {
         let mut first = route("first", 1, "h", "/");
         first.reservation.shared_with = shared_with.map(Into::into);
-        let mut later = route("later", 2, "h", path);
-        later.reservation.shared_with = Some("*".into());
 
-        let guests = router_with([first, later]).table().guests();
-        assert_eq!(guests.first().map(|guest| guest.rule.as_str()), expected, "{shared_with:?}");
-        assert!(guests.iter().all(|guest| &*guest.owner.namespace == "first"));
-        assert!(guests.iter().all(|guest| !guest.message_for_owner().contains("later")));
+        let router = router_with([route("later", 2, "h", "/login"), first]);
+        assert_eq!(find(&router, "GET h/login"), expected, "{shared_with:?}");
+        assert_eq!(losers(&router).is_empty(), expected == "later", "{shared_with:?}");
+
+        router.update(vec![(Source::new("Ingress", "first", "first"), None)]);
+        assert_eq!(find(&router, "GET h/login"), "later", "{shared_with:?}");
+    }
+}
+
+#[test]
+fn the_routes_of_one_gateway_need_no_invitation() {
+    for (gateway, expected) in [("shared", "later"), ("own", "first")] {
+        let mut first = unshared(route("first", 1, "h", "/"));
+        first.reservation.gateway_namespace = Some("shared".into());
+        let mut later = route("later", 2, "h", "/login");
+        later.reservation.gateway_namespace = Some(gateway.into());
+
+        assert_eq!(find(&router_with([first, later]), "GET h/login"), expected);
+    }
+}
+
+#[test]
+fn a_solver_of_challenges_keeps_nobody_off_its_host() {
+    let solver = unshared(route("solver", 1, "h", "/.well-known/acme-challenge/token"));
+    assert_eq!(find(&router_with([solver, route("site", 2, "h", "/")]), "GET h/"), "site");
+}
+
+#[test]
+fn the_dashboard_shares_its_host_with_nothing() {
+    for namespace in ["kube-system", "other"] {
+        let source = Source::new("Ingress", "kube-system", "clusterd-dashboard");
+        let dashboard = Route { source, ..route("", 1, "h", "/") };
+
+        let router = router_with([dashboard, route(namespace, 2, "h", "/api")]);
+        assert_eq!(find(&router, "GET h/api"), "clusterd-dashboard");
+        assert_eq!(losers(&router), [namespace]);
     }
 }
 

@@ -11,6 +11,7 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use super::RouteMatch;
+use super::guests::Uninvited;
 use super::matches::{PathMatch, SEARCH_COST_MAX};
 use super::names::Source;
 use super::ownership::{self, Owner};
@@ -34,6 +35,8 @@ pub(super) struct HostRoutes {
     canaries: Vec<Arc<Route>>,
     /// The main routes that are written for Traefik, once more, in its order.
     pub(super) for_traefik: Vec<Arc<Route>>,
+    /// The routes that are in none of the lists above, because the host's owner has not invited them.
+    pub(super) uninvited: Vec<Uninvited>,
     /// Whether the main routes belong to several namespaces.
     is_shared: bool,
     has_priorities: bool,
@@ -144,11 +147,17 @@ impl HostRoutes {
 
     /// Removes all routes of an object.
     pub(super) fn remove(&mut self, source: &Source) {
+        self.uninvited.retain(|waiting| waiting.route.source != *source);
+        self.retain(|route| route.source != *source);
+    }
+
+    /// Removes the served routes for which `keep` is false.
+    pub(super) fn retain(&mut self, keep: impl Fn(&Arc<Route>) -> bool) {
         for list in [&mut self.literals, &mut self.regexes, &mut self.fallbacks, &mut self.canaries]
         {
-            list.retain(|route| route.source != *source);
+            list.retain(&keep);
         }
-        self.for_traefik.retain(|route| route.source != *source);
+        self.for_traefik.retain(&keep);
 
         let first = self.main_routes().next().map(|route| &route.source.namespace);
         let is_shared = self.main_routes().any(|route| Some(&route.source.namespace) != first);
@@ -163,7 +172,7 @@ impl HostRoutes {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.main_routes().next().is_none() && self.canaries.is_empty()
+        self.main_routes().next().is_none() && self.canaries.is_empty() && self.uninvited.is_empty()
     }
 
     /// Returns a route that may take requests from `route` by its priority.

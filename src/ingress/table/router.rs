@@ -1,6 +1,6 @@
 //! The current route table of a node, and the changes to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
@@ -96,17 +96,24 @@ impl Router {
         let mut state = self.state.lock();
         let mut table = RouteTable::clone(&self.table());
 
+        let mut changed_hosts = BTreeSet::new();
         for (source, routes) in changes {
             if let Some(old) = state.route_sets.remove(&source) {
+                changed_hosts.extend(old.routes.iter().map(|route| route.host.clone()));
                 table.remove(&source, &old);
             }
             if let Some(routes) = routes {
                 // An equal source of a route replaces this one, so that the names are stored once.
                 let shared = routes.routes.first().map(|route| &route.source);
                 let source = shared.filter(|it| **it == source).cloned().unwrap_or(source);
+                changed_hosts.extend(routes.routes.iter().map(|route| route.host.clone()));
                 table.insert(&source, &routes);
                 state.record_insertion(source, routes);
             }
+        }
+
+        for host in &changed_hosts {
+            table.apply_invitations(host);
         }
 
         self.table.store(Arc::new(table));

@@ -278,7 +278,8 @@ fn expensive_expressions_refuse_long_requests_of_their_own_namespace_only() {
         source: Source::new("Ingress", "other", "neighbour"),
         ..route("", host.clone(), PathMatch::prefix("/other"))
     };
-    let public = route("public", host.clone(), PathMatch::prefix("/"));
+    let mut public = route("public", host.clone(), PathMatch::prefix("/"));
+    public.reservation.shared_with = Some("other".into());
     let router = router_with([route("regex", host, pattern), public, neighbour]);
 
     let long = "a".repeat(15_000);

@@ -23,7 +23,8 @@ struct Site {
 
 fn object(version: &str, kind: &str, name: &str, spec: Value) -> Value {
     let (namespace, name) = name.split_once('/').unwrap_or(("a", name));
-    let metadata = json!({"namespace": namespace, "name": name, "resourceVersion": "1"});
+    let metadata = json!({"namespace": namespace, "name": name, "resourceVersion": "1",
+        "annotations": {"clusterd.io/shared-with": "a, b"}});
     json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec})
 }
 
@@ -184,6 +185,17 @@ fn a_route_that_another_namespace_hides_is_named() {
         assert!(site.findings(name).contains("can go to Ingress b/site"), "{name}");
     }
     assert_eq!(site.findings("elsewhere"), "");
+}
+
+#[test]
+fn a_namespace_that_is_not_invited_is_named_and_not_served() {
+    let site = Site::new(&[ingress("site", "/"), ingress("c/guest", "/login")]);
+    assert_eq!(site.names("/login"), "site");
+    assert!(site.findings("guest").contains("annotation clusterd.io/shared-with"));
+
+    let uninvited = preview::uninvited_routes(&site.objects);
+    assert_eq!(uninvited.len(), 1);
+    assert_eq!((&*uninvited[0].route.source.name, &*uninvited[0].owner.name), ("guest", "site"));
 }
 
 #[test]

@@ -52,7 +52,8 @@ impl Site {
     /// Returns the warnings.
     fn put(&self, namespace: &str, year: u16, spec: Value) -> String {
         let created = format!("{year}-01-01T00:00:00Z");
-        let metadata = json!({"namespace": namespace, "name": "web", "creationTimestamp": created});
+        let metadata = json!({"namespace": namespace, "name": "web", "creationTimestamp": created,
+            "annotations": {"clusterd.io/shared-with": "b"}});
         let object = IngressRoute::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
 
         let middlewares = Middlewares::new(self.middlewares.clone());

@@ -145,6 +145,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
         disable_network_policy: false,
         ingress: options.ingress.clone(),
         cluster,
+        ca_pem: identity.client_tls_options().ca_pem,
         client,
         informers,
         clock: clock.clone(),

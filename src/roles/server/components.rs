@@ -594,6 +594,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
     let base = TrafficOptions::of_master(
         options,
         &deps.settings,
+        deps.pki.ca().pem(),
         |user| deps.node_detour.around(deps.client(user)),
         deps.informers.clone(),
         deps.clock.clone(),

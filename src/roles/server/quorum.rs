@@ -61,6 +61,7 @@ async fn start_traffic(master: &Master, api: &Arc<Api>, tasks: &Tasks) -> anyhow
     let traffic = TrafficOptions::of_master(
         &master.options,
         &master.settings,
+        master.pki.ca().pem(),
         |user| master.store_health.node_detour.around(component_client_factory(api)(user, None)),
         informers,
         master.clock.clone(),

@@ -257,7 +257,18 @@ fn publish_the_dashboard(cluster: &Cluster, root: &str) {
     let trust = ["--cacert", root];
     wait_for_reply("https://dash.test/ui/", &trust, |reply| reply.status == 200);
     assert_eq!(curl("http://dash.test/ui/", &[]).status, 308);
-    assert!([401, 403].contains(&curl("https://dash.test/api/v1/secrets", &trust).status));
+    assert_eq!(curl("https://dash.test/api/v1/secrets", &trust).status, 401);
+
+    // The token of a pod neither calls the API there, nor starts a session.
+    cluster.ctl("create serviceaccount operator");
+    let token = cluster.ctl("create token operator");
+    let as_pod = ["--cacert", root, "--oauth2-bearer", token.lines().next().unwrap()];
+    assert_eq!(curl("https://dash.test/api", &as_pod).status, 401);
+    let sign_in = [&as_pod[..], &["--data", "{}"]].concat();
+    assert_eq!(curl("https://dash.test/ui/auth/session", &sign_in).status, 403);
+
+    cluster.apply(&[ingress("guest", "dash.test", "/api", "web")]);
+    cluster.wait_for_event("guest", "was first to reserve the host dash.test");
 
     let link = cluster.ctl("dashboard");
     let code = link.lines().next().unwrap().strip_prefix("https://dash.test/ui/#login=").unwrap();
@@ -276,6 +287,7 @@ fn publish_the_dashboard(cluster: &Cluster, root: &str) {
     assert!(cluster.ctl("dashboard publish dash.test").contains("from 192.0.2.0/24"));
     wait_for_reply("https://dash.test/ui/", &trust, |reply| reply.status == 403);
 
+    cluster.ctl("delete ingress guest");
     cluster.ctl("dashboard publish --undo");
     assert!(!cluster.ctl("dashboard").contains("dash.test"));
     wait_for_reply("https://dash.test/ui/", &["-k"], |reply| reply.status == 404);

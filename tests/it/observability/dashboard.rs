@@ -1,7 +1,8 @@
 //! The dashboard's files, login links and sessions, on real masters. `embedded/dashboard/e2e` tests the
 //! application itself in a browser.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 use clusterd::object::Value;
 use serde_json::json;
@@ -162,6 +163,27 @@ fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
 
     master.must("ctl delete serviceaccount dev");
     eventually("the session ends", || (status(pods) == 401).then_some(()));
+}
+
+#[test]
+fn signing_out_ends_an_open_watch() {
+    let Some(lan) = Lan::start(1) else { return };
+    let master = &lan.masters[0];
+    let link = master.must("ctl dashboard");
+    let token = redeem(master, &link, "Sec-Fetch-Site: same-origin").token();
+
+    let mut command = Command::new("curl");
+    command.args(["--silent", "--insecure", "--no-buffer", "--noproxy", "*", "--max-time", "600"]);
+    command.args(["--oauth2-bearer", &token]).stdout(Stdio::piped());
+    command.arg(format!("{}/api/v1/namespaces?watch=true", master.url()));
+    let mut watch = master.space.run(move || command.spawn()).unwrap();
+
+    let mut event = String::new();
+    BufReader::new(watch.stdout.as_mut().unwrap()).read_line(&mut event).unwrap();
+    assert!(event.contains("ADDED"), "{event}");
+
+    assert_eq!(send(master, "DELETE", "/ui/auth/session", &token).code, 200);
+    eventually("the watch ends", || watch.try_wait().unwrap());
 }
 
 #[test]

@@ -48,7 +48,6 @@ pub(super) fn check(facts: &Facts, route: &Item, served: Option<&Served>, trace:
     let step = if route.kind == GATEWAY { GATEWAY.name } else { STEP };
     trace.related.insert(route.subject());
     trace.hints.extend(remarks::route(facts, route));
-    trace.hints.extend(super::ownership::guest(facts, route, served));
 
     let finding = admission::check(facts, route).or_else(|| check_served(facts, route, served?));
     if let Some(finding) = finding {
@@ -117,7 +116,10 @@ pub(super) fn check_conflict(facts: &Facts, served: &Served) -> Option<Finding> 
 
     let summary = "Another namespace was first to reserve a host or path of this route.";
     let finding = Finding::broken("HostConflict", summary).evidence(evidence);
-    Some(finding.advice("Use another host or path, or have it removed from the other route."))
+    Some(finding.advice(
+        "Use another host or path. To share a host, its owner lists this namespace in the \
+         annotation clusterd.io/shared-with of its route.",
+    ))
 }
 
 /// Follows a route to its backends. If `rule` is given, only the responses of that rule count.

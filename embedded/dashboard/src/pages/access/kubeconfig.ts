@@ -10,9 +10,18 @@ const MASTERS = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kub
 /** A name in the certificate of every master, which may lack the master's public address. */
 const API_NAME = "kubernetes.default.svc";
 
-/** Returns the browser's address of the API or, if that works only on this machine, a master's. */
+/** Returns whether the browser's address is of no use to a grantee's kubectl. */
+async function isUnusableAddress(): Promise<boolean> {
+  if (/^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname)) return true;
+
+  // The name of a published dashboard accepts only sessions.
+  const route = await findObject(INGRESSES, SYSTEM_NAMESPACE, "clusterd-dashboard");
+  return route?.spec?.rules?.some((rule) => rule.host === location.host) ?? false;
+}
+
+/** Returns the browser's address of the API or, if a grantee cannot use that, a master's. */
 export async function defaultServer(signal: AbortSignal): Promise<string> {
-  if (!/^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname)) return location.origin;
+  if (!(await isUnusableAddress())) return location.origin;
 
   const { endpoints, ports } = await requestJson<EndpointSlice>(MASTERS, { signal });
   const address = endpoints[0]?.addresses[0];
@@ -22,11 +31,6 @@ export async function defaultServer(signal: AbortSignal): Promise<string> {
 
 /** Returns the kubeconfig's entry for the cluster. */
 export async function clusterEntry(server: string, namespace: string) {
-  // A published dashboard has a certificate that is not from the cluster's CA.
-  const { host } = new URL(server);
-  const route = await findObject(INGRESSES, SYSTEM_NAMESPACE, "clusterd-dashboard");
-  if (route?.spec?.rules?.some((rule) => rule.host === host)) return { server };
-
   const authority = (await findObject(CONFIG_MAPS, namespace, "kube-root-ca.crt"))?.data?.[
     "ca.crt"
   ];

@@ -1,7 +1,8 @@
 //! `ctl dashboard publish`: serves the dashboard under a host name, through the ingress.
 //!
-//! The route is served only over HTTPS, and only on a host name that no other Ingress has: a page of the
-//! same origin could read the session token. It leads to the Service `kubernetes`, so any master serves it.
+//! The route is served only over HTTPS. It leads to the Service `kubernetes`, so any master serves it. The
+//! ingress knows the route by its name: it serves nothing else on that host name, verifies the masters, and
+//! has them accept only sessions.
 
 use std::time::Duration;
 
@@ -26,6 +27,14 @@ const ALLOW_LIST: &str = "nginx.ingress.kubernetes.io/allowlist-source-range";
 /// The idle timeout of the route. It is long because watches, followed logs and terminals may send nothing
 /// for a long time.
 const IDLE_TIMEOUT_SECONDS: &str = "3600";
+/// The kinds that can have a host name, each with its group, version and resource.
+const ROUTE_KINDS: [(&str, &str, &str, &str); 5] = [
+    ("Ingress", "networking.k8s.io", "v1", "ingresses"),
+    ("IngressRoute", "traefik.io", "v1alpha1", "ingressroutes"),
+    ("HTTPRoute", "gateway.networking.k8s.io", "v1", "httproutes"),
+    ("GRPCRoute", "gateway.networking.k8s.io", "v1", "grpcroutes"),
+    ("TLSRoute", "gateway.networking.k8s.io", "v1", "tlsroutes"),
+];
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Publish {
@@ -64,7 +73,14 @@ impl Publish {
             return remove(session).await.map(|()| 0);
         };
 
-        let earlier = find_own_route(session, host).await?;
+        let earlier = match session.http.get(&published_dashboard::ingress()).await {
+            Err(status) if status.is_not_found() => Value::Null,
+            other => other?,
+        };
+        if earlier["spec"]["rules"][0]["host"] != host {
+            check_unused(session, host).await?;
+        }
+
         let allowed = match self.allow.as_slice() {
             [] => meta::text(&earlier, &["metadata", "annotations", ALLOW_LIST]).to_owned(),
             networks => Vec::from_iter(networks.iter().map(IpCidr::to_string)).join(","),
@@ -79,10 +95,9 @@ impl Publish {
             .patch(&published_dashboard::ingress(), PatchKind::Apply, route, &options)
             .await?;
 
-        let clients = if allowed.is_empty() { "any address" } else { &allowed };
-        notice!(
-            "The dashboard calls the cluster's API, so {host} also accepts the cluster's tokens, from {clients}."
-        );
+        if !allowed.is_empty() {
+            notice!("{host} admits only clients from {allowed}.");
+        }
         wait_for_certificate(session, host).await?;
 
         output::print(&format!("https://{host}/ui/\n"))?;
@@ -136,28 +151,37 @@ fn service() -> Value {
     })
 }
 
-/// Returns the dashboard's Ingress, or null if there is none. Fails if another Ingress has `host`.
-async fn find_own_route(session: &Session, host: &str) -> Result<Value> {
-    let all = Target::all(&published_dashboard::ingress().gvr, "");
-    let mut own = Value::Null;
+/// Fails if a route names `host`, because the dashboard would take the name from that route's site.
+async fn check_unused(session: &Session, host: &str) -> Result<()> {
+    for (kind, group, version, resource) in ROUTE_KINDS {
+        let all = Target::all(&Gvr::new(group, version, resource), "");
+        let routes = match session.http.list(&all, &ListOptions::default()).await {
+            Err(status) if status.is_not_found() => continue,
+            other => other?,
+        };
 
-    for item in session.http.list(&all, &ListOptions::default()).await?.items {
-        let ingress: Value = serde_json::from_slice(&item)?;
-        let namespace = meta::text(&ingress, &["metadata", "namespace"]);
-        let name = meta::name(&ingress);
-        if namespace == SYSTEM_NAMESPACE && name == NAME {
-            own = ingress;
-            continue;
+        for item in routes.items {
+            let route: Value = serde_json::from_slice(&item)?;
+            ensure!(
+                !names_host(&route["spec"], host),
+                "the {kind} {}/{} serves {host}, and the dashboard needs the whole name: choose a \
+                 host name that nothing else uses",
+                meta::namespace(&route),
+                meta::name(&route)
+            );
         }
-
-        let mut rules = ingress["spec"]["rules"].as_array().into_iter().flatten();
-        ensure!(
-            !rules.any(|rule| rule["host"] == host),
-            "the Ingress {namespace}/{name} serves {host}, and its pages could read the dashboard's \
-             sessions: choose a host name that nothing else uses"
-        );
     }
-    Ok(own)
+    Ok(())
+}
+
+/// Returns whether the `spec` of one of the [`ROUTE_KINDS`] has exactly this host.
+fn names_host(spec: &Value, host: &str) -> bool {
+    let items = |field: &str| spec[field].as_array().into_iter().flatten();
+    let quoted = format!("`{host}`");
+
+    items("rules").any(|rule| rule["host"] == host)
+        || items("hostnames").any(|name| *name == host)
+        || items("routes").any(|route| meta::text(route, &["match"]).contains(&quoted))
 }
 
 async fn wait_for_certificate(session: &Session, host: &str) -> Result<()> {
@@ -193,6 +217,17 @@ async fn remove(session: &Session) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_route_of_any_kind_can_use_the_name() {
+        for spec in [
+            json!({"rules": [{"host": "a.test"}]}),
+            json!({"hostnames": ["a.test"], "rules": [{}]}),
+            json!({"routes": [{"match": "Host(`a.test`) && PathPrefix(`/b`)"}]}),
+        ] {
+            assert!(names_host(&spec, "a.test") && !names_host(&spec, "test"), "{spec}");
+        }
+    }
 
     #[test]
     fn only_a_plain_host_name_is_published() {
