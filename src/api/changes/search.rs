@@ -2,6 +2,8 @@
 //!
 //! A change is shown only to a user who may `get` its object now. A permission that is tied to a name, that
 //! of a namespace or one in `resourceNames`, does not cover an earlier object that had the same name.
+//!
+//! A former value may be a password that was moved to a Secret, so most values need the right to read those.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -115,6 +117,7 @@ pub(super) fn search(history: &History, files: &Files, mut query: Query) -> io::
         query: &query,
         user: Arc::new(user),
         uids: HashMap::new(),
+        reads_secrets: HashMap::new(),
         gaps: BTreeMap::new(),
         list: ChangeList::default(),
     };
@@ -161,6 +164,8 @@ struct Search<'a> {
     user: Arc<User>,
     /// The UIDs of the current objects, by store key.
     uids: HashMap<Bytes, Option<String>>,
+    /// Whether the user may read Secrets, by namespace.
+    reads_secrets: HashMap<String, bool>,
     gaps: BTreeMap<String, Gap>,
     list: ChangeList,
 }
@@ -168,7 +173,10 @@ struct Search<'a> {
 impl Search<'_> {
     fn add(&mut self, record: Record) {
         match record {
-            Record::Change(change) if self.query.selects(&change) && self.may_see(&change) => {
+            Record::Change(mut change) if self.query.selects(&change) && self.may_see(&change) => {
+                if !images::is_about_image(&change) && !self.may_read_secrets(scope(&change)) {
+                    change.differences.iter_mut().for_each(Difference::hide_private_values);
+                }
                 self.list.items.push(change);
             }
             Record::Gap(gap) if self.query.is_affected_by(&gap) => {
@@ -196,6 +204,17 @@ impl Search<'_> {
             return self.has_uid(storage::key("namespaces", "", "", namespace), uid);
         }
         self.has_uid(storage::key(resource, group, namespace, name), &change.uid)
+    }
+
+    fn may_read_secrets(&mut self, namespace: &str) -> bool {
+        if let Some(is_allowed) = self.reads_secrets.get(namespace) {
+            return *is_allowed;
+        }
+
+        let of_secret = Change { resource: "secrets".to_owned(), ..Change::default() };
+        let is_allowed = self.may_get(&of_secret, namespace, "");
+        self.reads_secrets.insert(namespace.to_owned(), is_allowed);
+        is_allowed
     }
 
     fn has_uid(&mut self, key: Bytes, uid: &str) -> bool {

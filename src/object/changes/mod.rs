@@ -14,6 +14,20 @@ pub(crate) const PATH: &str = "/clusterd/v1/changes";
 /// The most changes in one response.
 pub(crate) const LIMIT_MAX: usize = 1000;
 
+/// The fields of a `spec` whose former values everybody may see who may read the object.
+const HARMLESS_FIELDS: [&str; 10] = [
+    "image",
+    "replicas",
+    "cpu",
+    "memory",
+    "storage",
+    "port",
+    "targetPort",
+    "schedule",
+    "suspend",
+    "paused",
+];
+
 /// The response to a query, newest first.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct ChangeList {
@@ -82,6 +96,21 @@ pub(crate) struct Difference {
     pub lines: Vec<String>,
 }
 
+impl Difference {
+    /// Removes the values, unless the field is known to hold no credential.
+    ///
+    /// A password can be in a variable, an argument, an annotation or any field of a custom resource. So this
+    /// lists the harmless fields, not the others.
+    pub(crate) fn hide_private_values(&mut self) {
+        let field = self.path.rsplit('.').next().unwrap_or_default();
+        if !(self.path.starts_with("spec.") && HARMLESS_FIELDS.contains(&field)) {
+            self.old = None;
+            self.new = None;
+            self.lines.clear();
+        }
+    }
+}
+
 /// Returns a number that is the same for a workload's pod template and for the copy in its revision.
 pub(crate) fn template_checksum(template: &Value) -> u32 {
     sum_of_fields(0, template)
@@ -110,4 +139,23 @@ fn extend_checksum(start: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(start);
     hasher.update(bytes);
     hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::compare::Comparison;
+    use super::*;
+
+    #[test]
+    fn only_harmless_fields_keep_their_values() {
+        let old = json!({"data": {"port": "walnut", "file": "walnut\n"}, "spec": {"containers": [
+            {"image": "web:1", "args": ["walnut"], "env": [{"name": "image", "value": "walnut"}]}]}});
+        let mut differences = Comparison::of(&old, &json!({}), false).differences;
+        differences.iter_mut().for_each(Difference::hide_private_values);
+
+        let shown = json!(differences).to_string();
+        assert!(shown.contains("web:1") && !shown.contains("walnut"), "{shown}");
+    }
 }

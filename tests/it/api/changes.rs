@@ -87,6 +87,10 @@ fn a_change_needs_get_on_the_same_object() {
     assert_eq!(changes(master, "--as=one"), created[..1]);
     assert!(changes(master, "--as=stranger").is_empty());
     assert!(changes(master, "").concat().contains("former"));
+
+    in_shop(master, r#"patch configmap two -p {"data":{"key":"walnut"}}"#);
+    assert_eq!(changes(master, "--as=all").last().unwrap(), "data.key: added");
+    assert!(changes(master, "").concat().contains("walnut"));
 }
 
 #[tokio::test]
