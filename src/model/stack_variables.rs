@@ -5,8 +5,11 @@
 
 /// On a workload: the names of the container's private variables, separated by commas.
 pub(crate) const PRIVATE_VARIABLES: &str = "stack.clusterd.io/private-variables";
-/// On a workload: the names of the private variables whose values are in its command or labels.
+/// On a workload: the names of the private variables whose values are in its labels.
 pub(crate) const EXPOSED_VARIABLES: &str = "stack.clusterd.io/exposed-variables";
+
+/// Starts the name of each variable that holds a word of a private command.
+pub(crate) const WORD_PREFIX: &str = "CLUSTERD_PRIVATE_";
 
 /// A name that contains one of these is that of a credential.
 const CREDENTIAL_PARTS: [&str; 7] =
@@ -50,6 +53,48 @@ pub(crate) fn is_harmless(name: &str) -> bool {
     HARMLESS_WORDS.contains(&last_word(&name.to_uppercase())) && !names_credential(name)
 }
 
+/// Whether a command has a credential, as `--password=x`, `--requirepass x` and `redis://:x@cache` do.
+pub(crate) fn has_credential(command: &[String]) -> bool {
+    let mut flag = "";
+    for word in command.iter().flat_map(|word| word.split_whitespace()) {
+        let is_flag = word.starts_with('-');
+        let own_pair = word.split_once('=');
+        let (name, value) = own_pair.unwrap_or((if is_flag { "" } else { flag }, word));
+        if is_credential(name, value) || has_password_in_url(word) {
+            return true;
+        }
+        flag = if is_flag && own_pair.is_none() { word } else { "" };
+    }
+    false
+}
+
+/// Returns a command that runs the words which these variables of the container hold.
+///
+/// Kubernetes expands no Secret's variable in a probe or a hook, so a shell has to read the variables.
+pub(crate) fn command_from(variables: &[String]) -> Vec<String> {
+    let words = Vec::from_iter(variables.iter().map(|name| format!("\"${name}\"")));
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), format!("exec {}", words.join(" "))]
+}
+
+/// Returns the variables of a command from [`command_from`], or `None` for any other command. A node reads
+/// them itself, so that the image needs no shell.
+pub(crate) fn variables_of(command: &[String]) -> Option<Vec<&str>> {
+    let [shell, flag, script] = command else { return None };
+    if shell != "/bin/sh" || flag != "-c" {
+        return None;
+    }
+
+    let mut names = Vec::new();
+    for word in script.strip_prefix("exec ")?.split(' ') {
+        let name = word.strip_prefix("\"$")?.strip_suffix('"')?;
+        if !name.starts_with(WORD_PREFIX) {
+            return None;
+        }
+        names.push(name);
+    }
+    Some(names)
+}
+
 fn names_credential(name: &str) -> bool {
     let name = name.to_uppercase();
     let has_part = CREDENTIAL_PARTS.iter().any(|part| name.contains(part));
@@ -89,6 +134,23 @@ mod tests {
         }
         assert!(!is_credential("DATABASE_URL", "postgres://app@db:5432/app"));
         assert!(!is_credential("ALLOW_EMPTY_PASSWORD", "yes"));
+    }
+
+    #[test]
+    fn a_credential_is_recognized_in_a_command() {
+        for line in ["redis --requirepass x", "run --db-password=x", "TOKEN=x run", "pg://a:x@db"] {
+            assert!(has_credential(&[line.to_owned()]), "{line}");
+        }
+        for line in ["run --token-file /key", "run --skip-password --fast", "make secret now"] {
+            assert!(!has_credential(&[line.to_owned()]), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_node_recognizes_only_the_command_of_private_words() {
+        let names = [0, 1].map(|index| format!("{WORD_PREFIX}{index}"));
+        assert_eq!(variables_of(&command_from(&names)).unwrap(), names);
+        assert_eq!(variables_of(&command_from(&["HOME".to_owned()])), None);
     }
 
     #[test]

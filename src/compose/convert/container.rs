@@ -8,7 +8,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::{Converter, annotate, non_empty, object_name, quantity, seconds, unique};
 use crate::compose::names::image_name;
-use crate::compose::project::model::{Amounts, Healthcheck, Hook};
+use crate::compose::project::model::{Amounts, Healthcheck, Hook, Pairs};
+use crate::model::stack_variables::command_from;
 use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
 use crate::object::pod_security::SAFE_SYSCTLS;
 use crate::object::well_known::NAMESPACED_SYSCTLS;
@@ -126,8 +127,12 @@ impl Converter<'_> {
         let service = self.service;
         self.container.name = object_name(self.name);
         self.convert_image();
-        self.convert_command();
-        self.convert_environment();
+
+        let mut private_words = Pairs::new();
+        self.convert_command(&mut private_words);
+        self.convert_healthcheck(&mut private_words);
+        self.convert_lifecycle(&mut private_words);
+        self.convert_environment(private_words);
 
         self.container.working_dir = service.working_dir.clone();
         self.container.stdin = service.stdin_open.then_some(true);
@@ -139,8 +144,6 @@ impl Converter<'_> {
             annotate(&mut self.pod_metadata, key, value);
         }
 
-        self.convert_healthcheck();
-        self.convert_lifecycle();
         self.convert_resources();
         self.convert_user();
         self.convert_privileges();
@@ -169,20 +172,29 @@ impl Converter<'_> {
         self.container.image_pull_policy = Some(policy.to_owned());
     }
 
-    fn convert_command(&mut self) {
-        let entrypoint = self.service.entrypoint.as_deref();
-        let command = self.service.command.as_deref();
-        match (entrypoint, command) {
+    fn convert_command(&mut self, private_words: &mut Pairs) {
+        let service = self.service;
+        let mut convert = |key: &str, words: Option<&[String]>| {
+            let words = words?;
+            Some(match self.hide_words(key, words, private_words) {
+                Some(names) => Vec::from_iter(names.iter().map(|name| format!("$({name})"))),
+                None => escape_all(words),
+            })
+        };
+        let entrypoint = convert("entrypoint", service.entrypoint.as_deref());
+        let command = convert("command", service.command.as_deref());
+
+        match (service.entrypoint.as_deref(), service.command.as_deref()) {
             (Some([]), None | Some([])) => {
                 self.refuse("entrypoint", "an empty entrypoint needs a command");
             }
-            (Some([]), Some(command)) => self.container.command = Some(escape_all(command)),
+            (Some([]), Some(_)) => self.container.command = command,
             (None, Some([])) => {
                 self.warn("command", "set entrypoint too, or the image's command is used");
             }
             _ => {
-                self.container.command = entrypoint.map(escape_all);
-                self.container.args = command.map(escape_all).and_then(non_empty);
+                self.container.command = entrypoint;
+                self.container.args = command.and_then(non_empty);
             }
         }
     }
@@ -196,7 +208,7 @@ impl Converter<'_> {
     }
 
     /// A container is ready once it has passed its check, and is restarted when it becomes unhealthy.
-    fn convert_healthcheck(&mut self) {
+    fn convert_healthcheck(&mut self, private_words: &mut Pairs) {
         let Some(check) = self.healthcheck() else { return };
         let Some(command) = check.command() else {
             annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "true");
@@ -208,10 +220,14 @@ impl Converter<'_> {
             return;
         };
 
+        let command = match self.hide_words("healthcheck.test", &command, private_words) {
+            Some(names) => command_from(&names),
+            None => escape_all(&command),
+        };
         let timeout = seconds(check.timeout.filter(|time| *time > 0).unwrap_or(TIMEOUT));
         let interval = check.interval_seconds();
         let liveness = Probe {
-            exec: Some(ExecAction { command: Some(escape_all(&command)) }),
+            exec: Some(ExecAction { command: Some(command) }),
             period_seconds: Some(self.int32("healthcheck.interval", interval, "s")),
             timeout_seconds: Some(self.int32("healthcheck.timeout", timeout, "s")),
             failure_threshold: Some(self.int32("healthcheck.retries", check.failures_max(), "")),
@@ -229,15 +245,15 @@ impl Converter<'_> {
         self.container.liveness_probe = Some(liveness);
     }
 
-    fn convert_lifecycle(&mut self) {
+    fn convert_lifecycle(&mut self, private_words: &mut Pairs) {
         let service = self.service;
         // Any number of milliseconds fits, once it is divided by 1000.
         let grace = seconds(service.stop_grace_period.unwrap_or(STOP_GRACE_PERIOD));
         self.pod.termination_grace_period_seconds = Some(grace as i64);
 
         let mut lifecycle = Lifecycle {
-            post_start: self.hook("post_start", &service.post_start),
-            pre_stop: self.hook("pre_stop", &service.pre_stop),
+            post_start: self.hook("post_start", &service.post_start, private_words),
+            pre_stop: self.hook("pre_stop", &service.pre_stop, private_words),
             stop_signal: None,
         };
         if let Some(signal) = &service.stop_signal {
@@ -253,12 +269,22 @@ impl Converter<'_> {
         }
     }
 
-    fn hook(&mut self, key: &str, hooks: &[Hook]) -> Option<LifecycleHandler> {
+    fn hook(
+        &mut self,
+        key: &str,
+        hooks: &[Hook],
+        private_words: &mut Pairs,
+    ) -> Option<LifecycleHandler> {
         if hooks.len() > 1 {
             self.refuse(key, "a container has one such hook; join the commands");
         }
 
-        let exec = ExecAction { command: Some(hooks.first()?.command.clone()) };
+        let words = &hooks.first()?.command;
+        let command = match self.hide_words(key, words, private_words) {
+            Some(names) => command_from(&names),
+            None => words.clone(),
+        };
+        let exec = ExecAction { command: Some(command) };
         Some(LifecycleHandler { exec: Some(exec), ..LifecycleHandler::default() })
     }
 

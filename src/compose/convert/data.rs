@@ -1,16 +1,16 @@
-//! Builds Secrets and ConfigMaps whose names change with their content.
+//! Builds Secrets whose names change with their content.
 //!
 //! A change then replaces the pods, and a rollback gets the previous content.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
 
 use super::{Inputs, object_name, short_hash};
 use crate::reconcile::Object;
 
-/// The key of a Secret or ConfigMap that holds one file.
+/// The key of a Secret that holds one file.
 pub(super) const CONTENT: &str = "content";
 
 /// Builds Secrets. One that the cluster already has keeps its name.
@@ -54,18 +54,6 @@ impl<'a> Secrets<'a> {
         secret.metadata.name = Some(name);
         secret
     }
-}
-
-/// Returns a ConfigMap that holds one file.
-pub(super) fn config_map(inputs: &Inputs, name: &str, bytes: &[u8]) -> ConfigMap {
-    let mut map = ConfigMap { metadata: inputs.metadata(""), ..ConfigMap::default() };
-    match std::str::from_utf8(bytes) {
-        Ok(text) => map.data = Some([(CONTENT.to_owned(), text.to_owned())].into()),
-        Err(_) => map.binary_data = Some([(CONTENT.to_owned(), ByteString(bytes.to_vec()))].into()),
-    }
-
-    map.metadata.name = Some(hashed_name(name, "", &map));
-    map
 }
 
 /// The hash covers the object's JSON with sorted keys and an empty name. Any other text would rename the

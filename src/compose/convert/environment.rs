@@ -1,4 +1,4 @@
-//! Converts a service's variables, and keeps the private ones in a Secret.
+//! Converts a service's variables, and keeps the private ones and the private commands in a Secret.
 //!
 //! A value is private if it comes from `.env`, an `env_file` or the environment of `deploy`, or if it looks
 //! like a credential. Whoever has the role `view` can read workloads, but not Secrets.
@@ -7,56 +7,81 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, SecretKeySelector};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::json;
 
 use super::container::escape;
 use super::output::Manifest;
 use super::{Converter, annotate, non_empty, short_hash};
+use crate::compose::project::model::Pairs;
 use crate::compose::routes::proxy::is_label_of_proxy;
 use crate::model::stack_variables::{
-    EXPOSED_VARIABLES, PRIVATE_VARIABLES, is_credential, is_harmless,
+    EXPOSED_VARIABLES, PRIVATE_VARIABLES, WORD_PREFIX, has_credential, is_credential, is_harmless,
 };
 use crate::object::{Value, names};
 
 /// The keys of a service whose values viewers can read in its workload.
-const VISIBLE_KEYS: [&str; 8] = [
-    "command",
-    "entrypoint",
-    "healthcheck.test",
-    "post_start",
-    "pre_stop",
-    "labels",
-    "annotations",
-    "deploy.labels",
-];
+const VISIBLE_KEYS: [&str; 3] = ["labels", "annotations", "deploy.labels"];
 /// The shortest credential that is searched for. A shorter one is too likely to occur in a command by chance.
 const SEARCHED_LENGTH_MIN: usize = 6;
 /// Bounds the search for credentials, and the annotations with the names of variables.
 const NOTED_VARIABLES_MAX: usize = 500;
 
 impl<'a> Converter<'a> {
-    pub(super) fn convert_environment(&mut self) {
-        let environment = &self.service.environment;
-        let mut variables = Vec::from_iter(
-            environment.iter().map(|(name, value)| literal_variable(name, escape(value))),
-        );
-
+    /// `private_words` has the variables that [`Self::hide_words`] has made.
+    pub(super) fn convert_environment(&mut self, private_words: Pairs) {
         let private = self.private_variables();
-        if !private.is_empty() {
-            let content =
-                private.iter().map(|&name| (secret_key(name), environment[name].as_bytes()));
-            let secret = self.secrets.build(&format!("{}-env", self.name), content);
-            let secret = self.output.add(&self.locate("environment"), Manifest::Secret(secret));
+        let is_private = |name: &str| private.contains(name) || private_words.contains_key(name);
+        let mut all = self.service.environment.clone();
+        all.extend(private_words.clone());
 
-            self.output.literal_forms.insert(self.name.to_owned(), json!(variables));
-
-            for variable in &mut variables {
-                if private.contains(variable.name.as_str()) {
-                    *variable = private_variable(&variable.name, &secret);
-                }
-            }
+        let content = all.iter().filter(|(name, _)| is_private(name.as_str()));
+        let content =
+            Vec::from_iter(content.map(|(name, value)| (secret_key(name), value.as_bytes())));
+        let mut secret = String::new();
+        if !content.is_empty() {
+            let object = self.secrets.build(&format!("{}-env", self.name), content);
+            secret = self.output.add(&self.locate("environment"), Manifest::Secret(object));
         }
-        self.container.env = non_empty(variables);
+
+        let variables = all.iter().map(|(name, value)| match is_private(name.as_str()) {
+            true => private_variable(name, &secret),
+            false => literal_variable(name, escape(value)),
+        });
+        self.container.env = non_empty(variables.collect());
+    }
+
+    /// If the command at `key` has a private value, adds a variable for each of its words to `private_words`,
+    /// and returns their names. All words move, because one value may have been split into several of them.
+    pub(super) fn hide_words(
+        &self,
+        key: &str,
+        words: &[String],
+        private_words: &mut Pairs,
+    ) -> Option<Vec<String>> {
+        let sources = self.project.variables_in(&self.path_of(key));
+        let is_private = sources.into_iter().any(|name| !is_harmless(name))
+            || has_credential(words)
+            || self.credentials().any(|(_, value)| words.iter().any(|word| word.contains(value)));
+        if !is_private {
+            return None;
+        }
+
+        let prefix = format!("{WORD_PREFIX}{}", key.to_uppercase().replace('.', "_"));
+        let names = Vec::from_iter((0..words.len()).map(|index| format!("{prefix}_{index}")));
+        private_words.extend(names.iter().cloned().zip(words.iter().cloned()));
+        Some(names)
+    }
+
+    /// Returns the path of a key of the service, such as `deploy.labels`, in the project.
+    fn path_of<'b>(&'b self, key: &'b str) -> Vec<&'b str> {
+        ["services", self.name].into_iter().chain(key.split('.')).collect()
+    }
+
+    /// Returns the names and values of the service's credentials, which the file may repeat literally.
+    fn credentials(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        let service = self.service;
+        let all = service.environment.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        all.filter(|(name, value)| value.len() >= SEARCHED_LENGTH_MIN && is_credential(name, value))
+            .take(NOTED_VARIABLES_MAX)
     }
 
     fn private_variables(&self) -> BTreeSet<&'a str> {
@@ -68,23 +93,21 @@ impl<'a> Converter<'a> {
         private.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Warns about private values in commands and labels. It also lists the private and the exposed variables
+    /// Warns about private values in labels. It also lists the private and the exposed variables
     /// in annotations of the workload, which `ctl status` reads.
     pub(super) fn note_private_values(&mut self, workload: &mut ObjectMeta) {
         let mut exposed = BTreeSet::new();
-        let in_keys = VISIBLE_KEYS.map(|key| (key, self.variables_visible_in(key)));
-        for (key, variables) in
-            in_keys.into_iter().chain([("configs", self.variables_in_configs())])
-        {
+        for key in VISIBLE_KEYS {
+            let variables = self.variables_visible_in(key);
             if !variables.is_empty() {
                 let text = format!(
                     "viewers of the namespace can read the value of {} here; if it is secret, pass \
-                     it in `environment`, and let a shell in the container read it, as in $$NAME",
+                     it in `environment` instead",
                     Vec::from_iter(variables.iter().copied()).join(", ")
                 );
                 self.warn(key, &text);
             }
-            exposed.extend(variables.into_iter().filter(|name| !is_harmless(name)));
+            exposed.extend(variables);
         }
 
         for (key, names) in
@@ -97,50 +120,24 @@ impl<'a> Converter<'a> {
         }
     }
 
-    /// Returns the private variables whose values are in a key of the service.
+    /// Returns the private variables whose values are in the labels at `key`, apart from harmless ones.
     fn variables_visible_in(&self, key: &str) -> BTreeSet<&'a str> {
         let project = self.project;
-        let service = self.service;
-        let path = Vec::from_iter(["services", self.name].into_iter().chain(key.split('.')));
+        let path = self.path_of(key);
         let written = path.iter().fold(&project.document, |node, key| &node[*key]);
 
         let mut variables = BTreeSet::new();
         let mut text = String::new();
-        match written.as_object() {
-            Some(labels) => {
-                for (label, value) in
-                    labels.iter().filter(|(label, value)| self.is_label_visible(label, value))
-                {
-                    variables
-                        .extend(project.variables_in(&[&path[..], &[label.as_str()]].concat()));
-                    text += value.as_str().unwrap_or_default();
-                }
-            }
-            None => {
-                variables = project.variables_in(&path);
-                text = written.to_string();
+        for (label, value) in written.as_object().into_iter().flatten() {
+            if self.is_label_visible(label, value) {
+                variables.extend(project.variables_in(&[&path[..], &[label.as_str()]].concat()));
+                text.extend([value.as_str().unwrap_or_default(), "\n"]);
             }
         }
+        variables.retain(|name| !is_harmless(name));
 
-        // The file may also repeat a password literally.
-        let credentials = service.environment.iter().filter(|(name, value)| {
-            value.len() >= SEARCHED_LENGTH_MIN && is_credential(name, value)
-        });
-        let repeated = credentials
-            .take(NOTED_VARIABLES_MAX)
-            .filter(|(_, value)| text.contains(&escape(value)));
-        variables.extend(repeated.map(|(name, _)| name.as_str()));
-        variables
-    }
-
-    /// Returns the private variables whose values are in the ConfigMaps of the service's `configs`.
-    fn variables_in_configs(&self) -> BTreeSet<&'a str> {
-        let project = self.project;
-        let mut variables = BTreeSet::new();
-        for name in self.service.configs.iter().map(|mount| mount.source.as_str()) {
-            variables.extend(project.variables_in(&["configs", name, "content"]));
-            variables.extend(project.document["configs"][name]["environment"].as_str());
-        }
+        let repeated = self.credentials().filter(|(_, value)| has_word(&text, &escape(value)));
+        variables.extend(repeated.map(|(name, _)| name));
         variables
     }
 
@@ -163,6 +160,14 @@ impl<'a> Converter<'a> {
     }
 }
 
+/// Whether `word` is in `text` other than as a part of a longer name, as `mailer` is in `mailer-worker`.
+fn has_word(text: &str, word: &str) -> bool {
+    let is_in_name = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
+    text.match_indices(word).any(|(start, _)| {
+        !text[..start].ends_with(is_in_name) && !text[start + word.len()..].starts_with(is_in_name)
+    })
+}
+
 pub(super) fn literal_variable(name: &str, value: String) -> EnvVar {
     EnvVar { name: name.to_owned(), value: Some(value), value_from: None }
 }
@@ -179,5 +184,69 @@ fn secret_key(name: &str) -> String {
         name.to_owned()
     } else {
         format!("variable-{}", short_hash(name.as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::compose::convert::{Inputs, Manifests, convert};
+    use crate::compose::project::from_text;
+
+    /// Converts a project whose variable `FROM_DOT_ENV` is `walnut-41`.
+    fn web(keys: &str) -> Manifests {
+        let text = format!(
+            "{{configs: {{site: {{content: walnut}}}}, services: {{web: {{image: web, {keys}}}}}}}"
+        );
+        convert(&from_text(&text).unwrap(), &Inputs::default()).unwrap()
+    }
+
+    #[test]
+    fn only_secrets_have_the_private_values_of_commands_and_configs() {
+        for keys in [
+            "command: 'serve ${FROM_DOT_ENV}'",
+            "entrypoint: [serve, '${FROM_DOT_ENV}']",
+            "healthcheck: {test: 'check ${FROM_DOT_ENV}'}",
+            "post_start: [{command: 'begin ${FROM_DOT_ENV}'}]",
+            "pre_stop: [{command: 'end ${FROM_DOT_ENV}'}]",
+            "command: serve -pwalnut-42, environment: {PASSWORD: walnut-42}",
+            "command: serve --requirepass walnut",
+            "configs: [site]",
+        ] {
+            let manifests = web(keys);
+            for object in manifests.all().filter(|object| object["kind"] != "Secret") {
+                assert!(!object.to_string().contains("walnut"), "{keys}: {object}");
+            }
+            assert!(!manifests.warnings.concat().contains("viewers"), "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_private_command_refers_to_its_words() {
+        let manifests = web("command: ['$$(A)${FROM_DOT_ENV}'],
+            healthcheck: {test: [CMD, check, '${FROM_DOT_ENV}']}");
+
+        let container = &manifests.workloads[0].object["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(container["args"], json!(["$(CLUSTERD_PRIVATE_COMMAND_0)"]));
+        assert_eq!(
+            container["livenessProbe"]["exec"]["command"][2],
+            r#"exec "$CLUSTERD_PRIVATE_HEALTHCHECK_TEST_0" "$CLUSTERD_PRIVATE_HEALTHCHECK_TEST_1""#
+        );
+
+        let secret = manifests.objects.iter().find(|object| object["kind"] == "Secret").unwrap();
+        let expected = json!(k8s_openapi::ByteString(b"$(A)walnut-41".to_vec()));
+        assert_eq!(secret["data"]["CLUSTERD_PRIVATE_COMMAND_0"], expected);
+    }
+
+    #[test]
+    fn a_label_gets_a_warning_only_for_a_credential() {
+        for (label, is_exposed) in
+            [("user:mailer", true), ("mailer-worker", false), ("${COMPOSE_PROJECT_NAME}", false)]
+        {
+            let manifests =
+                web(&format!("labels: {{a: '{label}'}}, environment: {{PASSWORD: mailer}}"));
+            assert_eq!(manifests.warnings.concat().contains("viewers"), is_exposed, "{label}");
+        }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret, Service};
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::{ByteString, Resource};
 use serde::Serialize;
 
 use super::traefik::{IngressRoute, Middleware};
@@ -18,7 +18,6 @@ use crate::object::{Value, names};
 #[derive(PartialEq, Serialize)]
 #[serde(untagged)]
 pub(super) enum Manifest {
-    ConfigMap(ConfigMap),
     Ingress(Ingress),
     IngressRoute(IngressRoute),
     Middleware(Middleware),
@@ -30,23 +29,12 @@ pub(super) enum Manifest {
 
 impl Manifest {
     fn data_bytes(&self) -> usize {
-        let binary = |data: &Option<BTreeMap<String, ByteString>>| {
-            data.iter().flatten().map(|(_, bytes)| bytes.0.len()).sum()
-        };
-        match self {
-            Self::Secret(secret) => binary(&secret.data),
-            Self::ConfigMap(map) => map
-                .data
-                .iter()
-                .flatten()
-                .fold(binary(&map.binary_data), |sum, (_, text)| sum + text.len()),
-            _ => 0,
-        }
+        let Self::Secret(secret) = self else { return 0 };
+        secret.data.iter().flatten().map(|(_, bytes)| bytes.0.len()).sum()
     }
 
     fn key(&self) -> Key {
         match self {
-            Self::ConfigMap(object) => Key::new(ConfigMap::KIND, &object.metadata),
             Self::Ingress(object) => Key::new(Ingress::KIND, &object.metadata),
             Self::IngressRoute(object) => Key::new(object.kind, &object.metadata),
             Self::Middleware(object) => Key::new(object.kind, &object.metadata),
@@ -98,7 +86,7 @@ pub(super) struct Output {
     pub literal_forms: BTreeMap<String, Value>,
     /// What [`Self::add_once`] has built.
     added: HashMap<Origin, Added>,
-    /// The content of the Secrets and ConfigMaps. Many of them may be copies of one file.
+    /// The content of the Secrets. Many of them may be copies of one file.
     data_bytes: usize,
 }
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
-use super::data::{CONTENT, config_map};
+use super::data::CONTENT;
 use super::output::{Manifest, Origin};
 use super::{
     Converter, External, Inputs, annotate, external_name, object_name, quantity, short_hash,
@@ -35,6 +35,7 @@ const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
 
 /// Where the content of a secret or a config is.
 struct StoredData {
+    kind: &'static str,
     /// The name of the Secret or ConfigMap.
     name: String,
     key: String,
@@ -473,13 +474,13 @@ impl Converter<'_> {
         })
     }
 
-    /// Mounts a secret or a config.
+    /// Mounts a secret or a config. `kind` is that of its object if it is external.
     fn convert_data(&mut self, location: &str, kind: &'static str, data: &Data, mount: &FileMount) {
         let name = data.name.as_deref().unwrap_or(&mount.source);
         let stored = if data.external {
             Some(self.use_external_data(location, kind, name))
         } else {
-            self.store_data(location, kind, name, data)
+            self.store_data(location, name, data)
         };
         let Some(stored) = stored else { return };
 
@@ -487,7 +488,7 @@ impl Converter<'_> {
         let item = KeyToPath { key: stored.key, path: CONTENT.to_owned(), mode: Some(mode as i32) };
         let sub_path = Some(CONTENT.to_owned());
         let entry = VolumeMount { sub_path, ..mount_at(&mount.target, true) };
-        let volume = self.mount(data_volume(kind, stored.name, vec![item]), entry);
+        let volume = self.mount(data_volume(stored.kind, stored.name, vec![item]), entry);
 
         // Docker Compose binds a file, so it keeps its owner and mode.
         let is_given = mount.uid.is_some() || mount.gid.is_some() || mount.mode.is_some();
@@ -511,17 +512,12 @@ impl Converter<'_> {
             key: Some(name.to_owned()),
             location: location.to_owned(),
         });
-        StoredData { name: external_name(name), key: name.to_owned(), access: None }
+        StoredData { kind, name: external_name(name), key: name.to_owned(), access: None }
     }
 
-    /// Adds the Secret or ConfigMap of a secret or a config, unless its file cannot be read.
-    fn store_data(
-        &mut self,
-        location: &str,
-        kind: &str,
-        name: &str,
-        data: &Data,
-    ) -> Option<StoredData> {
+    /// Adds the Secret of a secret or a config, unless its file cannot be read. Configs often hold passwords
+    /// too, and viewers could read a ConfigMap.
+    fn store_data(&mut self, location: &str, name: &str, data: &Data) -> Option<StoredData> {
         let inputs = self.inputs;
         let mut access = None;
         let bytes = match data.file.as_ref().map(|path| (path, inputs.files.get(path))) {
@@ -540,16 +536,10 @@ impl Converter<'_> {
 
         let name =
             self.output.add_once(location, Origin::Definition(location.to_owned()), |output| {
-                if kind == Secret::KIND {
-                    let mut secret = self.secrets.build(name, [(CONTENT.to_owned(), bytes)]);
-                    output.add_labels(location, &mut secret.metadata, &data.labels);
-                    Manifest::Secret(secret)
-                } else {
-                    let mut map = config_map(inputs, name, bytes);
-                    output.add_labels(location, &mut map.metadata, &data.labels);
-                    Manifest::ConfigMap(map)
-                }
+                let mut secret = self.secrets.build(name, [(CONTENT.to_owned(), bytes)]);
+                output.add_labels(location, &mut secret.metadata, &data.labels);
+                Manifest::Secret(secret)
             });
-        Some(StoredData { name, key: CONTENT.to_owned(), access })
+        Some(StoredData { kind: Secret::KIND, name, key: CONTENT.to_owned(), access })
     }
 }

@@ -40,6 +40,9 @@ const VISIBLE_KEYS: [&str; 12] = [
 /// The keys of a service that hold free text, and that reach no object.
 const UNSEEN_KEYS: [&str; 4] = ["build", "develop", "logging", "storage_opt"];
 
+/// The keys of a service that hold commands. Only the conversion can tell whether a command is private.
+const COMMAND_KEYS: [&str; 4] = ["command", "entrypoint", "post_start", "pre_stop"];
+
 /// What the public document lacks. Both maps have the paths of nodes as their keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -104,6 +107,8 @@ impl<'a> Splitter<'a> {
             _ if node.at.variables.is_some() => true,
             ["services", name, ..] if self.unseen.iter().any(|unseen| unseen == name) => true,
             ["services", _, key, ..] if UNSEEN_KEYS.contains(&key) => true,
+            ["services", _, key, ..] if COMMAND_KEYS.contains(&key) => true,
+            ["services", _, "healthcheck", "test"] => true,
             ["volumes" | "networks", _, "driver_opts" | "labels", ..] => true,
             ["secrets" | "configs", _, "content" | "x-content"] => true,
             [.., "labels", label] if label.to_lowercase().starts_with("traefik.") => true,

@@ -12,6 +12,7 @@ mod hijack;
 mod image_files;
 mod image_inspection;
 mod logs;
+mod private_command;
 mod pull_progress;
 mod survivors;
 
@@ -354,7 +355,7 @@ impl ContainerEngine for DockerEngine {
             attach_stderr: Some(!spec.tty),
             tty: Some(spec.tty),
             detach_keys: Some(NO_DETACH_KEYS.to_owned()),
-            cmd: Some(spec.command.clone()),
+            cmd: Some(private_command::resolve(&client, id, &spec.command).await?),
             ..CreateExecOptions::default()
         };
         let created = client.create_exec(id, config).await.map_err(convert::to_engine_error)?;
