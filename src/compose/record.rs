@@ -45,8 +45,6 @@ pub(crate) struct ServiceRecord {
     pub workload: Workload,
     /// The workload as it is applied, with the parts that depend on what ran before, such as a trial.
     pub manifest: Value,
-    /// The container's `env` with all values in it, if some of them are private.
-    pub literal_variables: Option<Value>,
     pub depends_on: BTreeMap<String, Dependency>,
     /// Whether the file has `update_config.order`.
     pub has_order: bool,

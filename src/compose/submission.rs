@@ -114,14 +114,12 @@ impl Draft {
 
     /// Returns the record, which has no images yet, and the warnings of the conversion.
     pub(crate) fn render(&self) -> Result<(Record, Vec<String>)> {
-        let mut manifests = convert(&self.project, &self.inputs)?;
+        let manifests = convert(&self.project, &self.inputs)?;
         let routes = &self.inputs.routes;
 
         let mut services = BTreeMap::new();
         for workload in manifests.workloads {
-            let name = workload.service.clone();
-            let literal_variables = manifests.literal_forms.remove(&name);
-            services.insert(name, ServiceRecord { literal_variables, ..self.describe(workload) });
+            services.insert(workload.service.clone(), self.describe(workload));
         }
 
         let record = Record {

@@ -11,15 +11,17 @@ use super::left_variables;
 use super::live::Live;
 use super::objects::{
     DATA, OTHER_WORKLOADS, POD, REVISIONS, ROUTES, SECRET, WORKLOADS, annotation, display_name,
+    items, template,
 };
 use super::scope::{Author, Scope, if_found};
 use super::takeover::HISTORY_TYPE;
 use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
 use crate::model::shared_images::{RBAC_GROUP, RBAC_RESOURCE};
 use crate::model::stack::images::{PINNED_IMAGES, familiar_name, pins_in, repository_of_build};
-use crate::model::stack::kind::{Stack, StackStatus};
+use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::model::stack::parts::{DATA_OF, FOR_GENERATION, Parts, SECRET_TYPE};
 use crate::model::stack::pods;
+use crate::model::stack_variables::{WORD_PREFIX, is_credential};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta, time};
 use crate::reconcile::Object;
@@ -72,6 +74,9 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
     delete_parts(scope, &referenced.collect::<Vec<_>>(), stack.generation()).await?;
     if let Some(current) = stack.status.variables_source() {
         left_variables::forget_all_but(scope, current).await?;
+    }
+    if rollout.outcome == Outcome::Succeeded {
+        delete_revealing_revisions(scope).await?;
     }
 
     // The pass that follows deletes the dropped revision's Secrets, and counts again.
@@ -171,7 +176,8 @@ async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()>
         return Ok(());
     }
 
-    let users = scope.list(&[&WORKLOADS[..], &REVISIONS, &[POD], &ROUTES].concat()).await?;
+    let mut users = scope.list(&[&WORKLOADS[..], &REVISIONS, &[POD], &ROUTES].concat()).await?;
+    users.retain(|user| !meta::is_deleting(user));
     let used = texts_in(&users);
     for data in
         old.iter().filter(|data| data["type"] == HISTORY_TYPE || !used.contains(meta::name(data)))
@@ -241,4 +247,85 @@ async fn sweep_builds(
     }
     status.known_builds = left;
     Ok(())
+}
+
+/// Deletes the earlier pod templates in which viewers could still read a private value. A stack's rollback
+/// uses the records instead.
+///
+/// The controller does this itself, because the role `edit` cannot delete a ControllerRevision.
+async fn delete_revealing_revisions(scope: &Scope) -> Result<()> {
+    let workloads = scope.list(&WORKLOADS).await?;
+
+    for kind in REVISIONS {
+        for revision in scope.list(&[kind]).await? {
+            let Some(owner) = meta::controller_of(&revision) else { continue };
+            let workload = workloads.iter().find(|workload| owner["uid"] == meta::uid(workload));
+            let Some(workload) = workload else { continue };
+
+            // A ControllerRevision has its template in `data`, and has no replicas.
+            let old = template(revision.get("data").unwrap_or(&revision));
+            let is_idle = revision["spec"]["replicas"].as_i64().unwrap_or(0) == 0;
+            if is_idle && reveals(&old["spec"], &template(workload)["spec"]) {
+                let target = Target::object(&kind.gvr(), &scope.namespace, meta::name(&revision));
+                let uid = Some(meta::uid(&revision).to_owned());
+                let options = DeleteOptions { uid, ..DeleteOptions::default() };
+                if_found(scope.client().delete(&target, &options).await)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the spec of an old pod has a variable, a command or a config that the current one keeps private.
+fn reveals(old: &Value, current: &Value) -> bool {
+    let old_variables = items(&old["containers"][0]["env"]);
+    let variables = items(&current["containers"][0]["env"]);
+
+    let has_value = old_variables.iter().filter(|old| !variables.contains(old)).any(|old| {
+        let Some(value) = old["value"].as_str() else { return false };
+        is_credential(meta::text(old, &["name"]), value)
+            || namesake(variables, old).is_some_and(|new| new["valueFrom"].is_object())
+    });
+    let has_command = variables.iter().any(|new| {
+        meta::text(new, &["name"]).starts_with(WORD_PREFIX)
+            && namesake(old_variables, new).is_none()
+    });
+    let has_config = items(&old["volumes"]).iter().any(|old| {
+        let new = namesake(items(&current["volumes"]), old);
+        old["configMap"].is_object() && new.is_some_and(|new| new["secret"].is_object())
+    });
+    has_value || has_command || has_config
+}
+
+fn namesake<'a>(list: &'a [Value], item: &Value) -> Option<&'a Value> {
+    list.iter().find(|other| other["name"] == item["name"])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn with_variable(variable: Value) -> Value {
+        json!({"containers": [{"env": [variable]}]})
+    }
+
+    #[test]
+    fn an_old_pod_reveals_what_has_moved_to_a_secret() {
+        let literal = |name: &str| with_variable(json!({"name": name, "value": "walnut"}));
+        let private = |name: &str| with_variable(json!({"name": name, "valueFrom": {}}));
+        let volume = |kind: &str| json!({"volumes": [{"name": "site", kind: {}}]});
+
+        for (old, current) in [
+            (literal("LICENSE"), private("LICENSE")),
+            (literal("PASSWORD"), literal("MODE")),
+            (literal("MODE"), private("CLUSTERD_PRIVATE_COMMAND_0")),
+            (volume("configMap"), volume("secret")),
+        ] {
+            assert!(reveals(&old, &current), "{old}");
+            assert!(!reveals(&old, &old) && !reveals(&current, &current), "{old}");
+        }
+        assert!(!reveals(&literal("MODE"), &literal("LEVEL")));
+    }
 }

@@ -1,8 +1,8 @@
 //! Adapts a service's workload to what the stack runs now.
 //!
 //! Deploying an unchanged project restarts nothing. A pod template has parts that the project does not
-//! decide: the trial, the pin of the image, the implied restart policy, and whether private values are in a
-//! Secret. If a template that runs differs only in those parts, and runs the same image, it is kept.
+//! decide: the trial, the pin of the image and the implied restart policy. If a template that runs differs
+//! only in those parts, and runs the same image, it is kept.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::Preparation;
 use super::kept_tasks::left_alone;
 use super::updates::Outlook;
 use crate::client::PatchKind;
-use crate::compose::convert::{SPEC_HASH, set_spec_hash};
+use crate::compose::convert::SPEC_HASH;
 use crate::compose::names::label_value;
 use crate::compose::record::{Record, ServiceRecord};
 use crate::model::stack::images::{PINNED_IMAGES, Pin, Pins};
@@ -27,7 +27,7 @@ use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
 use crate::stacks::execute::uids;
 use crate::stacks::objects::{
-    DEPENDS_ON, display_name, items, kind, restart_mark, service_label, set_annotation, template,
+    DEPENDS_ON, display_name, kind, restart_mark, service_label, set_annotation, template,
     template_mut,
 };
 use crate::stacks::{pins, tasks};
@@ -119,24 +119,20 @@ impl Preparation<'_> {
         current: &Value,
         adapted: &mut Adapted,
     ) -> Result<()> {
-        let mut with_literals = wanted.clone();
-        use_literals(&mut with_literals, service);
-        set_spec_hash(&mut with_literals);
-
         let hash = |job: &Value| job["metadata"]["annotations"][SPEC_HASH].clone();
-        let same =
-            [wanted.clone(), with_literals].into_iter().find(|form| hash(form) == hash(current));
         let revision = Revision {
             template: template(current).clone(),
             pods: self.live.owned_pods(current),
             has_ready_pods: false,
         };
 
-        if let Some(mut same) = same.filter(|_form| !has_condition(current, "Failed"))
+        if hash(wanted) == hash(current)
+            && !has_condition(current, "Failed")
             && self.runs_image(current, &revision, &service.image, pin).await
         {
             adapted.has_changed_files = self.has_changed_files(current).await?;
             if !adapted.has_changed_files {
+                let mut same = wanted.clone();
                 set_annotation(
                     template_mut(&mut same),
                     PINNED_IMAGES,
@@ -308,36 +304,5 @@ fn in_form_of(wanted: &Value, service: &ServiceRecord, other: &Value) -> Value {
     if is_implied && !service.workload.has_restart_policy {
         set_annotation(template_mut(&mut workload), RESTART, policy);
     }
-
-    let mut variables = items(&other["spec"]["containers"][0]["env"]).iter();
-    if !variables.any(|variable| variable["valueFrom"]["secretKeyRef"].is_object()) {
-        use_literals(&mut workload, service);
-    }
     workload
-}
-
-fn use_literals(workload: &mut Value, service: &ServiceRecord) {
-    if let Some(variables) = &service.literal_variables {
-        template_mut(workload)["spec"]["containers"][0]["env"] = variables.clone();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_template_from_before_the_secret_is_reproduced_exactly() {
-        let literals = json!([{"name": "PASSWORD", "value": "walnut"}]);
-        let earlier = json!({"metadata": {}, "spec": {"containers": [{"env": literals}]}});
-
-        let reference = json!({"name": "PASSWORD", "valueFrom": {"secretKeyRef": {}}});
-        let wanted = json!({"spec": {"template": {"metadata": {"annotations": {RESTART: "on-failure"}},
-            "spec": {"containers": [{"env": [reference]}]}}}});
-        let service =
-            ServiceRecord { literal_variables: Some(literals), ..ServiceRecord::default() };
-
-        assert_eq!(*template(&in_form_of(&wanted, &service, &earlier)), earlier);
-        assert_eq!(in_form_of(&wanted, &service, template(&wanted)), wanted);
-    }
 }
