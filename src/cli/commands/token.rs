@@ -63,8 +63,8 @@ struct CreateTokenOptions {
     /// [default: 24h, or 1h with --master]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<Duration>,
-    /// Create a token for joining a master. It grants access to the cluster's private keys: keep it
-    /// secret and delete it after the join
+    /// Create a token with which one master can join. It grants access to the cluster's private keys,
+    /// so keep it secret
     #[arg(long)]
     master: bool,
     /// Description of what the token is for

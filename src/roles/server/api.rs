@@ -75,7 +75,7 @@ pub(super) fn build_api(
         ],
         admission: plugins,
         documents: reviews::documents(&authentication, &options.advertised_url()),
-        endpoints: master_endpoints(master)
+        endpoints: master_endpoints(master, &built_api)
             .map(|(path, endpoint)| (path.to_owned(), endpoint))
             .into(),
         nodes: Some(master.nodes.clone()),
@@ -99,7 +99,10 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 14] {
+fn master_endpoints(
+    master: &Master,
+    api: &authentication::BuiltApi,
+) -> [(&'static str, Arc<dyn Endpoint>); 14] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -115,6 +118,8 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 14] 
     let acme = acme::AcmeEndpoint { options: backup.options.clone(), store: master.store.clone() };
     let rotation = RotationEndpoint { master: state.clone(), clock: master.clock.clone() };
     let node_rotation = NodeEndpoint { master: state.clone(), clock: master.clock.clone() };
+    let client = authentication::client_of(api.clone());
+    let joining = join::JoinEndpoint { masters: state.clone(), client };
     let upgrade = super::open::upgrade_endpoint(master);
     let confinement_support = upgrades::confinement::SupportEndpoint(upgrade.hosts.clone());
 
@@ -124,7 +129,7 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 14] 
         (version::PATH, Arc::new(super::open::version_endpoint(master))),
         (upgrades::endpoint::PATH, Arc::new(upgrade)),
         (confinement_rules::SUPPORT_PATH, Arc::new(confinement_support)),
-        (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
+        (join::JOIN, Arc::new(joining)),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
         (snapshots::identity::endpoint::PATH, Arc::new(super::lookout(master))),
         (acme::PATH, Arc::new(acme)),

@@ -16,7 +16,7 @@ use crate::client::SharedClient;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
-type BuiltApi = Arc<OnceLock<Weak<Api>>>;
+pub(super) type BuiltApi = Arc<OnceLock<Weak<Api>>>;
 
 pub(super) fn build(
     master: &Master,
@@ -51,7 +51,7 @@ pub(in crate::roles) fn connect(
     Arc::new(authentication.with_issuers(issuers))
 }
 
-fn client_of(api: BuiltApi) -> GetClient {
+pub(super) fn client_of(api: BuiltApi) -> GetClient {
     Box::new(move || {
         let api = api.get()?.upgrade()?;
         let client = LocalClient::new(api, bootstrap::apiserver_user(), "kube-apiserver");

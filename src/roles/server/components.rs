@@ -164,12 +164,7 @@ const ALL: [(&str, Placement, Start); 28] = [
         Box::pin(ca_rotation::start_coordinator(deps, tasks))
     }),
     ("join token file", Placement::ControlPlane, |deps, tasks| {
-        Box::pin(token::cluster::mirror_to_file(
-            &deps.informers,
-            &deps.options.data_dir,
-            &deps.pin,
-            tasks,
-        ))
+        Box::pin(keep_join_tokens(deps, tasks))
     }),
     ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
     ("host probes", Placement::ControlPlane, |deps, tasks| {
@@ -284,6 +279,14 @@ async fn check_node_port_range(deps: &Dependencies) -> anyhow::Result<()> {
 async fn ensure_join_token(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     token::cluster::ensure_exists(client, &deps.informers, &deps.pin, tasks).await
+}
+
+/// Deletes the token with which this master has joined, and keeps the cluster's own token in its file.
+async fn keep_join_tokens(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let client = deps.client(&bootstrap::apiserver_user().name);
+    token::single_use::spawn_deletion(client, deps.store.member_id(), tasks);
+
+    token::cluster::mirror_to_file(&deps.informers, &deps.options.data_dir, &deps.pin, tasks).await
 }
 
 async fn start_role_aggregation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {

@@ -64,10 +64,10 @@ fn the_api_address_waits_for_a_foreign_owner_and_leaves_a_failed_master() {
 
     lan.client.run(|| command(&format!("ip address del {API_ADDRESS}/32 dev cable")));
     lan.masters[0].ready();
-    let token = lan.masters[0].must("token create --master");
-    for master in &mut lan.masters[1..] {
+    let (first, others) = lan.masters.split_first_mut().unwrap();
+    for master in others {
         let file = master.path("token");
-        std::fs::write(&file, &token).unwrap();
+        std::fs::write(&file, first.must("token create --master")).unwrap();
         let join = format!("--join https://{API_ADDRESS}:6443 --token-file {}", file.display());
         master.start(&format!("{flag} {join}"));
         master.ready();

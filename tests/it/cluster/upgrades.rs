@@ -56,12 +56,12 @@ impl UpgradableMasters {
         shell(dir, &format!("strip -o old {}", *CLUSTERD));
 
         cluster.start_master(0, "");
-        let first = &cluster.lan.masters[0];
-        let token = first.path("token");
-        fs::write(&token, first.must("token create --master")).unwrap();
-
-        let join = format!("--join {} --token-file {}", first.url(), token.display());
         for index in 1..masters {
+            let first = &cluster.lan.masters[0];
+            let token = cluster.lan.masters[index].path("token");
+            fs::write(&token, first.must("token create --master")).unwrap();
+
+            let join = format!("--join {} --token-file {}", first.url(), token.display());
             cluster.start_master(index, &join);
         }
         Some(cluster)

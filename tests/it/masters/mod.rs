@@ -104,6 +104,9 @@ fn three_masters_are_consistent_and_survive_the_leaders_death() {
     let Some(mut lan) = Lan::start(3) else { return };
     let listed = lan.masters[2].must("member list");
     assert_eq!(roles(&listed), voters(&["m1", "m2", "m3"]), "{listed}");
+    eventually("the masters' tokens have ended with their joins", || {
+        (!lan.masters[0].must("token list").contains(",master")).then_some(())
+    });
     eventually("the JSON output shows one leader and two followers", || {
         let listed = json_output(&lan.masters[2], "member list");
         let members = listed["members"].as_array().unwrap();

@@ -74,9 +74,11 @@ fn an_alert_reaches_the_webhook_and_outlives_the_leader() {
     );
     lan.masters[0].start(&flags);
     lan.masters[0].ready();
-    let (url, token_file) = (lan.masters[0].url(), lan.masters[0].path("token"));
-    std::fs::write(&token_file, lan.masters[0].must("token create --master")).unwrap();
-    for master in &mut lan.masters[1..] {
+    let (first, others) = lan.masters.split_first_mut().unwrap();
+    let url = first.url();
+    for master in others {
+        let token_file = master.path("token");
+        std::fs::write(&token_file, first.must("token create --master")).unwrap();
         master.start(&format!("{flags} --join {url} --token-file {}", token_file.display()));
         master.ready();
     }

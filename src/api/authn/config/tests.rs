@@ -119,6 +119,26 @@ fn expressions_map_and_refuse_claims() {
 }
 
 #[test]
+fn a_provider_cannot_give_the_names_of_the_cluster() {
+    for (prefix, name, group, is_accepted) in [
+        ("", "ada", "system:authenticated", true),
+        ("", "ada", "system:masters", false),
+        ("", "system:node:host1", "dev", false),
+        ("system:", "ada", "masters", false),
+        ("oidc:", "system:admin", "system:masters", true),
+    ] {
+        let mappings = json!({"username": {"claim": "sub", "prefix": prefix, "expression": null},
+            "groups": {"claim": "groups", "prefix": prefix}});
+        let changes = json!({"issuer": {"audiences": ["k"]}, "claimMappings": mappings});
+        let config = parse(&jwt(&changes.to_string())).unwrap();
+
+        let claims = json!({"aud": "k", "exp": 50, "sub": name, "groups": [group]});
+        let user = config.issuers[0].rules.user(claims, Timestamp::UNIX_EPOCH);
+        assert_eq!(user.is_ok(), is_accepted, "{prefix} {name} {group}");
+    }
+}
+
+#[test]
 fn anonymous_conditions_are_exact_paths_except_for_the_dashboard() {
     let paths = ["/livez", "/livez/ping", "/ui/app.js"];
     for (body, expected) in [

@@ -6,12 +6,15 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::expression::{ExpressionError, TokenExpression};
+use crate::api::authn::AUTHENTICATED;
 use crate::client::User;
 use crate::object::Value;
 use crate::object::well_known::user_extra::CREDENTIAL_ID;
 
 /// How far the issuer's clock may be ahead, for the `nbf` claim.
 const NOT_BEFORE_LEEWAY_SECONDS: f64 = 60.0;
+/// The prefix of the cluster's own users and groups, such as `system:masters`.
+const RESERVED_PREFIX: &str = "system:";
 
 /// Which of an issuer's tokens are accepted, and how their claims become a user.
 #[derive(Debug, Default)]
@@ -68,6 +71,11 @@ pub(crate) enum ClaimError {
     EmailNotVerified,
     #[error("groups claim {0:?} is not a string or a list of strings")]
     InvalidGroups(String),
+    #[error(
+        "the name {0:?} is reserved for the cluster's own users and groups; set a prefix for the \
+         provider's names, and bind roles to the prefixed names"
+    )]
+    ReservedName(String),
     #[error(transparent)]
     Expression(#[from] ExpressionError),
 }
@@ -92,6 +100,8 @@ impl ClaimRules {
             let input = json!({"username": name, "uid": uid, "groups": groups, "extra": extra});
             check_conditions(&self.user_conditions, &input)?;
         }
+
+        check_no_reserved_name(&user)?;
         Ok(user)
     }
 
@@ -182,6 +192,19 @@ impl ClaimRules {
             }
         }
         Ok(extra)
+    }
+}
+
+/// Refuses a user to whom the provider has given one of the cluster's own names. Whoever can name a group at
+/// the provider could otherwise become an administrator or a node.
+fn check_no_reserved_name(user: &User) -> Result<(), ClaimError> {
+    // Every user who is accepted gets this group anyway.
+    let groups = user.groups.iter().filter(|group| *group != AUTHENTICATED);
+    let mut names = std::iter::once(&user.name).chain(groups);
+
+    match names.find(|name| name.starts_with(RESERVED_PREFIX)) {
+        Some(name) => Err(ClaimError::ReservedName(name.clone())),
+        None => Ok(()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The endpoint at which a new master joins the cluster.
 //!
 //! The response contains the cluster's private keys, so it requires a master token. Neither a node
-//! token nor an administrator's certificate is accepted.
+//! token nor an administrator's certificate is accepted. Each token admits one master.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use http::Method;
 
 use super::EndpointState;
+use crate::api::authn::token_use::GetClient;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::masters::ca_rotation;
@@ -19,6 +20,7 @@ use crate::certificates::member::{id_text, parse_id};
 use crate::cluster::membership::addresses;
 pub use crate::cluster::membership::join::JOIN;
 use crate::cluster::membership::join::{JoinRequest, JoinResponse};
+use crate::cluster::membership::token::single_use;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
@@ -49,7 +51,11 @@ impl Authorizer for JoinAuthorizer {
 }
 
 /// Adds a master as a learner and returns the cluster's keys and settings.
-pub struct JoinEndpoint(pub Arc<EndpointState>);
+pub(crate) struct JoinEndpoint {
+    pub(crate) masters: Arc<EndpointState>,
+    /// Returns a client that may change the Secrets of join tokens.
+    pub(crate) client: GetClient,
+}
 
 #[async_trait]
 impl Endpoint for JoinEndpoint {
@@ -60,6 +66,8 @@ impl Endpoint for JoinEndpoint {
         if !request.user.groups.iter().any(|group| group == GROUP) {
             return Err(forbidden(NOT_A_MASTER_TOKEN));
         }
+        let token_id = request.user.name.strip_prefix("system:bootstrap:");
+        let token_id = token_id.ok_or_else(|| forbidden(NOT_A_MASTER_TOKEN))?;
 
         let supports = request.body["supports"].as_u64().and_then(|n| u32::try_from(n).ok());
         let join_request = serde_json::from_value::<JoinRequest>(request.body);
@@ -68,7 +76,7 @@ impl Endpoint for JoinEndpoint {
         let id = id.ok_or_else(|| Status::bad_request("invalid member ID"))?;
         let record = MemberRecord { removed: false, ..join_request.record };
 
-        let masters = &*self.0;
+        let masters = &*self.masters;
         // Do a linearizable read first, so that the checks below see the current membership.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         masters.check_join_allowed(id, &record)?;
@@ -76,6 +84,11 @@ impl Endpoint for JoinEndpoint {
             .store
             .check_member_version(supports.unwrap_or(format::INITIAL))
             .map_err(|error| forbidden(error.to_string()))?;
+
+        // A join that the checks have refused leaves the token unused.
+        let client =
+            (self.client)().ok_or_else(|| Status::unavailable("this master is stopping"))?;
+        single_use::reserve(client.as_ref(), token_id, id).await?;
 
         masters.store.add_learner(id).await.map_err(failure)?;
         // Add the Raft learner before storing its member record (name and URL), because the leader marks

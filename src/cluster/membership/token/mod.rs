@@ -5,6 +5,7 @@
 //! `kube-system`, which also works with kubeadm and kubelet TLS bootstrapping.
 
 pub mod cluster;
+pub(crate) mod single_use;
 
 use std::fmt;
 
