@@ -95,8 +95,6 @@ pub(crate) struct Manifests {
     pub warnings: Vec<String>,
     /// The host names to check once the services run.
     pub sites: Vec<Site>,
-    /// The `env` of each service with private variables, as releases up to 0.3.0 wrote it: with all values.
-    pub literal_forms: BTreeMap<String, Value>,
 }
 
 impl Manifests {
@@ -183,7 +181,6 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
         external: output.external,
         warnings: unique(output.warnings),
         sites,
-        literal_forms: output.literal_forms,
     })
 }
 

@@ -26,6 +26,8 @@ use crate::stdx::limits::RESERVED_PORTS;
 const LISTED_PORTS_MAX: usize = 100;
 /// A Service with twice as many ports is too large to be stored.
 const PUBLISHED_PORTS_MAX: usize = 5000;
+/// The TCP ports on which the ingress serves the sites of all stacks.
+const SITE_PORTS: [u16; 2] = [80, 443];
 
 fn service_port(number: u16, target: u16, protocol: &str) -> ServicePort {
     ServicePort {
@@ -181,6 +183,10 @@ impl Converter<'_> {
     /// Adds to `open` the container ports that clients outside the host can reach.
     fn publish_ports(&mut self, open: &mut BTreeSet<(u16, String)>) {
         let service = self.service;
+        if self.is_internal() && !service.ports.is_empty() {
+            let text = "as in Docker, no port is published, because all its networks are internal";
+            return self.warn("ports", text);
+        }
         if service.ports.len() > PUBLISHED_PORTS_MAX {
             let text = format!("publish at most {PUBLISHED_PORTS_MAX}, or use network_mode: host");
             return self.refuse("ports", &text);
@@ -200,6 +206,15 @@ impl Converter<'_> {
             }
 
             let protocol = port.protocol.to_uppercase();
+            let is_for_sites = protocol == "TCP" && SITE_PORTS.contains(&number);
+            if is_for_sites && is_fixed && host_ip(port).is_none() && self.has_route() {
+                let text = format!(
+                    "the port {number} is not published, because the ingress serves the service's \
+                     sites there"
+                );
+                self.warn(&key, &text);
+                continue;
+            }
             if !host_ip(port).is_some_and(is_loopback) {
                 open.insert((port.target, protocol.clone()));
             }

@@ -254,7 +254,36 @@ fn finish(
     support::report(&root, &mut project);
     project.document = root.to_document();
     project.locations = Locations(root);
+    apply_network_options(&mut project);
     Ok(project)
+}
+
+/// Gives each port without an address the default address of its service's networks, and warns about the
+/// networks' other options.
+fn apply_network_options(project: &mut Project) {
+    const DEFAULT_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
+
+    for (name, network) in &project.networks {
+        for option in network.driver_opts.keys().filter(|option| *option != DEFAULT_ADDRESS) {
+            let location = project.locate(&["networks", name, "driver_opts", option]);
+            let warning =
+                format!("{location}: has no effect: all pods are on the cluster's network");
+            project.warnings.push(warning);
+        }
+    }
+
+    for service in project.services.values_mut() {
+        let networks = service.networks.keys().filter_map(|name| project.networks.get(name));
+        let mut networks = networks.filter(|network| !network.internal);
+        let address = networks.find_map(|network| network.driver_opts.get(DEFAULT_ADDRESS));
+        let Some(address) = address else { continue };
+
+        for port in &mut service.ports {
+            if port.host_ip.as_deref().is_none_or(str::is_empty) {
+                port.host_ip = Some(address.clone());
+            }
+        }
+    }
 }
 
 /// Loads `text` as the file `/project/compose.yaml` of the stack `app`.

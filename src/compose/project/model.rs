@@ -360,6 +360,7 @@ pub(crate) struct Network {
     pub internal: bool,
     pub enable_ipv6: bool,
     pub driver: Option<String>,
+    pub driver_opts: Pairs,
 }
 
 #[derive(Debug, Default, Deserialize)]

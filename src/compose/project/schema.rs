@@ -357,7 +357,7 @@ const UPDATE_CONFIG: Shape = Fields(&[
 const NETWORK_DEFINITION: Shape = Fields(&[
     ("attachable", Warn("only the services of stacks join a network")),
     ("driver", Text),
-    ("driver_opts", NETWORK),
+    ("driver_opts", Pairs),
     ("enable_ipv4", NETWORK),
     ("enable_ipv6", Flag),
     ("external", Flag),

@@ -76,6 +76,8 @@ pub(crate) struct Routes {
     pub proxy: Option<ProxyRoutes>,
     /// The ports on which services were found to listen, by service.
     pub found_ports: BTreeMap<String, u16>,
+    /// The ports to which a route leads only if the user names them, by service.
+    pub private_ports: BTreeMap<String, BTreeSet<u16>>,
     pub warnings: Vec<String>,
 }
 
@@ -217,6 +219,9 @@ impl Routes {
     fn fill_in_ports(&mut self, project: &Project, deployed: &[Value]) {
         for name in self.services_without_port() {
             let Some(service) = project.services.get(&name) else { continue };
+            let private = ports::private(service);
+            self.private_ports.insert(name.clone(), private.clone());
+
             let declared = self.choose_port(&name, &ports::declared(service));
             if let Some(port) = service.extension.port.or(declared) {
                 self.set_port(&name, port);
@@ -227,8 +232,8 @@ impl Routes {
             let own = deployed.iter().filter(|object| {
                 meta::text(object, &["metadata", "labels", SERVICE_LABEL]) == own_label
             });
-            if let Some(port) = own.filter_map(|it| annotation(it, FOUND_PORT).parse().ok()).next()
-            {
+            let mut found = own.filter_map(|own| annotation(own, FOUND_PORT).parse::<u16>().ok());
+            if let Some(port) = found.find(|port| !private.contains(port)) {
                 self.set_found_port(&name, port);
             }
         }
@@ -240,8 +245,12 @@ impl Routes {
         let mut routers = self.proxy.iter().flat_map(|proxy| &proxy.routers);
         let takes_lowest = routers.any(|router| router.backend.service == service);
 
-        let lowest = ports::for_http(candidates).first().copied().filter(|_| takes_lowest);
-        ports::obvious(candidates).or(lowest)
+        let candidates = match self.private_ports.get(service) {
+            Some(private) => candidates - private,
+            None => candidates.clone(),
+        };
+        let lowest = ports::for_http(&candidates).first().copied().filter(|_| takes_lowest);
+        ports::obvious(&candidates).or(lowest)
     }
 
     pub(crate) fn set_found_port(&mut self, service: &str, port: u16) {
@@ -322,6 +331,21 @@ mod tests {
 
         let error = collect(&["wbe=shop.example.com"], &[], "").err().unwrap().to_string();
         assert!(error.ends_with("the file has api, web"), "{error}");
+    }
+
+    #[test]
+    fn a_port_on_one_address_is_routed_only_if_it_is_named() {
+        let routes = |flag: &str| {
+            let text = "services: {web: {image: web, ports: ['127.0.0.1:9090:9090']}}";
+            let project = &mut from_text(text).unwrap();
+            Routes::submitted(project, &[flag.to_owned()], None, &[]).unwrap()
+        };
+        assert_eq!(routes("web:9090=shop.test").sites["shop.test"].port, Some(9090));
+
+        let unnamed = routes("web=shop.test");
+        assert_eq!(unnamed.sites["shop.test"].port, None);
+        assert_eq!(unnamed.choose_port("web", &[9090].into()), None);
+        assert_eq!(unnamed.choose_port("web", &[8000, 9090].into()), Some(8000));
     }
 
     #[test]

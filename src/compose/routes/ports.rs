@@ -1,6 +1,7 @@
 //! Chooses the port of a service whose route names none.
 //!
-//! Among several ports, none is guessed. The wrong one could be an administration page.
+//! Among several ports, none is guessed. The wrong one could be an administration page. For the same reason,
+//! a port that the file publishes on only one address is never chosen.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +18,22 @@ pub(crate) fn declared(service: &Service) -> BTreeSet<u16> {
     let exposed = service.expose.iter().filter_map(|it| it.trim_end_matches("/tcp").parse().ok());
     let published = service.ports.iter().filter(|port| port.protocol == "tcp");
     exposed.chain(published.map(|port| port.target)).collect()
+}
+
+/// Returns the TCP ports that a service publishes only on single addresses, such as 127.0.0.1.
+pub(crate) fn private(service: &Service) -> BTreeSet<u16> {
+    let published = service.ports.iter().filter(|port| port.protocol == "tcp");
+    let (open, bound): (Vec<_>, Vec<_>) =
+        published.partition(|port| is_any_address(port.host_ip.as_deref().unwrap_or_default()));
+
+    let mut private = BTreeSet::from_iter(bound.iter().map(|port| port.target));
+    private.retain(|target| open.iter().all(|port| port.target != *target));
+    private
+}
+
+/// Whether a port that is published on this address is open to every client.
+pub(super) fn is_any_address(ip: &str) -> bool {
+    matches!(ip, "" | "0.0.0.0" | "::" | "[::]")
 }
 
 /// Returns the ports that may serve HTTP, in ascending order.

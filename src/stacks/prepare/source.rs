@@ -185,10 +185,16 @@ pub(in crate::stacks) async fn with_found_ports(
     let mut draft = preparation.draft(&record.spec.clone().unwrap_or_default(), secrets).await?;
 
     if let Some(UnclearPort { service, open }) = preparation.find_ports(&mut draft).await.first() {
+        let private = draft.inputs.routes.private_ports.get(service).cloned().unwrap_or_default();
         let cause = match open {
-            Some(open) if ports::for_http(open).is_empty() && !is_last_try => return Ok(None),
+            Some(open) if ports::for_http(&(open - &private)).is_empty() && !is_last_try => {
+                return Ok(None);
+            }
             Some(open) if open.is_empty() => {
                 "it listens on no port, or only on 127.0.0.1".to_owned()
+            }
+            Some(open) if open.is_subset(&private) => {
+                format!("the file publishes its port {} on only one address", ports::joined(open))
             }
             Some(open) => format!("it listens on {}", ports::joined(open)),
             None => "the cluster cannot tell on which port it listens".to_owned(),

@@ -25,6 +25,21 @@ fn a_port_on_the_loopback_address_is_closed_to_other_stacks() {
 }
 
 #[test]
+fn a_network_can_keep_ports_private() {
+    let with_network = |keys: &str| {
+        converted(&format!(
+            "{{networks: {{default: {{{keys}}}}}, services: {{web: {{image: x, ports: ['81:82']}}}}}}"
+        ))
+    };
+    assert!(find(&with_network("internal: true"), "Service", "web-published").is_null());
+
+    let local =
+        with_network("driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}");
+    assert!(find(&local, "Service", "web-published").is_null());
+    assert_eq!(container(&local)["ports"][0]["hostIP"], "127.0.0.1");
+}
+
+#[test]
 fn a_policy_names_its_networks_as_docker_does() {
     let manifests = converted(
         "{networks: {back: {}, proxy: {external: true}, mail: {name: post}}, services: {

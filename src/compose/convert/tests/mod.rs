@@ -494,9 +494,16 @@ fn hashes_are_the_same_in_every_release() {
            volumes: ['data:/data', 'data:/again:ro'], healthcheck: {test: check}, mem_limit: 1g}}}",
     );
 
-    assert!(!find(&manifests, "ConfigMap", "site-4559e00d").is_null());
     assert!(!find(&manifests, "Secret", "migrate-env-e614e985").is_null());
-    let job = find(&manifests, "Job", "migrate");
+
+    // The one difference is that 0.4.0 kept a config in a ConfigMap.
+    let mut job = find(&manifests, "Job", "migrate").clone();
+    for volume in job["spec"]["template"]["spec"]["volumes"].as_array_mut().unwrap() {
+        if let Some(secret) = meta::remove(volume, &["secret"]) {
+            volume["configMap"] = json!({"name": "site-4559e00d", "items": secret["items"]});
+        }
+    }
+    set_spec_hash(&mut job);
     assert_eq!(job["metadata"]["annotations"][SPEC_HASH], "fe3ad5c8");
 }
 

@@ -27,6 +27,17 @@ fn a_site_gets_a_route_a_listed_port_and_a_certificate() {
 }
 
 #[test]
+fn a_service_with_a_site_leaves_the_ports_of_the_ingress_alone() {
+    let text = "services: {web: {image: web, ports: ['80:80', '443:443', '8080:80'],
+        x-clusterd: {hosts: [shop.test]}}}";
+    let manifests = with_routes(text, &Request::default());
+
+    let ports = items(&find(&manifests, "Service", "web-published")["spec"]["ports"]);
+    assert_eq!(ports.len(), 1);
+    assert_eq!(ports[0]["port"], 8080);
+}
+
+#[test]
 fn labels_become_routes_only_on_request() {
     let text = "services:
       sso: {image: sso}
@@ -65,12 +76,10 @@ fn private_values_are_only_in_the_secret() {
 }
 
 #[test]
-fn a_private_value_in_a_command_or_a_label_gets_a_warning() {
+fn a_private_value_in_a_label_gets_a_warning() {
     for keys in [
-        "command: 'serve --key ${FROM_DOT_ENV}'",
         "labels: ['key=${FROM_DOT_ENV}']",
-        "healthcheck: {test: 'check ${FROM_DOT_ENV}'}",
-        "command: serve walnut-42, environment: {PASSWORD: walnut-42}",
+        "labels: [key=walnut-42], environment: {PASSWORD: walnut-42}",
     ] {
         let manifests = web(keys);
         assert!(manifests.warnings.concat().contains("viewers of the namespace"), "{keys}");

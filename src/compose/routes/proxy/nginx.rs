@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use super::legacy::matcher;
 use super::routers::Labels;
 use super::rule::Rule;
-use super::server::{Server, is_any_address};
+use super::server::Server;
 use super::settings::Settings;
 use super::{LocalFile, ProxyRoutes, ReadFiles, program, read_mounted};
 use crate::compose::project::model::{Project, Service};
+use crate::compose::routes::ports::is_any_address;
 
 const HOSTS: &str = "VIRTUAL_HOST";
 const PASSWORD_DIRECTORY: &str = "/etc/nginx/htpasswd";

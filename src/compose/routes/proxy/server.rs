@@ -8,6 +8,7 @@ use std::io;
 use super::settings::Settings;
 use super::{ReadFiles, program, read_mounted};
 use crate::compose::project::model::{Project, Service};
+use crate::compose::routes::ports::is_any_address;
 
 /// Where Traefik looks for its configuration, unless `--configFile` names a file.
 const CONFIG_FILES: [&str; 6] = [
@@ -300,8 +301,4 @@ impl<'a> Server<'a> {
             Ok(())
         }
     }
-}
-
-pub(super) fn is_any_address(ip: &str) -> bool {
-    matches!(ip, "" | "0.0.0.0" | "::" | "[::]")
 }
