@@ -18,6 +18,9 @@ pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The PersistentVolume annotation that names the VolumeBackup from which it is still to be filled. The
 /// provisioner takes it from the PVC's `dataSourceRef`, or from the same annotation on the PVC.
 pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
+/// The annotation of a VolumeOperation or a PVC with which an administrator has asked for a restore. Only
+/// admission can set it.
+pub(crate) const BY_ADMINISTRATOR: &str = "volume.clusterd.io/by-administrator";
 /// The StorageClass parameter that limits a `local-path` volume to its capacity.
 pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
 /// The parameters of a [`DataPolicy`].

@@ -21,6 +21,7 @@ mod pod_security;
 mod pod_topology;
 pub(crate) mod policy;
 mod priority;
+mod restorer;
 pub(crate) mod review;
 mod runtime_class;
 mod service_account;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     Plugin, backup_hooks, certificates, device_claims, federation, helm, ingress_class,
     limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
-    pod_topology, priority, runtime_class, service_account, stack, storage_class,
+    pod_topology, priority, restorer, runtime_class, service_account, stack, storage_class,
     storage_protection, toleration_seconds,
 };
 use crate::api::authz::Authorizer;
@@ -49,6 +49,7 @@ pub fn plugins(
         }),
         Arc::new(federation::PropagatedWorkloads(objects())),
         Arc::new(backup_hooks::BackupHookAccess(authorizer.clone())),
+        Arc::new(restorer::RestoreAuthor(authorizer.clone())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(stack::StackAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),

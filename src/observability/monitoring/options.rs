@@ -42,7 +42,7 @@ pub(crate) struct ServerMonitoringOptions {
     /// Namespaces whose monitors and rules may read and write the series of all namespaces. Use the same
     /// list on every master
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = parse_namespace)]
-    #[arg(default_value = "kube-system,monitoring")]
+    #[arg(default_value = "kube-system")]
     pub monitoring_trusted_namespaces: Vec<String>,
     /// Number of samples that one query may hold in memory, at 16 bytes each
     #[arg(long, value_name = "COUNT", default_value_t = 5_000_000, value_parser = positive())]
@@ -94,7 +94,7 @@ mod tests {
         let Flags { node, server } = Flags::parse_from(["clusterd"]);
         assert_eq!(node.monitoring_retention, Duration::from_secs(7 * 86_400));
         assert_eq!(node.monitoring_max_size, 2 << 30);
-        assert_eq!(server.monitoring_trusted_namespaces, ["kube-system", "monitoring"]);
+        assert_eq!(server.monitoring_trusted_namespaces, ["kube-system"]);
         for flag in [
             "--monitoring-retention=7",
             "--monitoring-max-size=500",

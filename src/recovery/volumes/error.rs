@@ -56,6 +56,11 @@ pub(super) enum Error {
         "the data is in the retained PersistentVolume {0}: an administrator can bind that again"
     )]
     Retained(String),
+    #[error(
+        "{0} is of an earlier namespace with the same name: only an administrator of the cluster \
+         can restore it"
+    )]
+    EarlierNamespace(String),
 
     #[error("PVC {0:?} has no volume yet")]
     Unbound(String),

@@ -4,6 +4,7 @@
 //! status before it acts on them, and [`switch`] finds out what has been done.
 
 mod destination;
+mod earlier_namespace;
 mod relocate;
 mod restore;
 mod run;
@@ -167,7 +168,9 @@ async fn attempt(run: &Run) -> Result<String> {
         OperationKind::Failover => relocate::fail_over(run).await,
         OperationKind::RestoreImages => {
             run.step("restoring pushed images".to_owned());
-            repository::images::restore(&run.state, &run.claim().namespace, &run.spec().images)
+            let namespace = run.claim().namespace;
+            let ids = &run.spec().images;
+            repository::images::restore(&run.state, &namespace, ids, run.is_by_administrator())
                 .await
         }
     }

@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::destination::{self, Fill};
+use super::earlier_namespace;
 use super::run::Run;
 use super::staging;
 use super::switch::Switch;
@@ -63,6 +64,7 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
     let Some(plan) = decide(run, &planner, &companions, &surveyed)? else {
         return Ok(format!("PVC {} has its data, and is left as it is", claim.name));
     };
+    earlier_namespace::check(run, &plan, &volumes)?;
 
     // The catalog may have learnt of a companion since the lanes were taken.
     if plan.partners.iter().any(|partner| !claims.contains(&partner.origin.claim)) {

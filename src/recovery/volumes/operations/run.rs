@@ -13,6 +13,7 @@ use crate::client::{PatchKind, WriteOptions};
 use crate::model::volume_operations::WAIT;
 use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, VolumeOperation};
 use crate::object::Status;
+use crate::object::storage_class::BY_ADMINISTRATOR;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Object, ObjectKey};
 use crate::recovery::volumes::error::{Error, Result};
@@ -49,6 +50,10 @@ impl Run {
 
     pub fn spec(&self) -> &OperationSpec {
         &self.operation.spec
+    }
+
+    pub fn is_by_administrator(&self) -> bool {
+        self.operation.annotation(BY_ADMINISTRATOR).is_some()
     }
 
     /// Returns the PVC that is backed up, moved or filled.

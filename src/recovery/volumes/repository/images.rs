@@ -236,10 +236,12 @@ pub(super) async fn expired(state: &State, hidden: &[Backup]) -> Result<Vec<Stri
 }
 
 /// Gives a namespace the images with these IDs again, or else all that it had. Describes the result.
+/// Only an administrator gets those of an earlier namespace with the same name.
 pub(in crate::recovery::volumes) async fn restore(
     state: &State,
     namespace: &str,
     ids: &[String],
+    is_by_administrator: bool,
 ) -> Result<String> {
     let object = state.namespaces.get("", namespace).ok_or(Error::CatalogIncomplete)?;
     // Only an administrator, who is copying another namespace, can have written this record.
@@ -259,6 +261,7 @@ pub(in crate::recovery::volumes) async fn restore(
         let saved = state.catalog.image_backups();
         known.extend(saved.iter().flat_map(names_in).filter(|image| image.namespace == source));
     }
+    known.retain(|image| is_by_administrator || image.namespace_uid == object.uid());
 
     let mut wanted = Vec::<SharedImage>::new();
     for image in known {
