@@ -132,7 +132,8 @@ pub(super) fn secret_key<'a>(secret: &'a Secret, key: &str) -> Result<&'a [u8]> 
 /// Converts an entry of `spec.set` to helm's argument, with k3s's rules for types and commas.
 ///
 /// A string may be a password, and every user of the host can read arguments. So `add_file` stores it, and
-/// returns a path. A values file would not do, because it replaces a whole list where `a[0].b` changes one item.
+/// returns a path. A values file would not do, because it replaces a whole list where `a[0].b`
+/// changes one item.
 pub(super) fn set_argument(
     key: &str,
     value: &Value,
