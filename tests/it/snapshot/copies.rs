@@ -33,6 +33,11 @@ fn a_copy_yields_to_its_original_until_it_takes_over() {
         "claimRef": {"namespace": "default", "name": "data"},
         "csi": {"driver": "local-path.clusterd.io", "volumeHandle": "data"}}});
     original.post("/api/v1/persistentvolumes", volume);
+    let pod =
+        json!({"restartPolicy": "Never", "containers": [{"name": "main", "image": "report"}]});
+    let cron_job = json!({"metadata": {"name": "report"},
+        "spec": {"schedule": "0 0 1 1 *", "jobTemplate": {"spec": {"template": {"spec": pod}}}}});
+    original.post("/apis/batch/v1/namespaces/default/cronjobs", cron_job);
     assert!(text(&original.run("snapshot take-over")).contains("was not restored"));
 
     let listing = original.json("ctl get --raw /clusterd/v1/snapshots");
@@ -44,6 +49,7 @@ fn a_copy_yields_to_its_original_until_it_takes_over() {
     assert_eq!(before["identity"]["ancestors"], json!([record(&original)["identity"]["id"]]));
     assert_eq!(before["addresses"], "none");
     assert!(is_unverified(&copy));
+    assert_eq!(copy.json("ctl get cronjob report -o json")["spec"]["suspend"], true);
     assert!(text(&copy.run("snapshot take-over")).contains("has a leader"));
 
     // A quorum recovery is no restore, and the original's silence allows nothing.
@@ -57,6 +63,7 @@ fn a_copy_yields_to_its_original_until_it_takes_over() {
 
     assert_eq!(copy.json("snapshot take-over -o json")["hasTakenOver"], true);
     assert_eq!(record(&copy)["addresses"], "all");
+    assert_eq!(copy.json("ctl get cronjob report -o json")["spec"]["suspend"], false);
 }
 
 #[test]

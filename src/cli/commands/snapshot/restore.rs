@@ -27,9 +27,9 @@ federation, CronJobs and snapshots to shared storage. Its pods reach nothing out
 Inherited volume backups are restorable. It only reads their repository, and expires none.
 ";
 const TAKE_OVER_NOTE: &str = "\
-If the server finds the original cluster running, it takes no floating address. Inherited volume \
-backups stay restorable, and expire only after the take-over. Once the original is gone for \
-good, run:
+If the server finds the original cluster running, it takes no floating address and suspends \
+the CronJobs. Inherited volume backups stay restorable, and expire only after the take-over. Once \
+the original is gone for good, run:
   clusterd snapshot take-over
 ";
 

@@ -1,13 +1,21 @@
 //! Adapts objects for a restore into another namespace. The new namespace takes no host name, address, port
 //! or volume of the original, even if the original was deleted, since it may be restored next.
+//!
+//! Its pods have the original's credentials, so they reach nothing outside it, and no CronJob runs.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::json;
 
 use super::fields::{self, group_kind, items_mut, remove_from_spec};
 use super::request::Request;
 use crate::cli::ctl::names::LAST_APPLIED;
 use crate::model::stack::parts;
+use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::object::{Value, federation, helm, meta, stack};
+
+/// The name of the NetworkPolicy that keeps the pods of a copy inside their namespace.
+pub(super) const EGRESS_POLICY: &str = "clusterd-copy";
 
 const RELEASE_NAMESPACE: [&str; 3] = ["metadata", "annotations", "meta.helm.sh/release-namespace"];
 const LOAD_BALANCER_FIELDS: [&str; 4] = [
@@ -35,6 +43,9 @@ pub(super) fn reason_to_omit(object: &Value) -> Option<&'static str> {
 
     match group_kind(object) {
         ("networking.k8s.io", "Ingress") | ("gateway.networking.k8s.io", _) => Some(ROUTE),
+        ("networking.k8s.io", "NetworkPolicy") if meta::name(object) == EGRESS_POLICY => {
+            Some("the copy gets its own")
+        }
         (_, kind) if kind.starts_with("IngressRoute") => Some(ROUTE),
         (helm::GROUP | federation::GROUP, _) => Some("it would act outside the copy"),
         (stack::GROUP, _) => Some(HISTORY),
@@ -58,8 +69,38 @@ pub(super) fn relocate(request: &Request, object: &mut Value) {
                 rename(request, subject, &["namespace"]);
             }
         }
+        // Policies add up, so any of these rules could open what the copy's own policy closes.
+        ("networking.k8s.io", "NetworkPolicy") => remove_from_spec(object, &["egress"]),
+        ("batch", "CronJob") => {
+            meta::set(object, &["spec", "suspend"], true);
+            remove_host_ports(object);
+        }
         _ => remove_host_ports(object),
     }
+}
+
+/// Returns the policy under which the pods of a copy reach only each other and DNS.
+pub(super) fn egress_policy(request: &Request) -> Value {
+    let dns = json!({
+        "namespaceSelector": {"matchLabels": {NAMESPACE_NAME: SYSTEM_NAMESPACE}},
+        "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}},
+    });
+
+    json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": EGRESS_POLICY, "namespace": request.target()},
+        "spec": {
+            "podSelector": {},
+            "policyTypes": ["Egress"],
+            "egress": [{"to": [{"podSelector": {}}, dns]}],
+        },
+    })
+}
+
+/// Whether the object's pods use the network of their host, to which no NetworkPolicy applies.
+pub(super) fn has_host_network(object: &Value) -> bool {
+    fields::pod_of(object).and_then(|pod| pod.spec?.host_network) == Some(true)
 }
 
 fn rename(request: &Request, object: &mut Value, path: &[&str]) {

@@ -74,6 +74,7 @@ impl Item {
         match group_kind(&self.saved) {
             _ if self.exists && self.is_overwritten(request) => "overwrite",
             _ if self.exists => "keep as it is",
+            ("batch", "CronJob") if request.is_copy() => "create suspended",
             ("batch", "Job") if is_finished_job(&self.saved) => "create as finished",
             ("batch", "Job") => "create suspended, since it may have finished later",
             _ => "create",
@@ -137,6 +138,10 @@ pub(super) fn plan(request: &Request, saved: &SavedNamespace, kinds: &[Kind]) ->
         plan.items.push(item);
     }
 
+    if request.is_copy() {
+        plan.close_egress(request);
+    }
+
     plan.items.sort_by_key(|item| item.stage);
     plan.problems.dedup();
     plan.problems.extend(unused.into_iter().map(Problem::UnknownExclusion));
@@ -144,6 +149,25 @@ pub(super) fn plan(request: &Request, saved: &SavedNamespace, kinds: &[Kind]) ->
 }
 
 impl ObjectPlan {
+    fn close_egress(&mut self, request: &Request) {
+        let policy = copy::egress_policy(request);
+        let name = format!("{}/{}", type_name(&policy), copy::EGRESS_POLICY);
+        self.notes.push(format!(
+            "the pods have the original's credentials, so they reach only each other and DNS; to \
+             end that, run `clusterd ctl delete -n {} {name}`",
+            request.target()
+        ));
+
+        self.items.push(Item {
+            name,
+            gvr: Gvr::new("networking.k8s.io", "v1", "networkpolicies"),
+            stage: stage(&policy),
+            saved: policy.clone(),
+            manifest: policy,
+            exists: false,
+        });
+    }
+
     fn separate_from_original(&mut self, request: &Request, item: &mut Item, kinds: &[Kind]) {
         let name = &item.name;
         if let Err(error) = helm::relocate_record(request, &mut item.manifest, kinds) {
@@ -153,7 +177,13 @@ impl ObjectPlan {
         if let Some(volume) = copy::shared_volume(&item.saved) {
             self.problems.push(Problem::SharedVolume { object: name.clone(), volume });
         }
+        if copy::has_host_network(&item.saved) {
+            self.problems.push(Problem::HostNetwork(name.clone()));
+        }
 
+        if item.saved["spec"]["egress"] != item.manifest["spec"]["egress"] {
+            self.notes.push(format!("{name} loses its egress rules"));
+        }
         if item.saved["spec"]["type"] != item.manifest["spec"]["type"] {
             self.notes.push(format!("{name} becomes a ClusterIP Service"));
         }

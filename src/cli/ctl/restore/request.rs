@@ -70,6 +70,9 @@ pub(super) enum Problem {
     )]
     SharedVolume { object: String, volume: String },
 
+    #[error("{0} would reach other systems through its host's network: pass --exclude {0}")]
+    HostNetwork(String),
+
     #[error("cannot adapt the Helm release in {object} ({reason}): pass --exclude {object}")]
     HelmRecord { object: String, reason: String },
 

@@ -217,7 +217,7 @@ fn neither_a_copy_nor_its_helm_release_has_anything_of_the_original() {
     helm::write(&mut record, &release).unwrap();
 
     let plan = plan_objects(&copy_request(), vec![service, ingress, record]);
-    assert_eq!(plan.items.len(), 2);
+    assert_eq!(plan.items.len(), 3);
     assert_eq!(plan.items[0].manifest["spec"], json!({"type": "ClusterIP", "ports": [{}]}));
 
     let release = helm::read(&plan.items[1].manifest).unwrap().to_string();
@@ -225,6 +225,24 @@ fn neither_a_copy_nor_its_helm_release_has_anything_of_the_original() {
     for word in ["shop", "ClusterRole", "Ingress", "30080"] {
         assert!(!release.contains(word), "{release}");
     }
+}
+
+#[test]
+fn a_copy_runs_no_cron_job_and_reaches_nothing_outside_itself() {
+    let open = json!({"policyTypes": ["Egress"], "egress": [{}]});
+    let saved = vec![
+        object("batch/v1", "CronJob", "invoices", json!({})),
+        object("networking.k8s.io/v1", "NetworkPolicy", "open", open.clone()),
+    ];
+
+    let copy = plan_objects(&copy_request(), saved.clone());
+    assert_eq!(copy.items[0].manifest["spec"], json!({"policyTypes": ["Egress"]}));
+    assert_eq!(copy.items[1].name, "networkpolicy.networking.k8s.io/clusterd-copy");
+    assert_eq!(copy.items[2].manifest["spec"], json!({"suspend": true}));
+
+    let in_place = plan_objects(&request(), saved);
+    let specs = in_place.items.iter().map(|item| item.manifest["spec"].clone());
+    assert_eq!(Vec::from_iter(specs), [open, json!({})]);
 }
 
 #[test]
@@ -249,7 +267,8 @@ fn only_a_workload_that_its_autoscaler_stopped_gets_a_replica() {
 
     for to in [None, Some("copy".to_owned())] {
         let plan = plan_objects(&Request { to, ..request() }, saved.clone());
-        assert_eq!(plan.items[0].manifest["spec"]["replicas"], 1);
-        assert_eq!(plan.items[1].manifest["spec"]["replicas"], 0);
+        let replicas =
+            plan.items.iter().filter_map(|item| item.manifest["spec"]["replicas"].as_i64());
+        assert_eq!(Vec::from_iter(replicas), [1, 0]);
     }
 }

@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use http::Method;
 
+use super::first_start::release_cron_jobs;
 use super::original::Answer;
 pub(crate) use super::original::PATH;
 use super::{Lookout, is_settled, read, record_in, replace};
@@ -55,6 +56,9 @@ async fn take_over(lookout: &Lookout, request: &EndpointRequest) -> Result<()> {
              or pass --force to compete for its addresses and expire its volume backups"
         ));
     }
+
+    // This comes first, because a repeated take-over does nothing once the record is written.
+    release_cron_jobs(store).await.map_err(|error| Status::internal(format!("{error:#}")))?;
 
     record.identity.has_taken_over = true;
     record.addresses = Addresses::All;

@@ -20,6 +20,11 @@ use crate::model::volume_copies::UNVERIFIED;
 use crate::object::{Value, meta};
 use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
 
+/// The annotation of a CronJob that stays suspended until the take-over.
+const HELD: [&str; 3] = ["metadata", "annotations", "clusterd.io/suspended-until-take-over"];
+/// The name of the CronJobs in the store's keys.
+const CRON_JOBS: &str = "cronjobs.batch";
+
 /// Records the cluster's identity, and removes what a restored cluster must not inherit. It does nothing if
 /// it has succeeded since the last restore. Only the leader may call it. `old_names` are the masters' names
 /// from before a restore into `data`.
@@ -81,8 +86,31 @@ async fn detach_from_original(lookout: &Lookout, record: &mut Record) -> anyhow:
     if record.identity.is_rehearsal || sighting == Sighting::WithLeader {
         edit_all(store, "nodes", forget_host).await?;
     }
+    // Without a running original, this may be a real recovery, in which the jobs must go on.
+    if sighting == Sighting::WithLeader {
+        edit_all(store, CRON_JOBS, hold_cron_job).await?;
+    }
     tracing::info!(original = ?sighting, addresses = ?record.addresses, "prepared the restored cluster");
     Ok(())
+}
+
+/// Suspends a CronJob, since the original is running it too, and with the same credentials.
+fn hold_cron_job(cron_job: &mut Value) {
+    if cron_job["spec"]["suspend"] != true {
+        meta::set(cron_job, &["spec", "suspend"], true);
+        meta::set(cron_job, &HELD, "true");
+    }
+}
+
+fn release_cron_job(cron_job: &mut Value) {
+    if meta::remove(cron_job, &HELD).is_some() {
+        meta::set(cron_job, &["spec", "suspend"], false);
+    }
+}
+
+/// Resumes the CronJobs that the first start has suspended.
+pub(super) async fn release_cron_jobs(store: &Store) -> anyhow::Result<()> {
+    edit_all(store, CRON_JOBS, release_cron_job).await
 }
 
 fn mark_unverified(volume: &mut Value) {
@@ -123,4 +151,24 @@ async fn edit_all(store: &Store, resource: &str, edit: fn(&mut Value)) -> anyhow
         pending.extend(conflicts.into_iter().filter_map(|(_, current)| current));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_take_over_resumes_only_the_cron_jobs_that_ran_before() {
+        for was_suspended in [false, true] {
+            let mut cron_job = json!({"metadata": {}, "spec": {"suspend": was_suspended}});
+
+            hold_cron_job(&mut cron_job);
+            assert_eq!(cron_job["spec"]["suspend"], true);
+
+            release_cron_job(&mut cron_job);
+            assert_eq!(cron_job["spec"]["suspend"], was_suspended);
+        }
+    }
 }
