@@ -14,7 +14,7 @@ use super::output::{Key, Manifest};
 use super::{Converter, annotate, non_empty, object_name, unique};
 use crate::compose::isolation::is_loopback;
 use crate::compose::project::model::Port;
-use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES};
+use crate::compose::routes::{FOUND_PORT, PROXY_ROUTES, PUBLIC_ROUTES};
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
     PLACEHOLDER_PORT,
@@ -119,6 +119,9 @@ impl Converter<'_> {
         }
         if routes.proxy.is_some() {
             annotate(&mut metadata, PROXY_ROUTES, "true");
+        }
+        if routes.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()) {
+            annotate(&mut metadata, PUBLIC_ROUTES, "true");
         }
 
         let mut spec = ServiceSpec::default();

@@ -30,6 +30,8 @@ use crate::object::{Value, meta};
 pub(crate) const HOST_FLAGS: &str = "stack.clusterd.io/host-flags";
 /// On each service's own Service, "true": the stack was deployed with `--proxy-routes`.
 pub(crate) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
+/// On each service's own Service, "true": the user has accepted routes whose proxy could not be read.
+pub(crate) const PUBLIC_ROUTES: &str = "stack.clusterd.io/public-routes";
 /// On a service's own Service: the port on which the service was found to listen.
 pub(crate) const FOUND_PORT: &str = "stack.clusterd.io/found-port";
 
@@ -63,6 +65,8 @@ pub(crate) struct Request {
     pub removed: Vec<String>,
     /// Whether to use `--proxy-routes`. `None` keeps the choice of the previous deployment.
     pub uses_proxy_routes: Option<bool>,
+    /// Whether to publish routes although the proxy's configuration cannot be read.
+    pub are_routes_public: bool,
 }
 
 /// The routes of a stack.
@@ -94,14 +98,28 @@ impl Routes {
 
         let used_proxy_routes = deployed.iter().any(|it| annotation(it, PROXY_ROUTES) == "true");
         if request.uses_proxy_routes.unwrap_or(used_proxy_routes) {
-            routes.proxy = Some(proxy::replace(project, read)?);
+            let replaced = proxy::replace(project, read)?;
+            let were_public =
+                deployed.iter().any(|object| annotation(object, PUBLIC_ROUTES) == "true");
+            ensure!(
+                replaced.unread.is_empty() || request.are_routes_public || were_public,
+                "--proxy-routes: the routes may lack some of the proxy's access control, because {}; \
+                 add the proxy's service and its files to the project, or pass --public-routes if the \
+                 routes need only the access control that the project shows",
+                replaced.unread.join(", and ")
+            );
+            routes.proxy = Some(replaced);
         } else if request.uses_proxy_routes.is_none() {
             routes.warnings.extend(proxy::offer(project));
         }
 
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, request, deployed)?;
-        routes.check_sites_bypass_nothing()?;
+        if let Some(replaced) = &routes.proxy {
+            routes.check_sites_bypass_nothing(replaced)?;
+        } else if !routes.sites.is_empty() {
+            routes.check_sites_bypass_nothing(&proxy::describe(project, read))?;
+        }
         Ok(routes)
     }
 
@@ -124,7 +142,9 @@ impl Routes {
         let mut routes = Self { proxy, ..Self::default() };
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, &request, &[])?;
-        routes.check_sites_bypass_nothing()?;
+        if let Some(proxy) = &routes.proxy {
+            routes.check_sites_bypass_nothing(proxy)?;
+        }
         routes.fill_in_ports(project, deployed);
         Ok(routes)
     }
@@ -202,16 +222,24 @@ impl Routes {
         Ok(())
     }
 
-    fn check_sites_bypass_nothing(&self) -> Result<()> {
-        let Some(proxy) = &self.proxy else { return Ok(()) };
-        match self.sites.keys().find(|host| proxy.protects_host(host)) {
-            None => Ok(()),
-            Some(host) => bail!(
-                "the site {host} would bypass the access control that the labels have for that name; \
-                 remove those labels if the site is public, or else remove the site from --host or \
-                 `x-clusterd`, or pass --remove-host {host}"
-            ),
+    /// Fails if a site would serve a host name or a service that the settings for a proxy protect.
+    fn check_sites_bypass_nothing(&self, proxy: &ProxyRoutes) -> Result<()> {
+        for (host, Backend { service, .. }) in &self.sites {
+            let subject = if proxy.protects_host(host) {
+                "that name"
+            } else if proxy.protects_service(service) {
+                service.as_str()
+            } else {
+                continue;
+            };
+            bail!(
+                "the site {host} would bypass the access control that the settings for Traefik or \
+                 nginx-proxy have for {subject}; remove those settings if the site is public, or else \
+                 use --proxy-routes, and remove the site from --host or `x-clusterd`, or pass \
+                 --remove-host {host}"
+            );
         }
+        Ok(())
     }
 
     /// Gives each route that has no port the port from the Compose file, or else the port that an earlier
@@ -297,7 +325,7 @@ mod tests {
         let request = Request {
             added: added.iter().map(|text| text.parse().unwrap()).collect(),
             removed: removed.iter().map(|&host| host.to_owned()).collect(),
-            uses_proxy_routes: None,
+            ..Request::default()
         };
         let ingress = json!({"metadata": {"annotations": {HOST_FLAGS: earlier}}});
         let project = &mut from_text(FILE).unwrap();
@@ -331,6 +359,41 @@ mod tests {
 
         let error = collect(&["wbe=shop.example.com"], &[], "").err().unwrap().to_string();
         assert!(error.ends_with("the file has api, web"), "{error}");
+    }
+
+    const PROTECTED: &str = "services:
+      blog: {image: blog}
+      admin:
+        image: admin
+        labels:
+          traefik.http.routers.admin.rule: Host(`admin.test`)
+          traefik.http.routers.admin.middlewares: login
+          traefik.http.middlewares.login.basicauth.users: 'ada:x'";
+
+    fn collect_protected(request: &Request, deployed: &[Value]) -> Result<Routes> {
+        Routes::collect(&mut from_text(PROTECTED).unwrap(), request, deployed, &|_| Ok(Vec::new()))
+    }
+
+    #[test]
+    fn a_site_bypasses_no_access_control_of_the_labels() {
+        for (flag, is_allowed) in
+            [("blog=blog.test", true), ("blog=admin.test", false), ("admin=other.test", false)]
+        {
+            let request = Request { added: vec![flag.parse().unwrap()], ..Request::default() };
+            assert_eq!(collect_protected(&request, &[]).is_ok(), is_allowed, "{flag}");
+        }
+    }
+
+    #[test]
+    fn the_routes_of_a_proxy_in_another_project_need_consent_once() {
+        let mut request = Request { uses_proxy_routes: Some(true), ..Request::default() };
+        let error = collect_protected(&request, &[]).err().unwrap().to_string();
+        assert!(error.contains("--public-routes"), "{error}");
+
+        let service = json!({"metadata": {"annotations": {PUBLIC_ROUTES: "true"}}});
+        assert!(collect_protected(&request, &[service]).is_ok());
+        request.are_routes_public = true;
+        assert!(collect_protected(&request, &[]).is_ok());
     }
 
     #[test]

@@ -66,6 +66,10 @@ pub(crate) struct ProjectFlags {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     proxy_routes: Option<bool>,
+    /// With --proxy-routes, publish the routes although the proxy's own configuration cannot be read; later
+    /// deployments keep the choice
+    #[arg(long)]
+    public_routes: bool,
 }
 
 /// What a client submits.
@@ -105,6 +109,7 @@ impl ProjectFlags {
             added: self.host.clone(),
             removed: self.remove_host.clone(),
             uses_proxy_routes: self.proxy_routes,
+            are_routes_public: self.public_routes,
         };
         let proxy_files = RefCell::new(ProxyFiles::new());
         let read = |path: &Path| {

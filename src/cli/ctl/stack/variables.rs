@@ -340,8 +340,12 @@ async fn edited(
     let reload = |edits: &Edits| {
         let (mut project, source) = project::reload(&old.source, edits.clone())?;
         let added = old_spec.sites.iter().map(|site| site.parse()).collect::<Result<_, _>>()?;
-        let request =
-            Request { added, removed: Vec::new(), uses_proxy_routes: Some(old.proxy.is_some()) };
+        let request = Request {
+            added,
+            removed: Vec::new(),
+            uses_proxy_routes: Some(old.proxy.is_some()),
+            are_routes_public: old.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()),
+        };
         let read = |path: &Path| {
             old.proxy_files.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
         };

@@ -52,8 +52,9 @@ fn labels_become_routes_only_on_request() {
     let manifests = with_routes(text, &Request::default());
     assert!(manifests.objects.iter().all(|object| !kind(object).starts_with("Ingress")));
 
-    let manifests =
-        with_routes(text, &Request { uses_proxy_routes: Some(true), ..Request::default() });
+    let request =
+        Request { uses_proxy_routes: Some(true), are_routes_public: true, ..Request::default() };
+    let manifests = with_routes(text, &request);
     let route = &find(&manifests, "IngressRoute", "shop-https")["spec"]["routes"][0];
     assert_eq!(route["middlewares"], json!([{"name": "sso"}]));
     let address = &find(&manifests, "Middleware", "sso")["spec"]["forwardAuth"]["address"];

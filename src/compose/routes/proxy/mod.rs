@@ -87,6 +87,9 @@ pub(crate) struct Refusal {
     protected_rule: Option<Rule>,
     /// Whether the route had no HTTPS, so that the routes for HTTPS never competed with it.
     was_only_http: bool,
+    /// Whether the proxy may have kept the service from the public, although no other route competes.
+    #[serde(default)]
+    is_restricted: bool,
 }
 
 /// What replaces a reverse proxy.
@@ -100,6 +103,8 @@ pub(crate) struct ProxyRoutes {
     /// The services that were the proxy and its companions.
     pub left_out: Vec<String>,
     pub warnings: Vec<String>,
+    /// Why the routes may lack some of the proxy's access control. A deployment then needs `--public-routes`.
+    pub unread: Vec<String>,
 }
 
 impl ProxyRoutes {
@@ -148,6 +153,7 @@ impl ProxyRoutes {
             reason,
             protected_rule,
             was_only_http: false,
+            is_restricted: false,
         });
 
         let last = self.refusals.len() - 1;
@@ -163,6 +169,14 @@ impl ProxyRoutes {
             .map(|router| &router.rule)
             .chain(refused)
             .any(|rule| rule.takes_other_hosts || rule.hosts.contains(host))
+    }
+
+    /// Whether a route to a service has access control, even if the route is not published.
+    pub(crate) fn protects_service(&self, service: &str) -> bool {
+        let mut published = self.routers.iter().filter(|router| router.backend.service == service);
+        let mut refused = self.refusals.iter().filter(|refusal| refusal.service == service);
+        published.any(|router| self.has_access_control(&router.middlewares))
+            || refused.any(|refusal| refusal.is_restricted || refusal.protected_rule.is_some())
     }
 
     /// Keeps one of the routers that share a name. As in Traefik, they are all dropped unless they agree.
@@ -243,14 +257,14 @@ pub(super) fn offer(project: &Project) -> Option<String> {
         false => "",
     };
     Some(format!(
-        "{}: the settings for Traefik or nginx-proxy have no effect, including any authentication. \
-         {consequence}Pass --proxy-routes to turn them into routes, and to leave out the proxy",
+        "{}: the settings for Traefik or nginx-proxy have no effect. {consequence}Pass \
+         --proxy-routes to turn them into routes, and to leave out the proxy",
         project.locate(&["services", name])
     ))
 }
 
-/// Returns the routes that the settings describe, and removes the proxy and its labels from the project.
-pub(super) fn replace(project: &mut Project, read: ReadFiles) -> Result<ProxyRoutes> {
+/// Returns the routes that the settings describe.
+pub(super) fn describe(project: &Project, read: ReadFiles) -> ProxyRoutes {
     let mut routes = ProxyRoutes::default();
     let is_left_out = |service: &Service| {
         server::is_traefik(service)
@@ -259,16 +273,22 @@ pub(super) fn replace(project: &mut Project, read: ReadFiles) -> Result<ProxyRou
     };
     let left_out = project.services.iter().filter(|(_, service)| is_left_out(service));
     routes.left_out = left_out.map(|(name, _)| name.clone()).collect();
-    ensure!(
-        routes.left_out.len() < project.services.len(),
-        "--proxy-routes: the file has only the proxy, which the cluster does not need; deploy the \
-         files of the applications instead"
-    );
 
     routers::add(project, read, &mut routes);
     nginx::add(project, read, &mut routes);
     routes.merge_routers_of_one_name();
     routes.withhold_overlapping_routes();
+    routes
+}
+
+/// Returns the routes that the settings describe, and removes the proxy and its labels from the project.
+pub(super) fn replace(project: &mut Project, read: ReadFiles) -> Result<ProxyRoutes> {
+    let routes = describe(project, read);
+    ensure!(
+        routes.left_out.len() < project.services.len(),
+        "--proxy-routes: the file has only the proxy, which the cluster does not need; deploy the \
+         files of the applications instead"
+    );
 
     routes.remove_from(project);
     Ok(routes)

@@ -86,17 +86,11 @@ pub(super) fn add(project: &Project, read: ReadFiles, routes: &mut ProxyRoutes) 
     }
 
     if proxy_service.is_none() && !labels.is_empty() {
-        routes.warnings.push(
-            "nginx-proxy's service is not in this project, so the routes get no password or allow \
-             list from its files"
-                .to_owned(),
-        );
+        routes.unread.push("nginx-proxy's service is not in this project".to_owned());
     }
     if let Some(proxy) = proxy.ok().filter(|it| !it.unread_paths.is_empty() && !labels.is_empty()) {
-        routes.warnings.push(format!(
-            "nginx-proxy's {} cannot be read here, so the routes lack any access control in those files",
-            proxy.unread_paths.join(" and ")
-        ));
+        let paths = proxy.unread_paths.join(" and ");
+        routes.unread.push(format!("nginx-proxy's {paths} cannot be read here"));
     }
     Labels::new(project, &Server::default(), labels, &|_| None).add_routers(routes);
 }

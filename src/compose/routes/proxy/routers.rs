@@ -68,7 +68,10 @@ pub(super) fn add(project: &Project, read: ReadFiles, routes: &mut ProxyRoutes) 
             Ok(own) => drop(labels.insert(name.as_str(), own)),
             Err(_) if routes.left_out.contains(name) => {}
             Err(reason) => {
-                routes.refuse(name, name, reason, legacy::protected_rule(&labels_of(service)));
+                let own = labels_of(service);
+                let has_middlewares = own.entries().any(|(key, _)| key.ends_with(".middlewares"));
+                routes.refuse(name, name, reason, legacy::protected_rule(&own)).is_restricted =
+                    has_middlewares;
             }
         }
     }
@@ -82,7 +85,7 @@ pub(super) fn add(project: &Project, read: ReadFiles, routes: &mut ProxyRoutes) 
 
     if routes.routers.len() > count_before {
         refuse_routers_of_files(&server, routes);
-        routes.warnings.extend(what_was_not_read(&server));
+        routes.unread.extend(server.what_was_not_read());
     }
 }
 
@@ -144,19 +147,6 @@ fn is_protected(router: &Settings) -> bool {
     let is_dashboard = backend.ends_with("@internal") && !backend.starts_with("noop@");
     let has_checks = router.get("middlewares").is_some() || router.get("tls.options").is_some();
     !is_dashboard && (has_checks || backend.starts_with("noop@"))
-}
-
-/// Returns the warning for settings of Traefik that may protect its routes, but could not be read.
-fn what_was_not_read(server: &Server) -> Option<String> {
-    let what = match &server.missing_files[..] {
-        [] if server.is_known() => return None,
-        [] => "the settings of Traefik's entry points are not in this project".to_owned(),
-        files => format!("Traefik's {} was not found on this machine", files.join(" and ")),
-    };
-    Some(format!(
-        "{what}, so the routes have only the access control in their labels, and are public on ports \
-         80 and 443"
-    ))
 }
 
 /// The labels of all services. As in Traefik, a router may name the middlewares and backends of another
@@ -300,7 +290,9 @@ impl<'a> Labels<'a> {
             Err(Fault { reason, may_leak }) => {
                 let entry_points = self.entry_points(settings).unwrap_or_default();
                 let protected = (may_leak && is_protected(settings)).then_some(rule);
-                routes.refuse(service, name, reason, protected).was_only_http =
+                let refusal = routes.refuse(service, name, reason, protected);
+                refusal.is_restricted = entry_points.is_empty();
+                refusal.was_only_http =
                     !entry_points.is_empty() && entry_points.iter().all(|entry| !entry.is_secure);
             }
         }

@@ -4,6 +4,7 @@
 //! with a port that is published only on 127.0.0.1.
 
 use std::io;
+use std::path::Path;
 
 use super::settings::Settings;
 use super::{ReadFiles, program, read_mounted};
@@ -184,6 +185,25 @@ impl<'a> Server<'a> {
     /// Whether the configuration that has the entry points is known.
     pub(super) fn is_known(&self) -> bool {
         !self.settings.below("entrypoints").is_empty()
+    }
+
+    /// Describes the settings that may protect the routes, but could not be read.
+    pub(super) fn what_was_not_read(&self) -> Option<String> {
+        if !self.missing_files.is_empty() {
+            let files = self.missing_files.join(" and ");
+            return Some(format!("Traefik's {files} was not found on this machine"));
+        }
+
+        // The stock image has no configuration, unless something is mounted where Traefik looks for one.
+        let has_defaults = self.service.is_some_and(|service| {
+            let hides_file =
+                |target: &str| CONFIG_FILES.iter().any(|file| Path::new(file).starts_with(target));
+            program(service) == "traefik"
+                && service.build.is_none()
+                && !service.volumes.iter().any(|mount| hides_file(&mount.target))
+        });
+        let text = "the settings of Traefik's entry points are not in this project";
+        (!self.is_known() && !has_defaults).then(|| text.to_owned())
     }
 
     /// Returns the entry points of a router that names none.
