@@ -103,9 +103,9 @@ impl Routes {
                 deployed.iter().any(|object| annotation(object, PUBLIC_ROUTES) == "true");
             ensure!(
                 replaced.unread.is_empty() || request.are_routes_public || were_public,
-                "--proxy-routes: the routes may lack some of the proxy's access control, because {}; \
-                 add the proxy's service and its files to the project, or pass --public-routes if the \
-                 routes need only the access control that the project shows",
+                "--proxy-routes: the routes may lack some of the proxy's access control, \
+                 because {}; add the proxy's service and its files to the project, or pass \
+                 --public-routes if the routes need only the access control that the project shows",
                 replaced.unread.join(", and ")
             );
             routes.proxy = Some(replaced);
@@ -233,10 +233,10 @@ impl Routes {
                 continue;
             };
             bail!(
-                "the site {host} would bypass the access control that the settings for Traefik or \
-                 nginx-proxy have for {subject}; remove those settings if the site is public, or else \
-                 use --proxy-routes, and remove the site from --host or `x-clusterd`, or pass \
-                 --remove-host {host}"
+                "the site {host} would bypass the access control that the settings for Traefik \
+                 or nginx-proxy have for {subject}. If the site is public, remove those settings. \
+                 Otherwise use --proxy-routes, and remove the site from --host or `x-clusterd`, \
+                 or pass --remove-host {host}"
             );
         }
         Ok(())
