@@ -178,11 +178,18 @@ impl PodResolvers {
 }
 
 impl PodResolver {
-    /// Returns `NAME.NAMESPACE.svc.ZONE`, for clients such as nginx that use no search domains.
-    pub(super) fn full_name(&self, name: &[u8], zone: &[u8]) -> Option<wire::Name> {
-        let name = name.strip_suffix(&[0]).filter(|name| !name.is_empty())?;
-        let services = wire::name(&format!("{}.svc", self.namespace))?;
-        Some([name, services.strip_suffix(&[0])?, zone].concat().into())
+    /// Returns a name with each of the cluster's search domains, for clients that do not try those. nginx
+    /// never does, and musl does not if the name has as many dots as the option `ndots` says.
+    pub(super) fn full_names(&self, name: &[u8], zone: &[u8]) -> Vec<wire::Name> {
+        let Some(start) = name.strip_suffix(&[0]).filter(|start| !start.is_empty()) else {
+            return Vec::new();
+        };
+
+        // A single label can only be a Service of the pod's own namespace.
+        let own = format!("{}.svc", self.namespace);
+        let count = if wire::labels(name).count() == 1 { 1 } else { 3 };
+        let domains = [own.as_str(), "svc", ""].into_iter().take(count).filter_map(wire::name);
+        domains.map(|domain| [start, &domain[..domain.len() - 1], zone].concat().into()).collect()
     }
 }
 

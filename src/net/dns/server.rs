@@ -146,7 +146,7 @@ impl Server {
         Some(message)
     }
 
-    /// Answers a pod of a stack that asks for a Service of its namespace without any domain.
+    /// Answers a pod of a stack that asks for a Service without the cluster's domain, as in `db.shop`.
     fn answer_short_name(
         &self,
         pod: &PodResolver,
@@ -155,8 +155,8 @@ impl Server {
         transport: Transport,
     ) -> Option<Outcome> {
         let snapshot = self.snapshot.load();
-        let full_name = pod.full_name(&question.name, &snapshot.zone)?;
-        answer_as(full_name, request, question, &snapshot, transport)
+        let mut full_names = pod.full_names(&question.name, &snapshot.zone).into_iter();
+        full_names.find_map(|name| answer_as(name, request, question, &snapshot, transport))
     }
 }
 

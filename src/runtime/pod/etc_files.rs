@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::PodModel;
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::HasFamily;
 
@@ -208,6 +209,18 @@ fn dedup(list: &mut Vec<String>) {
     list.retain(|item| seen.insert(item.clone()));
 }
 
+/// Whether a pod looks up a name with a dot as it is, before it tries the search domains.
+///
+/// A stack's pod does so as in Docker, or a search domain with a wildcard record would capture outside names.
+/// The node's DNS server completes names such as `db.shop` for it, but cannot recognize a pod on the host's
+/// network. The cluster's own search domains have no wildcard records.
+fn tries_full_names_first(model: &PodModel, host: &Resolver) -> bool {
+    let config = model.spec().dns_config.as_ref();
+    let has_searches = !host.searches.is_empty()
+        || config.is_some_and(|config| config.searches.iter().flatten().next().is_some());
+    has_searches && model.pod.label(STACK_LABEL).is_some() && !model.host_network()
+}
+
 /// Returns the resolver that a pod asks for. `host` is the content of the node's resolv.conf.
 pub(in crate::runtime) fn pod_resolver(
     model: &PodModel,
@@ -235,9 +248,10 @@ pub(in crate::runtime) fn pod_resolver(
             format!("svc.{cluster_domain}"),
             cluster_domain.to_owned(),
         ];
+        let ndots = if tries_full_names_first(model, &resolver) { 1 } else { 5 };
         searches.append(&mut resolver.searches);
         resolver.searches = searches;
-        resolver.options = vec!["ndots:5".to_owned()];
+        resolver.options = vec![format!("ndots:{ndots}")];
     }
 
     if let Some(config) = &spec.dns_config {
@@ -273,6 +287,17 @@ mod tests {
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]});
         let own = "search a.b\nnameserver 192.0.2.1\noptions ndots:2 edns0\n";
         assert_eq!(text(json!({"containers": [], "dnsPolicy": "None", "dnsConfig": config})), own);
+    }
+
+    #[test]
+    fn a_search_domain_captures_no_outside_name_of_a_stack() {
+        let pod = json!({"metadata": {"name": "web", "labels": {STACK_LABEL: "shop"}},
+            "spec": {"containers": []}});
+        let model = PodModel::new(core::Pod::from_value(pod).unwrap().into());
+        let text = |host| resolv_conf(&model, "10.43.0.10".parse().ok(), "cluster.local", host);
+
+        assert!(text(HOST).ends_with("options ndots:1\n"));
+        assert!(text("nameserver 192.0.2.53\n").ends_with("options ndots:5\n"));
     }
 
     #[test]

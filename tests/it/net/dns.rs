@@ -138,7 +138,9 @@ fn the_pods_of_a_stack_have_dockers_resolver() {
     let answered = Some(Ipv4Addr::new(192, 0, 2, 7));
     let (pod, _) = host.pod("lan", &[]);
     until(db, || resolve_at(DOCKER, &pod, "db"));
-    assert_eq!(resolve(&pod, "db.shop.svc.cluster.local"), db);
+    for name in ["db.shop", "db.shop.svc", "db.shop.svc.cluster.local"] {
+        assert_eq!(resolve(&pod, name), db, "{name}");
+    }
     assert_eq!(resolve(&pod, "printer.lan"), answered);
     assert_eq!(resolve_at(DOCKER, &pod, "printer.lan"), answered);
 
