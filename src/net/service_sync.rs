@@ -6,7 +6,7 @@
 //! sync only processes dirty Services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -25,13 +25,15 @@ use super::node_summary::NodeSummary;
 use super::peers::plan::IpPeer;
 use super::podnet;
 use super::proxy::health::HealthChecks;
-use super::proxy::planner::{Reservation, ServiceState};
+use super::proxy::planner::{Frontend, Reservation, ServiceState};
 use super::proxy::{Proxy, Resolvers, metrics};
 use crate::model::health_checks::{HostHealth, UnreachablePods};
+use crate::model::ownership::holders::addresses_of;
 use crate::model::service_budget;
 use crate::object::well_known::label;
+use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{Informer, Informers, Object, ObjectKey};
+use crate::reconcile::{EventType, Informer, Informers, Object, ObjectKey, Recorder, job_events};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -141,6 +143,9 @@ pub struct ServiceSync {
     domain: String,
     pods: podnet::Network,
     health: HealthChecks,
+    recorder: Recorder,
+    /// This node's addresses, as they were last passed to the proxy.
+    own_addresses: Mutex<BTreeSet<IpAddr>>,
     /// The topology zone that was last passed to the proxy.
     node_zone: Mutex<Option<String>>,
     translation: Mutex<Option<AddressTranslation>>,
@@ -161,6 +166,7 @@ impl ServiceSync {
         dns: Option<DnsRecords>,
         pods: podnet::Network,
         health: HealthChecks,
+        recorder: Recorder,
     ) -> Self {
         let services = informers.of::<Service>();
         services.add_index(&BY_EXTERNAL_PORT);
@@ -194,6 +200,8 @@ impl ServiceSync {
             domain: config.cluster_domain.clone(),
             pods,
             health,
+            recorder,
+            own_addresses: Mutex::default(),
             node_zone: Mutex::default(),
             translation: Mutex::default(),
             unreachable: Mutex::default(),
@@ -251,6 +259,7 @@ impl ServiceSync {
         let have_nodes_changed = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst);
         let reservations = self.update_reserved_ports(&mut keys);
         let node_zone = self.update_node_zone(&mut keys);
+        let own_addresses = self.update_own_addresses(&mut keys);
         self.update_address_translation(&mut keys);
         self.update_unreachable_pods(&mut keys);
         let mut changed: Vec<_> =
@@ -278,21 +287,56 @@ impl ServiceSync {
             }
         }
 
+        // The host ports of other pods are forwarded without a check, as upstream.
+        let (mut of_stacks, others): (Vec<_>, Vec<_>) =
+            ports.into_iter().partition(|(pod, _)| self.pods.is_of_stack(*pod));
+
         let sync = move || {
             let mut proxy = proxy.lock();
-            proxy.set_port_mappings(&ports);
+            proxy.set_own_addresses(&own_addresses);
+            proxy.claim_host_ports(&mut of_stacks);
+            proxy.set_port_mappings(&[of_stacks, others].concat());
             resolvers.iter().for_each(|resolvers| proxy.set_dns_failover(resolvers));
             proxy.change_reserved(reservations);
             proxy.set_zone(node_zone);
-            proxy.sync(changed).map(|()| proxy.next_sync())
+            proxy.sync(changed).map(|()| (proxy.next_sync(), proxy.take_refusals()))
         };
         let result = spawn_blocking(sync).await?;
-        let next_sync = result.context("failed to sync service rules")?;
+        let (next_sync, refusals) = result.context("failed to sync service rules")?;
+        refusals.iter().for_each(|(owner, frontend)| self.report_port_in_use(owner, frontend));
 
         if !self.ready.send_replace(true) {
             tracing::info!(services, "initial sync of service rules and DNS finished");
         }
         Ok(next_sync)
+    }
+
+    /// Records an event on the Service that wants a port, or on the Node for a host port.
+    fn report_port_in_use(&self, owner: &ObjectKey, frontend: &Frontend) {
+        let message = format!(
+            "Node {} does not forward {}, because another program listens there. Stop that program, \
+             or publish another port",
+            self.node,
+            SocketAddr::new(frontend.address, frontend.port)
+        );
+        tracing::warn!(service = %owner, "{message}");
+
+        let regarding = match self.services.get_by_key(owner) {
+            Some(service) => reference_to(&*service),
+            None => job_events::node_reference(&self.node),
+        };
+        self.recorder.event(&regarding, EventType::Warning, "PortNotForwarded", message);
+    }
+
+    /// Returns this node's addresses. If they changed, adds all Services to the current sync.
+    fn update_own_addresses(&self, keys: &mut BTreeSet<ObjectKey>) -> BTreeSet<IpAddr> {
+        let node = self.nodes.get("", &self.node);
+        let addresses = node.map(|node| addresses_of(&node)).unwrap_or_default();
+
+        if std::mem::replace(&mut *self.own_addresses.lock(), addresses.clone()) != addresses {
+            keys.extend(self.services.keys());
+        }
+        addresses
     }
 
     /// Returns the changes to the node addresses and ports that Services may not claim, and adds the

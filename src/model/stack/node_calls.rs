@@ -1,12 +1,15 @@
-//! What the stack controller asks a node: about images, about room for a pod, and about a task's files.
+//! What the stack controller asks a node: about images, about room for a pod, about ports, and about files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use serde::{Deserialize, Serialize};
 
 use super::images::Pin;
+use crate::stdx::net::port_holds::PortUser;
 
 /// The node service that takes a [`Question`], and returns an [`Answer`].
 pub(crate) const NODE_SERVICE: &str = "stacks";
@@ -29,6 +32,24 @@ pub(crate) enum Question {
     Paths(BTreeSet<String>),
     /// Replaces the IDs and digests of the images that garbage collection leaves alone.
     Keep(BTreeSet<String>),
+    /// Which of these ports are in use on the host?
+    Ports(BTreeSet<PublishedPort>),
+}
+
+/// A port that a stack publishes on a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PublishedPort {
+    pub number: u16,
+    pub is_udp: bool,
+    /// The address of a host port. A load balancer's port is at the node's addresses and at 127.0.0.1.
+    pub address: Option<IpAddr>,
+}
+
+impl fmt::Display for PublishedPort {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}", self.number, if self.is_udp { "udp" } else { "tcp" })
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,4 +89,5 @@ pub(crate) enum Answer {
     Digest(String),
     /// The paths that exist, each with whether it is more than an empty directory.
     Paths(BTreeMap<String, bool>),
+    PortsInUse(Vec<(PublishedPort, PortUser)>),
 }

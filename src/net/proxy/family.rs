@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use super::flows::{self, local_addresses};
+use super::held_ports::HeldPorts;
 use super::ipvs::{self, IpvsSync};
-use super::localhost;
 use super::merged::{Delta, Table};
 use super::nftables::KernelTable;
-use super::planner::{self, Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
+use super::planner::{self, Elements, Frontend, NodeInfo, Protocol, ReservedPorts, ServiceState};
 use super::serving::ServingEndpoints;
 use super::unanswered::PendingRemovals;
 use crate::interfaces::node::IpPortMapping;
@@ -47,6 +47,7 @@ pub(super) struct FamilyProxy {
     serving: ServingEndpoints,
     /// Whether nftables supports the `socket` expression. `None` until probed.
     socket_match_supported: Option<bool>,
+    pub(super) held_ports: HeldPorts,
 }
 
 impl HasFamily for FamilyProxy {
@@ -69,6 +70,7 @@ impl FamilyProxy {
             pending_removals: PendingRemovals::default(),
             serving: ServingEndpoints::default(),
             socket_match_supported: None,
+            held_ports: HeldPorts::default(),
         }
     }
 
@@ -82,6 +84,20 @@ impl FamilyProxy {
     pub(super) fn next_sync(&self) -> Option<Instant> {
         let of_ipvs = self.ipvs.as_ref().map(IpvsSync::next_sync);
         of_ipvs.into_iter().chain(self.pending_removals.due_at()).min()
+    }
+
+    /// Holds the free ones among the host ports of stacks, and removes the others from `ports`.
+    pub(super) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, IpPortMapping)>) {
+        let family = self.family();
+        let frontend = |(pod, port): &(IpAddr, IpPortMapping)| {
+            let address = port.host_ip_in(family)?;
+            let protocol = Protocol::parse(Some(&port.protocol))?;
+            (pod.family() == family).then_some(Frontend { address, protocol, port: port.host_port })
+        };
+
+        let wanted = ports.iter().filter_map(frontend).collect();
+        let in_use = self.held_ports.claim(&ObjectKey::default(), wanted);
+        ports.retain(|port| frontend(port).is_none_or(|found| !in_use.contains(&found)));
     }
 
     pub(super) fn set_host_ports(&mut self, ports: &[(IpAddr, IpPortMapping)]) {
@@ -112,13 +128,19 @@ impl FamilyProxy {
         reserved: &ReservedPorts,
     ) {
         let family = self.family();
-        let wanted = match state {
-            Some(state) => {
-                let localhost = localhost::free_frontends(state, family);
-                planner::plan_in_zone(state, &self.node, zone, reserved, &localhost)
-            }
+        let node = &self.node;
+        let plan = |in_use: &BTreeSet<Frontend>| match state {
+            Some(state) => planner::plan_in_zone(state, node, zone, reserved, in_use),
             None => Elements::new(),
         };
+
+        let mut wanted = plan(&BTreeSet::new());
+        let local = state.map(|state| self.held_ports.local_frontends(state, &wanted, family));
+        let in_use = self.held_ports.claim(key, local.unwrap_or_default());
+        if !in_use.is_empty() {
+            wanted = plan(&in_use);
+        }
+
         if self.ipvs.is_none() {
             self.pending_conntrack.extend(self.serving.set(key, state, &wanted, family));
         }

@@ -7,7 +7,7 @@
 //! merged elements to IPVS.
 //!
 //! `layout` defines the static rules, `affinity` adds session affinity, and `health` serves load balancer
-//! health checks.
+//! health checks. `held_ports` leaves the ports of the host's programs to them.
 
 mod affinity;
 mod all_ports;
@@ -15,9 +15,9 @@ mod compat;
 mod family;
 mod flows;
 pub mod health;
+mod held_ports;
 pub(crate) mod ipvs;
 pub mod layout;
-mod localhost;
 mod merged;
 pub(crate) mod metrics;
 mod nftables;
@@ -32,7 +32,7 @@ pub use compat::{conntrack, kernel, plan, table};
 pub(crate) use family::Resolvers;
 pub(crate) use nftables::{PROBE_TABLE, inventory, remove_tables};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -48,7 +48,7 @@ use family::FamilyProxy;
 use ipvs::IpvsSync;
 use layout::Layout;
 use nftables::KernelTable;
-use planner::{NodeInfo, Reservation, ReservedPorts, ServiceState};
+use planner::{Frontend, NodeInfo, Reservation, ReservedPorts, ServiceState};
 
 /// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
@@ -59,6 +59,10 @@ pub struct Proxy {
     zone: Option<String>,
     /// Node addresses and ports that Services may not use.
     reserved: ReservedPorts,
+    /// The Services with a port that the node does not hold yet.
+    waiting: BTreeMap<ObjectKey, ServiceState>,
+    /// When the ports that the node does not hold yet are checked again.
+    retry_at: Option<Instant>,
 }
 
 impl Proxy {
@@ -74,8 +78,14 @@ impl Proxy {
     }
 
     fn without_families() -> Result<Self> {
-        let socket = Socket::open()?;
-        Ok(Self { socket, families: Vec::new(), zone: None, reserved: ReservedPorts::default() })
+        Ok(Self {
+            socket: Socket::open()?,
+            families: Vec::new(),
+            zone: None,
+            reserved: ReservedPorts::default(),
+            waiting: BTreeMap::new(),
+            retry_at: None,
+        })
     }
 
     fn add_stack(&mut self, config: &NetworkConfig, stack: IpStack) -> anyhow::Result<()> {
@@ -116,7 +126,33 @@ impl Proxy {
 
     /// Returns when [`Proxy::sync`] must run even if nothing changes.
     pub(crate) fn next_sync(&self) -> Option<Instant> {
-        self.families.iter().filter_map(FamilyProxy::next_sync).min()
+        self.families.iter().filter_map(FamilyProxy::next_sync).chain(self.retry_at).min()
+    }
+
+    /// Sets the addresses in this node's status. If they changed, the caller must pass all Services to the
+    /// next [`Proxy::sync`].
+    pub(crate) fn set_own_addresses(&mut self, addresses: &BTreeSet<IpAddr>) {
+        for proxy in &mut self.families {
+            proxy.held_ports.addresses.clone_from(addresses);
+        }
+    }
+
+    /// Holds the free ones among the host ports of all stacks' pods, and removes the others from `ports`.
+    pub(crate) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, IpPortMapping)>) {
+        for proxy in &mut self.families {
+            proxy.claim_host_ports(ports);
+        }
+    }
+
+    /// Returns the Services that were newly found to want a port that is in use, each with such a port. The
+    /// empty key stands for host ports.
+    pub(crate) fn take_refusals(&mut self) -> BTreeMap<ObjectKey, Frontend> {
+        let families = self.families.iter_mut();
+        families.flat_map(|proxy| std::mem::take(&mut proxy.held_ports.refusals)).collect()
+    }
+
+    fn is_waiting(&self, owner: &ObjectKey) -> bool {
+        self.families.iter().any(|proxy| proxy.held_ports.is_waiting(owner))
     }
 
     /// Sets the host ports of all pod addresses. They are applied by the next [`Proxy::sync`].
@@ -155,10 +191,22 @@ impl Proxy {
     /// Applies the current state of the changed Services to the kernel. `None` means deleted.
     pub fn sync(&mut self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
         let services = changed.len();
-        for (key, state) in changed {
+        let mut due = Vec::new();
+        if self.retry_at.take_if(|time| *time <= Instant::now()).is_some() {
+            due.extend(self.waiting.iter().map(|(key, state)| (key.clone(), Some(state.clone()))));
+        }
+
+        for (key, state) in due.into_iter().chain(changed) {
             for proxy in &mut self.families {
                 proxy.set_service(&key, state.as_ref(), self.zone.as_deref(), &self.reserved);
             }
+            match state {
+                Some(state) if self.is_waiting(&key) => self.waiting.insert(key, state),
+                _ => self.waiting.remove(&key),
+            };
+        }
+        if !self.waiting.is_empty() || self.is_waiting(&ObjectKey::default()) {
+            self.retry_at.get_or_insert_with(|| Instant::now() + held_ports::RETRY_INTERVAL);
         }
 
         // A failure in one family must not keep the other from being updated.

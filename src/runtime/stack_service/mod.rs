@@ -3,6 +3,7 @@
 mod files;
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,10 +18,12 @@ use super::worker::check_pod_alone;
 use super::{Kubelet, SharedKubelet};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
-use crate::model::stack::node_calls::{Answer, Question};
+use crate::model::ownership::holders::addresses_of;
+use crate::model::stack::node_calls::{Answer, PublishedPort, Question};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
+use crate::stdx::net::port_holds::{Listeners, LocalPort};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 pub(super) struct StackService(pub(super) SharedKubelet);
@@ -54,7 +57,33 @@ async fn answer(kubelet: &Kubelet, question: Question) -> anyhow::Result<Answer>
             Answer::Paths(spawn_blocking(move || found.collect()).await?)
         }
         Question::Keep(images) => ahead::keep(kubelet, images).await.map(|()| Answer::Yes)?,
+        Question::Ports(ports) => {
+            let addresses = addresses_of(&cached_node(kubelet, &kubelet.options));
+            spawn_blocking(move || ports_in_use(ports, addresses)).await??
+        }
     })
+}
+
+/// Finds out who listens on some ports. `addresses` are those of the node. Blocks.
+fn ports_in_use(
+    ports: BTreeSet<PublishedPort>,
+    mut addresses: BTreeSet<IpAddr>,
+) -> std::io::Result<Answer> {
+    addresses.insert(Ipv4Addr::LOCALHOST.into());
+    let listeners = Listeners::read()?;
+
+    let in_use = ports.into_iter().filter_map(|port| {
+        let user_at = |address: &IpAddr| {
+            let address = SocketAddr::new(*address, port.number);
+            listeners.user_of(LocalPort { address, is_udp: port.is_udp })
+        };
+        let user = match &port.address {
+            Some(address) => user_at(address),
+            None => addresses.iter().filter_map(user_at).min(),
+        };
+        Some((port, user?))
+    });
+    Ok(Answer::PortsInUse(in_use.collect()))
 }
 
 fn admit(kubelet: &Kubelet, pod: Pod, replaces: &BTreeSet<String>) -> Answer {

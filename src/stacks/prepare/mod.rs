@@ -10,6 +10,7 @@
 //! | [`directories`] | the same for a bound directory that is missing, and the PVCs that are to start empty |
 //! | [`restore`] | brings images and data back |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
+//! | [`ports`] | refuses a published port that is in use on a node |
 //! | [`images`] | finds the image for which each name stands |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
 //! | [`updates`] | the trial of a new version, and whether the old one stops first |
@@ -20,6 +21,7 @@ mod directories;
 mod forms;
 mod images;
 mod kept_tasks;
+mod ports;
 mod restore;
 mod room;
 pub(super) mod source;
@@ -90,6 +92,7 @@ pub(super) async fn run(
         service.image = admitted.image().unwrap_or(image(&service.workload.object)).to_owned();
         pods.insert(name.clone(), admitted);
     }
+    preparation.check_ports(&record, &pods).await?;
     preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
 
     found.renewed_claims = preparation.check_directories(&record, &pods).await?;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `ip`, `cidr` | addresses, CIDRs and settings of either family; IPv4 ranges |
 //! | `sockets` | listening sockets, which the next process inherits in a reload |
+//! | `port_holds` | who listens on a port of the host, and sockets that keep a published port |
 //! | `accept`, `http2` | the accept loop and graceful shutdown; our additions to hyper |
 //! | `handover` | ending the API's connections for a reload |
 //! | `connector`, `tls` | outbound connections, and which servers they trust |
@@ -17,6 +18,7 @@ pub(crate) mod connector;
 pub(crate) mod handover;
 pub mod http2;
 pub(crate) mod ip;
+pub(crate) mod port_holds;
 pub(crate) mod relay;
 pub(crate) mod socket_table;
 pub(crate) mod sockets;

@@ -17,6 +17,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::ip::{DualStack, Family};
+use super::port_holds;
 use crate::stdx::os::{descriptors, systemd};
 
 /// `None` in processes that are neither a server nor an agent.
@@ -127,6 +128,10 @@ impl Request {
         // Not SO_REUSEPORT, which would share the port with another program instead of failing. With UDP,
         // SO_REUSEADDR would do that too.
         socket.set_reuse_address(self.backlog.is_some())?;
+        if self.purpose == Purpose::Ingress {
+            // The masters decide whether the ingress or a Service gets the port's traffic.
+            port_holds::release(self.address.port());
+        }
         socket.bind(&self.address.into())?;
 
         if let Some(backlog) = self.backlog {
@@ -424,6 +429,13 @@ pub(crate) fn has_unclaimed(purpose: Purpose) -> bool {
     let registry = REGISTRY.lock();
     let mut entries = registry.iter().flat_map(|registry| &registry.entries);
     entries.any(|entry| entry.purpose == purpose && !entry.is_claimed)
+}
+
+/// Returns what the socket with this inode serves, if it is one of this process's listening sockets.
+pub(super) fn purpose_of(inode: u64) -> Option<Purpose> {
+    let registry = REGISTRY.lock();
+    let mut entries = registry.iter().flat_map(|registry| &registry.entries);
+    entries.find(|entry| entry.inode == inode).map(|entry| entry.purpose)
 }
 
 /// Ends the sharing with the previous process, and stores the sockets that are new with systemd.

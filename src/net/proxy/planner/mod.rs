@@ -25,7 +25,7 @@ use crate::model::floating::RESERVED_ANNOTATION;
 use crate::model::ownership::{Record, services};
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
-use crate::object::annotations::ALL_PORTS;
+use crate::object::annotations::{ALL_PORTS, LOCALHOST};
 use crate::object::well_known::label::HEADLESS_SERVICE;
 use crate::reconcile::Object;
 use crate::stdx::limits::RESERVED_PORTS;
@@ -224,17 +224,17 @@ pub(crate) type Elements = BTreeMap<ElementKey, Value>;
 
 /// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
 pub(crate) fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
-    plan_in_zone(state, node, None, reserved, &[])
+    plan_in_zone(state, node, None, reserved, &BTreeSet::new())
 }
 
-/// Like [`plan`], for a node that may be in a zone. `localhost` has the Service's frontends on
-/// 127.0.0.1, sorted.
+/// Like [`plan`], for a node that may be in a zone. It also skips the frontends in `in_use`, which
+/// programs of the host have.
 pub(super) fn plan_in_zone(
     state: &ServiceState,
     node: &NodeInfo,
     zone: Option<&str>,
     reserved: &ReservedPorts,
-    localhost: &[Frontend],
+    in_use: &BTreeSet<Frontend>,
 ) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
@@ -267,7 +267,9 @@ pub(super) fn plan_in_zone(
                     "ignoring Service port reserved on this node address; use another port");
                 return;
             }
-            add_frontend(&mut elements, frontend, targets, sticky, clients);
+            if !in_use.contains(&frontend) {
+                add_frontend(&mut elements, frontend, targets, sticky, clients);
+            }
         };
 
         if !has_all_ports {
@@ -280,7 +282,7 @@ pub(super) fn plan_in_zone(
         }
         // A node adds addresses of its own to those of a load balancer, so they stand and fall together.
         if !load_balancer.iter().any(|address| record.withholds_at(*address, Some(&claimed))) {
-            let local = is_on_localhost(localhost, protocol, port.port).then(|| family.loopback());
+            let local = localhost(&state.service, protocol, &load_balancer);
             for address in load_balancer.iter().copied().chain(local) {
                 add(address, port.port, &external_targets, &ranges);
             }
@@ -312,12 +314,17 @@ fn is_proxied(service: &Service, spec: &ServiceSpec, node: &NodeInfo) -> bool {
     (has_family || addresses.is_empty()) && !addresses.contains(&node.dns)
 }
 
-fn is_on_localhost(frontends: &[Frontend], protocol: Protocol, port: i32) -> bool {
-    u16::try_from(port).is_ok_and(|port| {
-        frontends
-            .binary_search(&Frontend { address: Family::V4.loopback(), protocol, port })
-            .is_ok()
-    })
+/// Returns 127.0.0.1 if a Service's port is also served there, as Docker's published ports are.
+fn localhost(
+    service: &Service,
+    protocol: Protocol,
+    load_balancer: &BTreeSet<IpAddr>,
+) -> Option<IpAddr> {
+    // The load balancer gives a Service its addresses only if it can have all its ports.
+    let is_served = service.annotation(LOCALHOST) == Some("true")
+        && protocol != Protocol::Sctp
+        && load_balancer.iter().any(IpAddr::is_ipv4);
+    is_served.then(|| Family::V4.loopback())
 }
 
 /// Adds the frontends with the port 0, which forward every port of the cluster IPs to the `targets`.
@@ -358,7 +365,7 @@ fn parse_addresses<'a>(
 }
 
 /// Returns the load balancer ingress IPs, except those with `ipMode: Proxy`.
-pub(super) fn load_balancer_ips(service: &Service, family: Family) -> BTreeSet<IpAddr> {
+fn load_balancer_ips(service: &Service, family: Family) -> BTreeSet<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
     let vips = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
