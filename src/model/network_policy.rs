@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{
-    IPBlock, Ingress, IngressClass, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
+    IPBlock, Ingress, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -34,9 +34,6 @@ pub(crate) const DISABLED_SLICE: &str = "network-policy-disabled";
 pub(crate) const HOSTS_GROUP: &str = "hosts";
 /// The empty slice whose existence tells nodes to let other nodes' ingress recognize all of their pods.
 pub(crate) const RECOGNIZE_PODS_SLICE: &str = "network-policy-recognize-pods";
-/// The annotation of the built-in IngressClass that, if "true", keeps pods from passing an allow list with
-/// their node's address. A class that an earlier release has created lacks it.
-pub(crate) const RECOGNIZE_PODS_ANNOTATION: &str = "clusterd.io/recognize-pods";
 
 /// The label by which policies select the built-in components, as if they were pods in kube-system.
 pub(crate) const COMPONENT_LABEL: &str = "k8s-app";
@@ -84,11 +81,6 @@ pub(crate) trait PodView: Send + Sync {
         behind: &[SocketAddr],
         protocol: Protocol,
     ) -> bool;
-}
-
-/// Returns whether an IngressClass has [`RECOGNIZE_PODS_ANNOTATION`].
-pub(crate) fn recognizes_pods(class: &IngressClass) -> bool {
-    class.annotation(RECOGNIZE_PODS_ANNOTATION) == Some("true")
 }
 
 /// Returns whether an Ingress has an annotation that admits or refuses clients by their address.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -17,10 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::floating::{Assignments, RESERVED_ANNOTATION};
 use crate::model::host_addresses::other_addresses;
 use crate::model::network_policy::{
-    HOSTS_GROUP, INGRESS_COMPONENT, Member, may_filter_clients, members_of_slice, recognizes_pods,
+    HOSTS_GROUP, INGRESS_COMPONENT, Member, may_filter_clients, members_of_slice,
 };
 use crate::model::ownership::holders::{API_SLICE, addresses_of};
-use crate::object::ingress::CLASS_NAME;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::definitions::watch_when_defined;
@@ -118,7 +117,6 @@ impl NodeAddresses {
 pub(super) struct Hosts {
     nodes: Informer<Node>,
     slices: Informer<Encoded<EndpointSlice>>,
-    classes: Informer<IngressClass>,
     ingresses: Informer<Ingress>,
     middlewares: Informer<Middleware>,
     ingress_routes: Informer<IngressRoute>,
@@ -149,31 +147,28 @@ impl Hosts {
         Self {
             nodes: informers.of(),
             slices: informers.of(),
-            classes: informers.of(),
             ingresses: informers.of(),
             middlewares: watch_when_defined(informers.client(), tasks),
             ingress_routes: watch_when_defined(informers.client(), tasks),
         }
     }
 
-    pub(super) fn reads(&self) -> [Arc<dyn CacheSync>; 5] {
+    pub(super) fn reads(&self) -> [Arc<dyn CacheSync>; 4] {
         [
             Arc::new(self.nodes.clone()),
-            Arc::new(self.classes.clone()),
             Arc::new(self.ingresses.clone()),
             Arc::new(self.middlewares.clone()),
             Arc::new(self.ingress_routes.clone()),
         ]
     }
 
-    pub(super) fn watch(&self, queue: &Queue<ObjectKey>) -> [Subscription; 6] {
+    pub(super) fn watch(&self, queue: &Queue<ObjectKey>) -> [Subscription; 5] {
         [
             requeue_on_change(&self.nodes, queue, |node| Some(NodeAddresses::of(node))),
             requeue_on_change(&self.slices, queue, |slice| {
                 let is_of_api = (slice.namespace(), slice.name()) == API_SLICE;
                 (is_of_api || is_slice_of_ingress(slice)).then(|| slice.revision())
             }),
-            requeue_on_change(&self.classes, queue, recognizes_pods),
             requeue_on_change(&self.ingresses, queue, may_filter_clients),
             requeue_on_change(&self.middlewares, queue, |it| it.spec.filters_clients()),
             requeue_on_change(&self.ingress_routes, queue, |it| it.spec.filters_clients()),
@@ -183,8 +178,7 @@ impl Hosts {
     /// Returns whether all pods must be recognized by the ingress of other nodes, because an allow list could
     /// otherwise take a pod for its node.
     pub(super) fn must_recognize_pods(&self) -> bool {
-        let is_on = self.classes.get("", CLASS_NAME).is_some_and(|class| recognizes_pods(&class));
-        if !is_on || self.nodes.len() < 2 {
+        if self.nodes.len() < 2 {
             return false;
         }
 

@@ -365,13 +365,12 @@ mod tests {
     use std::time::Duration;
 
     use k8s_openapi::api::core::v1::Node;
-    use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+    use k8s_openapi::api::networking::v1::Ingress;
     use serde_json::json;
 
     use super::*;
     use crate::client::fake::FakeServer;
     use crate::client::{DeleteOptions, Target};
-    use crate::model::network_policy::RECOGNIZE_PODS_ANNOTATION;
     use crate::model::{confinement, host_addresses};
     use crate::reconcile::{Executor, Recorder, driver};
     use crate::stdx::clock::SystemClock;
@@ -474,25 +473,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pods_are_recognized_only_if_the_class_says_so_and_an_allow_list_needs_it() {
+    async fn pods_are_recognized_only_if_an_allow_list_needs_it() {
         let server = FakeServer::new(SystemClock::shared());
         let tasks = start(&server, true);
 
-        for (nodes, is_on, annotation, expected) in [
-            (1, "true", "allowlist-source-range", false),
-            (2, "true", "allowlist-source-range", true),
-            (2, "false", "allowlist-source-range", false),
-            (2, "true", "proxy-body-size", false),
+        for (nodes, annotation, expected) in [
+            (1, "allowlist-source-range", false),
+            (2, "allowlist-source-range", true),
+            (2, "proxy-body-size", false),
         ] {
             put_node(&server, nodes, "");
-            let class =
-                json!({"name": "clusterd", "annotations": {RECOGNIZE_PODS_ANNOTATION: is_on}});
-            server.put(&IngressClass::gvr(), json!({"metadata": class}));
             let site = json!({"namespace": "a", "name": "site", "annotations": {annotation: "0"}});
             server.put(&Ingress::gvr(), json!({"metadata": site}));
 
             let slices = settle(&server).await.1;
-            assert_eq!(slices.len(), if expected { 2 } else { 0 }, "{nodes} {is_on} {annotation}");
+            assert_eq!(slices.len(), if expected { 2 } else { 0 }, "{nodes} {annotation}");
         }
         tasks.shutdown().await;
     }

@@ -16,7 +16,6 @@ use super::{Caches, GatewayDemand};
 use crate::client::{ListOptions, SharedClient, Target, WriteOptions};
 use crate::ingress::gateway;
 use crate::ingress::node::{class_name, is_ours};
-use crate::model::network_policy::RECOGNIZE_PODS_ANNOTATION;
 use crate::object::ingress::{
     CLASS_NAME, CONTROLLER_NAME, HTTP_PORT, HTTPS_PORT, NGINX_CLASS_ANNOTATION,
     PORTS_IN_USE_ANNOTATION, ports_in_use,
@@ -73,7 +72,6 @@ impl ClassSettings {
             "metadata": {"name": CLASS_NAME, "annotations": {
                 IS_DEFAULT: self.is_default.to_string(),
                 NGINX_CLASS_ANNOTATION: self.serves_nginx.to_string(),
-                RECOGNIZE_PODS_ANNOTATION: "true",
             }},
             "spec": {"controller": CONTROLLER_NAME},
         })

@@ -8,7 +8,7 @@ use clusterd::object::Value;
 use clusterd::reconcile::Object;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
+use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use serde_json::json;
 use socket2::SockRef;
 
@@ -205,20 +205,19 @@ fn another_host_can_tell_a_pod_from_its_node_while_an_allow_list_needs_that() {
         }
     };
 
-    let annotations =
-        json!({"nginx.ingress.kubernetes.io/allowlist-source-range": "192.168.7.0/24"});
-    let site = json!({"namespace": "y", "name": "site", "annotations": annotations});
-    cluster.lan.server.put(&Ingress::gvr(), json!({"metadata": site}));
+    let put_site = |annotations| {
+        let site = json!({"namespace": "y", "name": "site", "annotations": annotations});
+        cluster.lan.server.put(&Ingress::gvr(), json!({"metadata": site}));
+    };
     expect_marked([false, false, false]);
 
     cluster.confine("192.168.7.2,fd00:7::2");
     expect_marked([true, false, false]);
 
-    let class = json!({"name": "clusterd", "annotations": {"clusterd.io/recognize-pods": "true"}});
-    cluster.lan.server.put(&IngressClass::gvr(), json!({"metadata": class}));
+    put_site(json!({"nginx.ingress.kubernetes.io/allowlist-source-range": "192.168.7.0/24"}));
     expect_marked([true, true, false]);
 
     cluster.label_namespace("x", json!({}));
-    cluster.lan.server.put(&IngressClass::gvr(), json!({"metadata": {"name": "clusterd"}}));
+    put_site(json!({}));
     until(false, || cluster.has_table(0));
 }
