@@ -73,8 +73,9 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
     }
 
     let conflicts = holders.conflicts().unwrap_or_default().into_values();
-    let (served, withheld): (Vec<_>, Vec<_>) =
-        conflicts.partition(|it| own.has(it.address, it.port.as_ref()));
+    let (served, withheld): (Vec<_>, Vec<_>) = conflicts.partition(|conflict| {
+        own.has(conflict.address, conflict.port.as_ref()) && !conflict.takes_port_of_hosts(own)
+    });
 
     let mut messages = Vec::new();
     if let Some(conflict) = withheld.first() {
@@ -93,7 +94,7 @@ pub(super) fn plan(service: &Service, own: &Frontends, snapshot: &Snapshot) -> V
     let events = messages.into_iter().map(|message| warning(service, message));
 
     // Admission decides again at every write, and nothing is stored if it decides the same.
-    let retry = own.record.withholds_any().then(|| Change::Patch {
+    let retry = (own.record.withholds_any() || !withheld.is_empty()).then(|| Change::Patch {
         target: service.target().sub("status"),
         kind: PatchKind::Merge,
         body: json!({"metadata": {"uid": service.uid()}}),

@@ -160,3 +160,24 @@ fn the_later_of_a_node_port_and_an_external_ip_is_reported() {
     };
     assert!(message.contains("belongs to a Service of another namespace;"), "{message}");
 }
+
+#[test]
+fn an_external_ip_that_is_served_at_a_port_of_the_host_is_written_again() {
+    let annotations = json!({crate::model::host_addresses::ANNOTATION: "192.0.2.9"});
+    let node = node("a", "192.168.0.1", "True", json!({"annotations": annotations}));
+    let snapshot = conflicts::Snapshot {
+        services: Vec::new(),
+        pods: Vec::new(),
+        nodes: vec![Arc::new(node)],
+        settings: Settings::default(),
+        listeners: BTreeSet::new(),
+        api_port: 6443,
+    };
+    let planned = |port: i32| {
+        let git = service("git", port, json!({"externalIPs": ["192.0.2.9"]}));
+        conflicts::plan(&git, &Frontends::of(&git), &snapshot)
+    };
+
+    assert!(matches!(planned(22).as_slice(), [Change::Event { .. }, Change::Patch { .. }]));
+    assert!(planned(2222).is_empty());
+}

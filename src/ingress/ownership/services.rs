@@ -98,7 +98,10 @@ impl Write {
         let before = self.old.as_ref().map(Frontends::of).unwrap_or_default();
         let after = Frontends::of(&self.new);
         let asks_for_more = self.asks_for_more(&before, &after);
-        if after.addresses().next().is_none() || !(asks_for_more || before.record.withholds_any()) {
+        // A host may have gained an external IP's address since the last write.
+        let may_change =
+            asks_for_more || before.record.withholds_any() || !after.external.is_empty();
+        if after.addresses().next().is_none() || !may_change {
             return Ok(Decision { record: Some(record), withheld: Vec::new() });
         }
 
@@ -131,6 +134,10 @@ impl Write {
     /// Whether the Service keeps an address despite a conflict, because it was already served there or has
     /// just been assigned the address.
     fn keeps(&self, conflict: &Conflict, before: &Frontends, after: &Frontends) -> bool {
+        if conflict.takes_port_of_hosts(after) {
+            return false;
+        }
+
         let address = conflict.address;
         let was_served = before.has(address, conflict.port.as_ref());
         if let Some(port) = &conflict.port {

@@ -315,7 +315,7 @@ async fn every_address_of_a_host_has_the_protection_of_its_first() {
         json!({"spec": {"type": "NodePort", "ports": [{"port": 1, "nodePort": 30080}]}});
     cluster.write(SERVICES, "shop/web", node_port).await;
 
-    assert!(is_served(SECOND_ADDRESS, 22).await, "what was served stays served");
+    assert!(!is_served(SECOND_ADDRESS, 22).await, "the host takes its port back");
     assert!(is_served(SECOND_ADDRESS, 2222).await);
     for number in [22, 6443, 30080] {
         assert!(!is_served(SECOND_ADDRESS, number).await, "{number}");

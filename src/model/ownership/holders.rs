@@ -83,6 +83,14 @@ pub(crate) struct Conflict {
 }
 
 impl Conflict {
+    /// Whether an external IP of a Service has a port of the hosts or of the ingress. The Service never keeps
+    /// such a port, even if it had the address first.
+    pub(crate) fn takes_port_of_hosts(&self, service: &Frontends) -> bool {
+        self.port.is_some()
+            && matches!(self.owner, Owner::Cluster(_))
+            && !service.published.contains(&self.address)
+    }
+
     /// Describes the conflict to the users of `namespace`, or to an administrator if there is none.
     pub(crate) fn describe(&self, namespace: Option<&str>) -> String {
         let owner = match (&self.owner, namespace) {

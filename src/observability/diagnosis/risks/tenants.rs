@@ -1,34 +1,23 @@
 //! The risks that come from a namespace's users, such as limits that are not enforced.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 
-use super::objects::{BINDING, LIMIT_RANGE, MIDDLEWARE, QUOTA, at, binds_people, is_confined};
+use super::objects::{BINDING, LIMIT_RANGE, QUOTA, binds_people, is_confined};
 use crate::model::confinement_rules::{
     LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
 };
 use crate::model::finding::shell_word;
-use crate::model::floating::{RESERVED_ANNOTATION, Settings};
-use crate::model::network_policy::{DISABLED_SLICE, may_filter_clients, recognizes_pods};
-use crate::model::ownership::holders::{API_SLICE, Holders, HostServices, api_port_in};
-use crate::model::ownership::services::Frontends;
+use crate::model::network_policy::DISABLED_SLICE;
 use crate::model::ownership::sharing::{ANY_HOST, HostCheck, Trespass};
 use crate::model::risk::{Observation, Risk};
-use crate::object::ingress::{CLASS_NAME, ports_in_use};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Map, pod_security};
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
-use crate::observability::diagnosis::path::facts::{
-    HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE,
-};
-use crate::reconcile::Object;
+use crate::observability::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_ROUTE};
 
 const SERVER_ALIAS: &str = "nginx.ingress.kubernetes.io/server-alias";
 
@@ -39,9 +28,7 @@ struct NamedRoute {
 }
 
 pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
-    let mut seen = external_ips_on_host_ports(inventory);
-    seen.extend(allow_lists_that_admit_pods(inventory));
-
+    let mut seen = Vec::new();
     let mut routes = None;
     for namespace in inventory.all(Kind::NAMESPACE) {
         let name = &namespace.metadata.name;
@@ -199,60 +186,4 @@ fn hosts_in_rule(rule: &str) -> Vec<&str> {
         hosts.extend(named);
     }
     hosts
-}
-
-/// Finds the allow lists that a pod can pass with its node's address, as it could in an earlier release.
-fn allow_lists_that_admit_pods(inventory: &Inventory) -> Vec<Observation> {
-    let class = inventory.get(INGRESS_CLASS, "", CLASS_NAME).found().and_then(Item::decode);
-    if inventory.all(Kind::NODE).len() < 2 || class.is_none_or(|class| recognizes_pods(&class)) {
-        return Vec::new();
-    }
-
-    let filters_clients = |item: &&Item| match item.kind {
-        INGRESS => item.decode::<Ingress>().is_some_and(|ingress| may_filter_clients(&ingress)),
-        _ => ["ipAllowList", "ipWhiteList", "ClientIP("].iter().any(|word| item.mentions(word)),
-    };
-    let all = [INGRESS, INGRESS_ROUTE, MIDDLEWARE].into_iter().flat_map(|kind| inventory.all(kind));
-    let detail = "at another node, a pod has its own node's address";
-    all.filter(filters_clients).map(|item| at(item, Risk::PodsPassAllowLists, detail)).collect()
-}
-
-/// Finds the external IPs that are served at a port of the hosts, because they are older than the rule.
-fn external_ips_on_host_ports(inventory: &Inventory) -> Vec<Observation> {
-    let services = inventory.all(Kind::SERVICE).iter();
-    let services = Vec::from_iter(services.filter(|service| service.mentions("\"externalIPs\"")));
-    if services.is_empty() {
-        return Vec::new();
-    }
-
-    let nodes = inventory.all(Kind::NODE).iter().filter_map(Item::decode::<Node>);
-    let nodes = Vec::from_iter(nodes.map(Arc::new));
-    let class = inventory.get(INGRESS_CLASS, "", CLASS_NAME).found();
-    let listeners = class.and_then(Item::decode::<IngressClass>).map(|class| ports_in_use(&class));
-    let api = inventory.get(Kind::ENDPOINT_SLICE, API_SLICE.0, API_SLICE.1).found();
-    let api = api.and_then(Item::decode::<EndpointSlice>).unwrap_or_default();
-    let floating = api.annotation(RESERVED_ANNOTATION).unwrap_or_default().split(',');
-    let floating = floating.filter_map(|address| address.parse().ok()).collect();
-
-    let hosts = HostServices {
-        nodes: &nodes,
-        floating: &Settings { api: floating, ..Settings::default() },
-        listeners: &listeners.unwrap_or_default(),
-        api_port: api_port_in(&api),
-    };
-    let seen = services.into_iter().filter_map(|service| {
-        let own = Frontends::of(&service.decode::<Service>()?);
-        let mut conflicts = Holders::new(&own, &own, &hosts).conflicts().ok()?.into_values();
-        let served = conflicts.find(|conflict| {
-            !own.published.contains(&conflict.address)
-                && own.has(conflict.address, conflict.port.as_ref())
-        })?;
-
-        let command = Some(service.subject().command("edit"));
-        Some(Observation {
-            command,
-            ..at(service, Risk::ExternalIpTakesPort, &served.describe(None))
-        })
-    });
-    seen.collect()
 }
