@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::entry::{DEFINITION, Entry, Handling, Source};
 use super::files::RENDER;
-use super::rules::{self, Surroundings};
+use super::rules::{self, EntryPoints, Surroundings};
 use super::{built_in, history, portable};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep, NotChecked, NotNeeded};
 use crate::model::migration::{Finding, Findings, Inventory, ObjectId, unreadable};
@@ -81,6 +81,7 @@ impl Assessment<'_> {
             self.register(entry);
         }
 
+        let entry_points = EntryPoints::read(&self.original);
         for entry in entries.iter_mut().filter(|entry| entry.handling == Handling::Apply) {
             if let Some(finding) = built_in::why_not_needed(entry, &self.original) {
                 entry.set_aside(Handling::Omit, finding);
@@ -89,6 +90,7 @@ impl Assessment<'_> {
 
             rules::set_aside_if_replaced(entry);
             portable::detach(entry, &self.original);
+            entry_points.protect(entry);
         }
     }
 

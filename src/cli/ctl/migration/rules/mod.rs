@@ -3,6 +3,7 @@
 mod add_ons;
 mod cron_jobs;
 mod decode;
+mod entry_points;
 mod network;
 mod nodes;
 mod pods;
@@ -13,6 +14,7 @@ use jiff::tz::TimeZone;
 
 pub(super) use self::add_ons::{is_known_as_namespaced, missing_definition};
 use self::decode::decode;
+pub(super) use self::entry_points::EntryPoints;
 pub(crate) use self::network::{K3S_DNS_ADDRESS, K3S_SERVICE_CIDR};
 pub(super) use self::storage::{bound_volume, is_k3s_volume};
 use super::entry::{Entry, Handling, pod_template_path, was_stored};
