@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,15 +12,19 @@ use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use parking_lot::Mutex;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::redirect::redirect_response;
 use super::variables::{self, Template, TemplateError, TooLong};
 use super::{RequestInfo, error_response, headers, rewrite};
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
-use crate::ingress::table::{Backend, ObjectName, ServicePort};
+use crate::ingress::table::{Backend, BackendTls, ObjectName, ServicePort};
 use crate::stdx::net::sockets;
+use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::regex::Regex;
+use crate::stdx::tasks::blocking::run_in_place;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESS_TTL: Duration = Duration::from_secs(30);
@@ -63,6 +67,8 @@ enum AuthError {
     Resolve { host: String, source: io::Error },
     #[error("{host} has only loopback or link-local addresses, or others reserved for the node")]
     NodeLocal { host: String },
+    #[error("the certificate of {host} cannot be verified")]
+    Unverifiable { host: String },
     #[error(transparent)]
     Request(#[from] SubrequestError),
     #[error("the status {0} is not 2xx, 401 or 403")]
@@ -157,6 +163,56 @@ fn has_only_host_and_port(authority: &Authority) -> bool {
 
 fn default_port(https: bool) -> u16 {
     if https { 443 } else { 80 }
+}
+
+/// Which certificates an authentication service may have.
+#[derive(Debug)]
+pub(super) enum Trust {
+    /// Those of the CAs that the host trusts.
+    System,
+    /// Those of the CAs that the route lists. The server name in the value is a placeholder.
+    Listed(Box<BackendTls>),
+    /// All, for Traefik's `insecureSkipVerify`.
+    Any,
+}
+
+impl Trust {
+    /// Trusts the certificates in a PEM text. Returns `None` if there is no usable one.
+    pub(super) fn from_pem(text: &str) -> Option<Self> {
+        let listed = CertificateDer::pem_slice_iter(text.as_bytes());
+        let trusted = TrustedCertificates::new(listed.collect::<Result<Vec<_>, _>>().ok()?);
+        if trusted.is_empty() {
+            return None;
+        }
+        Some(Self::Listed(Box::new(trusting(trusted)?)))
+    }
+
+    /// Returns how to verify the server of a URL, or `None` if there is nothing to verify.
+    fn tls_for(&self, uri: &Uri) -> Result<Option<BackendTls>, AuthError> {
+        static SYSTEM: LazyLock<Option<BackendTls>> =
+            LazyLock::new(|| trusting(run_in_place(TrustedCertificates::of_system)));
+
+        let shared = match self {
+            _ if uri.scheme_str() != Some("https") => return Ok(None),
+            Self::Any => return Ok(None),
+            Self::System => SYSTEM.as_ref(),
+            Self::Listed(tls) => Some(&**tls),
+        };
+
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).trim_end_matches('.');
+        let server_name = ServerName::try_from(host.to_owned()).ok();
+        let Some((shared, server_name)) = shared.zip(server_name) else {
+            return Err(AuthError::Unverifiable { host: host.to_owned() });
+        };
+
+        // The pool keeps the connections of different server names apart, so those can share the ID.
+        Ok(Some(BackendTls { id: shared.id, server_name, config: shared.config.clone() }))
+    }
+}
+
+fn trusting(trusted: TrustedCertificates) -> Option<BackendTls> {
+    let config = trusted.client_builder().ok()?.with_no_client_auth();
+    Some(BackendTls::new(IpAddr::from(Ipv4Addr::UNSPECIFIED).into(), config))
 }
 
 /// Where an authentication service is.
@@ -255,6 +311,7 @@ impl AuthClient {
 pub(super) struct ExternalAuth {
     pub(super) ingress: ObjectName,
     pub(super) url: AuthUrl,
+    pub(super) trust: Trust,
     pub(super) method: Method,
     /// Where a client without credentials is redirected to.
     pub(super) sign_in: Option<Template>,
@@ -354,10 +411,10 @@ impl ExternalAuth {
         let location = client.locate(self, subrequest.uri()).await.map_err(fail)?;
         let chosen_by = (!location.is_own_service).then_some(&*self.ingress.namespace);
 
-        // As in ingress-nginx, the service's certificate is not verified.
+        let tls = self.trust.tls_for(subrequest.uri()).map_err(fail)?;
         let answer = client
             .http
-            .send(subrequest, &location.addresses, chosen_by, TIMEOUT)
+            .send(subrequest, &location.addresses, chosen_by, tls.as_ref(), TIMEOUT)
             .await
             .map_err(|error| fail(error.into()))?;
         if self.relay.as_ref().is_some_and(|relay| relay.is_too_long(&answer)) {
@@ -529,5 +586,21 @@ mod tests {
             let regex = Regex::compile(pattern, Options::default(), &mut object_charge()).unwrap();
             assert_eq!(matching_names(&regex, &message).unwrap().len(), expected, "{pattern}");
         }
+    }
+
+    #[test]
+    fn an_https_service_is_verified_under_the_name_in_its_url() {
+        let ca = rcgen::generate_simple_self_signed(["auth.test".to_owned()]).unwrap().cert.pem();
+        let listed = Trust::from_pem(&ca).unwrap();
+        let name = |trust: &Trust, url: &'static str| {
+            let tls = trust.tls_for(&Uri::from_static(url)).unwrap();
+            tls.map(|tls| tls.server_name.to_str().into_owned())
+        };
+
+        assert_eq!(name(&listed, "https://auth.test:8443/check").unwrap(), "auth.test");
+        assert_eq!(name(&listed, "https://[2001:db8::1]/").unwrap(), "2001:db8::1");
+        assert_eq!(name(&listed, "http://auth.test/"), None);
+        assert_eq!(name(&Trust::Any, "https://auth.test/"), None);
+        assert!(Trust::from_pem("no certificate").is_none());
     }
 }

@@ -111,12 +111,15 @@ pub(crate) struct Filters {
     pub(crate) settings: RouteSettings,
     rules: Option<Arc<[FilterRule]>>,
     canary: Option<Arc<Canary>>,
+    /// Whether the requests of the namespace's other routes for the same host must pass these rules too.
+    pub(crate) is_host_wide: bool,
 }
 
 impl Filters {
     /// The rules are applied in order.
     pub(crate) fn new(settings: RouteSettings, rules: Vec<FilterRule>) -> Self {
-        Self { settings, rules: (!rules.is_empty()).then(|| rules.into()), canary: None }
+        let rules = (!rules.is_empty()).then(|| rules.into());
+        Self { settings, rules, canary: None, is_host_wide: false }
     }
 
     /// Returns the filters that answer all requests with 503.

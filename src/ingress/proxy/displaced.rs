@@ -1,5 +1,5 @@
 //! Applies a route's access control and redirects to a request that matches the route, but that Traefik's
-//! priorities have given to another route.
+//! priorities have given to another route. Applies the access control of a whole host in the same way.
 //!
 //! A request that the displaced route would refuse or redirect reaches no backend. Neither does a client's
 //! header that its access control would replace. Nothing else of that route takes effect.
@@ -30,9 +30,9 @@ impl Displaced {
         request: &Parts,
         info: &RequestInfo<'_>,
     ) -> Option<Box<Self>> {
-        found.displaced.or(found.of_decoded_path)?;
+        found.displaced.or(found.of_decoded_path).or(found.host_wide)?;
 
-        let mut guards = Vec::new();
+        let mut guards = Vec::from_iter(found.host_wide.map(|route| route.filters.clone()));
         let mut redirects_to_https = false;
         for route in found.displaced.into_iter().chain(found.of_decoded_path) {
             redirects_to_https |= !info.https && table.redirects_to_https(info.host, route);

@@ -273,11 +273,6 @@ impl Definitions<'_> {
         let address = Url::parse(meta::text(settings, &["address"]));
         let address = address.map_err(|error| format!("has an invalid address: {error}"))?;
         let host = address.host_str().unwrap_or_default();
-        if address.scheme() == "https" && settings["tls"]["insecureSkipVerify"] != true {
-            return Err(
-                "has an https address, whose certificate the ingress cannot verify".to_owned()
-            );
-        }
 
         let own = self.project.services.iter().find(|(name, service)| {
             let aliases = service.networks.values().flat_map(|network| &network.aliases);

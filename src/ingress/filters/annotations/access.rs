@@ -6,11 +6,11 @@ use std::time::Duration;
 use http::Method;
 
 use super::error::AnnotationError;
-use super::reader::{Reader, parse_choice, parse_number, split_list};
+use super::reader::{AUTH_URL_CA, Reader, format_denial, parse_choice, parse_number, split_list};
 use super::snippets::Snippets;
 use crate::ingress::filters::access::{AccessControl, AddressRanges};
 use crate::ingress::filters::basic_auth::{BasicAuth, SecretFormat};
-use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth};
+use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth, Trust};
 use crate::ingress::filters::headers;
 use crate::ingress::filters::rate_limit::{LimitId, Rate, RateLimit};
 use crate::ingress::filters::variables::{self, Template, TemplateError};
@@ -104,6 +104,7 @@ fn read_external_auth(
     Some(ExternalAuth {
         ingress: ingress.clone(),
         url,
+        trust: read_trust(reader),
         method: method.unwrap_or(Method::GET),
         sign_in: reader.parse("auth-signin", |url| parse_sign_in(url, parameter)),
         request_redirect: reader.parse("auth-request-redirect", Template::parse),
@@ -111,6 +112,14 @@ fn read_external_auth(
         always_sets_cookies: reader.flag("auth-always-set-cookie"),
         request_headers: Snippets::for_authentication(reader).request_headers,
         relay: None,
+    })
+}
+
+fn read_trust(reader: &mut Reader<'_>) -> Trust {
+    let Some(text) = reader.auth_url_ca else { return Trust::System };
+    Trust::from_pem(text).unwrap_or_else(|| {
+        reader.denials.push(format_denial(AUTH_URL_CA, "it has no certificate in PEM form"));
+        Trust::System
     })
 }
 

@@ -20,7 +20,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use self::error::AnnotationError;
 pub(super) use self::messages::is_absolute_url;
-use self::reader::{PREFIX, Reader};
+use self::reader::{AUTH_URL_CA, PREFIX, Reader};
 pub(super) use self::reader::{parse_size, parse_timeout};
 use self::snippets::Snippets;
 pub(crate) use self::traefik::{
@@ -94,6 +94,8 @@ pub(crate) struct ParsedAnnotations {
     rewrite_target: Option<(String, Target)>,
     request_headers: Vec<(HeaderName, Template)>,
     snippets: Vec<Arc<Snippet>>,
+    /// The access control that ingress-nginx applies to all Ingresses of a host.
+    host_wide: Option<FilterRule>,
 }
 
 /// The Secret that an Ingress names for basic authentication.
@@ -115,7 +117,8 @@ pub(crate) fn server_aliases(ingress: &Ingress) -> Vec<String> {
 fn annotation_cost(ingress: &Ingress) -> usize {
     let mut cost = 0;
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
-        let Some(name) = key.strip_prefix(PREFIX) else { continue };
+        let own = (key == AUTH_URL_CA).then_some(AUTH_URL_CA);
+        let Some(name) = key.strip_prefix(PREFIX).or(own) else { continue };
         cost += value.len() * PARSED_BYTES_PER_BYTE;
         cost += match name {
             "auth-secret" => SECRET_BYTES,
@@ -155,6 +158,9 @@ pub(crate) fn parse_annotations(
     });
 
     parsed.is_denied = !reader.denials.is_empty();
+    if reader.closes_host {
+        parsed.host_wide = Some(FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE));
+    }
     parsed.warnings =
         reader.denials.into_iter().chain(reader.warnings).take(WARNINGS_MAX).collect();
     Ok(parsed)
@@ -218,6 +224,9 @@ fn read_main_ingress(
         rewrite_target: reader.parse("rewrite-target", parse_rewrite),
         request_headers,
         snippets: snippets.filters,
+        host_wide: snippets
+            .of_host
+            .map(|snippet| FilterRule::Snippet(snippet, PathMatch::prefix("/"))),
         ..Default::default()
     }
 }
@@ -503,6 +512,21 @@ impl ParsedAnnotations {
         }
 
         routes
+    }
+
+    /// The routes that carry the access control of a whole host, for the host and its aliases. Their empty
+    /// path matches no request. The table applies their filters to the requests of other routes.
+    pub(crate) fn host_wide_routes(&self, host: &str) -> Vec<(HostMatch, PathMatch, Arc<Filters>)> {
+        let Some(rule) = &self.host_wide else { return Vec::new() };
+        let mut filters = Filters::new(RouteSettings::default(), vec![rule.clone()]);
+        filters.is_host_wide = true;
+        let filters = Arc::new(filters);
+
+        let aliases = if host.is_empty() { &[][..] } else { &self.server_aliases[..] };
+        let names = [host].into_iter().chain(aliases.iter().map(String::as_str));
+        names
+            .map(|name| (HostMatch::ingress(name), PathMatch::Exact("".into()), filters.clone()))
+            .collect()
     }
 
     fn basic_auth(&self) -> Option<&BasicAuth> {

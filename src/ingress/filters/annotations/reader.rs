@@ -8,6 +8,9 @@ use crate::stdx::encoding::duration;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
+/// The annotation with the CA certificates of `auth-url`, in PEM form. They replace those of the host.
+pub(super) const AUTH_URL_CA: &str = "clusterd.io/auth-url-ca";
+
 /// The longest explanation in a warning, which may quote a long value.
 const PROBLEM_CHARACTERS_MAX: usize = 300;
 
@@ -15,9 +18,13 @@ const PROBLEM_CHARACTERS_MAX: usize = 300;
 pub(super) struct Reader<'a> {
     /// By name without the prefix. Values are trimmed.
     pub(super) unread: BTreeMap<&'a str, &'a str>,
+    /// The value of [`AUTH_URL_CA`].
+    pub(super) auth_url_ca: Option<&'a String>,
     pub(super) warnings: Vec<String>,
     /// Why the Ingress must refuse all requests.
     pub(super) denials: Vec<String>,
+    /// Whether a denial concerns an annotation that ingress-nginx applies to the whole host.
+    pub(super) closes_host: bool,
     /// Whether the Ingress is written for Traefik.
     pub(super) is_for_traefik: bool,
 }
@@ -29,8 +36,10 @@ impl<'a> Reader<'a> {
             entries.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim())));
         Self {
             unread: unread.collect(),
+            auth_url_ca: annotations.and_then(|all| all.get(AUTH_URL_CA)),
             warnings: Vec::new(),
             denials: Vec::new(),
+            closes_host: false,
             is_for_traefik: false,
         }
     }
@@ -86,7 +95,12 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn deny(&mut self, name: &str, problem: &str) {
-        self.denials.push(format_denial(&format!("{PREFIX}{name}"), problem));
+        let mut denial = format_denial(&format!("{PREFIX}{name}"), problem);
+        if name == "server-snippet" || name.starts_with("auth-tls-") {
+            self.closes_host = true;
+            denial.push_str(". That includes this namespace's other routes for the same hosts");
+        }
+        self.denials.push(denial);
     }
 }
 

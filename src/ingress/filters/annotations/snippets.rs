@@ -13,6 +13,8 @@ use crate::ingress::filters::variables::Template;
 #[derive(Debug, Default)]
 pub(super) struct Snippets {
     pub(super) filters: Vec<Arc<Snippet>>,
+    /// The `server-snippet`, if it restricts access.
+    pub(super) of_host: Option<Arc<Snippet>>,
     pub(super) request_headers: Vec<(HeaderName, Template)>,
 }
 
@@ -21,6 +23,7 @@ impl Snippets {
     pub(super) fn for_requests(reader: &mut Reader<'_>, settings: &mut RouteSettings) -> Self {
         let mut snippets = Self::default();
         snippets.read(reader, "server-snippet", Context::Server, settings);
+        snippets.of_host = snippets.filters.first().filter(|own| own.restricts_access()).cloned();
         snippets.read(reader, "configuration-snippet", Context::Configuration, settings);
         snippets
     }

@@ -13,7 +13,7 @@ use super::step::PasswordCheck;
 use crate::ingress::filters::FilterRule;
 use crate::ingress::filters::access::{AccessControl, AddressRanges};
 use crate::ingress::filters::basic_auth::{BasicAuth, SecretFormat};
-use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth, Relay};
+use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth, Relay, Trust};
 use crate::ingress::table::ObjectName;
 use crate::ingress::table::budget::SECRET_BYTES;
 use crate::object::{Value, names};
@@ -87,11 +87,6 @@ pub(super) fn forward_auth(
     refuse_other_fields(&spec.other, &["preserveLocationHeader"])?;
     refuse_other_fields(&spec.tls.other, &[])?;
 
-    if spec.address.starts_with("https:") && !spec.tls.insecure_skip_verify {
-        let problem = "has a certificate that cannot be verified: name the Service with http://, or \
-                       set tls.insecureSkipVerify";
-        return Err(MiddlewareError::invalid("address", problem));
-    }
     if spec.address.contains('$') {
         return Err(MiddlewareError::invalid("address", "must have %24 instead of $"));
     }
@@ -104,6 +99,7 @@ pub(super) fn forward_auth(
         // The network policies of the route's namespace apply, also if the Middleware is in another.
         ingress: usage.user.clone(),
         url,
+        trust: if spec.tls.insecure_skip_verify { Trust::Any } else { Trust::System },
         method: Method::GET,
         sign_in: None,
         request_redirect: None,

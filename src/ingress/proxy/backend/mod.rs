@@ -85,14 +85,18 @@ pub(super) enum Destination<'a> {
         tls: Option<&'a BackendTls>,
     },
     /// In their order. `chosen_by` is a namespace, unless the addresses are those of its own pods.
-    Addresses { addresses: &'a [SocketAddr], server_name: &'a str, chosen_by: Option<&'a str> },
+    Addresses {
+        addresses: &'a [SocketAddr],
+        server_name: &'a str,
+        chosen_by: Option<&'a str>,
+        tls: Option<&'a BackendTls>,
+    },
 }
 
 impl<'a> Destination<'a> {
     fn tls(self) -> Option<&'a BackendTls> {
         match self {
-            Self::Service { tls, .. } => tls,
-            Self::Addresses { .. } => None,
+            Self::Service { tls, .. } | Self::Addresses { tls, .. } => tls,
         }
     }
 }
@@ -322,7 +326,7 @@ fn choose_target(
     let endpoints;
     let chosen_by;
     let (addresses, start, declared, server_name) = match destination {
-        Destination::Addresses { addresses, server_name, chosen_by: namespace } => {
+        Destination::Addresses { addresses, server_name, chosen_by: namespace, .. } => {
             chosen_by = namespace.map(NamespaceId::of);
             (addresses, 0, BackendProtocol::Http, Some(server_name))
         }

@@ -14,6 +14,7 @@ use super::{AddressGuard, BackendRequest, Destination, Pool, forward};
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
 use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::request_body::RequestBody;
+use crate::ingress::table::BackendTls;
 
 /// A longer response body is not read to its end, and its connection is closed instead of reused.
 const BODY_BYTES_MAX: usize = 64 * 1024;
@@ -40,13 +41,14 @@ impl SubrequestClient {
     }
 
     /// Sends a request with an absolute URI to the first of `addresses` that works, and returns the response
-    /// with the start of its body. The server's certificate is not verified. `chosen_by` is the namespace
-    /// that chose the addresses, unless they are those of its own pods.
+    /// with the start of its body. `tls` says how to verify the server's certificate. `chosen_by` is the
+    /// namespace that chose the addresses, unless they are those of its own pods.
     pub(crate) async fn send(
         &self,
         request: Request<()>,
         addresses: &[SocketAddr],
         chosen_by: Option<&str>,
+        tls: Option<&BackendTls>,
         timeout: Duration,
     ) -> Result<Response<Bytes>, SubrequestError> {
         let (mut head, ()) = request.into_parts();
@@ -61,7 +63,7 @@ impl SubrequestClient {
             ..RouteSettings::default()
         };
         let destination =
-            Destination::Addresses { addresses, server_name: authority.host(), chosen_by };
+            Destination::Addresses { addresses, server_name: authority.host(), chosen_by, tls };
 
         let body = RequestBody::Complete(Bytes::new());
         let mut request =

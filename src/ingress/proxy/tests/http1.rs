@@ -294,7 +294,7 @@ async fn subrequests_reuse_their_connection() {
         for _ in 0..2 {
             let request = http::Request::get("http://auth:81/check?x").body(()).unwrap();
             let response = client
-                .send(request, &[server.address], None, Duration::from_secs(60))
+                .send(request, &[server.address], None, None, Duration::from_secs(60))
                 .await
                 .unwrap();
             assert!(response.status() == 401 && response.headers()["x-user"] == "none");
