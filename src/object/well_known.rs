@@ -130,6 +130,11 @@ pub(crate) mod annotation {
     /// With "true", a route keeps no access control or redirect on requests that Traefik would not give to
     /// it.
     pub(crate) const STRICT_TRAEFIK: &str = "clusterd.io/strict-traefik";
+    /// On an Ingress for Traefik: the names of its Middlewares, separated by commas.
+    pub(crate) const TRAEFIK_MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
+    /// On an Ingress for Traefik: the names of its entry points, separated by commas.
+    pub(crate) const TRAEFIK_ENTRY_POINTS: &str =
+        "traefik.ingress.kubernetes.io/router.entrypoints";
     /// The prefix of the annotations that hold the state of an ACME order.
     pub(crate) const ACME_ORDER_PREFIX: &str = "acme.clusterd.io/";
     pub(crate) const CERT_MANAGER_ISSUERS: [&str; 2] =

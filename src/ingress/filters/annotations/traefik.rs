@@ -9,22 +9,25 @@ use crate::ingress::filters::RouteSettings;
 use crate::ingress::table::{
     CHALLENGE_PATH, EntryPoints, Listener, PathMatch, Priority, TraefikMatch,
 };
-use crate::object::well_known::annotation::INGRESS_CLASS;
 pub(crate) use crate::object::well_known::annotation::STRICT_TRAEFIK;
+use crate::object::well_known::annotation::{
+    INGRESS_CLASS, TRAEFIK_ENTRY_POINTS, TRAEFIK_MIDDLEWARES,
+};
 use crate::reconcile::Object;
 use crate::stdx::budget::Charge;
 use crate::stdx::regex::Error as RegexError;
 
 const PREFIX: &str = "traefik.ingress.kubernetes.io/";
-const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
-const ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 const TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
 
 type Annotations = BTreeMap<String, String>;
 
 /// Returns the list of Middlewares that an Ingress names.
 pub(crate) fn middleware_names(annotations: Option<&Annotations>) -> Option<&str> {
-    annotations?.get(MIDDLEWARES).map(|names| names.trim()).filter(|names| !names.is_empty())
+    annotations?
+        .get(TRAEFIK_MIDDLEWARES)
+        .map(|names| names.trim())
+        .filter(|names| !names.is_empty())
 }
 
 /// Returns Traefik's annotations by name without the prefix. The names are in lower case, which it ignores.
@@ -124,7 +127,7 @@ impl TraefikRouter {
                 self.entry_points = EntryPoints::of(&known);
                 if parse_entry_points(value).is_none() {
                     warnings.push(format!(
-                        "The annotation {ENTRY_POINTS} has an entry point that is not served \
+                        "The annotation {TRAEFIK_ENTRY_POINTS} has an entry point that is not served \
                          ({value:.100}): use web or websecure"
                     ));
                 }
@@ -194,8 +197,8 @@ pub(super) fn is_of_router(key: &str) -> bool {
 /// Whether an annotation with this value takes effect in any class.
 pub(super) fn is_supported(key: &str, value: &str) -> bool {
     match key {
-        MIDDLEWARES => true,
-        ENTRY_POINTS => parse_entry_points(value).is_some(),
+        TRAEFIK_MIDDLEWARES => true,
+        TRAEFIK_ENTRY_POINTS => parse_entry_points(value).is_some(),
         TLS => matches!(value.trim(), "true" | "false"),
         _ => false,
     }
@@ -207,7 +210,7 @@ pub(super) fn only_listener(annotations: &Annotations) -> Option<Listener> {
         return Some(Listener::HTTPS);
     }
 
-    let listeners = parse_entry_points(annotations.get(ENTRY_POINTS)?)?;
+    let listeners = parse_entry_points(annotations.get(TRAEFIK_ENTRY_POINTS)?)?;
     listeners.first().copied().filter(|first| listeners.iter().all(|other| other == first))
 }
 

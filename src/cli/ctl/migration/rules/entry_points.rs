@@ -12,14 +12,14 @@ use crate::model::migration::Inventory;
 use crate::model::migration::Verdict::NeedsStep;
 use crate::object::schema::decode::yaml_documents;
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::object::well_known::annotation::INGRESS_CLASS;
+use crate::object::well_known::annotation::{
+    INGRESS_CLASS, TRAEFIK_ENTRY_POINTS, TRAEFIK_MIDDLEWARES,
+};
 use crate::object::{Value, helm, meta};
 
 const NAME: &str = "traefik";
 /// The entry points that the built-in ingress serves.
 const SERVED: [&str; 2] = ["web", "websecure"];
-const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
-const ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 
 const ADD_TO_SOURCE: &str = "The export names them in the route. Add them to your own manifests \
                              too (docs/guides/migration.md#traefiks-settings).";
@@ -134,12 +134,13 @@ impl EntryPoints {
             return Vec::new();
         }
 
-        let own = Vec::from_iter(split(annotation(MIDDLEWARES)));
-        let mut added = self.middlewares_of(&Vec::from_iter(split(annotation(ENTRY_POINTS))));
+        let own = Vec::from_iter(split(annotation(TRAEFIK_MIDDLEWARES)));
+        let mut added =
+            self.middlewares_of(&Vec::from_iter(split(annotation(TRAEFIK_ENTRY_POINTS))));
         added.retain(|name| !own.contains(&name.as_str()));
         if !added.is_empty() {
             let all = Vec::from_iter(added.iter().map(String::as_str).chain(own)).join(",");
-            meta::set(ingress, &["metadata", "annotations", MIDDLEWARES], all.as_str());
+            meta::set(ingress, &["metadata", "annotations", TRAEFIK_MIDDLEWARES], all.as_str());
         }
         added
     }
@@ -207,10 +208,12 @@ mod tests {
     #[test]
     fn an_ingress_gets_the_middlewares_of_its_entry_points_first() {
         let middlewares = |values: &str, entry_points: &str| {
-            let annotations = json!({MIDDLEWARES: "own@file", ENTRY_POINTS: entry_points});
+            let annotations =
+                json!({TRAEFIK_MIDDLEWARES: "own@file", TRAEFIK_ENTRY_POINTS: entry_points});
             let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
                 "metadata": {"name": "web", "annotations": annotations}});
-            protected(values, ingress).object["metadata"]["annotations"][MIDDLEWARES].clone()
+            protected(values, ingress).object["metadata"]["annotations"][TRAEFIK_MIDDLEWARES]
+                .clone()
         };
 
         for values in [
