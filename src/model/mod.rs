@@ -19,6 +19,7 @@
 
 pub(crate) mod alerting;
 pub(crate) mod attachment;
+pub(crate) mod closed_ports;
 pub(crate) mod cluster_identity;
 pub(crate) mod cluster_time_zone;
 pub(crate) mod confinement;

@@ -8,6 +8,8 @@ use crate::stdx::net::ip::{Family, from_octets};
 
 /// The conntrack mark bit set on connections to a Service.
 pub const SERVICE_MARK: u32 = 1 << 21;
+/// The conntrack mark bit set on connections from outside the cluster to a pod's address or a cluster IP.
+pub(super) const UNPUBLISHED_MARK: u32 = 1 << 23;
 
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;

@@ -8,7 +8,7 @@
 //! | `policy` | NetworkPolicies and confinement; `controllers::network_policy` resolves their peers |
 //! | `own_addresses` | the host's addresses that the Node's status does not list, and Docker's networks |
 //! | `floating` | the election of floating addresses |
-//! | `upkeep`, `health_checks`, `firewall` | repairs of the host, probes, and the reading of others' rules |
+//! | `upkeep`, `health_checks`, `firewall` | repairs of the host, probes, and the host's firewall |
 //! | `conntrack_table` | the size and the timeouts of the kernel's connection tracking table |
 //! | `rehearsal` | the confinement of a rehearsed restore |
 //! | [`nft`], [`netlink`], `conntrack` | the kernel's protocols |
@@ -39,6 +39,9 @@
 //! While the cluster has a NetworkPolicy or a confined namespace, the table `ip clusterd-policy` filters pod
 //! traffic after DNAT and before masquerading (`policy`).
 //!
+//! The table `ip clusterd-firewall` applies the host's input rules to published ports, and closes the VXLAN
+//! port to everything but the nodes (`firewall`).
+//!
 //! With `--pod-network cni`, plug-ins create the pods' interfaces and the routes between nodes (`cni`).
 //!
 //! IPv6 takes the same path, with /128 addresses and `ip6` tables. A dual-stack node sets up each part once
@@ -59,8 +62,8 @@
 //! # Host resources
 //!
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
-//! with protocol 201, and in each family the tables `clusterd` and `clusterd-policy` and three labelled rules
-//! in iptables' DOCKER-USER or FORWARD chain.
+//! with protocol 201, and in each family the tables `clusterd`, `clusterd-firewall` and `clusterd-policy` and
+//! four labelled rules in iptables' FORWARD chain.
 //! Floating addresses (`floating`) are on the host's own interfaces, with a label.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
@@ -108,7 +111,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::interfaces::node::SharedPodNetwork;
-use crate::reconcile::Informers;
+use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -116,6 +119,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 use cni::CniNetwork;
 use dns::pods::PodResolvers;
+use firewall::gate::{self, Gate};
 use netlink::{Notifications, Socket};
 use nft::NFTABLES_GROUP;
 use options::PodNetworkBackend;
@@ -159,6 +163,7 @@ impl Network {
         let KernelState { pods, proxy, route_sources } =
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
+        let gate = Gate::start(&config, informers, tasks).await?;
         let repairs = Repairs::start(&config, tasks, clock.clone());
         conntrack_table::start(config.conntrack, repairs.clone(), tasks);
         health_checks::start(
@@ -193,6 +198,8 @@ impl Network {
         let port = proxy.port()?;
         notifications.ignore_port(port);
         let proxy = Arc::new(Mutex::new(proxy));
+        let client = config.client.clone();
+        let recorder = Recorder::new(client, clock.clone(), tasks, "clusterd", &config.node_name);
         let dns = config.has_dns.then(|| dns::start(&config, resolvers, informers, tasks, clock));
 
         let health = HealthChecks::for_node(tasks, &config);
@@ -207,11 +214,12 @@ impl Network {
             dns.transpose()?,
             pods.clone(),
             health,
+            recorder,
         ));
         let dirty = sync.dirty_services();
         let ready = sync.ready();
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
-        monitor_rules(notifications, port, families, proxy, dirty, tasks);
+        monitor_rules(notifications, OwnRules { port, families, proxy, dirty, gate }, tasks);
 
         start_routes(config, &pods, route_sources, subnet_tx, repairs, informers, tasks)?;
         Ok(Self { pods, cni, ready })
@@ -336,18 +344,21 @@ fn prepare_host(
     Ok(sources)
 }
 
-fn monitor_rules(
-    notifications: Notifications,
+/// What restores clusterd's nftables rules.
+#[derive(Clone)]
+struct OwnRules {
+    /// The netlink port of the proxy's own transactions.
     port: u32,
     families: DualStack<Family>,
     proxy: Arc<Mutex<Proxy>>,
     dirty: Arc<DirtyServices>,
-    tasks: &Tasks,
-) {
+    gate: Arc<Gate>,
+}
+
+fn monitor_rules(notifications: Notifications, rules: OwnRules, tasks: &Tasks) {
     let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
     tasks.spawn("nftables monitor", RESTART, move |stop| {
-        let notifications = notifications.clone();
-        restore_rules_on_change(notifications, port, families, proxy.clone(), dirty.clone(), stop)
+        restore_rules_on_change(notifications.clone(), rules.clone(), stop)
     });
 }
 
@@ -355,12 +366,11 @@ fn monitor_rules(
 /// DOCKER-USER chain.
 async fn restore_rules_on_change(
     notifications: Arc<tokio::sync::Mutex<Notifications>>,
-    own_port: u32,
-    families: DualStack<Family>,
-    proxy: Arc<Mutex<Proxy>>,
-    dirty: Arc<DirtyServices>,
+    rules: OwnRules,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
+    let OwnRules { port: own_port, families, proxy, dirty, gate } = rules;
+
     // The socket's mutex is uncontended. It lets the socket outlive restarts of this task, so that no
     // nftables notification is lost.
     let mut notifications = notifications.lock().await;
@@ -374,6 +384,9 @@ async fn restore_rules_on_change(
                     let table = nft::table_name(message.payload);
                     proxy_changed |= table == Some(nft::TABLE);
                     docker_changed |= table == Some(docker_user::TABLE);
+                    if table.is_some_and(firewall::affects_gate) {
+                        gate.wake();
+                    }
                 },
                 // Notifications were lost, so anything may have changed.
                 None => proxy_changed = true,
@@ -383,6 +396,12 @@ async fn restore_rules_on_change(
 
         if proxy_changed {
             notifications.discard_queued();
+            // First, so that a reload of the firewall does not open the published ports for a moment. If it
+            // fails, the gate's own task reports that.
+            if gate.update().await.is_err() {
+                gate.wake();
+            }
+
             let proxy = proxy.clone();
             spawn_blocking(move || proxy.lock().request_resync()).await?;
             dirty.wake();
@@ -405,6 +424,7 @@ pub fn inventory() -> anyhow::Result<Vec<String>> {
 fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     let mut found = host::inventory(&mut Links::open()?)?;
     found.extend(proxy::inventory()?);
+    found.extend(gate::inventory()?);
     found.extend(policy::inventory()?);
     found.extend(cni::inventory()?);
     found.extend(rehearsal::inventory()?);
@@ -431,6 +451,7 @@ fn uninstall_blocking() -> anyhow::Result<()> {
     cni::remove()?;
     rehearsal::remove()?;
     proxy::remove_tables()?;
+    gate::remove()?;
     Ok(())
 }
 

@@ -88,7 +88,7 @@ impl OwnAddresses {
 }
 
 /// Returns whether a link has a name that Docker gives its bridges. `br-lan` is not one of them.
-fn is_docker_bridge(name: &str) -> bool {
+pub(super) fn is_docker_bridge(name: &str) -> bool {
     let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
     matches!(name, "docker0" | "docker_gwbridge")
         || name.strip_prefix("br-").is_some_and(is_network_id)
@@ -110,7 +110,8 @@ pub(super) async fn start(
     let client = config.client.clone();
     let published = addresses.clone();
     tasks.spawn_loop("host address reports", RESTART, move || {
-        publish(node.clone(), client.clone(), published.clone())
+        let text_of = OwnAddresses::annotation_for;
+        keep_annotation(node.clone(), client.clone(), ANNOTATION, published.clone(), text_of)
     });
     Ok(addresses)
 }
@@ -137,23 +138,26 @@ async fn follow(
     }
 }
 
-async fn publish(
+/// Keeps the annotation `key` of this host's Node at the text that `text_of` makes of the latest value.
+pub(super) async fn keep_annotation<T: Send + Sync>(
     own_node: Informer<Node>,
     client: SharedClient,
-    mut addresses: watch::Receiver<OwnAddresses>,
+    key: &'static str,
+    mut values: watch::Receiver<T>,
+    text_of: fn(&T, &Node) -> Option<String>,
 ) -> anyhow::Result<()> {
     let mut node_changes = own_node.changes();
     let mut retry = Retry::new(RETRY);
 
     loop {
         if let Some(node) = own_node.list("").pop() {
-            let wanted = addresses.borrow_and_update().annotation_for(&node);
-            if node.annotation(ANNOTATION) != wanted.as_deref() {
-                let patch = json!({"metadata": {"annotations": {ANNOTATION: wanted}}});
+            let wanted = text_of(&values.borrow_and_update(), &node);
+            if node.annotation(key) != wanted.as_deref() {
+                let patch = json!({"metadata": {"annotations": {key: wanted}}});
                 let options = WriteOptions::default();
                 let written = client.patch(&node.target(), PatchKind::Merge, patch, &options).await;
                 if let Err(error) = written {
-                    tracing::debug!(%error, "failed to report the host's other addresses");
+                    tracing::debug!(%error, key, "failed to annotate this host's Node");
                     retry.sleep().await;
                     continue;
                 }
@@ -163,7 +167,7 @@ async fn publish(
 
         tokio::select! {
             changed = node_changes.changed() => changed?,
-            Ok(()) = addresses.changed() => {}
+            Ok(()) = values.changed() => {}
         }
     }
 }

@@ -75,7 +75,7 @@ impl Firewall {
                 _ if has_public_address && is_api_or_kubelet(&dropped.packet, needs) => {
                     vec![self.open_to_private_range(dropped)]
                 }
-                _ => vec![self.open_port(dropped)],
+                _ => vec![self.open_port(dropped, dropped.packet.port)],
             };
             for command in needed {
                 if !commands.contains(&command) {
@@ -84,9 +84,7 @@ impl Firewall {
             }
         }
 
-        if *self == Self::Firewalld {
-            commands.push("firewall-cmd --reload".to_owned());
-        }
+        commands.extend(self.reload_command());
 
         // The log has all commands on one line, where a comment would swallow those after it.
         let comments: Vec<_> =
@@ -145,7 +143,7 @@ impl Firewall {
     fn open_to_private_range(&self, dropped: &DroppedPacket) -> String {
         match private_range(dropped.packet.destination) {
             Some(range) => self.open_port_to(dropped, range),
-            None => self.open_port(dropped),
+            None => self.open_port(dropped, dropped.packet.port),
         }
     }
 
@@ -177,8 +175,13 @@ impl Firewall {
         }
     }
 
-    fn open_port(&self, dropped: &DroppedPacket) -> String {
-        let port = dropped.packet.port;
+    /// Returns the command that puts the other commands into effect, if they need one.
+    pub(super) fn reload_command(&self) -> Option<String> {
+        (*self == Self::Firewalld).then(|| "firewall-cmd --reload".to_owned())
+    }
+
+    /// Returns the command that opens a port to all clients.
+    pub(super) fn open_port(&self, dropped: &DroppedPacket, port: impl fmt::Display) -> String {
         let protocol = dropped.packet.protocol_name();
         let chain = &dropped.chain;
 

@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
+use super::bounds::{Bounds, Field, Rule};
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, Verdict};
 use super::xtables;
-use crate::net::conntrack::SERVICE_MARK;
-use crate::stdx::net::ip::IpCidr;
+use crate::net::conntrack::{SERVICE_MARK, UNPUBLISHED_MARK};
+use crate::stdx::net::ip::{IpCidr, to_number};
 
 /// Returns the rules of each chain in `listing` that match the packet.
 pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
@@ -21,6 +22,60 @@ pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
         }
     }
     chains
+}
+
+/// Returns the rules of one chain in `listing`.
+pub(super) fn rules_of<'a>(listing: &'a str, chain: &str) -> Vec<Rule<'a>> {
+    let prefix = format!("-A {chain} ");
+    let mut rules = Vec::new();
+
+    for line in listing.lines().filter_map(|line| line.strip_prefix(&prefix)) {
+        let words = split_words(line);
+        let bounds = bounds_of(&words);
+        let run = Box::new(move |packet: &Packet| match_rule(&words, packet));
+        rules.push(Rule { bounds, run });
+    }
+    rules
+}
+
+fn bounds_of(words: &[&str]) -> Bounds {
+    let mut bounds = Bounds::default();
+    for (&option, &value) in words.iter().zip(words.iter().skip(1)) {
+        match option {
+            "-i" => bounds.names_link = true,
+            "-s" | "-d" => {
+                let field = if option == "-s" { Field::Source } else { Field::Destination };
+                if let Ok(range) = value.parse::<IpCidr>() {
+                    bounds.add(field, to_number(range.base()), to_number(range.last()));
+                }
+            }
+            "--dport" | "--dports" => {
+                for (first, last) in port_ranges(value) {
+                    bounds.add(Field::Port, first.into(), last.into());
+                }
+            }
+            _ => {}
+        }
+    }
+    bounds
+}
+
+/// Parses a list such as `22,50:60`.
+fn port_ranges(list: &str) -> impl Iterator<Item = (u16, u16)> {
+    list.split(',').filter_map(|range| {
+        let (first, last) = range.split_once(':').unwrap_or((range, range));
+        first.parse::<u16>().ok().zip(last.parse::<u16>().ok())
+    })
+}
+
+/// Compares the connection's mark with a value such as `0x0/0x800000`. Only our own bits are simulated.
+fn has_mark(text: &str, packet: &Packet) -> Option<bool> {
+    let number = |text: &str| u32::from_str_radix(text.trim_start_matches("0x"), 16).ok();
+    let (value, mask) = text.split_once('/')?;
+    let mask = number(mask)?;
+
+    let is_ours = mask & !(SERVICE_MARK | UNPUBLISHED_MARK) == 0;
+    is_ours.then_some(xtables::connection_mark(packet) & mask == number(value)?)
 }
 
 /// Splits at spaces outside of double quotes.
@@ -58,7 +113,15 @@ fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
             return Some(MatchedRule { verdict, certain });
         }
 
-        match matches_option(option, value, packet) {
+        let outcome = match option {
+            // The simulated packet has only the flag SYN.
+            "--tcp-flags" => {
+                let examined = if value.contains("SYN") { "SYN" } else { "NONE" };
+                words.next().map(|expected| expected == examined)
+            }
+            _ => matches_option(option, value, packet),
+        };
+        match outcome {
             Some(matches) if matches == inverted => return None,
             Some(_) => {}
             None => certain = false,
@@ -74,16 +137,12 @@ fn matches_option(option: &str, value: &str, packet: &Packet) -> Option<bool> {
     let has_link =
         |name: &str| value.strip_suffix('+').map_or(name == value, |p| name.starts_with(p));
     let has_word = |word: &str| value.split(',').any(|listed| listed == word);
-    let has_port = |port: u16| {
-        value.split(',').any(|range| {
-            let (first, last) = range.split_once(':').unwrap_or((range, range));
-            let bounds = first.parse::<u16>().ok().zip(last.parse().ok());
-            bounds.is_some_and(|(first, last)| (first..=last).contains(&port))
-        })
-    };
+    let has_port =
+        |port: u16| port_ranges(value).any(|(first, last)| (first..=last).contains(&port));
 
     Some(match option {
-        "-m" | "--comment" => true,
+        // A rate limit is assumed not to be exceeded.
+        "-m" | "--comment" | "--limit" | "--limit-burst" => true,
         "-s" => has_address(packet.source)?,
         "-d" => has_address(packet.destination)?,
         "-i" => has_link(&packet.input.name),
@@ -93,9 +152,7 @@ fn matches_option(option: &str, value: &str, packet: &Packet) -> Option<bool> {
         "--dport" | "--dports" => has_port(packet.port),
         "--state" | "--ctstate" => has_word("NEW") || (packet.translated && has_word("DNAT")),
         "--dst-type" => has_word(if packet.output.is_some() { "UNICAST" } else { "LOCAL" }),
-        "--mark" if value == format!("{SERVICE_MARK:#x}/{SERVICE_MARK:#x}") => {
-            packet.translated || packet.is_marked
-        }
+        "--mark" => has_mark(value, packet)?,
         _ => return None,
     })
 }
@@ -125,7 +182,10 @@ mod tests {
             ("-p tcp -m tcp --dport 53", None),
             ("-m conntrack --ctstate RELATED,ESTABLISHED", None),
             (r#"-m comment --comment "not \" -j DROP""#, Some(true)),
-            ("-m limit --limit 3/min", Some(false)),
+            ("-m limit --limit 3/min", Some(true)),
+            ("-m connmark --mark 0x0/0x800000", Some(true)),
+            ("-m connmark --mark 0x200000/0xa00000", None),
+            ("-m mark --mark 0x1/0x1", Some(false)),
         ] {
             let found = matched_rules(&format!("-A INPUT {rule} -j ACCEPT"), &packet);
             let expected = certain.map(|certain| MatchedRule { verdict: Verdict::Accept, certain });

@@ -1,13 +1,20 @@
-//! Finds host firewall rules that drop the cluster's traffic, and the commands that allow it.
+//! Reads the host's firewall, and never changes it.
 //!
-//! The kernel's ruleset is evaluated for one simulated packet of each kind of traffic. The result
-//! therefore does not depend on which program wrote the rules, or on how the user has allowed the
-//! traffic. Nothing is sent and nothing is changed.
+//! [`inspect`] finds the rules that drop the cluster's traffic, and the commands that allow it. The kernel's
+//! ruleset is evaluated for one simulated packet of each kind of traffic. The result therefore does not
+//! depend on which program wrote the rules, or on how the user has allowed the traffic.
+//!
+//! `gate` applies the same rules to published ports, in a table of our own.
 
+mod bounds;
+pub(crate) mod closed_ports;
 mod commands;
+pub(super) mod gate;
+mod gate_rules;
 mod legacy;
 pub(crate) mod listeners;
 mod local_routes;
+mod mirror;
 mod nftables;
 mod packet;
 mod pod_view;
@@ -27,9 +34,13 @@ use super::podnet::links::Links;
 use crate::stdx::net::ip::{DualStack, Family, IpCidr};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
+use bounds::Rule;
 use commands::{DroppedPacket, Firewall};
 use packet::{HOOK_FORWARD, MatchedRule, MatchedRules, Packet, Traversal, Verdict};
 use traffic::{Traffic, required_traffic};
+
+const OWN_TABLES: [&str; 5] =
+    [nft::TABLE, nft::CNI_TABLE, gate::TABLE, super::policy::TABLE, super::rehearsal::TABLE];
 
 /// The addresses and ports that a node uses.
 #[derive(Clone, Debug)]
@@ -114,7 +125,13 @@ pub(crate) async fn log_findings(requirements: Requirements) {
     }
 }
 
+/// Returns whether a change of the nftables table with this name calls for an update of the gate.
+pub(super) fn affects_gate(table: &str) -> bool {
+    table == gate::TABLE || !OWN_TABLES.contains(&table)
+}
+
 /// A chain that is attached to a netfilter hook.
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct BaseChain {
     name: String,
     hook: u32,
@@ -126,39 +143,46 @@ struct FilterTable {
     family: Family,
     firewall: Firewall,
     base_chains: Vec<BaseChain>,
-    matched_rules: Box<dyn Fn(&Packet) -> MatchedRules + Send>,
-    /// The chain to which the node will add its rules for routed traffic, if it has not yet done so.
-    pending_accept_chain: Option<&'static str>,
+    rules: Rules,
+    /// Whether the node has yet to add its rules for routed traffic to the FORWARD chain.
+    lacks_own_rules: bool,
+}
+
+enum Rules {
+    Nftables(nftables::Table),
+    /// The output of `iptables-legacy -S`.
+    Legacy(String),
+}
+
+impl Rules {
+    fn matching(&self, packet: &Packet) -> MatchedRules {
+        match self {
+            Self::Nftables(table) => table.matched_rules(packet),
+            Self::Legacy(listing) => legacy::matched_rules(listing, packet),
+        }
+    }
+
+    fn of_chain(&self, chain: &str, family: Family) -> Vec<Rule<'_>> {
+        match self {
+            Self::Nftables(table) => table.rules_of(chain, family),
+            Self::Legacy(listing) => legacy::rules_of(listing, chain),
+        }
+    }
 }
 
 fn read_filter_tables(family: Family) -> anyhow::Result<Vec<FilterTable>> {
     let mut socket = Socket::open()?;
     let mut tables = Vec::new();
     for id in ruleset::active_tables(&mut socket)? {
-        let is_ours = [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE, super::rehearsal::TABLE]
-            .map(|name| TableId::of(family, name))
-            .contains(&id);
+        let is_ours = OWN_TABLES.contains(&id.name.as_str());
         if [nft::family_number(family), FAMILY_INET].contains(&id.family) && !is_ours {
             tables.push(read_nftables_table(&mut socket, family, &id)?);
         }
     }
 
     if let Some(listing) = docker_user::list_legacy_rules(family)? {
-        let base_chain = |(name, hook): (&str, u32)| BaseChain {
-            name: name.to_owned(),
-            hook,
-            drops_by_default: listing.lines().any(|line| line == format!("-P {name} DROP")),
-        };
-        let has_chain = |name: &str| listing.lines().any(|line| line == format!("-N {name}"));
-        tables.push(FilterTable {
-            family,
-            firewall: identify_iptables_frontend(docker_user::legacy_program(family), has_chain),
-            base_chains: [("INPUT", packet::HOOK_INPUT), ("FORWARD", HOOK_FORWARD)]
-                .map(base_chain)
-                .into(),
-            pending_accept_chain: docker_user::pending_legacy_chain(family, &listing),
-            matched_rules: Box::new(move |packet| legacy::matched_rules(&listing, packet)),
-        });
+        let lacks_own_rules = docker_user::lacks_legacy_rules(family, &listing);
+        tables.push(FilterTable::of_legacy(family, listing, lacks_own_rules));
     }
 
     Ok(tables)
@@ -193,12 +217,8 @@ fn read_nftables_table(
         family,
         firewall,
         base_chains,
-        pending_accept_chain: if is_filter {
-            docker_user::pending_nft_chain(socket, family)?
-        } else {
-            None
-        },
-        matched_rules: Box::new(move |packet| table.matched_rules(packet)),
+        lacks_own_rules: is_filter && docker_user::lacks_nft_rules(socket, family)?,
+        rules: Rules::Nftables(table),
     })
 }
 
@@ -221,6 +241,22 @@ fn firewalld_zone(chain: &str) -> Option<&str> {
 }
 
 impl FilterTable {
+    fn of_legacy(family: Family, listing: String, lacks_own_rules: bool) -> Self {
+        let has_line = |wanted: String| listing.lines().any(|line| line == wanted);
+        let has_chain = |name: &str| has_line(format!("-N {name}"));
+        let firewall = identify_iptables_frontend(docker_user::legacy_program(family), has_chain);
+
+        let hooks = [("INPUT", packet::HOOK_INPUT), ("FORWARD", HOOK_FORWARD)];
+        let base_chains = hooks.map(|(name, hook)| BaseChain {
+            name: name.to_owned(),
+            hook,
+            drops_by_default: has_line(format!("-P {name} DROP")),
+        });
+
+        let rules = Rules::Legacy(listing);
+        Self { family, firewall, base_chains: base_chains.into(), rules, lacks_own_rules }
+    }
+
     fn evaluate(
         &self,
         traffic: &[&Traffic],
@@ -253,24 +289,31 @@ impl FilterTable {
 
     /// Returns one entry for each base chain that drops the packet.
     fn find_drops(&self, packet: &Packet) -> Vec<DroppedPacket> {
-        let mut rules = (self.matched_rules)(packet);
-        if let Some(chain) = self.pending_accept_chain.filter(|_| packet.hook() == HOOK_FORWARD) {
-            let accept = MatchedRule { verdict: Verdict::Accept, certain: true };
-            rules.insert(chain.to_owned(), vec![accept]);
+        let mut rules = self.rules.matching(packet);
+        if self.lacks_own_rules && packet.hook() == HOOK_FORWARD {
+            let forward = rules.entry(docker_user::FORWARD.to_owned()).or_default();
+            let to_docker_user = Verdict::Jump(docker_user::DOCKER_USER.to_owned());
+            forward.retain(|rule| rule.verdict == to_docker_user);
+            forward.push(MatchedRule { verdict: Verdict::Accept, certain: true });
         }
 
-        let mut drops = Vec::new();
-        for chain in self.base_chains.iter().filter(|chain| chain.hook == packet.hook()) {
-            let mut traversal = Traversal::new(&rules);
-            if traversal.is_dropped(&chain.name, chain.drops_by_default) {
-                let zone = traversal.visited.iter().find_map(|chain| firewalld_zone(chain));
-                drops.push(DroppedPacket {
-                    packet: packet.clone(),
-                    chain: chain.name.clone(),
-                    zone: zone.map(str::to_owned),
-                });
-            }
-        }
-        drops
+        drops_of(&rules, &self.base_chains, packet)
     }
+}
+
+/// Returns one entry for each base chain in which the matched rules drop the packet.
+fn drops_of(rules: &MatchedRules, chains: &[BaseChain], packet: &Packet) -> Vec<DroppedPacket> {
+    let mut drops = Vec::new();
+    for chain in chains.iter().filter(|chain| chain.hook == packet.hook()) {
+        let mut traversal = Traversal::new(rules);
+        if traversal.is_dropped(&chain.name, chain.drops_by_default) {
+            let zone = traversal.visited.iter().find_map(|chain| firewalld_zone(chain));
+            drops.push(DroppedPacket {
+                packet: packet.clone(),
+                chain: chain.name.clone(),
+                zone: zone.map(str::to_owned),
+            });
+        }
+    }
+    drops
 }

@@ -3,11 +3,14 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use super::bounds::{Bounds, Field, Rule};
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, TCP, Verdict};
 use super::xtables;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::family_number;
 use crate::net::nft::ruleset::{Chains, Element, Expression, TableId, nested_verdict};
+use crate::stdx::net::ip::Family;
+use crate::stdx::sort::StableSort;
 
 /// The size of the verdict register and the four 16-byte data registers.
 const REGISTER_BYTES: usize = 80;
@@ -16,7 +19,7 @@ const INTERFACE_NAME_BYTES: usize = 16;
 /// A table with the sets that its rules refer to.
 pub(super) struct Table {
     pub(super) chains: Chains,
-    sets: BTreeMap<String, Vec<Element>>,
+    sets: BTreeMap<String, Set>,
 }
 
 impl Table {
@@ -28,21 +31,134 @@ impl Table {
         for lookup in expressions.filter(|expression| expression.name == "lookup") {
             let name = lookup.attribute(1).map_or("", |name| name.text());
             if !sets.contains_key(name) {
-                sets.insert(name.to_owned(), id.elements(socket, name)?);
+                sets.insert(name.to_owned(), Set::new(id.elements(socket, name)?));
             }
         }
         Ok(Self { chains, sets })
     }
 
     pub(super) fn matched_rules(&self, packet: &Packet) -> MatchedRules {
-        let run = |rule: &Vec<Expression>| {
-            let registers = [None; REGISTER_BYTES];
-            Evaluation { packet, sets: &self.sets, registers, certain: true }.run(rule)
-        };
-        let chains = self.chains.iter();
-        chains
-            .map(|(name, chain)| (name.clone(), chain.rules.iter().filter_map(&run).collect()))
-            .collect()
+        let mut matched = MatchedRules::new();
+        for (name, chain) in &self.chains {
+            let rules = chain.rules.iter().filter_map(|rule| self.run(rule, packet));
+            matched.insert(name.clone(), rules.collect());
+        }
+        matched
+    }
+
+    pub(super) fn rules_of(&self, chain: &str, family: Family) -> Vec<Rule<'_>> {
+        let mut rules = Vec::new();
+        for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
+            let origins = [None; REGISTER_BYTES];
+            let mut search = BoundSearch { family, origins, bounds: Bounds::default() };
+            for expression in rule {
+                search.step(expression, &self.sets);
+            }
+
+            let run = Box::new(move |packet: &Packet| self.run(rule, packet));
+            rules.push(Rule { bounds: search.bounds, run });
+        }
+        rules
+    }
+
+    fn run(&self, rule: &[Expression], packet: &Packet) -> Option<MatchedRule> {
+        let registers = [None; REGISTER_BYTES];
+        Evaluation { packet, sets: &self.sets, registers, certain: true }.run(rule)
+    }
+}
+
+/// The byte of an address or a port that a byte of a register holds.
+#[derive(Clone, Copy)]
+struct Origin {
+    field: Field,
+    index: usize,
+    mask: u8,
+}
+
+/// Finds the constants with which one rule compares addresses and ports. It may find too many, which is
+/// harmless.
+struct BoundSearch {
+    family: Family,
+    origins: [Option<Origin>; REGISTER_BYTES],
+    bounds: Bounds,
+}
+
+impl BoundSearch {
+    /// Follows one expression. Returns `None` if the expression has an unknown form.
+    fn step(&mut self, expression: &Expression, sets: &BTreeMap<String, Set>) -> Option<()> {
+        let register = |attribute: u16| expression.number(attribute).map(register_offset);
+
+        match expression.name.as_str() {
+            "meta" => self.bounds.names_link |= matches!(expression.number(2)?, 4 | 6),
+            "payload" => {
+                let offset = expression.number(3)? as usize;
+                for index in 0..expression.number(4)? as usize {
+                    let origin = self.origin_of(expression.number(2)?, offset + index);
+                    *self.origins.get_mut(register(1)? + index)? = origin;
+                }
+            }
+            "bitwise" => {
+                for (index, mask) in expression.value(4)?.iter().enumerate() {
+                    let origin = *self.origins.get(register(1)? + index)?;
+                    *self.origins.get_mut(register(2)? + index)? =
+                        origin.map(|origin| Origin { mask: origin.mask & mask, ..origin });
+                }
+            }
+            "cmp" => self.compare(register(1)?, expression.value(3)?),
+            "range" => {
+                self.compare(register(1)?, expression.value(3)?);
+                self.compare(register(1)?, expression.value(4)?);
+            }
+            "lookup" => {
+                for element in &sets.get(expression.attribute(1)?.text())?.elements {
+                    self.compare(register(2)?, &element.key);
+                    self.compare(register(2)?, element.key_end.as_deref().unwrap_or_default());
+                }
+            }
+            "match" => {
+                let name = expression.attribute(1)?;
+                xtables::add_bounds(&mut self.bounds, name.text(), expression.attribute(3)?.value);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// Returns what a byte of the network header (base 1) or of the transport header (base 2) belongs to.
+    fn origin_of(&self, base: u32, offset: usize) -> Option<Origin> {
+        let source = if self.family == Family::V4 { 12 } else { 8 };
+        let places = [
+            (Field::Source, 1, source),
+            (Field::Destination, 1, source + self.family.bytes()),
+            (Field::Port, 2, 2),
+        ];
+
+        places.into_iter().find_map(|(field, header, start)| {
+            let index = offset.checked_sub(start)?;
+            let is_inside = header == base && index < field.bytes(self.family);
+            is_inside.then_some(Origin { field, index, mask: u8::MAX })
+        })
+    }
+
+    /// Records a comparison of the registers from the byte `start` on with a constant.
+    fn compare(&mut self, start: usize, constant: &[u8]) {
+        for field in Field::ALL {
+            let mut value = 0_u128;
+            let mut mask = 0_u128;
+
+            for (origin, byte) in self.origins.iter().skip(start).zip(constant) {
+                if let Some(origin) = origin.filter(|origin| origin.field == field) {
+                    let shift = 8 * (field.bytes(self.family) - 1 - origin.index);
+                    value |= u128::from(byte & origin.mask) << shift;
+                    mask |= u128::from(origin.mask) << shift;
+                }
+            }
+
+            if mask != 0 {
+                let ignored = field.everything(self.family).last & !mask;
+                self.bounds.add(field, value, value | ignored);
+            }
+        }
     }
 }
 
@@ -73,7 +189,7 @@ impl Step {
 /// The state of one rule's evaluation. Its methods return `None` for what is not simulated.
 struct Evaluation<'a> {
     packet: &'a Packet,
-    sets: &'a BTreeMap<String, Vec<Element>>,
+    sets: &'a BTreeMap<String, Set>,
     /// The nftables registers. A byte is `None` if the simulation does not know its value.
     registers: [Option<u8>; REGISTER_BYTES],
     certain: bool,
@@ -107,6 +223,8 @@ impl Evaluation<'_> {
     fn step(&mut self, expression: &Expression) -> Option<Step> {
         match expression.name.as_str() {
             "counter" | "log" | "last" => Some(Step::Continue),
+            // A rate limit is assumed not to be exceeded. The flag 1 stands for `limit rate over`.
+            "limit" => Some(Step::continue_if(expression.number(5).unwrap_or(0) & 1 == 0)),
             "payload" => self.store(expression.number(1)?, &self.payload(expression)?),
             "meta" => self.store(expression.number(1)?, &self.meta(expression.number(2)?)?),
             "ct" => self.conntrack(expression),
@@ -252,8 +370,8 @@ impl Evaluation<'_> {
     }
 
     fn lookup(&mut self, expression: &Expression) -> Option<Step> {
-        let elements = self.sets.get(expression.attribute(1)?.text())?;
-        let length = elements.iter().map(|element| element.key.len()).max().unwrap_or(0);
+        let set = self.sets.get(expression.attribute(1)?.text())?;
+        let length = set.elements.first().map_or(0, |element| element.key.len());
         let Some(key) = self.load(expression.number(2)?, length) else {
             // A verdict map with an unknown key may accept the packet.
             self.certain = false;
@@ -261,7 +379,7 @@ impl Evaluation<'_> {
         };
 
         let inverted = expression.number(5).is_some_and(|flags| flags & 1 != 0);
-        match (find_element(elements, &key), expression.number(3)) {
+        match (set.find(&key), expression.number(3)) {
             (Some(element), Some(0)) => element.verdict.clone().map(Step::from_verdict),
             (Some(element), Some(register)) => self.store(register, &element.value),
             (found, _) => Some(Step::continue_if(found.is_some() != inverted)),
@@ -269,23 +387,47 @@ impl Evaluation<'_> {
     }
 }
 
-/// Returns the element that matches `key`: an equal key, an interval, or the catch-all element.
-fn find_element<'a>(elements: &'a [Element], key: &[u8]) -> Option<&'a Element> {
-    let in_ranges = |first: &[u8], last: &[u8]| {
-        let fields = first.chunks(4).zip(last.chunks(4)).zip(key.chunks(4));
-        fields.into_iter().all(|((first, last), field)| (first..=last).contains(&field))
-    };
+/// The elements of a set or map, prepared for many searches. A block list can have many thousands.
+struct Set {
+    /// Sorted by key. The end of an interval precedes the start of an adjacent one.
+    elements: Vec<Element>,
+    catch_all: Option<Element>,
+    has_intervals: bool,
+    has_concatenated_ranges: bool,
+}
 
-    let mut keyed = elements.iter().filter(|element| !element.key.is_empty());
-    let found = if elements.iter().any(|element| element.ends_interval) {
-        let before = keyed.filter(|element| element.key.as_slice() <= key);
-        let nearest = before.max_by_key(|&element| (&element.key, !element.ends_interval));
-        nearest.filter(|element| !element.ends_interval)
-    } else {
-        keyed.find(|element| {
-            in_ranges(&element.key, element.key_end.as_ref().unwrap_or(&element.key))
-        })
-    };
+impl Set {
+    fn new(mut elements: Vec<Element>) -> Self {
+        let catch_all = elements.iter().find(|element| element.key.is_empty()).cloned();
+        elements.retain(|element| !element.key.is_empty());
+        elements.sort_stable_by_key(|element| (element.key.clone(), !element.ends_interval));
 
-    found.or_else(|| elements.iter().find(|element| element.key.is_empty()))
+        Self {
+            has_intervals: elements.iter().any(|element| element.ends_interval),
+            has_concatenated_ranges: elements.iter().any(|element| element.key_end.is_some()),
+            elements,
+            catch_all,
+        }
+    }
+
+    /// Returns the element that matches `key`: an equal key, an interval, or the catch-all element.
+    fn find(&self, key: &[u8]) -> Option<&Element> {
+        let in_ranges = |first: &[u8], last: &[u8]| {
+            let fields = first.chunks(4).zip(last.chunks(4)).zip(key.chunks(4));
+            fields.into_iter().all(|((first, last), field)| (first..=last).contains(&field))
+        };
+
+        let found = if self.has_concatenated_ranges {
+            self.elements.iter().find(|element| {
+                in_ranges(&element.key, element.key_end.as_ref().unwrap_or(&element.key))
+            })
+        } else {
+            let end = self.elements.partition_point(|element| element.key.as_slice() <= key);
+            self.elements[..end].last().filter(|nearest| match self.has_intervals {
+                true => !nearest.ends_interval,
+                false => nearest.key == key,
+            })
+        };
+        found.or(self.catch_all.as_ref())
+    }
 }

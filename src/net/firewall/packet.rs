@@ -1,6 +1,6 @@
 //! A simulated packet, and its way through the chains of one table.
 //!
-//! A rule may depend on something that is not simulated, such as a rate limit. Both of its outcomes are
+//! A rule may depend on something that is not simulated, such as a packet mark. Both of its outcomes are
 //! then followed, so a packet counts as dropped only if no path accepts it.
 
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ pub(super) const HOOK_INPUT: u32 = 1;
 pub(super) const HOOK_FORWARD: u32 = 2;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
+pub(super) const SCTP: u8 = 132;
 /// The source port of every simulated packet.
 pub(super) const SOURCE_PORT: u16 = 40_000;
 
@@ -40,6 +41,26 @@ pub(super) struct Packet {
 }
 
 impl Packet {
+    /// Returns a packet from another host to this one.
+    pub(super) fn inbound(
+        input: &Interface,
+        source: IpAddr,
+        destination: IpAddr,
+        protocol: u8,
+        port: u16,
+    ) -> Self {
+        Self {
+            input: input.clone(),
+            output: None,
+            source,
+            destination,
+            protocol,
+            port,
+            translated: false,
+            is_marked: false,
+        }
+    }
+
     pub(super) fn family(&self) -> Family {
         self.source.family()
     }
@@ -68,11 +89,15 @@ impl Packet {
     }
 
     pub(super) fn protocol_name(&self) -> &'static str {
-        if self.protocol == TCP { "tcp" } else { "udp" }
+        match self.protocol {
+            TCP => "tcp",
+            SCTP => "sctp",
+            _ => "udp",
+        }
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
     Accept,
     Drop,

@@ -25,7 +25,7 @@ pub(super) struct Traffic {
 /// The interface that leads to other hosts, with this host's address on it.
 pub(super) struct Uplink {
     pub(super) interface: Interface,
-    address: IpAddr,
+    pub(super) address: IpAddr,
 }
 
 impl Uplink {
@@ -80,7 +80,7 @@ fn own_link(name: &str) -> Interface {
 }
 
 /// Returns an address outside the cluster and the host's networks, from the documentation range.
-fn external_address(family: Family) -> IpAddr {
+pub(super) fn external_address(family: Family) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::new(203, 0, 113, 1).into(),
         Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into(),

@@ -2,6 +2,7 @@
 //!
 //! A match's parameters are a C structure from the kernel's `xt_*.h` headers, in host byte order.
 
+use super::bounds::{Bounds, Field};
 use super::packet::{Packet, SOURCE_PORT, Verdict};
 use crate::net::conntrack::SERVICE_MARK;
 
@@ -40,7 +41,8 @@ fn read_u32(info: &[u8], offset: usize) -> Option<u32> {
 /// Returns whether a match applies to the packet, or `None` if it is not simulated.
 pub(super) fn matches(packet: &Packet, name: &str, revision: u32, info: &[u8]) -> Option<bool> {
     match (name, revision) {
-        ("comment", _) => Some(true),
+        // A rate limit is assumed not to be exceeded.
+        ("comment" | "limit", _) => Some(true),
         ("udp", 0) => matches_ports(packet, info, *info.get(8)?),
         ("tcp", 0) => {
             const SYN: u8 = 2;
@@ -73,6 +75,19 @@ pub(super) fn matches(packet: &Packet, name: &str, revision: u32, info: &[u8]) -
             Some(source && test(read_u16(info, 2)?, destination_type(packet), 2))
         }
         _ => None,
+    }
+}
+
+/// Adds the destination ports that a match names.
+pub(super) fn add_bounds(bounds: &mut Bounds, name: &str, info: &[u8]) {
+    let offsets = match name {
+        "tcp" | "udp" => 4..8,
+        "multiport" => 2..32,
+        _ => return,
+    };
+
+    for port in offsets.step_by(2).filter_map(|offset| read_u16(info, offset)) {
+        bounds.add(Field::Port, port.into(), port.into());
     }
 }
 

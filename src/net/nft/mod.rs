@@ -1,6 +1,6 @@
 //! nftables over netlink: builds transactions and lists chains, rules and set elements.
 //!
-//! Our rules are in our own tables (`ip clusterd` and `ip clusterd-policy`), so they can be listed,
+//! Our rules are in our own tables (such as `ip clusterd` and `ip clusterd-policy`), so they can be listed,
 //! replaced or removed atomically without touching other programs' rules. The only exception is a few
 //! rules in iptables' `filter` table (`podnet::docker_user`).
 //!
@@ -269,6 +269,23 @@ impl Transaction {
         fill: impl FnOnce(&mut Expr<'_>),
     ) -> &mut Self {
         self.push_rule_message(chain, NLM_F_APPEND, comment, fill)
+    }
+
+    /// Inserts a rule with a comment after the rule that has this handle.
+    pub(crate) fn insert_rule_after(
+        &mut self,
+        chain: &str,
+        handle: u64,
+        comment: &str,
+        fill: impl FnOnce(&mut Expr<'_>),
+    ) -> &mut Self {
+        const POSITION: u16 = 6;
+
+        self.append_rule(chain, comment, fill);
+        if let Some(rule) = self.messages.last_mut() {
+            rule.attr(POSITION, &handle.to_be_bytes());
+        }
+        self
     }
 
     fn push_rule_message(

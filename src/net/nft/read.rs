@@ -1,7 +1,7 @@
 //! Lists nftables tables, chains, rules and set elements.
 //!
 //! Rules survive a process restart, so the proxy's first transaction is a diff against the existing
-//! ruleset. The DOCKER-USER chain is also listed before it is modified.
+//! ruleset. The FORWARD chain is also listed before it is modified.
 
 use super::ruleset::TableId;
 use super::{Data, SUBSYSTEM, family_number, kind};

@@ -1,12 +1,12 @@
 //! Adds labelled ACCEPT rules for routed pod traffic to iptables' `filter` table.
 //!
 //! Docker and ufw set the FORWARD policy to DROP, which an accept in another table cannot override. The
-//! rules go into Docker's DOCKER-USER chain. Docker's nftables backend has no such chain, and a flush of
-//! FORWARD removes the jump to it. The rules then go into FORWARD itself if its policy is DROP. They survive
-//! a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
+//! rules follow FORWARD's jump to DOCKER-USER, so that the user's rules in that chain come first. Without
+//! such a jump, they go to the start of FORWARD if its policy is DROP. They do not survive a firewall reload,
+//! so they are checked whenever the ruleset changes.
 //!
 //! With CNI plug-ins they go to the end of FORWARD, because a plug-in's own policy rules must come first.
-//! `net::cni` gives the connections of its pods the mark that the third rule accepts.
+//! `net::cni` gives the connections of its pods the mark that the rule for Services accepts.
 //!
 //! The table is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
 //! x_tables, which has no netlink interface and is managed by running `iptables-legacy`.
@@ -17,19 +17,20 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use super::links::POD_LINK_PREFIX;
-use crate::net::conntrack::SERVICE_MARK;
+use crate::net::conntrack::{SERVICE_MARK, UNPUBLISHED_MARK};
 use crate::net::host_files::read_or_empty;
 use crate::net::netlink::Socket;
 use crate::net::nft::ruleset::{Expression, TableId, nested_verdict};
 use crate::net::nft::{CNI_TABLE, Expr, Transaction, Verdict};
+use crate::net::proxy::layout::TUNNEL_LINK_PREFIX;
 use crate::stdx::net::ip::Family;
 
 /// The table that contains DOCKER-USER.
 pub const TABLE: &str = "filter";
-const CHAIN: &str = "DOCKER-USER";
-const FORWARD: &str = "FORWARD";
-/// The chains that may contain our rules.
-const CHAINS: [&str; 2] = [CHAIN, FORWARD];
+pub(in crate::net) const DOCKER_USER: &str = "DOCKER-USER";
+pub(in crate::net) const FORWARD: &str = "FORWARD";
+/// The chains that may contain our rules. Releases up to 0.4.0 put them into DOCKER-USER.
+const CHAINS: [&str; 2] = [FORWARD, DOCKER_USER];
 /// The comment that identifies our rules.
 const LABEL: &str = "clusterd";
 
@@ -37,16 +38,21 @@ const LABEL: &str = "clusterd";
 type Rule = (&'static [&'static str], fn(&mut Expr<'_>));
 
 /// The rules that accept traffic from pods, traffic to pods, Service traffic forwarded to another host,
-/// and neighbour discovery.
-static RULES: [Rule; 4] = [
+/// and neighbour discovery. They leave out the connections from outside to addresses that are not published.
+///
+/// Their number differs from that in 0.4.0, which is how each release knows to replace those of the other.
+static RULES: [Rule; 5] = [
     (&["-i", "cld+"], |rule| {
         rule.from_link(POD_LINK_PREFIX);
     }),
-    (&["-o", "cld+"], |rule| {
-        rule.to_link(POD_LINK_PREFIX);
+    (&["-i", "clusterd-+", "-o", "cld+"], |rule| {
+        rule.from_link(TUNNEL_LINK_PREFIX).to_link(POD_LINK_PREFIX);
     }),
-    (&["-m", "connmark", "--mark", "0x200000/0x200000"], |rule| {
-        rule.connection_is_marked(SERVICE_MARK);
+    (&["-o", "cld+", "-m", "connmark", "--mark", "0x0/0x800000"], |rule| {
+        rule.to_link(POD_LINK_PREFIX).has_connection_mark(0, UNPUBLISHED_MARK);
+    }),
+    (&["-m", "connmark", "--mark", "0x200000/0xa00000"], |rule| {
+        rule.has_connection_mark(SERVICE_MARK, SERVICE_MARK | UNPUBLISHED_MARK);
     }),
     (&["-p", "58", "-m", "conntrack", "--ctstate", "UNTRACKED"], |rule| {
         rule.has_protocol(libc::IPPROTO_ICMPV6 as u8).is_untracked();
@@ -55,7 +61,7 @@ static RULES: [Rule; 4] = [
 
 /// Neighbour discovery passes FORWARD only on a plug-in's bridge. It has no connection that could be marked.
 fn needed_rules(family: Family) -> &'static [Rule] {
-    if family == Family::V6 && has_cni(family) { &RULES[..] } else { &RULES[..3] }
+    if family == Family::V6 && has_cni(family) { &RULES[..] } else { &RULES[..4] }
 }
 
 /// The firewall backend that contains DOCKER-USER.
@@ -87,8 +93,8 @@ impl ForwardRules {
     /// Like [`Self::ensure`], in nftables only.
     pub(crate) fn ensure_nft(self) -> anyhow::Result<bool> {
         let mut socket = Socket::open()?;
-        let chain = nft_chain(&mut socket, self.family)?;
-        set_nft_rules(&mut socket, self.family, chain)
+        let place = ForwardChain::read_nft(&mut socket, self.family)?.place();
+        set_nft_rules(&mut socket, self.family, place)
     }
 
     /// Adds missing rules if legacy x_tables is in use. x_tables has no change notifications, so this runs
@@ -121,7 +127,11 @@ pub(crate) fn list_legacy_rules(family: Family) -> anyhow::Result<Option<String>
 /// Returns the backends that have a DOCKER-USER chain for IPv4.
 pub fn backends() -> anyhow::Result<Vec<Backend>> {
     let mut found = Vec::new();
-    if TableId::ip(TABLE).chain_names(&mut Socket::open()?)?.iter().any(|chain| chain == CHAIN) {
+    if TableId::ip(TABLE)
+        .chain_names(&mut Socket::open()?)?
+        .iter()
+        .any(|chain| chain == DOCKER_USER)
+    {
         found.push(Backend::Nftables);
     }
     if list_legacy_rules(Family::V4)?.is_some_and(|listing| has_line(&listing, "-N DOCKER-USER")) {
@@ -178,39 +188,13 @@ pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> 
     Ok(counts)
 }
 
-/// Returns the nftables chain that needs our rules, if any does.
-fn nft_chain(socket: &mut Socket, family: Family) -> anyhow::Result<Option<&'static str>> {
-    let chains = TableId::of(family, TABLE).chains(socket)?;
-    let forward = chains.get(FORWARD);
-    let mut forward_rules = forward.iter().flat_map(|chain| &chain.rules);
-
-    let table = FilterTable {
-        has_cni: has_cni(family),
-        has_docker_user: chains.contains_key(CHAIN),
-        reaches_docker_user: forward_rules.any(|rule| always_jumps_to_docker_user(rule)),
-        forward_drops: forward.is_some_and(|chain| chain.drops_by_default),
-    };
-    Ok(table.choose_chain())
-}
-
 fn always_jumps_to_docker_user(rule: &[Expression]) -> bool {
     const IMMEDIATE_DATA: u16 = 2;
 
     let mut parts = rule.iter().filter(|part| part.name != "counter");
     let first = parts.next().filter(|part| part.name == "immediate");
     let verdict = first.and_then(|part| nested_verdict(&part.attribute(IMMEDIATE_DATA)?));
-    verdict.is_some_and(|(_, chain)| chain == CHAIN)
-}
-
-/// Returns the legacy chain that needs our rules, if any does.
-fn legacy_chain(family: Family, listing: &str) -> Option<&'static str> {
-    let table = FilterTable {
-        has_cni: has_cni(family),
-        has_docker_user: has_line(listing, "-N DOCKER-USER"),
-        reaches_docker_user: has_line(listing, "-A FORWARD -j DOCKER-USER"),
-        forward_drops: has_line(listing, "-P FORWARD DROP"),
-    };
-    table.choose_chain()
+    verdict.is_some_and(|(_, chain)| chain == DOCKER_USER)
 }
 
 fn has_line(listing: &str, wanted: &str) -> bool {
@@ -223,41 +207,72 @@ fn has_cni(family: Family) -> bool {
     Socket::open().and_then(|mut socket| table.exists(&mut socket)).unwrap_or(false)
 }
 
-/// What decides where our rules go.
-struct FilterTable {
-    has_cni: bool,
-    has_docker_user: bool,
-    /// Whether FORWARD sends every packet to DOCKER-USER.
-    reaches_docker_user: bool,
-    forward_drops: bool,
+/// Where in FORWARD our rules belong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    Start,
+    /// After the rule with this index, which is the jump to DOCKER-USER.
+    After(usize),
+    End,
 }
 
-impl FilterTable {
-    fn choose_chain(&self) -> Option<&'static str> {
-        if self.has_cni {
-            return self.forward_drops.then_some(FORWARD);
-        }
-        if self.forward_drops && !self.reaches_docker_user {
-            return Some(FORWARD);
-        }
-        self.has_docker_user.then_some(CHAIN)
+impl Place {
+    /// Returns whether our rules are complete and follow the user's. `own` has their indexes in FORWARD.
+    fn is_taken_by(self, own: &[usize], family: Family) -> bool {
+        let is_in_order = match self {
+            Self::After(jump) => own.iter().all(|index| *index > jump),
+            Self::Start | Self::End => true,
+        };
+        is_in_order && own.len() == needed_rules(family).len()
     }
 }
 
-/// Returns the nftables chain that needs our rules and does not have them yet.
-pub(crate) fn pending_nft_chain(
-    socket: &mut Socket,
-    family: Family,
-) -> anyhow::Result<Option<&'static str>> {
-    let Some(chain) = nft_chain(socket, family)? else { return Ok(None) };
-    Ok((nft_rule_handles(socket, family, chain)?.len() != needed_rules(family).len())
-        .then_some(chain))
+/// What decides where our rules go.
+struct ForwardChain {
+    has_cni: bool,
+    /// The index of the rule that sends every packet to DOCKER-USER.
+    jump: Option<usize>,
+    drops_by_default: bool,
 }
 
-/// Returns the legacy chain that needs our rules and does not have them yet.
-pub(crate) fn pending_legacy_chain(family: Family, listing: &str) -> Option<&'static str> {
-    legacy_chain(family, listing)
-        .filter(|chain| legacy_rules(listing, chain).len() != needed_rules(family).len())
+impl ForwardChain {
+    fn read_nft(socket: &mut Socket, family: Family) -> anyhow::Result<Self> {
+        let chain = TableId::of(family, TABLE).chains(socket)?.remove(FORWARD).unwrap_or_default();
+        Ok(Self {
+            has_cni: has_cni(family),
+            jump: chain.rules.iter().position(|rule| always_jumps_to_docker_user(rule)),
+            drops_by_default: chain.drops_by_default,
+        })
+    }
+
+    fn parse_legacy(family: Family, listing: &str) -> Self {
+        Self {
+            has_cni: has_cni(family),
+            jump: legacy_chain(listing, FORWARD).iter().position(|rule| *rule == "-j DOCKER-USER"),
+            drops_by_default: has_line(listing, "-P FORWARD DROP"),
+        }
+    }
+
+    /// Returns `None` if the table needs no rules of ours.
+    fn place(&self) -> Option<Place> {
+        match self.jump {
+            _ if self.has_cni => self.drops_by_default.then_some(Place::End),
+            Some(index) => Some(Place::After(index)),
+            None => self.drops_by_default.then_some(Place::Start),
+        }
+    }
+}
+
+/// Returns whether the nftables table needs our rules and does not have them yet.
+pub(crate) fn lacks_nft_rules(socket: &mut Socket, family: Family) -> anyhow::Result<bool> {
+    let is_needed = ForwardChain::read_nft(socket, family)?.place().is_some();
+    Ok(is_needed && nft_rule_handles(socket, family, FORWARD)?.len() != needed_rules(family).len())
+}
+
+/// Returns whether the legacy table needs our rules and does not have them yet.
+pub(crate) fn lacks_legacy_rules(family: Family, listing: &str) -> bool {
+    ForwardChain::parse_legacy(family, listing).place().is_some()
+        && legacy_rules(listing, FORWARD).len() != needed_rules(family).len()
 }
 
 fn nft_rule_handles(socket: &mut Socket, family: Family, chain: &str) -> anyhow::Result<Vec<u64>> {
@@ -266,13 +281,19 @@ fn nft_rule_handles(socket: &mut Socket, family: Family, chain: &str) -> anyhow:
     Ok(ours.map(|(handle, _)| handle).collect())
 }
 
+/// Returns the arguments of each rule in a legacy chain.
+fn legacy_chain<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
+    let prefix = format!("-A {chain} ");
+    listing.lines().filter_map(|line| line.strip_prefix(&prefix)).collect()
+}
+
+fn is_own_legacy_rule(rule: &str) -> bool {
+    rule.ends_with(&format!("--comment {LABEL} -j ACCEPT"))
+}
+
 /// Returns the arguments of each of our rules in a legacy chain.
 fn legacy_rules<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
-    let prefix = format!("-A {chain} ");
-    let suffix = format!("--comment {LABEL} -j ACCEPT");
-
-    let all = listing.lines().filter_map(|line| line.strip_prefix(&prefix));
-    all.filter(|rule| rule.ends_with(&suffix)).collect()
+    legacy_chain(listing, chain).into_iter().filter(|rule| is_own_legacy_rule(rule)).collect()
 }
 
 fn ensure_legacy(family: Family) -> anyhow::Result<bool> {
@@ -281,75 +302,97 @@ fn ensure_legacy(family: Family) -> anyhow::Result<bool> {
     let _update = UPDATE.lock();
 
     let Some(listing) = list_legacy_rules(family)? else { return Ok(false) };
-    set_legacy_rules(family, &listing, legacy_chain(family, &listing))
+    set_legacy_rules(family, &listing, ForwardChain::parse_legacy(family, &listing).place())
 }
 
-/// Leaves one copy of our rules in the chain `wanted`, and none elsewhere. Returns whether anything
-/// changed.
+/// Leaves one copy of our rules at `place`, and none elsewhere. Returns whether anything changed.
 fn set_nft_rules(
     socket: &mut Socket,
     family: Family,
-    wanted: Option<&str>,
+    place: Option<Place>,
 ) -> anyhow::Result<bool> {
+    let table = TableId::of(family, TABLE);
     let mut transaction = Transaction::of(family, TABLE);
-    for chain in CHAINS {
-        let needed = if wanted == Some(chain) { needed_rules(family) } else { &[] };
-        let handles = nft_rule_handles(socket, family, chain)?;
-        if handles.len() == needed.len() {
-            continue;
+    for handle in nft_rule_handles(socket, family, DOCKER_USER)? {
+        transaction.delete_rule(DOCKER_USER, handle);
+    }
+
+    let rules = table.rule_comments(socket, FORWARD)?;
+    let own: Vec<usize> = (0..rules.len()).filter(|&index| rules[index].1 == LABEL).collect();
+    if !place.is_some_and(|place| place.is_taken_by(&own, family)) {
+        for index in own {
+            transaction.delete_rule(FORWARD, rules[index].0);
         }
 
-        for handle in handles {
-            transaction.delete_rule(chain, handle);
-        }
-        for (_, matches) in needed {
+        for (_, matches) in needed_rules(family) {
             let fill = |rule: &mut Expr<'_>| {
                 matches(rule);
                 rule.count().verdict(Verdict::Accept);
             };
-            match has_cni(family) {
-                true => transaction.append_rule(chain, LABEL, fill),
-                false => transaction.insert_rule(chain, LABEL, fill),
+            match place {
+                None => break,
+                Some(Place::Start) => transaction.insert_rule(FORWARD, LABEL, fill),
+                Some(Place::End) => transaction.append_rule(FORWARD, LABEL, fill),
+                Some(Place::After(index)) => match rules.get(index) {
+                    Some((jump, comment)) if comment != LABEL => {
+                        transaction.insert_rule_after(FORWARD, *jump, LABEL, fill)
+                    }
+                    // The chain has changed meanwhile. Its notification causes another attempt.
+                    _ => return Ok(false),
+                },
             };
         }
     }
 
     let changed = !transaction.is_empty();
-    let table = TableId::of(family, TABLE);
     transaction
         .commit(socket, &format!("update the rules for pod traffic in the table `{table}`"))?;
-    Ok(log_change(family, changed, Backend::Nftables, wanted))
+    Ok(log_change(family, changed, Backend::Nftables, place))
 }
 
 /// The equivalent of [`set_nft_rules`] for x_tables.
-fn set_legacy_rules(family: Family, listing: &str, wanted: Option<&str>) -> anyhow::Result<bool> {
-    let mut commands: Vec<Vec<&str>> = Vec::new();
-    for chain in CHAINS {
-        let needed = if wanted == Some(chain) { needed_rules(family) } else { &[] };
-        let existing = legacy_rules(listing, chain);
-        if existing.len() == needed.len() {
-            continue;
-        }
+fn set_legacy_rules(family: Family, listing: &str, place: Option<Place>) -> anyhow::Result<bool> {
+    let rules = legacy_chain(listing, FORWARD);
+    let own: Vec<usize> =
+        (0..rules.len()).filter(|&index| is_own_legacy_rule(rules[index])).collect();
 
-        for rule in existing {
-            commands.push(["-D", chain].into_iter().chain(rule.split(' ')).collect());
+    let mut commands = Vec::new();
+    if !place.is_some_and(|place| place.is_taken_by(&own, family)) {
+        commands.extend(own.iter().map(|&index| format!("-D {FORWARD} {}", rules[index])));
+
+        for (matches, _) in needed_rules(family) {
+            let action = match place {
+                None => break,
+                Some(Place::Start) => format!("-I {FORWARD}"),
+                Some(Place::End) => format!("-A {FORWARD}"),
+                // iptables counts from 1, and our former rules are gone by then.
+                Some(Place::After(jump)) => {
+                    let removed = own.iter().filter(|index| **index < jump).count();
+                    format!("-I {FORWARD} {}", jump - removed + 2)
+                }
+            };
+            let matches = matches.join(" ");
+            commands.push(format!("{action} {matches} -m comment --comment {LABEL} -j ACCEPT"));
         }
-        let place = if has_cni(family) { "-A" } else { "-I" };
-        let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
-        commands.extend(needed.iter().map(|rule| [&[place, chain][..], rule.0, &label].concat()));
     }
 
-    for arguments in &commands {
-        let done = run_iptables_legacy(family, arguments)?.is_some();
-        anyhow::ensure!(done, "`{} {}` failed", legacy_program(family), arguments.join(" "));
+    // Last, so that pods keep their connections during an upgrade.
+    for rule in legacy_rules(listing, DOCKER_USER) {
+        commands.push(format!("-D {DOCKER_USER} {rule}"));
     }
 
-    Ok(log_change(family, !commands.is_empty(), Backend::Legacy, wanted))
+    for command in &commands {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let done = run_iptables_legacy(family, &arguments)?.is_some();
+        anyhow::ensure!(done, "`{} {command}` failed", legacy_program(family));
+    }
+
+    Ok(log_change(family, !commands.is_empty(), Backend::Legacy, place))
 }
 
-fn log_change(family: Family, changed: bool, backend: Backend, chain: Option<&str>) -> bool {
-    if let Some(chain) = chain.filter(|_| changed) {
-        tracing::info!(?backend, %family, "added rules for pod traffic to the {chain} chain");
+fn log_change(family: Family, changed: bool, backend: Backend, place: Option<Place>) -> bool {
+    if changed && place.is_some() {
+        tracing::info!(?backend, %family, "added rules for pod traffic to the {FORWARD} chain");
     }
     changed
 }

@@ -37,14 +37,17 @@ pub use crate::net::config::ClusterCidrs;
 pub use crate::net::conntrack::SERVICE_MARK;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
-const LAYOUT_VERSION: u32 = 6;
+const LAYOUT_VERSION: u32 = 7;
 /// Maximum number of session affinity entries. Further clients are served without affinity.
 const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
 /// `externalTrafficPolicy: Local`.
 pub const LOCAL_SLOTS: u32 = 1 << 24;
 /// The name prefix of the VXLAN and WireGuard links.
-const TUNNEL_LINK_PREFIX: &str = "clusterd-";
+pub(crate) const TUNNEL_LINK_PREFIX: &str = "clusterd-";
+/// The mark of the packets that `net::firewall` has refused. It is a whole value, because other programs use
+/// all single bits.
+pub(crate) const CLOSED_MARK: u32 = 0x636c_6f73;
 
 use DataType::{Address, Number, Port, Protocol};
 
@@ -221,6 +224,7 @@ pub(super) fn replace_table(transaction: &mut Transaction, layout: &Layout) {
     add_prerouting_guard(transaction, layout);
     add_filter_chains(transaction, layout);
     add_invalid_packet_rule(transaction, layout);
+    add_closed_chains(transaction);
 
     if let Some(placeholder) = layout.ipvs_placeholder {
         ipvs::rules::add_chains(transaction, layout, placeholder);
@@ -239,6 +243,8 @@ pub(crate) const POSTROUTING: u32 = 4;
 pub(crate) const PRIORITY_RAW: i32 = -300;
 pub(crate) const PRIORITY_DNAT: i32 = -100;
 const PRIORITY_FILTER: i32 = 0;
+/// Of the chains that drop packets with [`CLOSED_MARK`], before a filter chain can change the mark.
+pub(crate) const PRIORITY_CLOSED: i32 = PRIORITY_FILTER - 1;
 pub(crate) const PRIORITY_SNAT: i32 = 100;
 /// Of the chain with which `net::cni` precedes all masquerading.
 pub(crate) const PRIORITY_KEEP_SOURCE: i32 = PRIORITY_SNAT - 1;
@@ -487,6 +493,15 @@ fn add_filter_chains(transaction: &mut Transaction, layout: &Layout) {
         key.load_frontend(rule.is_new_connection());
         rule.member("refused", key.address).reject();
     });
+}
+
+fn add_closed_chains(transaction: &mut Transaction) {
+    for (chain, number) in [("closed-input", INPUT), ("closed-forward", FORWARD)] {
+        transaction.add_chain(chain, netfilter_hook("filter", number, PRIORITY_CLOSED));
+        transaction.add_rule(chain, |rule| {
+            rule.has_packet_mark(CLOSED_MARK).verdict(Verdict::Drop);
+        });
+    }
 }
 
 /// Drops the TCP segments of pods that conntrack finds invalid, such as one far outside the window.

@@ -2,6 +2,7 @@
 
 use clusterd::net::PodNetworkMode;
 use clusterd::net::podnet::docker_user;
+use serde_json::json;
 
 use super::lan::{Families, Lan, until};
 use super::namespace::{Namespace, command};
@@ -218,8 +219,8 @@ fn pods_pass_the_forward_policy_that_docker_sets_in_ip6tables() {
 
         let (client, _) = host.pod_ips("client", &[]);
         let (server, addresses) = host.pod_ips("server", &[]);
-        let count_rules = move || command(&format!("{program} -w -S")).matches("clusterd").count();
-        until(3, || host.space.run(count_rules));
+        let count_rules = move || command(&format!("{program} -w -S")).matches("-j ACCEPT").count();
+        until(4, || host.space.run(count_rules));
 
         serve(&server, "[::]:8080", "pod");
         fetch(&client, format!("[{}]:8080", addresses[1])).unwrap();
@@ -228,4 +229,61 @@ fn pods_pass_the_forward_policy_that_docker_sets_in_ip6tables() {
         host.space.run(docker_user::remove).unwrap();
         assert_eq!(host.space.run(count_rules), 0);
     }
+}
+
+#[test]
+fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
+    let iptables = |program: &str| {
+        [
+            "-A INPUT -p tcp --dport 30000:32767 -j DROP",
+            "-I INPUT -s 192.168.7.0/24 -p tcp --dport 30080 -j ACCEPT",
+        ]
+        .map(|line| vec![format!("{program} -w {line}")])
+    };
+    let admit = "nft add rule inet host in ip saddr { 10.1.0.0/16, 192.168.7.0/24 } \
+                 tcp dport 30080 accept";
+    let nft = [nft_rules()[..6].to_vec(), vec![admit.to_owned()]];
+
+    for [close, open] in [iptables("iptables-nft"), iptables("iptables-legacy"), nft] {
+        let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+        let host = lan.host(1);
+        let outside = lan.outsider();
+        let (pod, address) = host.pod("pod", &[]);
+        let (client, _) = host.pod("client", &[]);
+        serve(&pod, "0.0.0.0:8080", "pod");
+        lan.service(json!({}), &[(address, &host)]);
+
+        let answers = |space: &Namespace| fetch(space, "192.168.7.1:30080").is_ok();
+        until(true, || answers(&outside));
+
+        run_all(&host.space, close);
+        until(false, || answers(&outside));
+        assert!(answers(&client) && answers(&host.space), "the cluster itself is not outside");
+
+        run_all(&host.space, open);
+        until(true, || answers(&outside));
+    }
+}
+
+#[test]
+fn a_closed_forward_chain_keeps_a_neighbour_from_pods_but_not_from_published_ports() {
+    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let host = lan.host(1);
+    let outside = lan.outsider();
+    let (pod, address) = host.pod("pod", &[]);
+    serve(&pod, "0.0.0.0:8080", "pod");
+    lan.service(json!({}), &[(address, &host)]);
+    run_all(&outside, vec![format!("ip route add {address} via 192.168.7.1")]);
+
+    let reaches_pod = || fetch(&outside, format!("{address}:8080")).is_ok();
+    let reaches_port = || fetch(&outside, "192.168.7.1:30080").is_ok();
+    until(true, reaches_pod);
+
+    let docker = ["-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-P FORWARD DROP"];
+    run_all(&host.space, docker.map(|line| format!("iptables-nft {line}")).into());
+    until(true, reaches_port);
+    assert!(!reaches_pod());
+
+    run_all(&host.space, vec!["iptables-nft -A DOCKER-USER -s 192.168.7.0/24 -j DROP".to_owned()]);
+    assert!(!reaches_port(), "the user's rule comes first");
 }

@@ -389,16 +389,19 @@ fn pod_traffic_passes_a_drop_policy_without_docker_user() {
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
-        // The rules move when Docker has created its chain, and jumps to it.
+        // The rules stay behind the jump to the user's rules, wherever that is added.
         iptables("-N DOCKER-USER");
         iptables("-A FORWARD -i docker0 -j DOCKER-USER");
         assert!(!host.run(docker_user::ensure).unwrap(), "{program}: pods do not reach the chain");
-        iptables("-I FORWARD -j DOCKER-USER");
+        iptables("-A FORWARD -j DOCKER-USER");
         assert!(host.run(docker_user::ensure).unwrap());
-        assert_eq!(iptables("-S FORWARD").matches("clusterd").count(), 0);
-        assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 3);
-        // They move back when the jump is lost.
-        iptables("-D FORWARD -j DOCKER-USER");
+        let listed = iptables("-S FORWARD");
+        let (before, after) = listed.split_once("-A FORWARD -j DOCKER-USER").unwrap();
+        assert!(!before.contains("cld"), "{listed}");
+        assert_eq!(after.lines().filter(|line| line.contains("clusterd")).count(), 4, "{listed}");
+
+        // Release 0.4.0 kept its rules in DOCKER-USER.
+        iptables("-I DOCKER-USER -o cld+ -m comment --comment clusterd -j ACCEPT");
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 0);
         assert_refused(fetch(&client, format!("{one}:8080")));
@@ -425,9 +428,9 @@ fn pod_traffic_passes_dockers_drop_policy() {
         assert!(host.run(docker_user::ensure).unwrap(), "{program}");
         assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
-        let listed = host.run(move || command(&format!("{program} -w -S DOCKER-USER")));
+        let listed = host.run(move || command(&format!("{program} -w -S FORWARD")));
         assert!(listed.contains("-i cld+") && listed.contains("-o cld+"), "{listed}");
-        assert!(listed.contains("--mark 0x200000/0x200000"), "{listed}");
+        assert!(listed.contains("--mark 0x200000/0xa00000"), "{listed}");
 
         // As iptables-persistent does across a boot.
         let script = format!("{program}-save -t filter | {program}-restore");
@@ -439,10 +442,10 @@ fn pod_traffic_passes_dockers_drop_policy() {
             "{program}: restored rules are still ours"
         );
 
-        assert_eq!(host.run(docker_user::count).unwrap(), 3);
+        assert_eq!(host.run(docker_user::count).unwrap(), 4);
         host.run(docker_user::remove).unwrap();
         assert_eq!(host.run(docker_user::count).unwrap(), 0);
-        let listed = host.run(move || command(&format!("{program} -w -S DOCKER-USER")));
+        let listed = host.run(move || command(&format!("{program} -w -S FORWARD")));
         assert!(!listed.contains("cld"), "{listed}");
     }
 }

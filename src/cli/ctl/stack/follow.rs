@@ -7,16 +7,17 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use super::failure::{self, LastLog};
-use super::objects::Stack;
+use super::objects::{self, Stack};
 use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::view;
+use crate::model::closed_ports::{self, ClosedPort, Firewalls, published_port};
 use crate::model::stack::command;
 use crate::model::stack::kind::{
     Outcome, Phase, Rollout, ServiceProgress, Stack as StackObject, Stage,
 };
-use crate::object::Value;
+use crate::object::{Value, meta};
 use crate::stdx::encoding::duration;
 use crate::stdx::net::ip::join_host_port;
 
@@ -71,23 +72,27 @@ pub(super) async fn run(
     };
     let limit = if waiting.timeout.is_zero() { Duration::MAX } else { waiting.timeout };
 
-    let problem = match tokio::time::timeout(limit, follower.follow(submitted, waiting.detach))
-        .await
-    {
-        Err(_) => {
-            let unsettled = follower.names(|progress| !progress.is_settled);
-            let awaited = if unsettled.is_empty() { "the deployment" } else { &unsettled };
-            format!("timed out waiting for {awaited}, which the cluster goes on with")
-        }
-        Ok(Err(error)) => return Err(error),
-        Ok(Ok(())) => match (follower.shown.outcome, follower.names(has_failed)) {
-            (Outcome::Failed, _) => follower.shown.message.clone(),
-            (Outcome::Refused | Outcome::Overtaken, _) => bail!("{}", follower.shown.message),
-            (_, failed) if !failed.is_empty() => format!("failed to deploy {failed}"),
-            _ if waiting.detach => return Ok(follower.latest),
-            _ => return report_ports(&stack.list(&["services"]).await?).map(|()| follower.latest),
-        },
-    };
+    let problem =
+        match tokio::time::timeout(limit, follower.follow(submitted, waiting.detach)).await {
+            Err(_) => {
+                let unsettled = follower.names(|progress| !progress.is_settled);
+                let awaited = if unsettled.is_empty() { "the deployment" } else { &unsettled };
+                format!("timed out waiting for {awaited}, which the cluster goes on with")
+            }
+            Ok(Err(error)) => return Err(error),
+            Ok(Ok(())) => match (follower.shown.outcome, follower.names(has_failed)) {
+                (Outcome::Failed, _) => follower.shown.message.clone(),
+                (Outcome::Refused | Outcome::Overtaken, _) => bail!("{}", follower.shown.message),
+                (_, failed) if !failed.is_empty() => format!("failed to deploy {failed}"),
+                _ if waiting.detach => return Ok(follower.latest),
+                _ => {
+                    let services = stack.list(&["services"]).await?;
+                    report_ports(&services)?;
+                    report_closed_ports(stack, &services).await;
+                    return Ok(follower.latest);
+                }
+            },
+        };
 
     follower.describe_failures().await?;
     bail!("{problem}; see `ctl stack ps {}` and `ctl events -n {}`", stack.name, stack.namespace)
@@ -242,4 +247,33 @@ fn report_ports(services: &[Value]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Names the published ports that a node's firewall closes, with the commands that open them.
+async fn report_closed_ports(stack: &Stack<'_>, services: &[Value]) {
+    let mut published = Vec::new();
+    for service in services {
+        let view::service::Service { spec, .. } = view::read(service);
+        for port in spec.ports {
+            let number = published_port(&spec.kind, port.port, port.node_port);
+            if let Some(number) = number.and_then(|number| u16::try_from(number).ok()) {
+                published.push((port.protocol, number));
+            }
+        }
+    }
+    if published.is_empty() {
+        return;
+    }
+
+    let nodes = objects::list(stack.session, &["nodes"], "", "").await;
+    let mut firewalls = Firewalls::default();
+    for node in objects::empty_if_unreadable(nodes) {
+        let annotation = meta::text(&node, &["metadata", "annotations", closed_ports::ANNOTATION]);
+        firewalls.add(meta::text(&node, &["metadata", "name"]), annotation);
+    }
+
+    let closed = published.iter().flat_map(|(protocol, port)| firewalls.closing(protocol, *port));
+    for ClosedPort { summary, command } in closed.take(REPORTED_PORTS_MAX) {
+        notice!("{summary} To open the port, run there as root:\n    {command}");
+    }
 }

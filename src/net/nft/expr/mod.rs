@@ -179,7 +179,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if a register holds a big-endian number in `low..=high`.
-    fn is_between(&mut self, register: u32, low: &[u8], high: &[u8]) -> &mut Self {
+    pub(crate) fn is_between(&mut self, register: u32, low: &[u8], high: &[u8]) -> &mut Self {
         const LESS_OR_EQUAL: u32 = 3;
         const GREATER_OR_EQUAL: u32 = 5;
 
@@ -359,13 +359,12 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Matches if the conntrack mark has this bit. Uses the xt `connmark` match, so that iptables can
-    /// still list the rule.
-    pub fn connection_is_marked(&mut self, bit: u32) -> &mut Self {
+    /// Matches if the bits of the conntrack mark in `mask` are `value`. Uses the xt `connmark` match, so that
+    /// iptables can still list the rule.
+    pub(crate) fn has_connection_mark(&mut self, value: u32, mask: u32) -> &mut Self {
         // The xt `connmark` match takes a `struct xt_connmark_mtinfo1`, with the fields mark, mask and
         // invert.
-        let bit = bit.to_ne_bytes();
-        let match_info = [&bit[..], &bit, &[0; 8]].concat();
+        let match_info = [&value.to_ne_bytes()[..], &mask.to_ne_bytes(), &[0; 8]].concat();
         self.push_expression("match", |data| {
             data.text(1, "connmark").be32(2, 1).attr(3, &match_info);
         })

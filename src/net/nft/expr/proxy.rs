@@ -70,6 +70,20 @@ impl Expr<'_> {
         self.compare(1, if set { NOT_EQUAL } else { EQUAL }, &[0; 4])
     }
 
+    /// Matches if the whole packet mark is `value`.
+    pub(crate) fn has_packet_mark(&mut self, value: u32) -> &mut Self {
+        const MARK: u32 = 3;
+        self.load_meta(MARK, 1).compare(1, EQUAL, &value.to_ne_bytes())
+    }
+
+    /// Replaces the packet mark.
+    pub(crate) fn set_packet_mark(&mut self, value: u32) -> &mut Self {
+        const MARK: u32 = 3;
+        self.constant(&value.to_ne_bytes(), 1).push_expression("meta", |data| {
+            data.be32(2, MARK).be32(3, 1);
+        })
+    }
+
     /// Inverts a bit of the packet mark.
     pub(crate) fn toggle_packet_mark(&mut self, bit: u32) -> &mut Self {
         const MARK: u32 = 3;

@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 
 use super::facts::{Facts, Purpose};
+use crate::model::closed_ports::{self, ClosedPort, Firewalls, published_port};
 use crate::model::finding::Finding;
 use crate::observability::diagnosis::inventory::views::common::NumberOrName;
 use crate::observability::diagnosis::inventory::views::routes::{IngressPath, ServiceBackend};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 
 const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";
+const CLOSED_PORTS_MAX: usize = 10;
 
 pub(super) fn service(service: &Item) -> Option<Finding> {
     let spec = &service.service().spec;
@@ -26,6 +28,31 @@ pub(super) fn service(service: &Item) -> Option<Finding> {
         return None;
     };
     Some(finding.about(service.subject()))
+}
+
+/// Returns a hint for each published port of a Service that a node's firewall closes.
+pub(super) fn firewalls(facts: &Facts, service: &Item) -> Vec<Finding> {
+    let spec = &service.service().spec;
+    if !["NodePort", "LoadBalancer"].contains(&spec.kind.as_str()) {
+        return Vec::new();
+    }
+
+    let mut firewalls = Firewalls::default();
+    for node in facts.inventory.all(Kind::NODE) {
+        let annotation = node.annotation(closed_ports::ANNOTATION).unwrap_or_default();
+        firewalls.add(&node.metadata.name, annotation);
+    }
+
+    let closed = spec.ports.iter().flat_map(|entry| {
+        let port = published_port(&spec.kind, entry.port, entry.node_port);
+        port.map(|port| firewalls.closing(&entry.protocol, port)).unwrap_or_default()
+    });
+    let hints = closed.take(CLOSED_PORTS_MAX).map(|ClosedPort { summary, command }| {
+        Finding::risk("PortClosedByFirewall", summary)
+            .advice(format!("To open the port, run there as root: {command}"))
+            .about(service.subject())
+    });
+    hints.collect()
 }
 
 pub(super) fn route(facts: &Facts, route: &Item) -> Option<Finding> {

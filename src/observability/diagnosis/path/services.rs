@@ -230,6 +230,7 @@ pub(super) fn follow_to_pods(facts: &Facts, service: &Item, trace: &mut Trace) {
 fn add_addresses(facts: &Facts, service: &Item, trace: &mut Trace) {
     trace.pass("Address", service, wording::address(service, &facts.network.domain));
     trace.pass("Reach", service, wording::reach(service));
+    trace.hints.extend(remarks::firewalls(facts, service));
 }
 
 fn is_headless(service: &Item) -> bool {

@@ -1,0 +1,287 @@
+//! Keeps the tables `clusterd-firewall` up to date. With them, clusterd opens nothing that the host closes:
+//!
+//! - A published port admits only the clients that the host's input rules would admit (`mirror`).
+//! - The host's forward rules decide about connections from outside to pods and to cluster IPs.
+//! - Pods do not reach the unpublished ports of plain Docker containers.
+//! - Only nodes can send to the VXLAN port.
+//!
+//! The tables outlive the process. Only the last rule needs the API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::closed_ports::{self, HostFirewall};
+use super::gate_rules::{GateRules, NODES};
+use super::traffic::Uplink;
+use crate::model::closed_ports::ClosedPorts;
+use crate::model::floating::Assignments;
+use crate::model::host_addresses::other_addresses;
+use crate::model::ownership::holders::addresses_of;
+use crate::net::config::NetworkConfig;
+use crate::net::netlink::{Result, Socket};
+use crate::net::nft::Transaction;
+use crate::net::nft::ruleset::{self, TableId};
+use crate::net::own_addresses::is_docker_bridge;
+use crate::net::podnet::changes::InterfaceChanges;
+use crate::net::podnet::docker_user::{ForwardRules, list_legacy_rules};
+use crate::net::podnet::links::{Links, NODE_LINK, ROUTE_PROTOCOL};
+use crate::reconcile::informer::CacheSync as _;
+use crate::reconcile::{Informer, Informers};
+use crate::stdx::net::ip::{Family, HasFamily, IpCidr, from_octets};
+use crate::stdx::tasks::blocking::spawn_blocking;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+pub(in crate::net) const TABLE: &str = "clusterd-firewall";
+
+/// The shortest time between two updates. A reload of a firewall makes many changes.
+const PAUSE: Duration = Duration::from_millis(100);
+/// How often the rules of iptables-legacy are listed. They have no change notifications.
+const LEGACY_INTERVAL: Duration = Duration::from_secs(3);
+/// The longest time between two updates.
+const SLOW_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(in crate::net) struct Gate {
+    config: NetworkConfig,
+    nodes: Informer<Node>,
+    knows_nodes: AtomicBool,
+    applied: Mutex<BTreeMap<Family, Applied>>,
+    closed_ports: watch::Sender<Vec<ClosedPorts>>,
+    wake: Notify,
+}
+
+struct Applied {
+    rules: GateRules,
+    /// The number of rules in each chain, which shows whether another program has changed the table.
+    counts: Vec<usize>,
+}
+
+impl Gate {
+    /// Writes the tables, and starts the tasks that update them and report the closed ports.
+    pub(in crate::net) async fn start(
+        config: &NetworkConfig,
+        informers: &Informers,
+        tasks: &Tasks,
+    ) -> anyhow::Result<Arc<Self>> {
+        let gate = Arc::new(Self {
+            config: config.clone(),
+            nodes: informers.of(),
+            knows_nodes: AtomicBool::new(false),
+            applied: Mutex::default(),
+            closed_ports: watch::Sender::new(Vec::new()),
+            wake: Notify::new(),
+        });
+
+        // The task repeats a failed update, and reports the error.
+        if let Err(error) = gate.update().await {
+            tracing::debug!("{error:#}");
+        }
+        closed_ports::start_reports(config, gate.closed_ports.subscribe(), informers, tasks);
+
+        let running = gate.clone();
+        tasks.spawn("firewall rules", RESTART, move |stop| running.clone().run(stop));
+        Ok(gate)
+    }
+
+    /// Requests an update, because the host's nftables rules have changed.
+    pub(in crate::net) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    pub(in crate::net) async fn update(self: &Arc<Self>) -> anyhow::Result<()> {
+        let gate = self.clone();
+        spawn_blocking(move || gate.update_blocking()).await?
+    }
+
+    /// Updates the tables until `stop`. It finishes an update first, so that none undoes `uninstall`.
+    async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
+        let watcher = self.clone();
+        let _subscription = self.nodes.subscribe_to_changes(move |event| {
+            let old = event.old.map(|node| source_addresses(node));
+            if old != event.new.map(|node| source_addresses(node)) {
+                watcher.wake();
+            }
+        });
+
+        let mut interfaces = InterfaceChanges::open()?;
+        let mut legacy_poll = tokio::time::interval(LEGACY_INTERVAL);
+        legacy_poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut legacy_rules = Vec::new();
+        let mut due = Instant::now();
+
+        loop {
+            let knows_nodes = self.knows_nodes.load(Ordering::Relaxed);
+            tokio::select! {
+                () = self.wake.notified() => {}
+                changed = interfaces.changed() => changed?,
+                () = tokio::time::sleep_until(due) => {}
+                () = self.nodes.synced(), if !knows_nodes => {
+                    self.knows_nodes.store(true, Ordering::Relaxed);
+                }
+                _ = legacy_poll.tick() => {
+                    if !self.has_legacy_changes(&mut legacy_rules).await? {
+                        continue;
+                    }
+                }
+                () = stop.cancelled() => return Ok(()),
+            }
+
+            self.update().await?;
+            due = Instant::now() + SLOW_INTERVAL;
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Lists the rules of iptables-legacy. If they differ from `known`, it also restores our own there.
+    async fn has_legacy_changes(&self, known: &mut Vec<Option<String>>) -> anyhow::Result<bool> {
+        let families = self.config.stacks.families();
+        let list =
+            move || families.iter().map(list_legacy_rules).collect::<anyhow::Result<Vec<_>>>();
+        let found = spawn_blocking(list).await??;
+        if found == *known {
+            return Ok(false);
+        }
+
+        *known = found;
+        for rules in families.iter().map(ForwardRules::of) {
+            if let Err(error) = spawn_blocking(move || rules.ensure_before_pod()).await? {
+                tracing::warn!(
+                    "failed to add iptables rules; pod traffic may be dropped: {error:#}"
+                );
+            }
+        }
+        Ok(true)
+    }
+
+    fn update_blocking(&self) -> anyhow::Result<()> {
+        let mut applied = self.applied.lock();
+        let mut socket = Socket::open()?;
+        let mut links = Links::open()?;
+        let mut closed = Vec::new();
+        let primary = self.config.stacks.primary().family();
+
+        for family in Family::ALL {
+            let node_ip = self.config.node_ip(family);
+            let has_pods = self.config.stacks.get(family).is_some();
+            // The tunnel uses the other family if the node has no address in the cluster's first.
+            let carries_tunnel = node_ip.is_some() && self.config.node_ip(primary).is_none();
+            if !has_pods && !carries_tunnel {
+                continue;
+            }
+
+            let mut rules = self.plan(&mut socket, &mut links, family)?;
+            if has_pods {
+                let firewall = HostFirewall::read(&mut links, family)?;
+                closed.extend(firewall.closed_ports(&mut links, node_ip)?);
+                rules.mirrors = firewall.into_mirrors();
+            }
+
+            let counts = count_rules(&mut socket, family)?;
+            if applied.get(&family).is_some_and(|old| old.rules == rules && old.counts == counts) {
+                continue;
+            }
+
+            let mut table = Transaction::of(family, TABLE);
+            rules.write(table.add_table().delete_table().add_table());
+            table.commit(&mut socket, "create table `clusterd-firewall`")?;
+            applied.insert(family, Applied { rules, counts: count_rules(&mut socket, family)? });
+        }
+
+        if *self.closed_ports.borrow() != closed {
+            self.closed_ports.send_replace(closed);
+        }
+        Ok(())
+    }
+
+    /// Returns the rules of one family, without the copies of the firewall's.
+    fn plan(
+        &self,
+        socket: &mut Socket,
+        links: &mut Links,
+        family: Family,
+    ) -> anyhow::Result<GateRules> {
+        let stack = self.config.stacks.get(family);
+        let uplink = Uplink::find(links, family, self.config.node_ip(family))?;
+        let all_links = links.links()?;
+
+        // The node routes each Service range, also one that was added later, to its own link.
+        let node_link = all_links.iter().find(|link| link.name == NODE_LINK).map(|link| link.index);
+        let mut routes = links.ip_routes(family)?;
+        routes.retain(|route| route.protocol == ROUTE_PROTOCOL && Some(route.link) == node_link);
+        let mut service_ranges: BTreeSet<IpCidr> = routes.iter().map(|route| route.to).collect();
+        service_ranges.extend(stack.map(|stack| stack.service));
+
+        let names = all_links.into_iter().map(|link| link.name);
+        Ok(GateRules {
+            family,
+            backend: self.config.pod_network,
+            pods: stack.map(|stack| stack.cluster),
+            service_ranges,
+            nodes: self.node_addresses(socket, family)?,
+            uplink: uplink.map(|uplink| uplink.interface.name),
+            docker_bridges: names.filter(|name| is_docker_bridge(name)).collect(),
+            mirrors: Vec::new(),
+        })
+    }
+
+    /// Returns the addresses of all nodes. Until the API has listed them, those in the kernel stay.
+    fn node_addresses(
+        &self,
+        socket: &mut Socket,
+        family: Family,
+    ) -> Result<Option<BTreeSet<IpAddr>>> {
+        if self.knows_nodes.load(Ordering::Relaxed) {
+            let nodes = self.nodes.list("");
+            let addresses = nodes.iter().flat_map(|node| source_addresses(node));
+            return Ok(Some(addresses.filter(|address| address.family() == family).collect()));
+        }
+
+        let id = TableId::of(family, TABLE);
+        if !id.exists(socket)? || !id.set_names(socket)?.iter().any(|name| name == NODES) {
+            return Ok(None);
+        }
+        let elements = id.elements(socket, NODES)?;
+        Ok(Some(elements.iter().filter_map(|element| from_octets(&element.key)).collect()))
+    }
+}
+
+/// Returns the addresses that a node's kernel may choose as the source of a packet.
+fn source_addresses(node: &Node) -> BTreeSet<IpAddr> {
+    let mut addresses = addresses_of(node);
+    addresses.extend(other_addresses(node));
+    addresses.extend(Assignments::of(node).addresses.iter().map(|floating| floating.address));
+    addresses
+}
+
+fn count_rules(socket: &mut Socket, family: Family) -> Result<Vec<usize>> {
+    let chains = TableId::of(family, TABLE).chains(socket)?;
+    Ok(chains.values().map(|chain| chain.rules.len()).collect())
+}
+
+fn existing_tables(socket: &mut Socket) -> Result<Vec<TableId>> {
+    Ok(ruleset::active_tables(socket)?.into_iter().filter(|table| table.name == TABLE).collect())
+}
+
+/// Describes the tables that exist. Blocks.
+pub(in crate::net) fn inventory() -> Result<Vec<String>> {
+    let tables = existing_tables(&mut Socket::open()?)?;
+    Ok(tables.iter().map(|table| format!("nftables table {table}")).collect())
+}
+
+/// Deletes the tables that exist. Blocks.
+pub(in crate::net) fn remove() -> Result<()> {
+    let mut socket = Socket::open()?;
+    let mut transaction = Transaction::on(TABLE);
+    for table in existing_tables(&mut socket)? {
+        transaction.in_family(table.family).add_table().delete_table();
+    }
+    transaction.commit(&mut socket, "delete table `clusterd-firewall`")
+}
