@@ -40,6 +40,7 @@ pub(crate) mod network_policy;
 pub(crate) mod new_volume;
 pub(crate) mod ownership;
 pub(crate) mod pod_credentials;
+pub(crate) mod pod_traffic;
 pub(crate) mod policy_blocks;
 pub(crate) mod policy_budget;
 pub(crate) mod policy_components;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 
 use super::bounds::Span;
-use super::commands::{Firewall, is_public};
+use super::commands::Firewall;
 use super::mirror::{Mirror, PROTOCOLS};
 use super::packet::{Interface, Packet};
 use super::traffic::{Uplink, external_address};
@@ -17,7 +17,7 @@ use crate::net::own_addresses::keep_annotation;
 use crate::net::podnet::connection::on_new_thread;
 use crate::net::podnet::links::{Links, is_pod_link_name};
 use crate::reconcile::Informers;
-use crate::stdx::net::ip::{DualStack, Family, is_routable};
+use crate::stdx::net::ip::{DualStack, Family, is_public, is_routable};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The most spans of ports in one entry of the annotation.

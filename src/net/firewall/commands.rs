@@ -207,16 +207,6 @@ fn private_range(address: IpAddr) -> Option<&'static str> {
     PRIVATE_RANGES.into_iter().find(contains)
 }
 
-/// Whether the internet can route packets to the address.
-pub(super) fn is_public(address: IpAddr) -> bool {
-    !address.is_loopback()
-        && private_range(address).is_none()
-        && match address {
-            IpAddr::V4(address) => !address.is_link_local(),
-            IpAddr::V6(address) => !address.is_unicast_link_local(),
-        }
-}
-
 fn is_api_or_kubelet(packet: &Packet, needs: &Requirements) -> bool {
     packet.protocol == TCP
         && (needs.api_port == Some(packet.port) || needs.kubelet_port == packet.port)

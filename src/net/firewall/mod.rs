@@ -31,7 +31,7 @@ use super::options::PodNetworkBackend;
 use super::podnet::connection::on_new_thread;
 use super::podnet::docker_user;
 use super::podnet::links::Links;
-use crate::stdx::net::ip::{DualStack, Family, IpCidr};
+use crate::stdx::net::ip::{DualStack, Family, IpCidr, is_public};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 use bounds::Rule;
@@ -101,7 +101,7 @@ pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding
 fn has_public_address() -> anyhow::Result<bool> {
     let mut links = Links::open()?;
     for family in Family::ALL {
-        if links.ip_addresses(family)?.iter().any(|own| commands::is_public(own.address)) {
+        if links.ip_addresses(family)?.iter().any(|own| is_public(own.address)) {
             return Ok(true);
         }
     }

@@ -142,6 +142,16 @@ pub(crate) fn is_routable(address: IpAddr) -> bool {
     !(is_link_local || address.is_loopback() || address.is_multicast() || address.is_unspecified())
 }
 
+/// Returns whether an address is outside all ranges that are reserved for private networks.
+pub(crate) fn is_public(address: IpAddr) -> bool {
+    let is_private = match address {
+        // VPNs such as Tailscale use the shared range, 100.64.0.0/10.
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    };
+    is_routable(address) && !is_private
+}
+
 /// Joins a host name or address and a port as in a URL, where an IPv6 address needs brackets.
 pub(crate) fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     match host.parse::<Ipv6Addr>() {
