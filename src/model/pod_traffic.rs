@@ -8,8 +8,8 @@ use crate::stdx::net::ip::is_public;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "cannot join with the public address {address}, because the cluster's pod network ({network}) \
-     does not encrypt. Give --node-ip an address in a private network or a VPN that the hosts share, \
-     or restart the first master with --pod-network wireguard, and then join again"
+     does not encrypt. Give --node-ip an address in a private network or a VPN that the hosts \
+     share, or restart the first master with --pod-network wireguard, and then join again"
 )]
 pub(crate) struct UnencryptedJoin {
     address: IpAddr,

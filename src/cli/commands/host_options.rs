@@ -102,6 +102,9 @@ pub struct CheckOptions {
     /// Check the prerequisites of a master that runs no pods, which needs no Docker
     #[arg(long)]
     pub disable_agent: bool,
+    /// Whether the host is a master that joins others.
+    #[arg(skip)]
+    pub(super) joins: bool,
 }
 
 /// The flags of `clusterd uninstall`.

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use super::Requirements;
 use super::packet::{HOOK_FORWARD, Packet, TCP, UDP};
+use super::traffic::ANY_PORT;
+use crate::net::conntrack::UNPUBLISHED_MARK;
 use crate::net::nft::family_keyword;
 use crate::net::options::PodNetworkBackend;
 use crate::stdx::limits::TUNNEL_PORT;
@@ -66,16 +68,17 @@ impl Firewall {
     ) -> Vec<String> {
         let mut commands = Vec::new();
         for dropped in dropped {
-            let family = dropped.packet.family();
-            let needed = match (needs.cluster_cidr.get(family), needs.service_cidr.get(family)) {
-                (Some(pods), Some(services)) if pods.contains(dropped.packet.source) => {
-                    self.allow_pods(dropped, pods, services)
-                }
-                _ if is_vxlan(&dropped.packet, needs) => vec![self.open_vxlan(dropped)],
-                _ if has_public_address && is_api_or_kubelet(&dropped.packet, needs) => {
-                    vec![self.open_to_private_range(dropped)]
-                }
-                _ => vec![self.open_port(dropped, dropped.packet.port)],
+            let packet = &dropped.packet;
+            let pods = needs.cluster_cidr.get(packet.family());
+            let is_private =
+                is_vxlan(packet, needs) || (has_public_address && is_api(packet, needs));
+
+            let needed = match pods.filter(|pods| pods.contains(packet.source)) {
+                Some(pods) if packet.hook() == HOOK_FORWARD => self.allow_routing(dropped, pods),
+                Some(pods) if packet.port == ANY_PORT => vec![self.open_address(dropped, pods)],
+                Some(pods) => vec![self.open_port_to(dropped, &pods.to_string())],
+                None if is_private => vec![self.open_to_private_range(dropped)],
+                None => vec![self.open_port(dropped, packet.port)],
             };
             for command in needed {
                 if !commands.contains(&command) {
@@ -85,57 +88,66 @@ impl Firewall {
         }
 
         commands.extend(self.reload_command());
-
-        // The log has all commands on one line, where a comment would swallow those after it.
-        let comments: Vec<_> =
-            commands.extract_if(.., |command| command.starts_with('#')).collect();
-        commands.extend(comments);
         commands
     }
 
-    fn allow_pods(&self, dropped: &DroppedPacket, pods: IpCidr, services: IpCidr) -> Vec<String> {
-        let routed = dropped.packet.hook() == HOOK_FORWARD;
+    /// Lets pods connect to anything but the host itself. Towards pods, it accepts only the connections that
+    /// the node has not marked as coming from outside to an unpublished address.
+    fn allow_routing(&self, dropped: &DroppedPacket, pods: IpCidr) -> Vec<String> {
         let chain = &dropped.chain;
 
         match self {
-            Self::Ufw => vec![
-                format!("ufw allow from {pods}"),
-                format!("ufw allow from {services}"),
-                format!("ufw route allow from {pods}"),
-                format!("ufw route allow to {pods}"),
-            ],
-            Self::Firewalld => [pods, services]
-                .map(|range| {
-                    format!("firewall-cmd --permanent --zone=trusted --add-source={range}")
-                })
-                .into(),
+            // These two accept replies by themselves.
+            Self::Ufw => vec![format!("ufw route allow from {pods}")],
+            Self::Firewalld => {
+                let family = firewalld_family(dropped);
+                let policy = format!("firewall-cmd --permanent --policy=clusterd-{family}");
+                let rule = format!("rule family={family} source address={pods} accept");
+                vec![
+                    format!("firewall-cmd --permanent --new-policy=clusterd-{family}"),
+                    format!("{policy} --add-ingress-zone=ANY"),
+                    format!("{policy} --add-egress-zone=ANY"),
+                    format!("{policy} --add-rich-rule='{rule}'"),
+                ]
+            }
             Self::Iptables(program) => {
-                let second = if routed { format!("-d {pods}") } else { format!("-s {services}") };
-                [format!("-s {pods}"), second]
-                    .map(|matches| format!("{program} -I {chain} {matches} -j ACCEPT"))
-                    .into()
+                let unmarked = format!("-m connmark --mark 0/{UNPUBLISHED_MARK:#x}");
+                vec![
+                    format!("{program} -I {chain} -s {pods} -j ACCEPT"),
+                    format!("{program} -I {chain} -d {pods} {unmarked} -j ACCEPT"),
+                ]
             }
             Self::Nftables(family, table) => {
                 let ip = family_keyword(dropped.packet.family());
-                let second =
-                    if routed { format!("daddr {pods}") } else { format!("saddr {services}") };
-                [format!("saddr {pods}"), second]
-                    .map(|matches| {
-                        insert_nft_rule(family, table, chain, &format!("{ip} {matches}"))
-                    })
+                let unmarked = format!("ct mark and {UNPUBLISHED_MARK:#x} == 0");
+                [format!("{ip} saddr {pods}"), format!("{ip} daddr {pods} {unmarked}")]
+                    .map(|matches| insert_nft_rule(family, table, chain, &matches))
                     .into()
             }
         }
     }
 
-    /// Whoever reaches the VXLAN port can send packets to any pod, so it is never opened to the internet.
-    fn open_vxlan(&self, dropped: &DroppedPacket) -> String {
-        match private_range(dropped.packet.destination) {
-            Some(range) => self.open_port_to(dropped, range),
-            None => format!(
-                "# For each other node, since VXLAN is not authenticated: {}",
-                self.open_port_to(dropped, "ADDRESS")
+    /// Opens all ports of the packet's destination to pods.
+    fn open_address(&self, dropped: &DroppedPacket, pods: IpCidr) -> String {
+        let address = dropped.packet.destination;
+        let chain = &dropped.chain;
+
+        match self {
+            Self::Ufw => format!("ufw allow from {pods} to {address}"),
+            Self::Firewalld => format!(
+                "firewall-cmd --permanent{} --add-rich-rule='rule family={} source address={pods} \
+                 destination address={address} accept'",
+                dropped.zone_flag(),
+                firewalld_family(dropped)
             ),
+            Self::Iptables(program) => {
+                format!("{program} -I {chain} -s {pods} -d {address} -j ACCEPT")
+            }
+            Self::Nftables(family, table) => {
+                let ip = family_keyword(dropped.packet.family());
+                let matches = format!("{ip} saddr {pods} {ip} daddr {address}");
+                insert_nft_rule(family, table, chain, &matches)
+            }
         }
     }
 
@@ -158,7 +170,7 @@ impl Firewall {
                 "firewall-cmd --permanent{} --add-rich-rule='rule family={} source address={source} \
                  port port={port} protocol={protocol} accept'",
                 dropped.zone_flag(),
-                if dropped.packet.family() == Family::V4 { "ipv4" } else { "ipv6" }
+                firewalld_family(dropped)
             ),
             Self::Iptables(program) => {
                 format!("{program} -I {chain} -s {source} -p {protocol} --dport {port} -j ACCEPT")
@@ -207,9 +219,12 @@ fn private_range(address: IpAddr) -> Option<&'static str> {
     PRIVATE_RANGES.into_iter().find(contains)
 }
 
-fn is_api_or_kubelet(packet: &Packet, needs: &Requirements) -> bool {
-    packet.protocol == TCP
-        && (needs.api_port == Some(packet.port) || needs.kubelet_port == packet.port)
+fn firewalld_family(dropped: &DroppedPacket) -> &'static str {
+    if dropped.packet.family() == Family::V4 { "ipv4" } else { "ipv6" }
+}
+
+fn is_api(packet: &Packet, needs: &Requirements) -> bool {
+    packet.protocol == TCP && needs.api_port == Some(packet.port)
 }
 
 fn is_vxlan(packet: &Packet, needs: &Requirements) -> bool {

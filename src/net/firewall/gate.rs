@@ -7,7 +7,7 @@
 //!
 //! The tables outlive the process. Only the last rule needs the API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ use crate::model::ownership::holders::addresses_of;
 use crate::net::config::NetworkConfig;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::Transaction;
-use crate::net::nft::ruleset::{self, TableId};
+use crate::net::nft::ruleset::{self, Chains, TableId};
 use crate::net::own_addresses::is_docker_bridge;
 use crate::net::podnet::changes::InterfaceChanges;
 use crate::net::podnet::docker_user::{ForwardRules, list_legacy_rules};
@@ -53,15 +53,10 @@ pub(in crate::net) struct Gate {
     config: NetworkConfig,
     nodes: Informer<Node>,
     knows_nodes: AtomicBool,
-    applied: Mutex<BTreeMap<Family, Applied>>,
+    /// Held during an update.
+    updating: Mutex<()>,
     closed_ports: watch::Sender<Vec<ClosedPorts>>,
     wake: Notify,
-}
-
-struct Applied {
-    rules: GateRules,
-    /// The number of rules in each chain, which shows whether another program has changed the table.
-    counts: Vec<usize>,
 }
 
 impl Gate {
@@ -75,7 +70,7 @@ impl Gate {
             config: config.clone(),
             nodes: informers.of(),
             knows_nodes: AtomicBool::new(false),
-            applied: Mutex::default(),
+            updating: Mutex::default(),
             closed_ports: watch::Sender::new(Vec::new()),
             wake: Notify::new(),
         });
@@ -162,7 +157,7 @@ impl Gate {
     }
 
     fn update_blocking(&self) -> anyhow::Result<()> {
-        let mut applied = self.applied.lock();
+        let _updating = self.updating.lock();
         let mut socket = Socket::open()?;
         let mut links = Links::open()?;
         let mut closed = Vec::new();
@@ -184,15 +179,7 @@ impl Gate {
                 rules.mirrors = firewall.into_mirrors();
             }
 
-            let counts = count_rules(&mut socket, family)?;
-            if applied.get(&family).is_some_and(|old| old.rules == rules && old.counts == counts) {
-                continue;
-            }
-
-            let mut table = Transaction::of(family, TABLE);
-            rules.write(table.add_table().delete_table().add_table());
-            table.commit(&mut socket, "create table `clusterd-firewall`")?;
-            applied.insert(family, Applied { rules, counts: count_rules(&mut socket, family)? });
+            apply(&mut socket, &rules)?;
         }
 
         if *self.closed_ports.borrow() != closed {
@@ -223,6 +210,7 @@ impl Gate {
         Ok(GateRules {
             family,
             backend: self.config.pod_network,
+            uses_ipvs: self.config.ipvs.is_some(),
             pods: stack.map(|stack| stack.cluster),
             service_ranges,
             nodes: self.node_addresses(socket, family)?,
@@ -261,9 +249,26 @@ fn source_addresses(node: &Node) -> BTreeSet<IpAddr> {
     addresses
 }
 
-fn count_rules(socket: &mut Socket, family: Family) -> Result<Vec<usize>> {
-    let chains = TableId::of(family, TABLE).chains(socket)?;
-    Ok(chains.values().map(|chain| chain.rules.len()).collect())
+/// Replaces the table, unless it has these rules already.
+fn apply(socket: &mut Socket, rules: &GateRules) -> Result<()> {
+    // The name of an empty chain tells what the table was made from, also to the next process.
+    let inputs = format!("{} {rules:?}", env!("CARGO_PKG_VERSION"));
+    let marker = format!("layout-{:08x}", crc32fast::hash(inputs.as_bytes()));
+    let replacement = || {
+        let mut table = Transaction::of(rules.family, TABLE);
+        rules.write(table.add_table().delete_table().add_table().add_chain(&marker, None));
+        table
+    };
+
+    // The numbers of rules show whether another program has flushed a chain.
+    let outline = |chains: Chains| -> Vec<(String, usize)> {
+        chains.into_iter().map(|(name, chain)| (name, chain.rules.len())).collect()
+    };
+    let found = TableId::of(rules.family, TABLE).chains(socket)?;
+    if outline(found) == outline(replacement().into_chains()) {
+        return Ok(());
+    }
+    replacement().commit(socket, "create table `clusterd-firewall`")
 }
 
 fn existing_tables(socket: &mut Socket) -> Result<Vec<TableId>> {

@@ -8,14 +8,16 @@ use std::net::IpAddr;
 
 use super::bounds::{Field, Span};
 use super::mirror::{Clause, LinkMatch, Mirror};
-use super::packet::{self, UDP};
+use super::packet::{self, TCP, UDP};
 use crate::net::conntrack::{SERVICE_MARK, UNPUBLISHED_MARK};
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
 use crate::net::options::PodNetworkBackend;
 use crate::net::podnet::links::POD_LINK_PREFIX;
+use crate::net::proxy::ipvs::rules::IPVS_MARK;
 use crate::net::proxy::layout::{
     CLOSED_MARK, FORWARD, INPUT, LOOPBACK, PREROUTING, PRIORITY_CLOSED, TUNNEL_LINK_PREFIX,
 };
+use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::limits::TUNNEL_PORT;
 use crate::stdx::net::ip::{Family, IpCidr, to_octets};
 
@@ -26,10 +28,11 @@ const ADDRESS: u32 = register(0);
 const PRIORITY_LAST: i32 = 1100;
 
 /// What the rules of one family depend on.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct GateRules {
     pub(super) family: Family,
     pub(super) backend: PodNetworkBackend,
+    pub(super) uses_ipvs: bool,
     /// The cluster CIDR. It is `None` if only the tunnel between the nodes uses this family.
     pub(super) pods: Option<IpCidr>,
     pub(super) service_ranges: BTreeSet<IpCidr>,
@@ -65,6 +68,9 @@ impl GateRules {
 
         for (number, mirror) in self.mirrors.iter().enumerate() {
             self.apply_input_rules(table, pods, number, mirror);
+        }
+        if self.uses_ipvs && !self.mirrors.is_empty() {
+            self.guard_ipvs_placeholder(table, pods);
         }
     }
 
@@ -158,6 +164,34 @@ impl GateRules {
                 rule.original_address(ADDRESS).in_cidr(ADDRESS, range, true);
                 rule.mark_connection(UNPUBLISHED_MARK, register(0));
             });
+        }
+    }
+
+    /// IPVS mode needs a firewall that opens one address of the host to pods on all ports. This keeps pods
+    /// from using that address for the host's own programs.
+    fn guard_ipvs_placeholder(&self, table: &mut Transaction, pods: IpCidr) {
+        const CHAIN: &str = "ipvs-placeholder";
+
+        add_base_chain(table, CHAIN, INPUT);
+        table.add_rule(CHAIN, |rule| _ = rule.from_link(LOOPBACK).verdict(Verdict::Accept));
+        table.add_rule(CHAIN, |rule| {
+            rule.connection_mark_bit(SERVICE_MARK | IPVS_MARK, true).verdict(Verdict::Accept);
+        });
+        for protocol in [TCP, UDP] {
+            for port in [DNS_PORT, DNS_SERVER_PORT] {
+                table.add_rule(CHAIN, |rule| {
+                    rule.has_protocol(protocol).has_destination_port(port, port);
+                    rule.verdict(Verdict::Accept);
+                });
+            }
+            for &range in &self.service_ranges {
+                table.add_rule(CHAIN, |rule| {
+                    rule.has_protocol(protocol)
+                        .source_address(ADDRESS)
+                        .in_cidr(ADDRESS, pods, true);
+                    self.close(rule.destination_address(ADDRESS).in_cidr(ADDRESS, range, true));
+                });
+            }
         }
     }
 

@@ -77,9 +77,14 @@ impl fmt::Display for Finding {
 }
 
 /// Evaluates the host's firewall rules. Blocks, and needs root.
-pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding>> {
+///
+/// The ports for other hosts count if the node has routes to such hosts, or if `expects_hosts` is set.
+pub(crate) fn inspect(
+    requirements: &Requirements,
+    expects_hosts: bool,
+) -> anyhow::Result<Vec<Finding>> {
     on_new_thread(|| {
-        let all = required_traffic(requirements)?;
+        let all = required_traffic(requirements, expects_hosts)?;
         let has_public_address = has_public_address()?;
 
         let mut findings = Vec::new();
@@ -111,7 +116,7 @@ fn has_public_address() -> anyhow::Result<bool> {
 /// Logs the firewall problems that [`inspect`] finds. Blocked ports are not logged as warnings, because a
 /// single-node cluster does not need them.
 pub(crate) async fn log_findings(requirements: Requirements) {
-    let findings = spawn_blocking(move || inspect(&requirements)).await;
+    let findings = spawn_blocking(move || inspect(&requirements, false)).await;
     match findings.map_err(anyhow::Error::from).and_then(|findings| findings) {
         Ok(findings) => {
             for Finding { summary, blocks_pods, commands } in findings {
@@ -266,7 +271,9 @@ impl FilterTable {
         let dropped = traffic.iter().map(|traffic| (traffic, self.find_drops(&traffic.packet)));
         let dropped: Vec<_> = dropped.filter(|(_, drops)| !drops.is_empty()).collect();
 
-        let names: Vec<&str> = dropped.iter().map(|(traffic, _)| &*traffic.description).collect();
+        let mut names: Vec<&str> =
+            dropped.iter().map(|(traffic, _)| &*traffic.description).collect();
+        names.dedup();
         let (last, others) = names.split_last()?;
         let list = match others {
             [] => (*last).to_owned(),

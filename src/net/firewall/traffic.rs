@@ -7,12 +7,18 @@ use anyhow::Context as _;
 use super::Requirements;
 use super::packet::{Interface, Packet, TCP, UDP};
 use crate::net::DNS_SERVER_PORT;
+use crate::net::netlink::Socket;
+use crate::net::nft::{self, ruleset::TableId};
 use crate::net::options::PodNetworkBackend;
 use crate::net::podnet::host;
 use crate::net::podnet::links::{Links, pod_link_name};
 use crate::net::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
+use crate::net::proxy::ipvs::rules::PLACEHOLDER_CHAIN_PREFIX;
 use crate::stdx::limits::TUNNEL_PORT;
 use crate::stdx::net::ip::{Family, HasFamily, IpCidr, to_number};
+
+/// The port of a simulated packet that stands for all ports of its destination.
+pub(super) const ANY_PORT: u16 = 1;
 
 /// One kind of traffic that the cluster needs.
 pub(super) struct Traffic {
@@ -49,8 +55,12 @@ pub(super) fn needs_scope(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
-/// Lists the traffic of a node on this host. Blocks.
-pub(super) fn required_traffic(needs: &Requirements) -> anyhow::Result<Vec<Traffic>> {
+/// Lists the traffic of a node on this host. The ports for other hosts are included if `expects_hosts` is
+/// set, or if the host has a route to another node's pods. Blocks.
+pub(super) fn required_traffic(
+    needs: &Requirements,
+    expects_hosts: bool,
+) -> anyhow::Result<Vec<Traffic>> {
     let mut links = Links::open()?;
     let mut uplinks = Vec::new();
     for family in Family::ALL {
@@ -67,9 +77,15 @@ pub(super) fn required_traffic(needs: &Requirements) -> anyhow::Result<Vec<Traff
     let mut all = Vec::new();
     for (pods, services) in needs.cluster_cidr.iter().zip(needs.service_cidr.iter()) {
         all.extend(traffic_of_pods(needs, pods, services, &uplinks)?);
+        all.extend(traffic_to_ipvs(pods)?);
     }
+
+    let pods = needs.cluster_cidr.primary();
+    let routes = links.ip_routes(primary)?;
+    let has_other_hosts = expects_hosts
+        || routes.iter().any(|route| route.gateway.is_some() && pods.covers(route.to));
     for (index, uplink) in uplinks.iter().enumerate() {
-        all.extend(traffic_from_hosts(needs, uplink, index == 0));
+        all.extend(traffic_from_hosts(needs, uplink, has_other_hosts && index == 0));
     }
 
     Ok(all)
@@ -116,6 +132,7 @@ fn traffic_of_pods(
     };
 
     add("DNS queries of pods", true, dns.clone());
+    add("DNS queries of pods", true, Packet { protocol: TCP, ..dns.clone() });
     let from_pod = Packet { protocol: TCP, port: 443, translated: false, ..dns };
 
     // The Service of the API has only the primary family.
@@ -147,20 +164,31 @@ fn traffic_of_pods(
     Ok(all)
 }
 
+/// In IPVS mode, a pod's connections to all Services pass the input rules, addressed to one placeholder. The
+/// name of a chain in the proxy's table has that address.
+fn traffic_to_ipvs(pods: IpCidr) -> anyhow::Result<Option<Traffic>> {
+    let family = pods.family();
+    let chains = TableId::of(family, nft::TABLE).chain_names(&mut Socket::open()?)?;
+    let mut numbers =
+        chains.iter().filter_map(|chain| chain.strip_prefix(PLACEHOLDER_CHAIN_PREFIX));
+    let Some(number) = numbers.next() else { return Ok(None) };
+
+    let placeholder = family.address(u128::from_str_radix(number, 16)?);
+    let source = pods.nth(2).context("the cluster CIDR is too small")?;
+    let link = own_link(&pod_link_name(source));
+    Ok(Some(Traffic {
+        description: "connections of pods to Services".to_owned(),
+        essential: true,
+        packet: Packet::inbound(&link, source, placeholder, TCP, ANY_PORT),
+    }))
+}
+
 /// The ingress has clients in both families. The other ports are needed in the one that nodes use.
 fn traffic_from_hosts(needs: &Requirements, uplink: &Uplink, leads_to_nodes: bool) -> Vec<Traffic> {
     let mut all = Vec::new();
     let mut add = |purpose: &str, protocol, port| {
-        let packet = Packet {
-            input: uplink.interface.clone(),
-            output: None,
-            source: uplink.address.family().address(to_number(uplink.address) ^ 1),
-            destination: uplink.address,
-            protocol,
-            port,
-            translated: false,
-            is_marked: false,
-        };
+        let source = uplink.address.family().address(to_number(uplink.address) ^ 1);
+        let packet = Packet::inbound(&uplink.interface, source, uplink.address, protocol, port);
 
         let description = format!("{port}/{} ({purpose}) from other hosts", packet.protocol_name());
         all.push(Traffic { description, essential: false, packet });
@@ -173,7 +201,6 @@ fn traffic_from_hosts(needs: &Requirements, uplink: &Uplink, leads_to_nodes: boo
             PodNetworkBackend::Wireguard => add("WireGuard", UDP, TUNNEL_PORT),
             PodNetworkBackend::HostGw | PodNetworkBackend::Cni => {}
         }
-        add("kubelet", TCP, needs.kubelet_port);
     }
     for port in &needs.ingress_ports {
         add("ingress", TCP, *port);

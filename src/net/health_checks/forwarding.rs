@@ -112,7 +112,7 @@ async fn firewall_blocks_pods(config: &NetworkConfig) -> bool {
     };
 
     // The inspection at the node's start logs a failure.
-    let findings = spawn_blocking(move || firewall::inspect(&requirements)).await;
+    let findings = spawn_blocking(move || firewall::inspect(&requirements, false)).await;
     matches!(findings, Ok(Ok(findings)) if findings.iter().any(|finding| finding.blocks_pods))
 }
 

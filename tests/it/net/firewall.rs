@@ -37,6 +37,11 @@ fn run_all(host: &Namespace, lines: Vec<String>) {
     host.run(move || lines.iter().for_each(|line| drop(command(line))));
 }
 
+/// Makes the host look like a node of a cluster with several nodes.
+fn add_other_node(host: &Namespace) {
+    host.command("ip route add 10.42.9.0/24 via 192.168.7.2");
+}
+
 fn iptables_rules(program: &str) -> Vec<String> {
     [
         "-P INPUT DROP",
@@ -46,6 +51,7 @@ fn iptables_rules(program: &str) -> Vec<String> {
         "-A before -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
         "-A before -p tcp -m multiport --dports 22,10200:10300 -j ACCEPT",
         "-A before -p udp --dport 68 -j ACCEPT",
+        "-A before -p 58 -j ACCEPT",
         "-A FORWARD -j REJECT",
     ]
     .map(|line| format!("{program} -w {line}"))
@@ -60,6 +66,7 @@ fn nft_rules() -> Vec<String> {
         "add rule inet host in iif lo accept",
         "add rule inet host in tcp dport { 22, 10200-10300 } accept",
         "add rule inet host in ip saddr { 10.41.0.0/16, 172.16.0.0/12 } accept",
+        "add rule inet host in meta l4proto ipv6-icmp accept",
         "add chain inet host routed { type filter hook forward priority 0 ; policy drop ; }",
     ]
     .map(|line| format!("nft {line}"))
@@ -74,13 +81,13 @@ fn the_printed_commands_open_the_firewall() {
         link(host, &outside);
         let ((client, _), (server, address)) = (node.host.pod("client"), node.host.pod("server"));
         assert!(check(host).0.starts_with("ok  "), "without a firewall");
+        add_other_node(host);
         run_all(host, rules);
         let (finding, commands) = check(host);
         assert!(finding.starts_with("FAIL"), "{finding}");
         for blocked in ["DNS", "API requests", "between pods", "6443/tcp", "8472/udp"] {
             assert!(finding.contains(blocked), "{finding}");
         }
-        assert!(!finding.contains("10250"), "the kubelet port is open: {finding}");
         run_all(host, commands.clone());
         assert!(check(host).0.starts_with("ok  "), "{commands:?}");
         serve(host, "0.0.0.0:6443", "host");
@@ -88,6 +95,9 @@ fn the_printed_commands_open_the_firewall() {
         fetch(&client, format!("{DNS}:6443")).unwrap();
         fetch(&client, format!("{address}:8080")).unwrap();
         fetch(&outside, "192.168.7.1:6443").unwrap();
+
+        serve(host, "0.0.0.0:6379", "host");
+        assert!(fetch(&client, "192.168.7.1:6379").is_err(), "other ports stay closed to pods");
     }
 }
 
@@ -102,17 +112,14 @@ fn ufw_gets_its_own_commands_and_closed_ports_are_a_warning() {
     {
         iptables(line);
     }
-    let ports = [
-        "ufw allow 6443/tcp",
-        "ufw allow from 192.168.0.0/16 to any port 8472 proto udp",
-        "ufw allow 10250/tcp",
-    ];
+    let ports = ["ufw allow 6443/tcp", "ufw allow from 192.168.0.0/16 to any port 8472 proto udp"];
     let pods = [
-        "ufw allow from 10.42.0.0/16",
-        "ufw allow from 10.43.0.0/16",
-        "ufw route allow from 10.42.0.0/16",
-        "ufw route allow to 10.42.0.0/16",
+        "ufw allow from 10.42.0.0/16 to any port 10053 proto udp",
+        "ufw allow from 10.42.0.0/16 to any port 10053 proto tcp",
+        "ufw allow from 10.42.0.0/16 to any port 6443 proto tcp",
     ];
+    assert_eq!(check(host).1, pods, "a single server needs no port for other hosts");
+    add_other_node(host);
     assert_eq!(check(host).1, [&pods[..], &ports].concat());
     iptables("-A ufw-user-input -s 10.0.0.0/8 -j ACCEPT");
     let (finding, commands) = check(host);
@@ -134,11 +141,11 @@ fn a_host_with_a_public_address_opens_its_ports_only_to_the_private_network() {
         "iptables-nft -A ufw-user-input -s 10.0.0.0/8 -j ACCEPT",
     ];
     run_all(host, setup.map(str::to_owned).into());
+    add_other_node(host);
 
     let expected = [
         "ufw allow from 192.168.0.0/16 to any port 6443 proto tcp",
         "ufw allow from 192.168.0.0/16 to any port 8472 proto udp",
-        "ufw allow from 192.168.0.0/16 to any port 10250 proto tcp",
     ];
     assert_eq!(check(host).1, expected);
 
@@ -153,11 +160,14 @@ fn firewalld_ports_are_opened_in_the_zone_of_the_uplink() {
     link(host, &outside);
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/net/firewalld.nft");
     assert!(host.run(move || test_command("nft").args(["-f", rules]).status()).unwrap().success());
+    add_other_node(host);
     let expected = [
-        "firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16",
-        "firewall-cmd --permanent --zone=trusted --add-source=10.43.0.0/16",
+        "firewall-cmd --permanent --new-policy=clusterd-ipv4",
+        "firewall-cmd --permanent --policy=clusterd-ipv4 --add-ingress-zone=ANY",
+        "firewall-cmd --permanent --policy=clusterd-ipv4 --add-egress-zone=ANY",
+        "firewall-cmd --permanent --policy=clusterd-ipv4 \
+         --add-rich-rule='rule family=ipv4 source address=10.42.0.0/16 accept'",
         "firewall-cmd --permanent --zone=work --add-port=6443/tcp",
-        "firewall-cmd --permanent --zone=work --add-port=10250/tcp",
         "firewall-cmd --reload",
     ];
     assert_eq!(check(host).1, expected);
@@ -194,17 +204,16 @@ fn the_printed_commands_open_the_firewall_for_ipv6() {
         run_all(&host.space, rules);
 
         let (finding, commands) = check_with(&host.space, FLAGS);
-        for blocked in ["FAIL", "DNS", "API requests", "between pods", "8472/udp", "over IPv6"] {
+        for blocked in ["FAIL", "DNS", "API requests", "between pods", "over IPv6"] {
             assert!(finding.contains(blocked), "{finding}");
         }
-        assert!(!finding.contains("10250"), "the kubelet port is open: {finding}");
 
         run_all(&host.space, commands.clone());
         assert!(check_with(&host.space, FLAGS).0.starts_with("ok  "), "{commands:?}");
 
-        serve(&host.space, "[::]:81", "host");
+        serve(&host.space, "[::]:6443", "host");
         serve(&server, "[::]:8080", "pod");
-        fetch(&client, "[fd00:7::1]:81").unwrap();
+        fetch(&client, "[fd00:7::1]:6443").unwrap();
         fetch(&client, format!("[{}]:8080", addresses[0])).unwrap();
     }
 }

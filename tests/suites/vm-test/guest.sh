@@ -85,7 +85,7 @@ start_outside_host() {
   systemd-run --quiet --unit outside ip netns exec outside busybox httpd -f -h /run/outside
 }
 
-# Checks the paths that a host firewall cuts: DNS, the API and other hosts from a pod, and the API from outside.
+# Checks the paths that a host firewall cuts: DNS, the API and other hosts from a pod. The API stays closed outside.
 expect_open_network() {
   start_outside_host
   create_pod client "$IDLE"
@@ -93,7 +93,7 @@ expect_open_network() {
   eventually "a pod resolves a Service" ctl exec client -- nslookup -type=a kubernetes.default.svc.cluster.local
   eventually "a pod reaches the API" ctl exec client -- nc -w 5 10.43.0.1 443 -e true
   eventually "a pod reaches another host" ctl exec client -- timeout 10 wget -qO- http://198.51.100.2/
-  eventually "another host reaches the API" ip netns exec outside curl -sSk --max-time 10 https://198.51.100.1:6443/readyz
+  expect "the API's answer to another host" "$(ip netns exec outside curl -sk --max-time 5 https://198.51.100.1:6443/readyz || true)" ''
   ctl delete pod client --wait=false >/dev/null
 }
 

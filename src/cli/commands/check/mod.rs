@@ -16,10 +16,11 @@ use rustix::process::{Resource, getrlimit};
 use self::kernel::Kernel;
 use self::report::Outcome::{self, Met, Unmet};
 use self::report::{CheckResult, Report, format_results, recommendation, requirement};
+use super::cli::Command;
 use super::host::{Role, running_role};
 use super::host_options::{CheckOptions, HostOptions};
 use super::inventory::HostInventory;
-use crate::cli::commands::configuration::RoleOptions;
+use crate::cli::commands::configuration::{self, RoleOptions};
 use crate::cli::process::exit_code::EXIT_FAILURE;
 use crate::cluster::membership::agent;
 use crate::config::cluster_settings::ClusterSettings;
@@ -204,6 +205,7 @@ pub(super) fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> 
             host.network = server.network.clone();
             host.node_ip = server.node_ip;
             checks.disable_agent = server.disable_agent;
+            checks.joins = server.join.is_some();
         }
         RoleOptions::Agent(agent) => {
             host.data_dir.clone_from(&agent.data_dir);
@@ -242,7 +244,7 @@ fn read_cached_cluster_settings(data_dir: &Path) -> Option<ClusterSettings> {
 
 /// Returns the traffic that the host's firewall must allow. That includes the ingress's ports only while it
 /// listens on them, so that nobody is told to open a port that nothing serves.
-pub(super) fn firewall_requirements(check: &CheckOptions) -> firewall::Requirements {
+fn firewall_requirements(check: &CheckOptions) -> firewall::Requirements {
     let options = &check.host;
     let ingress_ports = [options.ingress_http_port, options.ingress_https_port];
     // A joined host has chosen the address that leads to the masters, which need not be the default route's.
@@ -259,8 +261,40 @@ pub(super) fn firewall_requirements(check: &CheckOptions) -> firewall::Requireme
     }
 }
 
+/// Returns what the firewall blocks. A single server needs no port for other hosts.
+pub(super) fn inspect_firewall(check: &CheckOptions) -> anyhow::Result<Vec<firewall::Finding>> {
+    let expects_hosts = check.joins || check.disable_agent || is_agent(check);
+    firewall::inspect(&firewall_requirements(check), expects_hosts)
+}
+
+/// Prints the commands that open the firewall to a joining host, if a master runs on this host.
+pub(super) fn print_firewall_commands_for_join() {
+    match inspect_firewall_for_join() {
+        Ok(findings) if findings.is_empty() => {}
+        Ok(findings) => {
+            eprintln!(
+                "Before a host joins, open the firewall on each host of the cluster, as root."
+            );
+            findings.iter().for_each(|finding| eprintln!("{finding}"));
+        }
+        // The user may not be root.
+        Err(error) => tracing::debug!("cannot inspect the firewall: {error:#}"),
+    }
+}
+
+fn inspect_firewall_for_join() -> anyhow::Result<Vec<firewall::Finding>> {
+    let parsed = configuration::load(&["clusterd".into(), "check".into()])?;
+    let Command::Check(mut check) = parsed.cli.command else { return Ok(Vec::new()) };
+    if running_role(&check.host.data_dir)?.is_none() {
+        return Ok(Vec::new());
+    }
+
+    apply_cached_cluster_settings(&mut check.host);
+    firewall::inspect(&firewall_requirements(&check), true)
+}
+
 fn check_firewall(check: &CheckOptions) -> Vec<CheckResult> {
-    let findings = firewall::inspect(&firewall_requirements(check));
+    let findings = inspect_firewall(check);
     let report = |finding: &firewall::Finding| match finding.blocks_pods && !check.disable_agent {
         true => requirement("firewall", Unmet(finding.to_string())),
         false => recommendation("firewall", Unmet(finding.to_string())),

@@ -19,7 +19,6 @@ use crate::cli::commands::configuration::{self, Configuration, RoleOptions};
 use crate::cluster::membership::agent::identity::read_token;
 use crate::cluster::membership::token::JoinToken;
 use crate::config::{self, ServerOptions, interfaces};
-use crate::net::firewall;
 use crate::stdx::build_info;
 use crate::stdx::net::ip::Family;
 use config_file::ConfigUpdate;
@@ -236,8 +235,7 @@ fn shell_quote(text: &str) -> String {
 
 /// Prints the commands that open the host's firewall. They are left to the user, who owns its policy.
 fn print_firewall_commands(checks: &CheckOptions) {
-    let requirements = check::firewall_requirements(checks);
-    match firewall::inspect(&requirements).context("cannot inspect the firewall") {
+    match check::inspect_firewall(checks).context("cannot inspect the firewall") {
         Ok(findings) if findings.is_empty() => {}
         Ok(findings) => {
             println!("\nOpen the firewall, as root.");

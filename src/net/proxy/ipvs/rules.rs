@@ -18,6 +18,8 @@ use crate::stdx::net::ip::{IpCidr, to_number, to_octets};
 pub(crate) const IPVS_MARK: u32 = 1 << 22;
 /// A chain that exists only in IPVS mode.
 pub(crate) const PREROUTING_CHAIN: &str = "ipvs-prerouting";
+/// The start of the name of an empty chain. The rest is the placeholder address in hexadecimal.
+pub(crate) const PLACEHOLDER_CHAIN_PREFIX: &str = "layout-ipvs-";
 
 /// After the prerouting chains of other programs, which should see the real destination.
 const PRIORITY_BEFORE_ROUTING: i32 = 1000;
@@ -52,7 +54,8 @@ pub(in crate::net::proxy) fn add_chains(
     placeholder: IpAddr,
 ) {
     // This empty chain makes a change of the address replace the table.
-    transaction.add_chain(&format!("layout-ipvs-{:08x}", to_number(placeholder)), None);
+    let marker = format!("{PLACEHOLDER_CHAIN_PREFIX}{:08x}", to_number(placeholder));
+    transaction.add_chain(&marker, None);
     let mut add = |chain, kind, number, priority, rules: &[&dyn Fn(&mut Expr<'_>)]| {
         transaction.add_chain(chain, Some(Hook { kind, number, priority }));
         for fill in rules {

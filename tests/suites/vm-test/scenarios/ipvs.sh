@@ -24,6 +24,8 @@ scenario() {
 
   restart_with 'proxy-mode: ipvs' 'ipvs-scheduler: lc'
   eventually "the sample is a virtual service" sample_uses_scheduler lc
+  clusterd check >check.out || true
+  printed_commands '^ufw ' check.out | bash -e >/dev/null
   sample_answers
   pod_reaches_sample_by_name
   expect "the host reaches the API" "$(curl -sSk --max-time 20 https://10.43.0.1/readyz)" ok

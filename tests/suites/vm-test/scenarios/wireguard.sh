@@ -12,7 +12,9 @@ delete_pods() { ctl delete pod web client --grace-period=1 >/dev/null; }
 start_nodes() {
   clusterd install server --pod-network wireguard --node-name first --node-ip "${1//[][]/}" "${@:2}" >install.out
   printed_commands '^ufw ' install.out | bash -e >/dev/null
-  clusterd token create >join.txt
+  clusterd token create >join.txt 2>token.out
+  printed_commands '^ufw ' token.out | bash -e >/dev/null || true
+  ufw allow 30080/tcp >/dev/null
   touch agent.yaml
   systemd-run --quiet --collect --unit agent nsenter --net=/run/netns/outside clusterd agent --node-name second \
     --join "https://$1:6443" --token-file /root/join.txt --data-dir /var/lib/second --config /root/agent.yaml
