@@ -379,6 +379,14 @@ groups:
       description: >-
         Snapshots for "{{ $labels.target }}" are held back, or readable by whoever gets them.
         Set snapshot-passphrase-file on every master, or run: clusterd backup enable URL
+  - alert: ClosedByUpgrade
+    expr: max by (target) (clusterd_background_job_failing{namespace="", name="closed-by-upgrade"}) == 1
+    keep_firing_for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: The upgrade has closed something that was open.
+      description: >-
+        {{ $labels.target }} See the whole list, and how to open each thing again, with: clusterd ctl status --all
   - alert: SnapshotPruningFailing
     expr: >-
       max by (target)
@@ -443,7 +451,7 @@ groups:
   - alert: BackgroundJobFailing
     expr: >-
       max by (node, name) (last_over_time(clusterd_background_job_failing{namespace="",
-      name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook"}[10m])) == 1
+      name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook|closed-by-upgrade"}[10m])) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

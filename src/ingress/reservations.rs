@@ -95,7 +95,7 @@ pub(crate) fn of_routes(set: &RouteSet) -> Reservations {
     for route in &set.routes {
         add_host(&mut reservations, &route.host);
         match &route.path {
-            _ if route.filters.is_canary() => {}
+            _ if route.filters.is_canary() || route.filters.is_host_wide => {}
             PathMatch::Exact(path) => {
                 reservations.add_within(path_key(route), key_on_host(route, "prefix", path));
             }

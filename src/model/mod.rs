@@ -15,11 +15,13 @@
 //! | `confinement`, `confinement_rules` | namespaces that are handed to tenants |
 //! | `published_dashboard` | the route that serves the dashboard under a host name |
 //! | `stack`, `stack_variables` | Compose stacks |
+//! | `closings`, `closed_ports`, `pod_traffic` | what an upgrade, a firewall and a join refuse |
 //! | `hub_view` | a federation hub's share of a workload |
 
 pub(crate) mod alerting;
 pub(crate) mod attachment;
 pub(crate) mod closed_ports;
+pub(crate) mod closings;
 pub(crate) mod cluster_identity;
 pub(crate) mod cluster_time_zone;
 pub(crate) mod confinement;

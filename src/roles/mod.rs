@@ -120,7 +120,9 @@ fn run_subcommand(arguments: Vec<OsString>) -> i32 {
         Command::Install(options) => run(install::run(*options), 2),
         Command::Certificate(options) => run(certificate::run(*options), 2),
         Command::SupportBundle(options) => run(support_bundle::run(*options), 2),
-        Command::Token(options) => run(token::run(*options), 2),
+        Command::Token(options) => {
+            run(token::run(*options, check::print_firewall_commands_for_join), 2)
+        }
         Command::Member(options) => run(member::run(*options), 2),
         Command::Upgrade(options) => run(commands::upgrade::run(*options), 2),
         Command::Acme(options) => run(commands::acme::run(*options), 2),

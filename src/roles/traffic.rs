@@ -190,7 +190,6 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         service_cidr: cluster.service_cidr(),
         node_ip: Some(options.ips),
         api_port: options.api_port,
-        kubelet_port: options.kubelet_port,
         pod_network: cluster.pod_network,
         ingress_ports: Vec::new(),
     };

@@ -93,7 +93,8 @@ struct TokenClient {
 }
 
 /// Runs the subcommand and returns the exit code.
-pub async fn run(options: TokenCommand) -> anyhow::Result<i32> {
+/// `after_creation` tells the user what else a join needs.
+pub async fn run(options: TokenCommand, after_creation: fn()) -> anyhow::Result<i32> {
     let access = options.global.load_cluster_access()?;
     let authority = CertificateDer::from_pem_slice(&access.authority)
         .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
@@ -106,7 +107,9 @@ pub async fn run(options: TokenCommand) -> anyhow::Result<i32> {
     };
 
     match options.action {
-        TokenSubcommand::Create(create) => cluster.create(&create).await,
+        TokenSubcommand::Create(create) => {
+            cluster.create(&create).await.inspect(|()| after_creation())
+        }
         TokenSubcommand::List => cluster.list().await,
         TokenSubcommand::Delete { ids } => cluster.delete(&ids).await,
         TokenSubcommand::Rotate => cluster.rotate().await,

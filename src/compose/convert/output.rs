@@ -12,7 +12,7 @@ use super::traefik::{IngressRoute, Middleware};
 use super::{External, annotate};
 use crate::compose::project::model::Pairs;
 use crate::model::stack::parts::{DATA_BYTES_MAX, PartsError};
-use crate::object::{Value, names};
+use crate::object::names;
 
 /// An object of a stack that is not a workload.
 #[derive(PartialEq, Serialize)]
@@ -83,7 +83,6 @@ pub(super) struct Output {
     /// May have duplicates, as may `errors`.
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
-    pub literal_forms: BTreeMap<String, Value>,
     /// What [`Self::add_once`] has built.
     added: HashMap<Origin, Added>,
     /// The content of the Secrets. Many of them may be copies of one file.

@@ -38,8 +38,9 @@ use self::access::AccessControl;
 pub(crate) use self::affinity::StickyCookie;
 use self::affinity::{CookieAffinity, Session};
 pub(crate) use self::annotations::{
-    ParsedAnnotations, STRICT_TRAEFIK, TraefikRouter, auth_secret_name, middleware_names,
-    parse_annotations, parse_bool, server_aliases, traefik_annotations, traefik_timeouts,
+    AUTH_URL_CA, ParsedAnnotations, STRICT_TRAEFIK, TraefikRouter, auth_secret_name, is_host_wide,
+    middleware_names, parse_annotations, parse_bool, server_aliases, traefik_annotations,
+    traefik_timeouts,
 };
 use self::basic_auth::PasswordChecker;
 use self::canary::Canary;

@@ -228,7 +228,9 @@ impl Translator<'_> {
     }
 
     fn add_redirects(&mut self, host: &str) -> Result<(), Exceeded> {
-        for (host, path, filters) in self.annotations.redirect_routes(host) {
+        let mut routes = self.annotations.redirect_routes(host);
+        routes.extend(self.annotations.host_wide_routes(host));
+        for (host, path, filters) in routes {
             // For the route, its filters and its host.
             self.charge.add_each(3, ENTRY_BYTES)?;
             let route = self.route(host, path, filters, Action::Forward(Vec::new()));

@@ -8,6 +8,7 @@ mod backlog;
 pub(crate) mod budget;
 mod description;
 mod guests;
+mod host_wide;
 mod hosts;
 mod matches;
 mod names;
@@ -104,11 +105,13 @@ pub(crate) struct RouteMatch<'a> {
     /// The route that the request would have without its escapes. Its Service's access controls
     /// apply as well.
     pub(crate) of_decoded_path: Option<&'a Arc<Route>>,
+    /// A route whose access control applies to the whole host.
+    pub(crate) host_wide: Option<&'a Arc<Route>>,
 }
 
 impl<'a> RouteMatch<'a> {
     fn of(route: &'a Arc<Route>) -> Self {
-        Self { route, canary: None, displaced: None, of_decoded_path: None }
+        Self { route, canary: None, displaced: None, of_decoded_path: None, host_wide: None }
     }
 }
 
@@ -170,12 +173,18 @@ impl RouteTable {
 
         let search = Search::new(request, effort);
         let mut concerns_traefik = self.wide_traefik_routes > 0;
+        let mut controls = Vec::new();
         let mut found = self.routes.find_map(request.host, |routes| {
+            controls.extend(&routes.host_wide);
             concerns_traefik |= !routes.for_traefik.is_empty();
             routes.find(&search, path, owner)
         });
         if concerns_traefik {
             found = TraefikSearch::new(self, &search, path).find(found);
+        }
+
+        if !controls.is_empty() {
+            found = found.map(|found| host_wide::apply(found, &controls, is_challenge));
         }
 
         search.finish()?;

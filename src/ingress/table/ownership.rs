@@ -324,7 +324,7 @@ fn find_certificate_conflicts(
 
 fn find_path_conflicts(host: &HostMatch, routes: &HostRoutes, losses: &mut BTreeMap<Source, Loss>) {
     let mut by_stem: BTreeMap<&str, Vec<&Arc<Route>>> = BTreeMap::new();
-    let mut all: Vec<&Arc<Route>> = routes.main_routes().collect();
+    let mut all = Vec::from_iter(routes.main_routes().filter(|route| !route.filters.is_host_wide));
     all.sort_stable_by(|a, b| seniority(a).cmp(&seniority(b)));
 
     let expressions = Expressions::among(&all);

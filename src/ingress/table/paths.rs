@@ -35,6 +35,8 @@ pub(super) struct HostRoutes {
     canaries: Vec<Arc<Route>>,
     /// The main routes that are written for Traefik, once more, in its order.
     pub(super) for_traefik: Vec<Arc<Route>>,
+    /// The main routes whose access control applies to the whole host, once more.
+    pub(super) host_wide: Vec<Arc<Route>>,
     /// The routes that are in none of the lists above, because the host's owner has not invited them.
     pub(super) uninvited: Vec<Uninvited>,
     /// Whether the main routes belong to several namespaces.
@@ -138,6 +140,9 @@ impl HostRoutes {
         }
         list.insert(position, route.clone());
 
+        if route.filters.is_host_wide {
+            self.host_wide.push(route.clone());
+        }
         if route.traefik.is_some() {
             let list = &mut self.for_traefik;
             let position = list.partition_point(|other| compare_as_traefik(other, route).is_le());
@@ -158,6 +163,7 @@ impl HostRoutes {
             list.retain(&keep);
         }
         self.for_traefik.retain(&keep);
+        self.host_wide.retain(&keep);
 
         let first = self.main_routes().next().map(|route| &route.source.namespace);
         let is_shared = self.main_routes().any(|route| Some(&route.source.namespace) != first);

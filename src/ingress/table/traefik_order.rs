@@ -75,7 +75,7 @@ impl<'a, 's> TraefikSearch<'a, 's> {
                 && of_decoded_path.is_none_or(|decoded| !Arc::ptr_eq(decoded, usual))
         });
         let canary = self.table.routes.get(&route.host).and_then(|it| it.find_canary(route));
-        Some(RouteMatch { route, canary, displaced, of_decoded_path })
+        Some(RouteMatch { route, canary, displaced, of_decoded_path, host_wide: None })
     }
 
     /// Finds a route that matches only as Traefik reads it, on a more specific host than that of `usual`.

@@ -268,7 +268,6 @@ async fn a_middleware_that_may_guard_a_route_fails_closed() {
         (json!({"ipAllowList": {"sourceRange": []}}), "no range"),
         (json!({"ipAllowList": {"sourceRange": ["::/0"], "ipStrategy": {}}}), "ipStrategy"),
         (json!({"headers": {"allowedHosts": ["b.test"]}}), "allowedHosts"),
-        (json!({"forwardAuth": {"address": "https://auth.a.svc"}}), "verified"),
         (json!({"chain": {"middlewares": [{"name": "missing"}]}}), "missing does not exist"),
         (json!({"chain": {"middlewares": [{"name": "auth@file"}]}}), "provider"),
         (json!({}), "one type"),

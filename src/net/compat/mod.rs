@@ -10,14 +10,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use parking_lot::Mutex;
 
 use super::Network;
 use super::cni::CniNetwork;
 use super::config::{IpStack, NetworkConfig};
-use super::dns::DnsRecords;
-use super::dns::server::Server;
-use super::dns::zone::Zone;
 use super::netlink::Result;
 use super::nft::Expr;
 use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
@@ -26,7 +22,6 @@ use super::podnet;
 use super::podnet::links::{Link, Links};
 use super::podnet::tunnel::Mac;
 use super::proxy::Proxy;
-use super::proxy::health::HealthChecks;
 use super::proxy::kernel::Kernel;
 use super::service_sync::{DirtyServices, ServiceSync};
 use crate::client::SharedClient;
@@ -169,22 +164,6 @@ impl Network {
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
         Self::start(config.with_settings(settings, informers), informers, tasks, clock).await
-    }
-}
-
-impl ServiceSync {
-    /// Creates the sync loop's state and subscribes to the informers.
-    pub fn new(
-        informers: &Informers,
-        config: &Config,
-        proxy: Arc<Mutex<Proxy>>,
-        dns: Arc<Server>,
-        zone: Zone,
-        pods: podnet::Network,
-        health: HealthChecks,
-    ) -> Self {
-        let config = config.clone().with_settings(NodeSettings::default(), informers);
-        Self::subscribe(informers, &config, proxy, Some(DnsRecords::new(dns, zone)), pods, health)
     }
 }
 

@@ -128,15 +128,18 @@ fn closed_to(mut packet: Packet, firewall: &Firewall, mirror: &Mirror) -> Vec<Cl
 }
 
 /// Returns the ports that this host's firewall closes in the cluster's families. It needs no running node.
-/// Blocks, and needs root.
+/// `nodes` has the addresses of all nodes. Blocks, and needs root.
 pub(crate) fn closed_ports_of_host(
     families: DualStack<Family>,
+    nodes: &[IpAddr],
 ) -> anyhow::Result<Vec<ClosedPorts>> {
     on_new_thread(|| {
         let mut links = Links::open()?;
         let mut all = Vec::new();
         for family in families.iter() {
-            all.extend(HostFirewall::read(&mut links, family)?.closed_ports(&mut links, None)?);
+            let mut own = links.ip_addresses(family)?.into_iter().map(|assigned| assigned.address);
+            let node_ip = own.find(|address| nodes.contains(address));
+            all.extend(HostFirewall::read(&mut links, family)?.closed_ports(&mut links, node_ip)?);
         }
         Ok(all)
     })

@@ -51,8 +51,6 @@ pub(crate) struct Requirements {
     pub(crate) node_ip: Option<DualStack<IpAddr>>,
     /// The port of the API server; `None` on agents.
     pub(crate) api_port: Option<u16>,
-    /// The kubelet port; 0 if there is none.
-    pub(crate) kubelet_port: u16,
     pub(crate) pod_network: PodNetworkBackend,
     /// The ports on which the ingress is serving routes.
     pub(crate) ingress_ports: Vec<u16>,

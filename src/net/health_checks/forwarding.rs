@@ -106,7 +106,6 @@ async fn firewall_blocks_pods(config: &NetworkConfig) -> bool {
         service_cidr: config.stacks.map(|stack| stack.service),
         node_ip: config.node_ips,
         api_port: None,
-        kubelet_port: 0,
         pod_network: config.pod_network,
         ingress_ports: Vec::new(),
     };

@@ -189,12 +189,16 @@ pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> 
 }
 
 fn always_jumps_to_docker_user(rule: &[Expression]) -> bool {
+    unconditional_verdict(rule).is_some_and(|(_, chain)| chain == DOCKER_USER)
+}
+
+/// Returns the code and the chain of a rule's verdict, if the rule applies to every packet.
+fn unconditional_verdict(rule: &[Expression]) -> Option<(i32, String)> {
     const IMMEDIATE_DATA: u16 = 2;
 
     let mut parts = rule.iter().filter(|part| part.name != "counter");
     let first = parts.next().filter(|part| part.name == "immediate");
-    let verdict = first.and_then(|part| nested_verdict(&part.attribute(IMMEDIATE_DATA)?));
-    verdict.is_some_and(|(_, chain)| chain == DOCKER_USER)
+    first.and_then(|part| nested_verdict(&part.attribute(IMMEDIATE_DATA)?))
 }
 
 fn has_line(listing: &str, wanted: &str) -> bool {
@@ -261,6 +265,30 @@ impl ForwardChain {
             None => self.drops_by_default.then_some(Place::Start),
         }
     }
+}
+
+/// Returns whether DOCKER-USER has rules of the user, besides the `RETURN` that Docker puts there. Blocks.
+pub(crate) fn has_rules_of_user() -> anyhow::Result<bool> {
+    let mut socket = Socket::open()?;
+    for family in Family::ALL {
+        let chain = TableId::of(family, TABLE).chains(&mut socket)?.remove(DOCKER_USER);
+        let rules = chain.unwrap_or_default().rules;
+        let in_nft = rules.iter().filter(|rule| !only_returns(rule)).count();
+        if in_nft > nft_rule_handles(&mut socket, family, DOCKER_USER)?.len() {
+            return Ok(true);
+        }
+
+        let listing = list_legacy_rules(family)?.unwrap_or_default();
+        let in_legacy = legacy_chain(&listing, DOCKER_USER);
+        if in_legacy.iter().any(|rule| *rule != "-j RETURN" && !is_own_legacy_rule(rule)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn only_returns(rule: &[Expression]) -> bool {
+    unconditional_verdict(rule).is_some_and(|(code, _)| code == libc::NFT_RETURN)
 }
 
 /// Returns whether the nftables table needs our rules and does not have them yet.

@@ -41,6 +41,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+use crate::object::annotations::STACK_LABEL;
+use crate::reconcile::Object;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -97,6 +99,8 @@ pub struct Network {
     subnet: Arc<dyn SubnetSource>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
+    /// The UIDs of the node's pods that belong to stacks.
+    stack_pods: Arc<Mutex<BTreeSet<String>>>,
     pub(super) attached: Arc<AttachedPods>,
     pub(super) policies: Option<Arc<dyn PolicyHooks>>,
     pub(super) resolvers: Option<Arc<dyn ResolverHooks>>,
@@ -134,6 +138,7 @@ impl Network {
             ipam: Arc::new(Mutex::new(ipam)),
             subnet,
             ports_changed: Arc::default(),
+            stack_pods: Arc::default(),
             attached: Arc::default(),
             policies: None,
             resolvers: None,
@@ -148,6 +153,7 @@ impl Network {
             leases: Arc::default(),
             subnet: Arc::new(watch::channel(None::<PodSubnets>).1),
             ports_changed: Arc::default(),
+            stack_pods: Arc::default(),
             attached: Arc::default(),
             policies: None,
             resolvers: None,
@@ -189,6 +195,22 @@ impl Network {
         leases
             .flat_map(|(address, lease)| lease.ports.iter().map(|port| (*address, port.clone())))
             .collect()
+    }
+
+    /// Whether the pod with this address belongs to a stack.
+    pub(super) fn is_of_stack(&self, address: IpAddr) -> bool {
+        let leases = self.leases.lock();
+        leases.get(&address).is_some_and(|lease| self.stack_pods.lock().contains(&lease.uid))
+    }
+
+    fn set_stack_pods(&self, pods: &[Arc<Pod>]) {
+        let of_stacks = pods.iter().filter(|pod| pod.label(STACK_LABEL).is_some());
+        let uids = BTreeSet::from_iter(of_stacks.map(|pod| pod.uid().to_owned()));
+
+        let before = std::mem::replace(&mut *self.stack_pods.lock(), uids.clone());
+        if before != uids {
+            self.ports_changed.notify_one();
+        }
     }
 
     /// Waits until the result of [`Network::host_ports`] may have changed.
@@ -383,6 +405,7 @@ impl SandboxNetwork for Network {
     }
 
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
+        self.set_stack_pods(&pods);
         if let Some(resolvers) = &self.resolvers {
             resolvers.set_pods(&pods);
         }

@@ -6,6 +6,7 @@
 mod kubelet_port;
 mod telemetry;
 
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::client::watch_cache::CachingClient;
 use crate::cluster::membership::agent::identity::{Files, Identity};
 use crate::cluster::membership::agent::masters::MasterList;
 use crate::cluster::membership::agent::serving_certificate::Owner;
-use crate::cluster::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
+use crate::cluster::membership::agent::{CACHE, CLUSTER, DIRECTORY, hold_lock, load_or_bootstrap};
 use crate::cluster::membership::clones::{Fencing, Subject};
 use crate::cluster::membership::tunnel::node::Credentials;
 use crate::cluster::membership::{clocks, discovery, tunnel};
@@ -33,6 +34,7 @@ use crate::config::cluster_settings;
 use crate::config::rehearsal;
 use crate::config::{AgentOptions, address};
 use crate::interfaces::node::SharedNodeStreams;
+use crate::model::pod_traffic;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::observability::logging::NodeLogs;
 use crate::observability::monitoring;
@@ -116,9 +118,13 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let discovered = discovery::watch_masters(informers.of(), "", tasks);
     let masters = masters.spawn_updater(discovered, http.clone(), tasks);
 
+    let is_joining = !directory.join(CLUSTER).exists();
     let cluster = cluster_settings::load_agent_settings(&client, &directory, tasks).await?;
     let options = &effective_options(options, &cluster);
     let ips = address::agent_addresses(options, cluster.stacks.families()).await?;
+    if is_joining {
+        check_joining_address(&cluster, ips.primary(), &directory)?;
+    }
     let addresses = NodeAddresses::new(ips, address::Choice::of_agent(options)).await;
 
     let subject = Subject::Agent { node: name.clone() };
@@ -160,6 +166,21 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     addresses.follow(&options.data_dir, tasks);
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
     Ok(())
+}
+
+/// Refuses an address from which pod traffic would cross the internet unencrypted. It then removes the cached
+/// settings, so that the next start counts as a join too.
+fn check_joining_address(
+    cluster: &cluster_settings::ClusterSettings,
+    address: IpAddr,
+    directory: &Path,
+) -> anyhow::Result<()> {
+    let network = serde_json::to_value(cluster.pod_network)?;
+    let outcome = pod_traffic::check_join(network.as_str().unwrap_or_default(), address);
+    if outcome.is_err() {
+        std::fs::remove_file(directory.join(CLUSTER))?;
+    }
+    Ok(outcome?)
 }
 
 fn api_client(masters: &[String], identity: &Identity, tasks: &Tasks) -> anyhow::Result<Http> {

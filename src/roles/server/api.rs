@@ -147,20 +147,19 @@ fn namespace_snapshots(master: &Master) -> snapshots::namespace::NamespaceSnapsh
         store: master.store.clone(),
         location: snapshots::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
         passphrase_file: options.snapshot_passphrase_file.clone(),
+        plan: options.schedule_config().ok().flatten(),
         reading: Arc::default(),
     }
 }
 
 fn stored_snapshots(master: &Master) -> snapshots::stored::StoredSnapshots {
     let options = &master.options;
-    let schedule = options.schedule_config().ok().flatten();
     let settings = snapshots::stored::Settings {
         location: snapshots::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
         schedule: options.effective_snapshot_schedule().map(str::to_owned),
         retention: options.snapshot_retention,
-        generated_passphrase_file: schedule
-            .filter(|it| it.generates_passphrase)
-            .and_then(|it| it.passphrase_file),
+        data_dir: options.data_dir.clone(),
+        plan: options.schedule_config().ok().flatten(),
         passphrase_file: options.snapshot_passphrase_file.clone(),
     };
     snapshots::stored::StoredSnapshots::new(backup_source(master), settings)

@@ -136,12 +136,17 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 28] = [
+const ALL: [(&str, Placement, Start); 29] = [
     ("identity", Placement::Leader, |deps, tasks| Box::pin(start_identity(deps, tasks))),
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
+    ("closed by the upgrade", Placement::Leader, |deps, tasks| {
+        let client = deps.client(&bootstrap::apiserver_user().name);
+        super::closings::start(client, deps.informers.of(), tasks);
+        Box::pin(async { Ok(()) })
+    }),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
         Box::pin(start_role_aggregation(deps, tasks))
     }),

@@ -6,6 +6,7 @@
 pub(super) mod api;
 pub(super) mod authentication;
 pub(super) mod ca_rotation;
+mod closings;
 pub(super) mod components;
 mod etcd;
 mod identity;

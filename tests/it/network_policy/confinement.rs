@@ -121,7 +121,10 @@ fn a_confined_pod_reaches_only_the_api_and_the_ingress_of_the_hosts() {
     let other_host = ["tcp 192.168.7.2:6443", "tcp 192.168.7.102:81", "tcp 10.42.2.1:81"];
     let others = ["tcp 172.17.0.2:80", "tcp 192.168.7.1:8080", "tcp 169.254.7.200:80"];
     let closed = [this_host, other_host, others].concat();
-    expect(&[from(&client, &open, true), from(&client, &closed, true)].concat());
+    // No pod reaches the container's own address.
+    let usual = [&this_host[..], &other_host, &others[1..]].concat();
+    expect(&[from(&client, &open, true), from(&client, &usual, true)].concat());
+    expect(&from(&client, &others[..1], false));
 
     cluster.confine("");
     expect(&[from(&client, &open, true), from(&client, &closed, false)].concat());

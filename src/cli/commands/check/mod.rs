@@ -255,7 +255,6 @@ fn firewall_requirements(check: &CheckOptions) -> firewall::Requirements {
         service_cidr: options.service_cidr,
         node_ip: options.node_ip.or(chosen),
         api_port: (!is_agent(check)).then_some(options.https_port),
-        kubelet_port: options.kubelet_port,
         pod_network: options.pod_network,
         ingress_ports: firewall::listeners::served_by_node(&ingress_ports),
     }
@@ -268,7 +267,7 @@ pub(super) fn inspect_firewall(check: &CheckOptions) -> anyhow::Result<Vec<firew
 }
 
 /// Prints the commands that open the firewall to a joining host, if a master runs on this host.
-pub(super) fn print_firewall_commands_for_join() {
+pub(crate) fn print_firewall_commands_for_join() {
     match inspect_firewall_for_join() {
         Ok(findings) if findings.is_empty() => {}
         Ok(findings) => {

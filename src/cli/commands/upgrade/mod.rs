@@ -2,7 +2,9 @@
 //!
 //! The leader does the work (see [`crate::cluster::upgrades`]), so the command may be interrupted.
 
+mod check;
 mod client;
+pub(crate) mod closings;
 mod source;
 mod status;
 
@@ -62,6 +64,8 @@ struct PolicyFlags {
 
 #[derive(Debug, Subcommand)]
 enum UpgradeSubcommand {
+    /// List what an upgrade to this executable will close, and how to keep each thing open
+    Check,
     /// Show the latest upgrade or rollback, host by host
     Status,
     /// Return each host to the executable that it ran before the latest upgrade
@@ -106,6 +110,7 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
             println!("{}", serde_json::to_string(&Description::of_this_executable())?);
         }
         Some(UpgradeSubcommand::Install(installer)) => installer.run().await?,
+        Some(UpgradeSubcommand::Check) => check::run(&command.global, command.output).await?,
         Some(UpgradeSubcommand::Status) => {
             let latest = UpgradeClient::new(&command.global)?.latest().await?;
             status::print(latest.as_ref(), command.output)?;

@@ -21,9 +21,10 @@ use crate::cluster::membership::addresses;
 pub use crate::cluster::membership::join::JOIN;
 use crate::cluster::membership::join::{JoinRequest, JoinResponse};
 use crate::cluster::membership::token::single_use;
+use crate::model::pod_traffic;
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
+use crate::object::{Value, meta, rehearsal};
 use crate::stdx::encoding::format;
 use crate::store::Keyspace;
 
@@ -132,6 +133,11 @@ impl EndpointState {
                 "all masters of a cluster must use the same port: start with --https-port {}",
                 own_port.unwrap_or(6443)
             )));
+        }
+
+        if let Some(address) = record.ip() {
+            pod_traffic::check_join(rehearsal::pod_network(&self.settings), address)
+                .map_err(|refusal| forbidden(refusal.to_string()))?;
         }
 
         let known = records::list(&self.store);

@@ -20,7 +20,8 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use self::error::AnnotationError;
 pub(super) use self::messages::is_absolute_url;
-use self::reader::{AUTH_URL_CA, PREFIX, Reader};
+pub(crate) use self::reader::{AUTH_URL_CA, is_host_wide};
+use self::reader::{PREFIX, Reader};
 pub(super) use self::reader::{parse_size, parse_timeout};
 use self::snippets::Snippets;
 pub(crate) use self::traefik::{

@@ -9,7 +9,13 @@ use crate::stdx::encoding::duration;
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 /// The annotation with the CA certificates of `auth-url`, in PEM form. They replace those of the host.
-pub(super) const AUTH_URL_CA: &str = "clusterd.io/auth-url-ca";
+pub(crate) const AUTH_URL_CA: &str = "clusterd.io/auth-url-ca";
+
+/// Whether ingress-nginx applies an annotation to every Ingress of a host.
+pub(crate) fn is_host_wide(key: &str) -> bool {
+    let name = key.strip_prefix(PREFIX).unwrap_or_default();
+    name == "server-snippet" || name.starts_with("auth-tls-")
+}
 
 /// The longest explanation in a warning, which may quote a long value.
 const PROBLEM_CHARACTERS_MAX: usize = 300;
@@ -95,8 +101,9 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn deny(&mut self, name: &str, problem: &str) {
-        let mut denial = format_denial(&format!("{PREFIX}{name}"), problem);
-        if name == "server-snippet" || name.starts_with("auth-tls-") {
+        let key = format!("{PREFIX}{name}");
+        let mut denial = format_denial(&key, problem);
+        if is_host_wide(&key) {
             self.closes_host = true;
             denial.push_str(". That includes this namespace's other routes for the same hosts");
         }

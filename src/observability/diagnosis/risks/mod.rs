@@ -16,22 +16,21 @@ mod wording;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Secret;
-
 pub(super) use self::objects::KINDS;
 use self::wording::Wording;
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Kind};
-use crate::client::{ListOptions, Target};
+use crate::client::Target;
+use crate::model::closings::{self, Closing};
 use crate::model::finding::{Finding, Report};
 use crate::model::risk::{ACCEPTED_PREFIX, HostReport, Observation, Risk};
 use crate::object::Value;
 use crate::object::status::Result;
-use crate::object::well_known::{MASTER_TOKEN_GROUP, SYSTEM_NAMESPACE, secret_type};
-use crate::reconcile::Object;
+use crate::object::well_known::SYSTEM_NAMESPACE;
 
 /// The alerts that would repeat one of these findings.
 pub(super) const COVERED_ALERTS: &[&str] = &[
+    "ClosedByUpgrade",
     "SnapshotFailing",
     "VolumeBackupFailing",
     "VolumeStandbyFailing",
@@ -47,7 +46,7 @@ pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Res
     let mut seen = HostReport::default();
     if inquiry.namespace.is_empty() {
         seen = hosts::examine(inquiry, inventory).await;
-        seen.observations.extend(master_tokens(inquiry).await?);
+        seen.observations.extend(closed_by_upgrade(inquiry).await?);
     }
 
     // An acceptance holds for everyone. A caller learns only of those whose risk they can see.
@@ -58,27 +57,14 @@ pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Res
     compute(move || report(&inventory, seen, &system_namespace["metadata"]["annotations"])).await
 }
 
-/// Finds the tokens with which a master can join. It reads the Secrets itself, because only a value tells a
-/// master's token from a node's, and an inventory has no values of Secrets.
-async fn master_tokens(inquiry: &Inquiry) -> Result<Vec<Observation>> {
-    if !inquiry.may("list", Kind::SECRET, SYSTEM_NAMESPACE) {
+async fn closed_by_upgrade(inquiry: &Inquiry) -> Result<Vec<Observation>> {
+    if !inquiry.may("get", Kind::CONFIG_MAP, SYSTEM_NAMESPACE) {
         return Ok(Vec::new());
     }
 
-    let target = Target::all(&Kind::SECRET.gvr(), SYSTEM_NAMESPACE);
-    let field_selector = format!("type={}", secret_type::BOOTSTRAP_TOKEN);
-    let options = ListOptions { field_selector, ..ListOptions::default() };
-    let tokens = inquiry.context.client.list(&target, &options).await?;
-
-    Ok(tokens.items.iter().filter_map(|json| master_token(json)).collect())
-}
-
-fn master_token(json: &[u8]) -> Option<Observation> {
-    let secret: Secret = serde_json::from_slice(json).ok()?;
-    let groups = str::from_utf8(&secret.data.as_ref()?.get("auth-extra-groups")?.0).ok()?;
-
-    let is_for_masters = groups.split(',').any(|group| group == MASTER_TOKEN_GROUP);
-    is_for_masters.then(|| Risk::MasterJoinToken.seen(format!("{} joins a master", secret.name())))
+    let closed = closings::stored(&*inquiry.context.client).await?.unwrap_or_default();
+    let details = closed.into_iter().map(|Closing { what, step }| format!("{what} {step}"));
+    Ok(details.map(|detail| Risk::ClosedByUpgrade.seen(detail)).collect())
 }
 
 fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Report {
@@ -116,12 +102,14 @@ fn merge(wording: &Wording, observations: &[&Observation]) -> Finding {
     finding.is_minor = wording::MINOR.contains(&wording.risk);
 
     let details = BTreeSet::from_iter(observations.iter().map(|it| it.detail.as_str()));
-    for detail in details.iter().take(DETAILS_MAX) {
+    // Nothing else shows what an upgrade has closed.
+    let shown = if wording.risk == Risk::ClosedByUpgrade { details.len() } else { DETAILS_MAX };
+    for detail in details.iter().take(shown) {
         let equal = Vec::from_iter(observations.iter().copied().filter(|it| it.detail == *detail));
         finding = finding.evidence(format!("{detail}{}", places(&equal)));
     }
-    if details.len() > DETAILS_MAX {
-        finding = finding.evidence(format!("and {} more", details.len() - DETAILS_MAX));
+    if details.len() > shown {
+        finding = finding.evidence(format!("and {} more", details.len() - shown));
     }
     finding
 }

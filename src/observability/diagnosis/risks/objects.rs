@@ -28,8 +28,6 @@ use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::volume_worker::job::Origin;
 
 pub(super) const LIMIT_RANGE: Kind = Kind::namespaced("v1", "LimitRange", "limitranges");
-pub(super) const MIDDLEWARE: Kind =
-    Kind::namespaced("traefik.io/v1alpha1", "Middleware", "middlewares");
 pub(super) const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
 pub(super) const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
 const CLUSTER_BINDING: Kind = Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
@@ -54,7 +52,6 @@ pub(in crate::observability::diagnosis) const KINDS: &[Kind] = &[
     INGRESS,
     INGRESS_CLASS,
     INGRESS_ROUTE,
-    MIDDLEWARE,
     HTTP_ROUTE,
     BINDING,
     CLUSTER_BINDING,

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::*;
 use crate::model::alerting::RECEIVER_LABEL;
+use crate::model::risk::Risk;
 
 /// Returns the report on `objects` and on `count` nodes that each report `risks`.
 fn assess(count: usize, risks: &[&str], objects: &[Value], kinds: &[Kind]) -> Report {
@@ -189,34 +190,6 @@ fn a_confined_namespace_is_at_risk_while_a_rule_does_not_hold() {
         let objects = [&confined[..], &[object(kind, json!({"spec": spec}))]].concat();
         assert!(evidence(&objects).concat().contains(expected), "{kind} {spec}");
     }
-}
-
-#[test]
-fn an_upgraded_cluster_is_offered_to_recognize_pods_if_it_has_an_allow_list() {
-    let annotations = json!({"nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24"});
-    let mut objects = [
-        json!({"kind": "IngressClass", "metadata": {"name": "clusterd"}}),
-        object("Ingress", json!({"metadata": {"annotations": annotations}})),
-    ];
-    assert_eq!(reasons(2, &[], &objects), "PodsPassAllowLists");
-    assert_eq!(reasons(1, &[], &objects), "");
-    assert_eq!(reasons(2, &[], &objects[..1]), "");
-
-    objects[0]["metadata"]["annotations"] = json!({"clusterd.io/recognize-pods": "true"});
-    assert_eq!(reasons(2, &[], &objects), "");
-}
-
-#[test]
-fn an_external_ip_that_still_takes_a_hosts_port_is_a_risk() {
-    let annotations = json!({"clusterd.io/other-addresses": "192.0.2.9"});
-    let node = json!({"kind": "Node", "metadata": {"name": "n", "annotations": annotations}});
-    let on_port = |port: u16| {
-        let spec = json!({"externalIPs": ["192.0.2.9"], "ports": [{"port": port}]});
-        evidence(&[node.clone(), object("Service", json!({"apiVersion": "v1", "spec": spec}))])
-    };
-
-    assert_eq!(on_port(22), ["port 22/TCP of 192.0.2.9 belongs to the host itself (shop/web)"]);
-    assert_eq!(on_port(2222), [""; 0]);
 }
 
 #[test]

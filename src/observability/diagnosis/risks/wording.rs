@@ -60,6 +60,13 @@ pub(super) const ALL: &[Wording] = &[
                   /proc/sys/net/netfilter/nf_conntrack_max)))",
     },
     Wording {
+        risk: Risk::ClosedByUpgrade,
+        summary: "The upgrade has closed something that was open",
+        advice: "Open again what you need. Then accept the rest with `clusterd ctl status --accept \
+                 ClosedByUpgrade`.",
+        command: "clusterd ctl status --all",
+    },
+    Wording {
         risk: Risk::SnapshotFailing,
         summary: "Snapshots fail or are outdated",
         advice: "Check snapshot-dir and snapshot-schedule. A failed snapshot is retried by \
@@ -219,9 +226,8 @@ pub(super) const ALL: &[Wording] = &[
     Wording {
         risk: Risk::ReadableVariables,
         summary: "Viewers can read a stack's private values",
-        advice: "Treat these values as known to everyone with the role view. Change them, use them \
-                 only in `environment`, and deploy the stack. Then delete the old revisions that \
-                 are still listed here.",
+        advice: "Treat these values as known to everyone with the role view. Change them, take \
+                 them out of labels, and deploy the stack, which moves them to a Secret.",
         command: "clusterd ctl stack deploy NAME",
     },
     Wording {
@@ -229,12 +235,6 @@ pub(super) const ALL: &[Wording] = &[
         summary: "The API stops if either master fails",
         advice: "Join a third master.",
         command: "sudo clusterd token create --master",
-    },
-    Wording {
-        risk: Risk::MasterJoinToken,
-        summary: "A master's join token gives full access",
-        advice: "Delete it with `clusterd token delete` once the master has joined.",
-        command: "sudo clusterd token list",
     },
     Wording {
         risk: Risk::UnencryptedPodTraffic,
@@ -306,20 +306,6 @@ pub(super) const ALL: &[Wording] = &[
         advice: "Confine the namespace, so that its users cannot take over a host or reach other \
                  namespaces. Then delete or change the objects that are older than that.",
         command: "clusterd ctl access confine NAMESPACE",
-    },
-    Wording {
-        risk: Risk::ExternalIpTakesPort,
-        summary: "A Service's external IP takes a port of the hosts",
-        advice: "The Service had the address before that was refused, and gets the port's traffic. \
-                 Remove the address from its externalIPs, or use another port.",
-        command: "clusterd ctl get services -A",
-    },
-    Wording {
-        risk: Risk::PodsPassAllowLists,
-        summary: "Pods of any namespace can pass an allow list that admits the nodes",
-        advice: "Let the ingress recognize other nodes' pods. First add the cluster CIDR to each \
-                 allow list that is meant to admit pods.",
-        command: "clusterd ctl annotate --overwrite ingressclass clusterd clusterd.io/recognize-pods=true",
     },
     Wording {
         risk: Risk::NoUpgradeKey,

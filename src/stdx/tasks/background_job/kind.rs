@@ -20,6 +20,7 @@ impl JobKind {
     pub(crate) const UPGRADE: Self = Self::new("upgrade", "UpgradeFailed");
     pub(crate) const UPGRADE_SNAPSHOT: Self =
         Self::new("upgrade-snapshot", "UpgradeSnapshotFailed");
+    pub(crate) const CLOSED_BY_UPGRADE: Self = Self::new("closed-by-upgrade", "ClosedByUpgrade");
     pub(crate) const REMOTE_WRITE: Self = Self::new("remote-write", "RemoteWriteFailed");
     pub(crate) const LOG_EXPORT: Self = Self::new("log-export", "LogExportFailed");
     pub(crate) const ALERT_DELIVERY: Self = Self::new("alert-delivery", "AlertDeliveryFailed");

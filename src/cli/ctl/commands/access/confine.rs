@@ -289,12 +289,10 @@ impl Plan {
                 .to_owned(),
         ];
 
-        lines.push(match hard(LOAD_BALANCERS) {
-            "0" => "  Ports:        none on the nodes' addresses, apart from node ports".to_owned(),
-            _ => "  Ports:        a LoadBalancer Service can take a port of the nodes, even from \
-                  another program; --load-balancers 0 forbids that"
-                .to_owned(),
-        });
+        if hard(LOAD_BALANCERS) == "0" {
+            let ports = "  Ports:        none on the nodes' addresses, apart from node ports";
+            lines.push(ports.to_owned());
+        }
         if !self.allowed.is_empty() {
             lines.push(format!("  Allowed:      {}", self.allowed_list(", ")));
         }
