@@ -77,8 +77,11 @@ first_process() {
   [ ! -e "$dir/data.ext4" ] || mount -o loop "$dir/data.ext4" "$dir/data"
   mount --make-rshared /
   ip link set lo up
+  [ ! -e "$DIR/boot" ] || "$DIR/boot"
   echo "$pid" >"$dir/pid.new" && mv "$dir/pid.new" "$dir/pid"
-  dockerd --data-root /var/lib/docker --bridge=none --iptables=false \
+  local networks=(--bridge=none --iptables=false)
+  [ ! -e "$DIR/docker-networks" ] || networks=()
+  dockerd --data-root /var/lib/docker "${networks[@]}" \
     --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/clusterd-dev-$NAME/$1" \
     >"$dir/docker.log" 2>&1 &
   sleep infinity &
@@ -153,6 +156,13 @@ move_to_own_disk() {
   mkfs.ext4 -q -d "$dir/data" "$dir/data.ext4" 4G
   find "$dir/data" -mindepth 1 -delete
   power_on "$1"
+}
+
+# reboot_host HOST [--bare]
+reboot_host() {
+  [[ $2 =~ ^(--bare)?$ ]] || usage
+  power_off "$1"
+  if [ -z "$2" ]; then power_on "$1"; else boot_host "$1" && prepare_host "$1"; fi
 }
 
 power_on() {
