@@ -233,8 +233,7 @@ impl Converter<'_> {
             } else if host_ip(port).is_some_and(|ip| ip.parse() == Ok(Ipv6Addr::LOCALHOST)) {
                 self.refuse(&key, "Linux cannot forward from ::1; publish on 127.0.0.1");
             } else if host_ip(port).is_some() || (port.mode == "host" && is_fixed) {
-                self.is_exclusive = true;
-                self.container.ports.get_or_insert_default().push(host_port(number, port));
+                self.add_host_port(&key, host_port(number, port));
             } else if is_fixed {
                 fixed.push(published_port(number, port));
             } else {
@@ -244,6 +243,25 @@ impl Converter<'_> {
 
         self.add_load_balancer(fixed);
         self.add_node_ports(random);
+    }
+
+    fn add_host_port(&mut self, key: &str, port: ContainerPort) {
+        self.is_exclusive = true;
+        let ports = self.container.ports.get_or_insert_default();
+
+        // Server-side apply tells a container's ports apart only by these two fields.
+        let is_repeated = ports.iter().any(|other| {
+            other.container_port == port.container_port && other.protocol == port.protocol
+        });
+        if !is_repeated {
+            return ports.push(port);
+        }
+
+        let text = format!(
+            "the container port {} can be published on only one address and port; keep one of them",
+            port.container_port
+        );
+        self.refuse(key, &text);
     }
 
     /// Adds the Service for the ports that are published under a fixed number.

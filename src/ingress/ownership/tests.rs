@@ -23,6 +23,7 @@ use crate::ingress::table::{HostMatch, Listener, RouteRequest, Router, Source};
 use crate::model::floating::{CONFIG_MAP, NAMESPACE};
 use crate::model::ownership::Record;
 use crate::model::ownership::services::{Frontends, is_managed, port};
+use crate::model::ownership::sharing::SHARED_WITH;
 use crate::net::proxy::planner::{self, Frontend, NodeInfo, Protocol, ReservedPorts, ServiceState};
 use crate::object::ingress::CONTROLLER_NAME;
 use crate::reconcile::Object;
@@ -87,6 +88,12 @@ impl Cluster {
 
     async fn write(&self, resource: Resource, key: &str, object: Value) {
         self.write_as("tenant", resource, key, object).await;
+    }
+
+    /// Writes an Ingress that lets all namespaces join its hosts.
+    async fn write_shared(&self, key: &str, mut ingress: Value) {
+        ingress["metadata"]["annotations"][SHARED_WITH] = "*".into();
+        self.write(INGRESSES, key, ingress).await;
     }
 
     /// Creates or replaces "NAMESPACE/NAME". An object with a status is sent to that subresource.
@@ -452,12 +459,12 @@ async fn a_load_balancer_keeps_its_port_while_it_has_no_address() {
 #[tokio::test]
 async fn an_ingress_keeps_what_it_matches_as_traefik_reads_it() {
     let cluster = Cluster::new().await;
-    cluster.write(INGRESSES, "shop/app", with_matcher("/app/[0-9]", "PathRegexp")).await;
-    cluster.write(INGRESSES, "shop/admin", prefix_for_traefik("/admin")).await;
+    cluster.write_shared("shop/app", with_matcher("/app/[0-9]", "PathRegexp")).await;
+    cluster.write_shared("shop/admin", prefix_for_traefik("/admin")).await;
     for (key, path) in [("rival/root", "/"), ("rival/same", "/app"), ("rival/longer", "/app/7")] {
-        cluster.write(INGRESSES, key, ingress(SHOP, path, "Prefix")).await;
+        cluster.write_shared(key, ingress(SHOP, path, "Prefix")).await;
     }
-    cluster.write(INGRESSES, "shop/app", with_matcher("/app/[0-9]+|/other", "PathRegexp")).await;
+    cluster.write_shared("shop/app", with_matcher("/app/[0-9]+|/other", "PathRegexp")).await;
 
     for path in ["/app/1", "/admin.php"] {
         assert_eq!(cluster.owner_of(path).await, "shop", "{path}");
@@ -471,10 +478,10 @@ async fn an_ingress_keeps_what_it_matches_as_traefik_reads_it() {
 async fn an_old_ingress_takes_nothing_by_a_new_matcher_or_expression() {
     for old in [with_matcher("/.*", "PathPrefix"), with_matcher("/(own)", "PathRegexp")] {
         let cluster = Cluster::new().await;
-        cluster.write(INGRESSES, "rival/old", old).await;
-        cluster.write(INGRESSES, "shop/web", ingress(SHOP, "/", "Prefix")).await;
+        cluster.write_shared("rival/old", old).await;
+        cluster.write_shared("shop/web", ingress(SHOP, "/", "Prefix")).await;
 
-        cluster.write(INGRESSES, "rival/old", with_matcher("/.*", "PathRegexp")).await;
+        cluster.write_shared("rival/old", with_matcher("/.*", "PathRegexp")).await;
         assert_eq!(cluster.owner_of("/app").await, "shop");
     }
 }
@@ -483,17 +490,17 @@ async fn an_old_ingress_takes_nothing_by_a_new_matcher_or_expression() {
 async fn an_upgrade_gives_an_ingress_no_requests_of_another_namespace() {
     for mut old in [with_matcher("/a.*", "PathRegexp"), prefix_for_traefik("/a")] {
         let cluster = Cluster::new().await;
-        cluster.write(INGRESSES, "rival/old", old.clone()).await;
+        cluster.write_shared("rival/old", old.clone()).await;
         cluster.erase_record("rival", "old").await;
 
         for host in ["*.test", SHOP] {
-            cluster.write(INGRESSES, "shop/web", ingress(host, "/", "Prefix")).await;
+            cluster.write_shared("shop/web", ingress(host, "/", "Prefix")).await;
             assert_eq!(cluster.owner_of("/app").await, "shop", "{host}");
         }
 
         old["metadata"]["annotations"]["edited"] = "true".into();
         for key in ["rival/copy", "rival/old"] {
-            cluster.write(INGRESSES, key, old.clone()).await;
+            cluster.write_shared(key, old.clone()).await;
             assert_eq!(cluster.owner_of("/app").await, "shop", "{key}");
         }
     }

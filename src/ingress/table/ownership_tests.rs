@@ -139,7 +139,7 @@ fn stand_ins_and_then_last_resorts_follow_even_the_newest_claim() {
         let routes = [pair[1], pair[0]].map(|(name, created, time, is_last_resort)| Route {
             created,
             is_last_resort,
-            reservation: Reservation::since(time),
+            reservation: Reservation { shared_with: Some("*".into()), ..Reservation::since(time) },
             path: PathMatch::Fallback,
             ..route(name, 0, "h", "/")
         });
