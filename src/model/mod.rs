@@ -16,6 +16,7 @@
 //! | `published_dashboard` | the route that serves the dashboard under a host name |
 //! | `stack`, `stack_variables` | Compose stacks |
 //! | `closings`, `closed_ports`, `pod_traffic` | what an upgrade, a firewall and a join refuse |
+//! | `default_addresses` | where a node's Docker publishes ports |
 //! | `hub_view` | a federation hub's share of a workload |
 
 pub(crate) mod alerting;
@@ -27,6 +28,7 @@ pub(crate) mod cluster_time_zone;
 pub(crate) mod confinement;
 pub(crate) mod confinement_rules;
 pub(crate) mod container_logs;
+pub(crate) mod default_addresses;
 pub(crate) mod device_claims;
 pub(crate) mod finding;
 pub(crate) mod floating;

@@ -73,6 +73,7 @@ mod config;
 mod conntrack;
 pub(crate) mod conntrack_table;
 pub mod dns;
+mod docker_settings;
 mod external_address;
 pub(crate) mod firewall;
 pub(crate) mod floating;
@@ -164,6 +165,7 @@ impl Network {
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
         let gate = Gate::start(&config, informers, tasks).await?;
+        docker_settings::start_reports(&config, informers, tasks);
         let repairs = Repairs::start(&config, tasks, clock.clone());
         conntrack_table::start(config.conntrack, repairs.clone(), tasks);
         health_checks::start(

@@ -41,6 +41,7 @@ use self::normalize::Scope;
 use self::source::{Locations, Node};
 use self::stored::{Disk, Edits, Source, Variables};
 use self::variables::{Environment, PROJECT_NAME};
+use crate::model::default_addresses::{DefaultAddresses, NETWORK_OPTION};
 
 const FILES_VARIABLE: &str = "COMPOSE_FILE";
 const ENV_FILES_VARIABLE: &str = "COMPOSE_ENV_FILES";
@@ -65,6 +66,8 @@ pub(crate) struct Options {
     pub profiles: Vec<String>,
     /// Takes precedence over the environment files.
     pub environment: Pairs,
+    /// For the ports whose address neither they nor their networks name.
+    pub default_addresses: DefaultAddresses,
 }
 
 /// Loads a project. A variable that neither `options` nor the files set gets its value from `stored`.
@@ -157,7 +160,8 @@ fn load_with_edits(
         [] => listed(&environment, "COMPOSE_PROFILES", ','),
         given => given.to_vec(),
     };
-    let project = finish(root, &profiles, &environment, &mut reader)?;
+    let mut project = finish(root, &profiles, &environment, &mut reader)?;
+    apply_network_options(&mut project, options.default_addresses);
 
     let mut source = std::mem::take(&mut reader.source);
     source.used.extend(environment.asked());
@@ -254,17 +258,14 @@ fn finish(
     support::report(&root, &mut project);
     project.document = root.to_document();
     project.locations = Locations(root);
-    apply_network_options(&mut project);
     Ok(project)
 }
 
 /// Gives each port without an address the default address of its service's networks, and warns about the
 /// networks' other options.
-fn apply_network_options(project: &mut Project) {
-    const DEFAULT_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
-
+fn apply_network_options(project: &mut Project, of_docker: DefaultAddresses) {
     for (name, network) in &project.networks {
-        for option in network.driver_opts.keys().filter(|option| *option != DEFAULT_ADDRESS) {
+        for option in network.driver_opts.keys().filter(|option| *option != NETWORK_OPTION) {
             let location = project.locate(&["networks", name, "driver_opts", option]);
             let warning =
                 format!("{location}: has no effect: all pods are on the cluster's network");
@@ -275,8 +276,14 @@ fn apply_network_options(project: &mut Project) {
     for service in project.services.values_mut() {
         let networks = service.networks.keys().filter_map(|name| project.networks.get(name));
         let mut networks = networks.filter(|network| !network.internal);
-        let address = networks.find_map(|network| network.driver_opts.get(DEFAULT_ADDRESS));
-        let Some(address) = address else { continue };
+        let address = networks.find_map(|network| network.driver_opts.get(NETWORK_OPTION).cloned());
+        let fallback = match service.network_mode.as_deref() {
+            Some("bridge" | "default") => of_docker.bridge,
+            _ => of_docker.networks,
+        };
+        let Some(address) = address.or(fallback.map(|address| address.to_string())) else {
+            continue;
+        };
 
         for port in &mut service.ports {
             if port.host_ip.as_deref().is_none_or(str::is_empty) {

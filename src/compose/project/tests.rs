@@ -3,6 +3,7 @@
 use super::model::{Pairs, Project};
 use super::stored::Variables;
 use super::{Options, forms, from_text, load};
+use crate::model::default_addresses::DefaultAddresses;
 use anyhow::Result;
 use serde_json::{Value, json};
 
@@ -36,6 +37,20 @@ fn web(lines: &str) -> Result<Project> {
 fn web_key(line: &str) -> Value {
     let key = line.split(':').next().unwrap();
     web(line).unwrap().document["services"]["web"][key].take()
+}
+
+#[test]
+fn a_port_without_an_address_gets_the_default_of_docker() {
+    let text = "services: {web: {image: a, ports: ['81:81', '0.0.0.0:82:82']},
+                           old: {image: a, ports: ['83:83'], network_mode: bridge}}";
+    let default_addresses =
+        DefaultAddresses { bridge: "127.0.0.2".parse().ok(), networks: "127.0.0.1".parse().ok() };
+    let options = Options { default_addresses, ..Options::default() };
+    let project = load_files(&[("compose.yaml", text.as_bytes())], options).unwrap();
+
+    let ports = ["web", "old"].iter().flat_map(|name| &project.services[*name].ports);
+    let addresses = Vec::from_iter(ports.filter_map(|port| port.host_ip.as_deref()));
+    assert_eq!(addresses, ["127.0.0.1", "0.0.0.0", "127.0.0.2"]);
 }
 
 #[test]
