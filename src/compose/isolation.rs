@@ -23,17 +23,13 @@ use super::record::Record;
 use crate::model::network_policy::{
     COMPONENT_LABEL, DNS_COMPONENT, Direction, Policy, ROUTES_COMPONENT,
 };
-use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
+use crate::object::annotations::{NAMED_NETWORKS, OWN_NETWORKS, SERVICE_LABEL, STACK_LABEL};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::object::{Value, meta};
 
 /// Followed by a network's key in the file, the label of the pods in it.
 pub(super) const NETWORK_PREFIX: &str = "network.stack.clusterd.io/";
-/// On a service's policy: the networks that have Compose's default name, `STACK_KEY`, separated by commas.
-pub(crate) const OWN_NETWORKS: &str = "stack.clusterd.io/own-networks";
-/// On a service's policy: the networks that the file names with `name` or `external`, separated by commas.
-pub(crate) const NAMED_NETWORKS: &str = "stack.clusterd.io/named-networks";
 /// Docker's network for the services with `network_mode: bridge`. Their pods have no label for it.
 pub(crate) const BRIDGE_NETWORK: &str = "bridge";
 
@@ -121,7 +117,7 @@ impl Isolation<'_> {
     }
 
     /// Admits the service's networks and its namespace's routes to all ports, and everybody to the published
-    /// ports.
+    /// ports. Nodes apply that rule only to connections that have come through such a port.
     fn ingress_rules(&self) -> Vec<NetworkPolicyIngressRule> {
         // A rule with an empty list of peers or ports would match all.
         let mut rules = Vec::new();

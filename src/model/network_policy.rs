@@ -51,6 +51,11 @@ pub(crate) static BY_GROUP: IndexBy<EndpointSlice> =
 /// node's other connections pass the policies of its own pods, and these do not.
 pub(crate) const TENANT_MARK: u32 = 1 << 23;
 
+/// The hop limit that a node gives to a pod's connection through a published port.
+pub(crate) const PUBLISHED_HOP_LIMIT: u8 = 208;
+/// The client's node and the server's node each forward such a connection.
+pub(crate) const PUBLISHED_HOPS_MAX: u8 = 2;
+
 /// The node's network as its pods see it. The ingress needs it to reach no more than a pod could.
 pub(crate) trait PodView: Send + Sync {
     /// Whether a pod of this namespace has the address on this node.

@@ -3,7 +3,7 @@
 //!
 //! The annotation is written when the node starts with other addresses than before, and when they change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::config::{IpStack, NetworkConfig};
 use super::netlink::Result;
 use super::podnet::changes::InterfaceChanges;
-use super::podnet::links::Links;
+use super::podnet::links::{Link, Links};
 use super::podnet::routes::IpAssignment;
 use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::model::floating::Assignments;
@@ -88,10 +88,30 @@ impl OwnAddresses {
 }
 
 /// Returns whether a link has a name that Docker gives its bridges. `br-lan` is not one of them.
-pub(super) fn is_docker_bridge(name: &str) -> bool {
+fn is_docker_bridge(name: &str) -> bool {
     let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
     matches!(name, "docker0" | "docker_gwbridge")
         || name.strip_prefix("br-").is_some_and(is_network_id)
+}
+
+/// Returns the names of Docker's bridges. One that the user has named is recognized by its containers, whose
+/// links Docker calls `veth` with seven hexadecimal digits. A bridge that also has other ports is the host's.
+pub(super) fn docker_bridges(links: &[Link]) -> BTreeSet<String> {
+    let is_container = |link: &Link| {
+        let id = link.name.strip_prefix("veth").unwrap_or_default();
+        id.len() == 7 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+    };
+    let mut has_only_containers = BTreeMap::new();
+    for port in links {
+        if let Some(bridge) = port.bridge {
+            *has_only_containers.entry(bridge).or_insert(true) &= is_container(port);
+        }
+    }
+
+    let bridges = links.iter().filter(|link| {
+        is_docker_bridge(&link.name) || has_only_containers.get(&link.index) == Some(&true)
+    });
+    bridges.map(|link| link.name.clone()).collect()
 }
 
 /// Reads the host's addresses, and starts the tasks that follow and publish them.
@@ -201,5 +221,24 @@ mod tests {
     fn only_docker_names_its_bridges_by_an_id() {
         assert!(is_docker_bridge("docker0") && is_docker_bridge("br-0123456789ab"));
         assert!(!is_docker_bridge("br-ex") && !is_docker_bridge("br-storage-vlan"));
+    }
+
+    #[test]
+    fn a_bridge_with_only_containers_is_dockers() {
+        let link = |index, name: &str, bridge| Link {
+            index,
+            name: name.to_owned(),
+            bridge,
+            ..Link::default()
+        };
+        let links = [
+            link(1, "br-mail", None),
+            link(2, "veth01234ab", Some(1)),
+            link(3, "br-lan", None),
+            link(4, "veth56789cd", Some(3)),
+            link(5, "eth0", Some(3)),
+            link(6, "docker0", None),
+        ];
+        assert_eq!(Vec::from_iter(docker_bridges(&links)), ["br-mail", "docker0"]);
     }
 }

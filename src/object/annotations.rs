@@ -72,6 +72,10 @@ pub(crate) const FILES_PREFIX: &str = "files.clusterd.io/";
 pub(crate) const STACK_LABEL: &str = "stack.clusterd.io/name";
 /// The label with the name of an object's service. Volumes, secrets, configs and routes belong to no service.
 pub(crate) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
+/// On a service's policy: the networks that have Compose's default name, `STACK_KEY`, separated by commas.
+pub(crate) const OWN_NETWORKS: &str = "stack.clusterd.io/own-networks";
+/// On a service's policy: the networks that the file names with `name` or `external`, separated by commas.
+pub(crate) const NAMED_NETWORKS: &str = "stack.clusterd.io/named-networks";
 
 /// On the ServiceAccount of `ctl access grant`: when its token expires.
 pub(crate) const ACCESS_EXPIRES: &str = "clusterd.io/access-expires";

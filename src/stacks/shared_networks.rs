@@ -20,9 +20,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
     LabelSelector, LabelSelectorRequirement, ObjectMeta,
 };
 
-use crate::compose::isolation::{BRIDGE_NETWORK, NAMED_NETWORKS, OWN_NETWORKS};
+use crate::compose::isolation::BRIDGE_NETWORK;
 use crate::model::confinement::{is_confined, reachable_namespaces};
-use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
+use crate::object::annotations::{NAMED_NETWORKS, OWN_NETWORKS, SERVICE_LABEL, STACK_LABEL};
 use crate::object::status::Result;
 use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::reconcile::change::Pass;

@@ -3,6 +3,7 @@
 //! - A published port admits only the clients that the host's input rules would admit (`mirror`).
 //! - The host's forward rules decide about connections from outside to pods and to cluster IPs.
 //! - Pods do not reach the unpublished ports of plain Docker containers.
+//! - The policies of stacks can tell whether a pod has connected through a published port.
 //! - Only nodes can send to the VXLAN port.
 //!
 //! The tables outlive the process. Only the last rule needs the API.
@@ -30,7 +31,7 @@ use crate::net::config::NetworkConfig;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::Transaction;
 use crate::net::nft::ruleset::{self, Chains, TableId};
-use crate::net::own_addresses::is_docker_bridge;
+use crate::net::own_addresses::docker_bridges;
 use crate::net::podnet::changes::InterfaceChanges;
 use crate::net::podnet::docker_user::{ForwardRules, list_legacy_rules};
 use crate::net::podnet::links::{Links, NODE_LINK, ROUTE_PROTOCOL};
@@ -206,7 +207,6 @@ impl Gate {
         let mut service_ranges: BTreeSet<IpCidr> = routes.iter().map(|route| route.to).collect();
         service_ranges.extend(stack.map(|stack| stack.service));
 
-        let names = all_links.into_iter().map(|link| link.name);
         Ok(GateRules {
             family,
             backend: self.config.pod_network,
@@ -215,7 +215,7 @@ impl Gate {
             service_ranges,
             nodes: self.node_addresses(socket, family)?,
             uplink: uplink.map(|uplink| uplink.interface.name),
-            docker_bridges: names.filter(|name| is_docker_bridge(name)).collect(),
+            docker_bridges: docker_bridges(&all_links),
             mirrors: Vec::new(),
         })
     }

@@ -1,7 +1,7 @@
 //! The rules of the table `clusterd-firewall` of one family.
 //!
 //! They drop nothing themselves. They give a packet the mark that the table `clusterd` drops. Release 0.4.0
-//! replaces that table and does not know this one, so after a rollback these rules have no effect.
+//! replaces that table and does not know this one, so after a rollback these rules close nothing.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use super::bounds::{Field, Span};
 use super::mirror::{Clause, LinkMatch, Mirror};
 use super::packet::{self, TCP, UDP};
+use crate::model::network_policy::{PUBLISHED_HOP_LIMIT, PUBLISHED_HOPS_MAX};
 use crate::net::conntrack::{SERVICE_MARK, UNPUBLISHED_MARK};
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
 use crate::net::options::PodNetworkBackend;
@@ -23,9 +24,12 @@ use crate::stdx::net::ip::{Family, IpCidr, to_octets};
 
 /// The set of the nodes' addresses.
 pub(super) const NODES: &str = "nodes";
+/// The chain that admits pods to cluster IPs. At a published port, a pod is a client like any other.
+const CLUSTER_IPS: &str = "cluster-ips";
 const ADDRESS: u32 = register(0);
 /// After the prerouting chains of other programs, which may change the packet's mark.
 const PRIORITY_LAST: i32 = 1100;
+const USUAL_HOP_LIMIT: u8 = 64;
 
 /// What the rules of one family depend on.
 #[derive(Debug)]
@@ -61,11 +65,19 @@ impl GateRules {
         let Some(pods) = self.pods else { return };
         self.isolate_docker_networks(table);
         self.mark_unpublished(table, pods);
+        self.mark_published(table, pods);
 
         add_base_chain(table, "forward", FORWARD);
         self.divert_pods(table, "forward", pods, Verdict::Goto("from-pod"));
         table.add_rule("forward", |rule| _ = rule.verdict(Verdict::Goto("from-outside")));
 
+        table.add_chain(CLUSTER_IPS, None);
+        for &range in &self.service_ranges {
+            table.add_rule(CLUSTER_IPS, |rule| {
+                rule.original_address(ADDRESS).in_cidr(ADDRESS, range, true);
+                rule.verdict(Verdict::Accept);
+            });
+        }
         for (number, mirror) in self.mirrors.iter().enumerate() {
             self.apply_input_rules(table, pods, number, mirror);
         }
@@ -167,6 +179,36 @@ impl GateRules {
         }
     }
 
+    /// Gives a hop limit of their own to the connections of pods through published ports. By that, the policy
+    /// of a stack tells them from direct ones, also on another node, which a mark would not reach.
+    fn mark_published(&self, table: &mut Transaction, pods: IpCidr) {
+        const CHAIN: &str = "hop-limit";
+        const DIRECT: &str = "hop-limit-direct";
+
+        // A pod can choose the hop limit of its packets.
+        let imitations =
+            PUBLISHED_HOP_LIMIT - PUBLISHED_HOPS_MAX..=PUBLISHED_HOP_LIMIT + PUBLISHED_HOPS_MAX;
+        table.add_chain(DIRECT, None).add_rule(DIRECT, |rule| {
+            rule.from_link(POD_LINK_PREFIX).has_hop_limit_in(imitations);
+            rule.set_hop_limit(USUAL_HOP_LIMIT);
+        });
+
+        let hook = Hook { kind: "filter", number: PREROUTING, priority: PRIORITY_LAST };
+        table.add_chain(CHAIN, Some(hook));
+        table.add_rule(CHAIN, |rule| _ = rule.is_established_or_related().verdict(Verdict::Accept));
+        for &range in self.service_ranges.iter().chain([&pods]) {
+            table.add_rule(CHAIN, |rule| {
+                rule.original_address(ADDRESS).in_cidr(ADDRESS, range, true);
+                rule.verdict(Verdict::Goto(DIRECT));
+            });
+        }
+        table.add_rule(CHAIN, |rule| {
+            rule.source_address(ADDRESS).in_cidr(ADDRESS, pods, true);
+            rule.connection_mark_bit(SERVICE_MARK | IPVS_MARK, true);
+            rule.set_hop_limit(PUBLISHED_HOP_LIMIT);
+        });
+    }
+
     /// IPVS mode needs a firewall that opens one address of the host to pods on all ports. This keeps pods
     /// from using that address for the host's own programs.
     fn guard_ipvs_placeholder(&self, table: &mut Transaction, pods: IpCidr) {
@@ -227,7 +269,7 @@ impl GateRules {
             table.add_chain(&published, None);
             table
                 .add_rule(&published, |rule| _ = rule.from_link(LOOPBACK).verdict(Verdict::Accept));
-            self.divert_pods(table, &published, pods, Verdict::Accept);
+            self.divert_pods(table, &published, pods, Verdict::Jump(CLUSTER_IPS));
             table.add_rule(&published, |rule| _ = rule.verdict(Verdict::Jump(&copy)));
             if base.drops_by_default {
                 table.add_rule(&published, |rule| self.close(rule));

@@ -89,6 +89,8 @@ pub struct Link {
     pub up: bool,
     /// Whether the link is operationally up.
     pub running: bool,
+    /// The index of the bridge of which this link is a port.
+    pub bridge: Option<u32>,
 }
 
 /// A netlink client for the network namespace of the thread that opened it. Its methods block and must
@@ -286,6 +288,7 @@ fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
             LinkAttribute::IfAlias(alias) => link.alias = alias,
             LinkAttribute::Address(mac) => link.mac = mac,
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::Controller(index) => link.bridge = Some(index),
             LinkAttribute::OperState(state) => link.running = state == State::Up,
             _ => {}
         }

@@ -12,8 +12,11 @@ use std::net::SocketAddr;
 
 use super::Settings;
 use super::confinement::HOP_LIMIT_CHAIN;
-use super::plan::{Rule, Ruleset, SetKind, pod_chain};
-use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
+use super::plan::{Clients, Rule, Ruleset, SetKind, pod_chain};
+use crate::model::network_policy::{
+    Direction, PUBLISHED_HOP_LIMIT, PUBLISHED_HOPS_MAX, Protocol, TENANT_MARK,
+};
+use crate::net::conntrack::UNPUBLISHED_MARK;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::POD_LINK_PREFIX;
 use crate::net::{DNS_PORT, IpStack};
@@ -221,6 +224,18 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, stack: IpStack) {
             // This node has forwarded the packet once. What the other node has masqueraded has less.
             expr.has_hop_limit(UNMARKED_HOP_LIMIT - 1);
             expr.source_address(register(0)).member(gateways, register(0));
+            verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
+        }
+        Rule::Published { clients, ports } => {
+            let is_pod = *clients == Clients::Pods;
+            expr.source_address(register(0)).in_cidr(register(0), stack.cluster, is_pod);
+            // `net::firewall` sets the hop limit and the mark.
+            match clients {
+                Clients::Pods => expr.has_hop_limit_in(
+                    PUBLISHED_HOP_LIMIT - PUBLISHED_HOPS_MAX..=PUBLISHED_HOP_LIMIT,
+                ),
+                Clients::Outside => expr.connection_mark_bit(UNPUBLISHED_MARK, false),
+            };
             verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
         }
         Rule::AcceptPorts { protocol, first, last } => {

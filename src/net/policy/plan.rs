@@ -30,6 +30,7 @@ use crate::model::policy_components::Components;
 use crate::net::IpStack;
 use crate::net::own_addresses::OwnAddresses;
 use crate::net::peers::plan::IpPeer;
+use crate::object::annotations::OWN_NETWORKS;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::net::ip::{HasFamily, IpCidr, to_octets};
@@ -90,6 +91,12 @@ pub(super) enum Rule {
         gateways: String,
         ports: Option<String>,
     },
+    /// Matches the connections of these clients through a published port. Then jumps to the chain `ports`,
+    /// or accepts.
+    Published {
+        clients: Clients,
+        ports: Option<String>,
+    },
     AcceptPorts {
         protocol: Protocol,
         first: u16,
@@ -109,6 +116,14 @@ pub(super) enum Rule {
     },
     Jump(String),
     Drop,
+}
+
+/// Where a connection through a published port comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Clients {
+    Pods,
+    /// Addresses outside the cluster CIDR.
+    Outside,
 }
 
 /// What the keys of a set are.
@@ -197,7 +212,7 @@ impl Planner<'_> {
                 // A pod whose labels are unknown is isolated by every policy and allowed by none.
                 if labels.is_some() && !rules.is_empty() {
                     let chain = policy_chain(*direction, object);
-                    self.add_policy_chain(&chain, *direction, rules);
+                    self.add_policy_chain(&chain, object, *direction, rules);
                     let jumps = self.ruleset.chains.entry(pod_chain(*direction, *address));
                     jumps.or_default().push(Rule::Jump(chain));
                 }
@@ -208,12 +223,18 @@ impl Planner<'_> {
     fn add_policy_chain(
         &mut self,
         name: &str,
+        object: &NetworkPolicy,
         direction: Direction,
         rules: &[network_policy::Rule],
     ) {
         if self.ruleset.chains.contains_key(name) {
             return;
         }
+
+        // In a stack's policy, the rule without peers stands for the published ports. A plug-in publishes
+        // ports and forwards packets in ways that the node cannot recognize.
+        let is_of_stack = object.annotation(OWN_NETWORKS).is_some();
+        let only_published = is_of_stack && direction == Direction::Ingress && !self.inputs.has_cni;
 
         let mut chain = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
@@ -225,6 +246,12 @@ impl Planner<'_> {
 
             let sets: Vec<Option<String>> = match &rule.peers {
                 Some(peers) => self.add_peer_sets(direction, peers).into_iter().map(Some).collect(),
+                None if only_published => {
+                    let published = |clients| Rule::Published { clients, ports: ports.clone() };
+                    chain.extend([Clients::Outside, Clients::Pods].map(published));
+                    // Another node forwards the connections of outside clients from its own address.
+                    vec![Some(self.add_gateways_set())]
+                }
                 None => vec![None],
             };
             chain.extend(sets.into_iter().map(|set| Rule::Peers {

@@ -11,13 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::routes::{self, Backend};
-use crate::compose::isolation::{NAMED_NETWORKS, OWN_NETWORKS};
 use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Phase, ServiceProgress};
 use crate::object::annotations::{
-    DNS_ALIASES, DNS_ALIASES_MAX, FORMER_PORTS, FORMER_PORTS_MAX, FormerPort, PLACEHOLDER_PORT,
-    former_ports,
+    DNS_ALIASES, DNS_ALIASES_MAX, FORMER_PORTS, FORMER_PORTS_MAX, FormerPort, NAMED_NETWORKS,
+    OWN_NETWORKS, PLACEHOLDER_PORT, former_ports,
 };
 use crate::object::well_known::label::{POD_TEMPLATE_HASH, REVISION_HASH};
 use crate::object::{Value, meta};

@@ -267,7 +267,8 @@ fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
 
         run_all(&host.space, close);
         until(false, || answers(&outside));
-        assert!(answers(&client) && answers(&host.space), "the cluster itself is not outside");
+        assert!(answers(&host.space) && !answers(&client), "as in Docker, a pod is not the host");
+        assert!(fetch(&client, "10.43.1.1:80").is_ok(), "the cluster IP stays open");
 
         run_all(&host.space, open);
         until(true, || answers(&outside));

@@ -3,6 +3,7 @@
 
 mod confinement;
 mod families;
+mod published;
 
 use std::io::Result as IoResult;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

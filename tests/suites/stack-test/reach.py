@@ -408,15 +408,15 @@ def is_closed(answer: Answer, firewall: str) -> bool:
     return answer.source != HOST
 
 
-def is_published_to(answer: Answer, expected: set[Answer]) -> bool:
-    """Returns whether Compose lets this client reach the same port of the same service through the host's port.
+def is_relayed(answer: Answer) -> bool:
+    """Returns whether docker-proxy has relayed an IPv6 client to a container that has only IPv4.
 
-    A NetworkPolicy cannot tell that way from the one to the pod's own address, and the client gains nothing by it.
+    clusterd has no such relay, because it would bypass the rules in DOCKER-USER.
     """
     server = SERVERS[answer.server]
-    ports = [port for port, target in server.published.items() if target == answer.port]
-    is_direct = server in SERVICES and answer.target == str(server)
-    return is_direct and any(answer._replace(target=HOST, port=port) in expected for port in ports)
+    if server not in SERVICES or answer.family != "IPv6" or answer.target not in (HOST, LOOPBACK):
+        return False
+    return answer.target == LOOPBACK or COMPOSE.lacks_ipv6(answer._replace(source=HOST, target=str(server)))
 
 
 def is_on_internal_network(answer: Answer) -> bool:
@@ -435,13 +435,13 @@ def differences(found: set[Answer], expected: set[Answer], firewall: str) -> lis
 
         # Every pod has both families. Where a container has only IPv4, its result in that family is the right one.
         comparable = answer._replace(family="IPv4") if COMPOSE.lacks_ipv6(answer) else answer
-        if comparable not in expected and not is_published_to(comparable, expected):
+        if comparable not in expected:
             lines.append(f"only under clusterd: {answer}")
 
     for answer in expected - found:
         # Docker before release 28 lets a neighbour route to a container, although the host's FORWARD chain is closed.
         is_routed = answer.source == OUTSIDE and answer.target != HOST
-        if not is_routed and not is_closed(answer, firewall):
+        if not is_routed and not is_relayed(answer) and not is_closed(answer, firewall):
             lines.append(f"only under Compose: {answer}")
 
     from_outside = [answer for answer in found if answer.source == OUTSIDE]
@@ -522,19 +522,6 @@ def try_firewall(firewall: str) -> None:
         compare(firewall, "after a reload", set(), expected, ask_compose=False)
 
 
-def try_two_addresses() -> None:
-    """Publishes one container port on two addresses, which no generated project does."""
-    attempts = [Attempt(LOOPBACK, "127.0.0.1", "21000/tcp"), Attempt(LOOPBACK, "127.0.0.2", "21001/tcp")]
-    ports = [f"{attempt.address}:{attempt.port[:-4]}:8000" for attempt in attempts]
-    service = {"image": "reach:1", "command": PROGRAM.command(), "restart": "always", "ports": ports}
-    file = WORK / "twice.yaml"
-    file.write_text(json.dumps({"services": {"web": service}}))
-
-    CLUSTERD.run("timeout", 45, "clusterd", "ctl", "stack", "deploy", "twice", "-c", file, check=False)
-    if len(probe_all({HOST: (CLUSTERD.init() / "ns/net", attempts)})) < len(attempts):
-        DIFFERENCES[f"a service with the ports {ports} does not answer"].append("after its deployment")
-
-
 def prepare() -> None:
     (WORK / "image").mkdir()
     source = Path(__file__).with_name("reach-server.c")
@@ -566,7 +553,6 @@ def main() -> None:
         compare("none", "after the deployment", CLUSTERD.scan(), set())
         for firewall in sys.argv[6:]:
             try_firewall(firewall)
-        try_two_addresses()
     finally:
         for line, stages in sorted(DIFFERENCES.items()):
             print(f"{line} ({', '.join(stages)})")

@@ -1,8 +1,9 @@
 //! Tests of who may connect to a service.
 
 use super::*;
-use crate::compose::isolation::{NAMED_NETWORKS, OWN_NETWORKS, missing_policies};
+use crate::compose::isolation::missing_policies;
 use crate::compose::record::{Record, ServiceRecord};
+use crate::object::annotations::{NAMED_NETWORKS, OWN_NETWORKS};
 
 fn record_of(manifests: Manifests) -> Record {
     let services = manifests.workloads.into_iter().map(|workload| {

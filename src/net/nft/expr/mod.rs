@@ -10,6 +10,7 @@ mod link;
 mod proxy;
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use super::{address_registers, family_number};
 use crate::net::icmpv6::{ADVERTISEMENT, SOLICITATION};
@@ -412,11 +413,15 @@ impl<'a> Expr<'a> {
 
     /// Matches the hop limit, which IPv4 calls the time to live.
     pub(crate) fn has_hop_limit(&mut self, limit: u8) -> &mut Self {
+        self.has_hop_limit_in(limit..=limit)
+    }
+
+    pub(crate) fn has_hop_limit_in(&mut self, limits: RangeInclusive<u8>) -> &mut Self {
         let offset = match self.family {
             Family::V4 => 8,
             Family::V6 => 7,
         };
-        self.load_payload(1, offset, 1, 1).equals(1, &[limit])
+        self.load_payload(1, offset, 1, 1).is_between(1, &[*limits.start()], &[*limits.end()])
     }
 
     /// Overwrites the hop limit, and updates the checksum of an IPv4 header.

@@ -130,7 +130,7 @@ fn by_firewall(port: &Published<'_>, closed: &[ClosedPorts]) -> Option<Closing> 
 
     (!commands.is_empty() && !address.is_loopback()).then(|| Closing {
         what: format!(
-            "The host's firewall closes the port {number}/{protocol} of {} to clients outside.",
+            "The host's firewall closes the port {number}/{protocol} of {} to other hosts and to pods.",
             describe(owner)
         ),
         step: format!("If they need it, run `{}`.", commands.join(" && ")),
