@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use self::files::{Reader, parent};
 use self::model::{Pairs, Project};
 use self::normalize::Scope;
-use self::source::{Locations, Node};
+use self::source::{Content, Locations, Node};
 use self::stored::{Disk, Edits, Source, Variables};
 use self::variables::{Environment, PROJECT_NAME};
 use crate::model::default_addresses::{DefaultAddresses, NETWORK_OPTION};
@@ -161,7 +161,7 @@ fn load_with_edits(
         given => given.to_vec(),
     };
     let mut project = finish(root, &profiles, &environment, &mut reader)?;
-    apply_network_options(&mut project, options.default_addresses);
+    apply_docker_defaults(&mut project, options.default_addresses);
 
     let mut source = std::mem::take(&mut reader.source);
     source.used.extend(environment.asked());
@@ -258,12 +258,13 @@ fn finish(
     support::report(&root, &mut project);
     project.document = root.to_document();
     project.locations = Locations(root);
+    apply_network_options(&mut project);
     Ok(project)
 }
 
 /// Gives each port without an address the default address of its service's networks, and warns about the
 /// networks' other options.
-fn apply_network_options(project: &mut Project, of_docker: DefaultAddresses) {
+fn apply_network_options(project: &mut Project) {
     for (name, network) in &project.networks {
         for option in network.driver_opts.keys().filter(|option| *option != NETWORK_OPTION) {
             let location = project.locate(&["networks", name, "driver_opts", option]);
@@ -276,18 +277,35 @@ fn apply_network_options(project: &mut Project, of_docker: DefaultAddresses) {
     for service in project.services.values_mut() {
         let networks = service.networks.keys().filter_map(|name| project.networks.get(name));
         let mut networks = networks.filter(|network| !network.internal);
-        let address = networks.find_map(|network| network.driver_opts.get(NETWORK_OPTION).cloned());
-        let fallback = match service.network_mode.as_deref() {
-            Some("bridge" | "default") => of_docker.bridge,
-            _ => of_docker.networks,
-        };
-        let Some(address) = address.or(fallback.map(|address| address.to_string())) else {
-            continue;
-        };
+        let address = networks.find_map(|network| network.driver_opts.get(NETWORK_OPTION));
+        let Some(address) = address else { continue };
 
         for port in &mut service.ports {
             if port.host_ip.as_deref().is_none_or(str::is_empty) {
                 port.host_ip = Some(address.clone());
+            }
+        }
+    }
+}
+
+/// Gives each port that still has no address the default address of the nodes' Docker.
+///
+/// The address also goes into the project's nodes, because a submission is made of those.
+fn apply_docker_defaults(project: &mut Project, of_docker: DefaultAddresses) {
+    for (name, written) in project.locations.0.entries_mut("services") {
+        let Some(service) = project.services.get_mut(name.as_str()) else { continue };
+        let address = match service.network_mode.as_deref() {
+            Some("bridge" | "default") => of_docker.bridge,
+            _ => of_docker.networks,
+        };
+        let Some(address) = address else { continue };
+        let Some(ports) = written.get_mut("ports") else { continue };
+        let Content::List(nodes) = &mut ports.content else { continue };
+
+        for (port, node) in service.ports.iter_mut().zip(nodes) {
+            if port.host_ip.as_deref().is_none_or(str::is_empty) {
+                port.host_ip = Some(address.to_string());
+                node.set("host_ip", address.to_string().into());
             }
         }
     }

@@ -48,6 +48,10 @@ fn a_port_without_an_address_gets_the_default_of_docker() {
     let options = Options { default_addresses, ..Options::default() };
     let project = load_files(&[("compose.yaml", text.as_bytes())], options).unwrap();
 
+    // The cluster sees only what is submitted.
+    let (document, private) = super::public::split(&project, &[]);
+    let project = super::public::join(&document, &private).unwrap();
+
     let ports = ["web", "old"].iter().flat_map(|name| &project.services[*name].ports);
     let addresses = Vec::from_iter(ports.filter_map(|port| port.host_ip.as_deref()));
     assert_eq!(addresses, ["127.0.0.1", "0.0.0.0", "127.0.0.2"]);
