@@ -50,6 +50,8 @@ pub(super) struct Isolation<'a> {
     pub keys: BTreeSet<String>,
     pub own_networks: BTreeSet<String>,
     pub named_networks: BTreeSet<String>,
+    /// Whether the service has no network of its file, and so is in [`BRIDGE_NETWORK`] if it is in any.
+    pub lacks_networks: bool,
     pub reach: Reach,
     /// The container ports that every client may reach, with their protocols in upper case.
     pub published: BTreeSet<(u16, String)>,
@@ -77,7 +79,7 @@ impl Isolation<'_> {
     /// Returns the policy for the pods that have the labels of `metadata`.
     pub(super) fn policy(&self, mut metadata: ObjectMeta) -> NetworkPolicy {
         let mut named = self.named_networks.clone();
-        if self.keys.is_empty() && self.reach == Reach::Anywhere {
+        if self.lacks_networks && self.reach == Reach::Anywhere {
             named.insert(BRIDGE_NETWORK.to_owned());
         }
         let joined =
@@ -219,6 +221,7 @@ fn derive_policy(workload: &Value, earlier: Option<&Value>, objects: &[Value]) -
         stack,
         own_networks: keys.iter().map(|key| format!("{stack}_{key}")).collect(),
         named_networks: BTreeSet::new(),
+        lacks_networks: keys.is_empty(),
         keys,
         reach,
         published: published_ports(workload, objects),

@@ -27,12 +27,16 @@ impl Converter<'_> {
             keys: BTreeSet::new(),
             own_networks: BTreeSet::new(),
             named_networks: BTreeSet::new(),
+            lacks_networks: service.networks.is_empty(),
             reach,
             published,
         };
         for key in service.networks.keys() {
             let Some(network) = project.networks.get(key) else { continue };
             self.join_network(key, network);
+            if network.turns_off(Network::ICC) {
+                continue;
+            }
 
             isolation.keys.insert(label_value(key));
             match network.name.as_ref().or(network.external.then_some(key)) {
@@ -61,6 +65,11 @@ impl Converter<'_> {
         let location = self.project.locate(&["networks", key]);
         if !matches!(network.driver.as_deref(), None | Some("bridge" | "overlay")) {
             let text = "pods have one network; use the driver bridge or overlay";
+            self.output.refuse(&location, text);
+        }
+        if network.turns_off(Network::MASQUERADE) && !network.internal {
+            let text = "a pod's outgoing connections always get its node's address; to forbid them, \
+                        replace enable_ip_masquerade with `internal: true`";
             self.output.refuse(&location, text);
         }
         if network.external {

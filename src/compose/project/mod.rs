@@ -36,7 +36,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use self::files::{Reader, parent};
-use self::model::{Pairs, Project};
+use self::model::{Network, Pairs, Project};
 use self::normalize::Scope;
 use self::source::{Content, Locations, Node};
 use self::stored::{Disk, Edits, Source, Variables};
@@ -263,10 +263,11 @@ fn finish(
 }
 
 /// Gives each port without an address the default address of its service's networks, and warns about the
-/// networks' other options.
+/// options that have no effect.
 fn apply_network_options(project: &mut Project) {
+    let known = [NETWORK_OPTION, Network::ICC, Network::MASQUERADE];
     for (name, network) in &project.networks {
-        for option in network.driver_opts.keys().filter(|option| *option != NETWORK_OPTION) {
+        for option in network.driver_opts.keys().filter(|key| !known.contains(&key.as_str())) {
             let location = project.locate(&["networks", name, "driver_opts", option]);
             let warning =
                 format!("{location}: has no effect: all pods are on the cluster's network");

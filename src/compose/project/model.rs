@@ -363,6 +363,19 @@ pub(crate) struct Network {
     pub driver_opts: Pairs,
 }
 
+impl Network {
+    /// The option that lets the containers of a network connect to each other.
+    pub(crate) const ICC: &str = "com.docker.network.bridge.enable_icc";
+    /// The option that gives outgoing connections the host's address.
+    pub(crate) const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
+
+    /// Whether an option has one of the values that Docker reads as false.
+    pub(crate) fn turns_off(&self, option: &str) -> bool {
+        let value = self.driver_opts.get(option).map(|value| value.to_lowercase());
+        matches!(value.as_deref(), Some("0" | "f" | "false"))
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Volume {

@@ -106,7 +106,7 @@ impl Normalizer<'_> {
         }
 
         match shape {
-            Shape::Warn(_) | Shape::Refuse(_) => {}
+            Shape::Warn(_) | Shape::Refuse(_) | Shape::RefuseUnless(..) => {}
             Shape::Short(expand, long) => {
                 if let Some(text) = node.text() {
                     node.content = Node::new(expand(&text)?, &node.at).content;

@@ -45,6 +45,8 @@ pub(super) enum Shape {
     Warn(&'static str),
     /// The service would not work as intended without it.
     Refuse(&'static str),
+    /// Like `Refuse`, except for these values, which ask for what a cluster does anyway.
+    RefuseUnless(&'static [&'static str], &'static str),
 }
 
 /// Without the empty items that unset variables leave.
@@ -270,10 +272,15 @@ const MOUNT: Shape = Fields(&[
     ("volume", VOLUME_MOUNT),
 ]);
 
+const RECURSIVE: Shape = RefuseUnless(
+    &["enabled", "writable"],
+    "a bind includes the mounts below it, and they stay writable; bind only what the service needs",
+);
+
 const BIND: Shape = Fields(&[
     ("create_host_path", Flag),
     ("propagation", OneOf(forms::PROPAGATIONS)),
-    ("recursive", Warn("a bind includes the mounts below it")),
+    ("recursive", RECURSIVE),
     ("selinux", Warn("the node does not relabel a bind")),
     ("x-relative", Flag),
 ]);

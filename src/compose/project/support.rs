@@ -27,7 +27,9 @@ fn visit(node: &Node, shape: &Shape, path: &str, project: &mut Project) {
         (Shape::Warn(reason), _) => {
             project.warnings.push(format!("{}: has no effect: {reason}", node.at.describe(path)));
         }
-        (Shape::Refuse(reason), _) => {
+        (Shape::RefuseUnless(allowed, _), Content::Scalar(value))
+            if allowed.iter().any(|text| *value == *text) => {}
+        (Shape::Refuse(reason) | Shape::RefuseUnless(_, reason), _) => {
             project.unsupported.push(format!("{}: {reason}", node.at.describe(path)));
         }
         (Shape::Short(_, inner) | Shape::Then(inner, _), _) => visit(node, inner, path, project),

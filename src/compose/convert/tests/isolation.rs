@@ -41,6 +41,30 @@ fn a_network_can_keep_ports_private() {
 }
 
 #[test]
+fn a_network_without_icc_connects_no_services() {
+    let manifests = converted(
+        "{networks: {default: {driver_opts: {com.docker.network.bridge.enable_icc: 'false'}}},
+          services: {web: {image: x}}}",
+    );
+    let policy = find(&manifests, "NetworkPolicy", "web");
+    assert_eq!(policy["metadata"]["annotations"], json!({OWN_NETWORKS: "", NAMED_NETWORKS: ""}));
+    assert_eq!(items(&policy["spec"]["ingress"]).len(), 1, "only routes are admitted");
+}
+
+#[test]
+fn a_protective_option_that_cannot_be_applied_is_refused() {
+    let text = "{services: {web: {image: x}}, networks:
+        {default: {driver_opts: {com.docker.network.bridge.enable_ip_masquerade: 'false'}}}}";
+    assert!(try_convert(text, &inputs()).err().unwrap().contains("internal: true"));
+
+    for (value, is_refused) in [("enabled", false), ("disabled", true), ("readonly", true)] {
+        let mount = format!("type: bind, source: /srv, target: /srv, bind: {{recursive: {value}}}");
+        let text = format!("services: {{web: {{image: x, volumes: [{{{mount}}}]}}}}");
+        assert_eq!(from_text(&text).unwrap().unsupported.len(), usize::from(is_refused), "{value}");
+    }
+}
+
+#[test]
 fn a_policy_names_its_networks_as_docker_does() {
     let manifests = converted(
         "{networks: {back: {}, proxy: {external: true}, mail: {name: post}}, services: {
