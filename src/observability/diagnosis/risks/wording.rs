@@ -194,7 +194,7 @@ pub(super) const ALL: &[Wording] = &[
         advice: "Without their passwords, the backups cannot be opened once the cluster is lost. \
                  Write the recovery kit with `clusterd backup kit`, store it elsewhere, and verify \
                  the stored copy.",
-        command: "sudo clusterd backup kit --verify recovery-kit.json",
+        command: "sudo clusterd backup kit --verify /root/recovery-kit.json",
     },
     Wording {
         risk: Risk::RestoreNotTested,
