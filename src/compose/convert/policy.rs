@@ -72,8 +72,5 @@ impl Converter<'_> {
                         replace enable_ip_masquerade with `internal: true`";
             self.output.refuse(&location, text);
         }
-        if network.external {
-            self.output.warn(&location, "other stacks have names such as SERVICE.STACK");
-        }
     }
 }
