@@ -11,6 +11,7 @@
 //! | [`restore`] | brings images and data back |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`ports`] | refuses a published port that is in use on a node |
+//! | [`taken_ports`] | the ports that Services and other stacks have |
 //! | [`images`] | finds the image for which each name stands |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
 //! | [`updates`] | the trial of a new version, and whether the old one stops first |
@@ -25,6 +26,7 @@ mod ports;
 mod restore;
 mod room;
 pub(super) mod source;
+mod taken_ports;
 pub(super) mod updates;
 mod volumes;
 
@@ -92,7 +94,7 @@ pub(super) async fn run(
         service.image = admitted.image().unwrap_or(image(&service.workload.object)).to_owned();
         pods.insert(name.clone(), admitted);
     }
-    preparation.check_ports(&record, &pods).await?;
+    preparation.check_ports(&record, &pods, rollout.prune).await?;
     preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
 
     found.renewed_claims = preparation.check_directories(&record, &pods).await?;

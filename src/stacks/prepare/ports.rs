@@ -1,4 +1,4 @@
-//! Refuses a deployment that would publish a port which is in use on a node.
+//! Refuses a deployment that would publish a port which is in use on a node, or which another has published.
 //!
 //! The nodes never forward such a port. Without this check, the service would run and be unreachable.
 
@@ -36,6 +36,7 @@ impl Preparation<'_> {
         &self,
         record: &Record,
         admitted: &BTreeMap<String, Admitted>,
+        prune: bool,
     ) -> Result<()> {
         let objects = self.live.of_kinds(&[SERVICE]).flat_map(balanced_ports);
         let present = BTreeSet::from_iter(objects.chain(self.live.all_pods().flat_map(pod_ports)));
@@ -44,6 +45,14 @@ impl Preparation<'_> {
         // With a pool, a LoadBalancer Service has an address of its own.
         let floating = self.scope().get::<ConfigMap>(NAMESPACE, CONFIG_MAP).await?;
         let has_pool = Settings::union_in(floating.as_ref()).has_pool();
+
+        // Reading the other stacks is not worth it for a stack that publishes nothing.
+        let publishes = record.objects.iter().any(|object| !balanced_ports(object).is_empty())
+            || admitted.values().any(|service| !pod_ports(&service.pod).is_empty());
+        if !publishes {
+            return Ok(());
+        }
+        let mut taken = self.taken_ports(record, prune, has_pool).await?;
 
         let mut refusals = Refusals::default();
         for (service, Admitted { pod, .. }) in admitted {
@@ -61,6 +70,14 @@ impl Preparation<'_> {
             let balanced = BTreeSet::from_iter(own.flat_map(balanced_ports));
             let everywhere = Vec::from_iter(ready.iter().map(|node| node.name().to_owned()));
             let likely = likely_nodes(&ready, pod, &running);
+
+            let refusal = taken.refusal(service, &balanced, &[]);
+            if let Some(text) = refusal.or_else(|| taken.refusal(service, &pod_ports(pod), &likely))
+            {
+                refusals.note::<()>(Err(Error::Refused(text)))?;
+                continue;
+            }
+            taken.give(service, &balanced);
 
             for (ports, nodes) in [(balanced, everywhere), (pod_ports(pod), likely)] {
                 let present = &present & &ports;
@@ -135,7 +152,7 @@ fn published(address: Option<IpAddr>, number: i64, protocol: &str) -> Option<Pub
 }
 
 /// Returns the ports of an object if it is a LoadBalancer Service.
-fn balanced_ports(object: &Value) -> Vec<PublishedPort> {
+pub(super) fn balanced_ports(object: &Value) -> Vec<PublishedPort> {
     if object["spec"]["type"] != "LoadBalancer" {
         return Vec::new();
     }
@@ -147,7 +164,7 @@ fn balanced_ports(object: &Value) -> Vec<PublishedPort> {
 }
 
 /// Returns the host ports that are forwarded to a pod.
-fn pod_ports(pod: &Pod) -> BTreeSet<PublishedPort> {
+pub(super) fn pod_ports(pod: &Pod) -> BTreeSet<PublishedPort> {
     if is_on_host(pod) {
         return BTreeSet::new();
     }
