@@ -183,7 +183,7 @@ impl Network {
             forwarding::watch_new_links(tasks)?;
         }
 
-        let resolvers = Arc::new(PodResolvers::new(config.stacks.map(|stack| stack.dns), tasks));
+        let resolvers = Arc::new(PodResolvers::new(&config, informers, tasks));
         resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
         let mut pods = pods.with_resolvers(resolvers.clone());
         pods.is_confined = config.is_rehearsal;

@@ -2,8 +2,8 @@
 //!
 //! `records` computes the records of one Service, `zone` merges and encodes them, `answer` builds
 //! responses, `forward` queries the host's name servers, `overrides` adds node names, custom hosts, stub
-//! domains and rewrites, `pods` gives the pods of stacks Docker's resolver, and `server` owns the
-//! sockets.
+//! domains and rewrites, `pods` gives the pods of stacks Docker's resolver, `shared_names` finds the
+//! services of other stacks for them, and `server` owns the sockets.
 
 pub mod answer;
 mod compat;
@@ -18,6 +18,7 @@ mod overrides;
 pub(super) mod pods;
 pub mod records;
 pub mod server;
+mod shared_names;
 mod startup;
 #[cfg(test)]
 mod tests;

@@ -14,13 +14,16 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::answer::{Outcome, Transport, answer_as};
 use super::docker_resolver::{self, Relays};
 use super::netns::NetworkNamespace;
-use super::wire;
-use crate::net::DNS_PORT;
+use super::shared_names::{SharedNames, service_key};
+use super::wire::{self, Question};
+use super::zone::{Lookup, Snapshot};
+use crate::net::config::{DNS_PORT, NetworkConfig};
 use crate::net::podnet::hooks::ResolverHooks;
-use crate::object::annotations::{DNS_SERVERS, STACK_LABEL, dns_servers};
-use crate::reconcile::Object;
+use crate::object::annotations::{DNS_SERVERS, SERVICE_LABEL, STACK_LABEL, dns_servers};
+use crate::reconcile::{Informers, Object};
 use crate::stdx::budget::{Charge, Exceeded, Pool, Resource, Tenant};
 use crate::stdx::net::DOCKER_RESOLVER;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily as _};
@@ -48,11 +51,15 @@ pub(crate) struct PodResolvers {
     is_used: AtomicBool,
     queries: Pool,
     relays: Relays,
+    shared_names: Arc<SharedNames>,
 }
 
-/// How names outside the cluster domain are resolved for one pod.
+/// How short names and names outside the cluster domain are resolved for one pod.
 pub(super) struct PodResolver {
     namespace: String,
+    /// The pod's [`service_key`].
+    service: String,
+    shared_names: Arc<SharedNames>,
     pub own_servers: Option<OwnServers>,
     _stop_relay: DropGuard,
 }
@@ -63,16 +70,17 @@ pub(super) struct OwnServers {
 }
 
 impl PodResolvers {
-    pub(crate) fn new(cluster_dns: DualStack<IpAddr>, tasks: &Tasks) -> Self {
+    pub(crate) fn new(config: &NetworkConfig, informers: &Informers, tasks: &Tasks) -> Self {
         let resource = Resource::Count("pending DNS queries");
         Self {
-            cluster_dns,
+            cluster_dns: config.stacks.map(|stack| stack.dns),
             wanted: Mutex::default(),
             has_pods: AtomicBool::new(false),
             attached: RwLock::default(),
             is_used: AtomicBool::new(false),
             queries: Pool::new(resource, QUERIES_MAX, QUERIES_PER_NAMESPACE_MAX),
             relays: Relays::new(tasks.data_plane()),
+            shared_names: Arc::new(SharedNames::watch(informers)),
         }
     }
 
@@ -128,8 +136,11 @@ impl ResolverHooks for PodResolvers {
 
         let servers = self.name_servers(&pod);
         let detached = CancellationToken::new();
+        let [stack, service] = [STACK_LABEL, SERVICE_LABEL].map(|key| pod.label(key).unwrap_or(""));
         let resolver = Arc::new(PodResolver {
             namespace: pod.namespace().to_owned(),
+            service: service_key(pod.namespace(), stack, service),
+            shared_names: self.shared_names.clone(),
             own_servers: (!servers.is_empty())
                 .then(|| OwnServers { addresses: servers, netns: netns.clone() }),
             _stop_relay: detached.clone().drop_guard(),
@@ -178,9 +189,44 @@ impl PodResolvers {
 }
 
 impl PodResolver {
+    /// Answers a question for a Service without the cluster's domain, as in `db` or `db.shop`.
+    pub(super) fn answer_short_name(
+        &self,
+        request: &[u8],
+        question: &Question,
+        snapshot: &Snapshot,
+        transport: Transport,
+    ) -> Option<Outcome> {
+        let answer = |name: wire::Name| answer_as(name, request, question, snapshot, transport);
+        let own = self.full_names(&question.name, &snapshot.zone).into_iter().find_map(answer);
+        own.or_else(|| {
+            answer(self.shared_names.full_name(&self.service, &question.name, &snapshot.zone)?)
+        })
+    }
+
+    /// Answers a request for a name that the pod's namespace lacks, if a service in a shared network has that
+    /// name. A client that follows its search list asks for `db` as `db.NAMESPACE.svc.cluster.local`.
+    pub(super) fn answer_searched_name(
+        &self,
+        request: &[u8],
+        snapshot: &Snapshot,
+        transport: Transport,
+    ) -> Option<Outcome> {
+        let question = wire::question(request).ok()?;
+        let domain = wire::name(&format!("{}.svc", self.namespace))?;
+        let start = question.name.strip_suffix(&*snapshot.zone)?;
+        let plain = start.strip_suffix(&domain[..domain.len() - 1])?;
+
+        let name = self.shared_names.full_name(&self.service, plain, &snapshot.zone)?;
+        match snapshot.find(&question.name) {
+            Lookup::Nothing(_) => answer_as(name, request, &question, snapshot, transport),
+            _ => None,
+        }
+    }
+
     /// Returns a name with each of the cluster's search domains, for clients that do not try those. nginx
     /// never does, and musl does not if the name has as many dots as the option `ndots` says.
-    pub(super) fn full_names(&self, name: &[u8], zone: &[u8]) -> Vec<wire::Name> {
+    fn full_names(&self, name: &[u8], zone: &[u8]) -> Vec<wire::Name> {
         let Some(start) = name.strip_suffix(&[0]).filter(|start| !start.is_empty()) else {
             return Vec::new();
         };
@@ -196,4 +242,70 @@ impl PodResolver {
 /// Whether a name server is this one, so that a query to it would loop.
 pub(super) fn is_own_address(cluster_dns: DualStack<IpAddr>, server: IpAddr) -> bool {
     cluster_dns.iter().any(|own| own == server.to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::net::dns::records::{RecordData, RecordsByName};
+    use crate::net::dns::shared_names::tests::names_in;
+    use crate::net::dns::zone::{Zone, ZoneConfig};
+    use crate::reconcile::ObjectKey;
+
+    fn add_db(zone: &mut Zone, namespace: &str, address: [u8; 4]) {
+        let name = wire::name(&format!("db.{namespace}.svc.cluster.local")).unwrap();
+        let records = BTreeSet::from([RecordData::Address(address.into())]);
+        zone.replace(ObjectKey::new(namespace, "db"), RecordsByName::from([(name, records)]));
+    }
+
+    fn query(name: &str) -> Vec<u8> {
+        let mut request = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        request.extend_from_slice(&wire::name(name).unwrap());
+        request.extend_from_slice(&[0, 1, 0, 1]);
+        request
+    }
+
+    /// Returns the address in the last record of a response.
+    fn address(outcome: Option<Outcome>) -> Option<[u8; 4]> {
+        let Outcome::Send(response) = outcome? else { return None };
+        response.last_chunk().copied()
+    }
+
+    #[test]
+    fn a_name_in_a_shared_network_resolves_unless_the_own_stack_has_it() {
+        let pod = PodResolver {
+            namespace: "blog".to_owned(),
+            service: service_key("blog", "blog", "web"),
+            shared_names: Arc::new(names_in("back")),
+            own_servers: None,
+            _stop_relay: CancellationToken::new().drop_guard(),
+        };
+        let bare = |zone: &Zone| {
+            let request = query("db");
+            let question = wire::question(&request).ok()?;
+            address(pod.answer_short_name(&request, &question, &zone.snapshot(), Transport::Udp))
+        };
+        let searched = |zone: &Zone, namespace: &str| {
+            let request = query(&format!("db.{namespace}.svc.cluster.local"));
+            address(pod.answer_searched_name(&request, &zone.snapshot(), Transport::Udp))
+        };
+
+        let config = ZoneConfig {
+            domain: "cluster.local".into(),
+            address: [10, 43, 0, 10].into(),
+            ranges: Vec::new(),
+        };
+        let mut zone = Zone::new(&config).unwrap();
+        zone.complete();
+        add_db(&mut zone, "shop", [10, 43, 1, 1]);
+        assert_eq!(bare(&zone), Some([10, 43, 1, 1]));
+        assert_eq!(searched(&zone, "blog"), Some([10, 43, 1, 1]));
+        assert_eq!(searched(&zone, "other"), None);
+
+        add_db(&mut zone, "blog", [10, 43, 2, 2]);
+        assert_eq!(bare(&zone), Some([10, 43, 2, 2]));
+        assert_eq!(searched(&zone, "blog"), None);
+    }
 }

@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::answer::{Outcome, Response, STREAM_BYTES_MAX, Transport, answer, answer_as};
+use super::answer::{Outcome, Response, STREAM_BYTES_MAX, Transport, answer};
 use super::forward::{Forwarder, finish_with_answers, query_for};
 use super::metrics::{ForwardEvent, Tally};
 use super::pods::PodResolver;
@@ -74,8 +74,8 @@ impl Server {
     ) -> Option<Vec<u8>> {
         let pod = client.and_then(|client| self.forwarder.resolver_of(client.ip()));
         let outcome = match (&pod, outcome) {
-            (Some(pod), Outcome::Forward(question)) => self
-                .answer_short_name(pod, request, &question, transport)
+            (Some(pod), Outcome::Forward(question)) => pod
+                .answer_short_name(request, &question, &self.snapshot.load(), transport)
                 .unwrap_or(Outcome::Forward(question)),
             (_, outcome) => outcome,
         };
@@ -146,17 +146,23 @@ impl Server {
         Some(message)
     }
 
-    /// Answers a pod of a stack that asks for a Service without the cluster's domain, as in `db.shop`.
-    fn answer_short_name(
+    /// Like [`answer`], but a pod of a stack also finds the names in the networks that it shares.
+    fn answer_client(
         &self,
-        pod: &PodResolver,
         request: &[u8],
-        question: &Question,
+        snapshot: &Snapshot,
         transport: Transport,
-    ) -> Option<Outcome> {
-        let snapshot = self.snapshot.load();
-        let mut full_names = pod.full_names(&question.name, &snapshot.zone).into_iter();
-        full_names.find_map(|name| answer_as(name, request, question, &snapshot, transport))
+        client: SocketAddr,
+    ) -> Outcome {
+        let outcome = answer(request, snapshot, transport);
+        if let Outcome::Send(response) = &outcome
+            && response[3] & 0x0f == Code::NxDomain as u8
+            && let Some(pod) = self.forwarder.resolver_of(client.ip())
+            && let Some(shared) = pod.answer_searched_name(request, snapshot, transport)
+        {
+            return shared;
+        }
+        outcome
     }
 }
 
@@ -297,7 +303,7 @@ fn serve_batch(
             }
         };
 
-        match answer(request, &snapshot, Transport::Udp) {
+        match server.answer_client(request, &snapshot, Transport::Udp, client) {
             Outcome::Drop => {}
             Outcome::Send(response) => {
                 tally.add(request, &response);
@@ -391,7 +397,8 @@ async fn serve_connection(
             Ok(Err(error)) => return Err(error),
         };
 
-        let outcome = answer(&request, &server.snapshot.load(), Transport::Tcp);
+        let outcome =
+            server.answer_client(&request, &server.snapshot.load(), Transport::Tcp, client);
         let response = server.response_for_outcome(&request, Transport::Tcp, outcome, Some(client));
         let Some(response) = response.await else { return Ok(()) };
 
