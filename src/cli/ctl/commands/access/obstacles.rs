@@ -1,22 +1,25 @@
 //! Finds the objects because of which `grant` does not confine a namespace by itself.
 //!
 //! A workload that breaks the rules could not replace its pods. Until then, the grantee could enter those
-//! pods. The grantee could also use the tokens of the namespace's ServiceAccounts.
+//! pods. The grantee could also use the tokens of the namespace's ServiceAccounts, and reach the files of a
+//! host through a PVC that stands for a bound path.
 
 use anyhow::Result;
 
 use crate::cli::ctl::session::Session;
 use crate::client::ListOptions;
 use crate::model::confinement_rules::forbidden_in;
+use crate::model::stack::claims::{HOST_PATH, is_host_path};
 use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Map, Value, meta, pod_security};
 
 /// The resources that run pods, each with the path of its pod template.
-const WORKLOADS: [(&str, &[&str]); 5] = [
+const WORKLOADS: [(&str, &[&str]); 6] = [
     ("deployments", &["spec", "template"]),
     ("statefulsets", &["spec", "template"]),
     ("daemonsets", &["spec", "template"]),
     ("cronjobs", &["spec", "jobTemplate", "spec", "template"]),
+    ("jobs", &["spec", "template"]),
     ("pods", &[]),
 ];
 
@@ -30,10 +33,14 @@ pub(super) async fn find(session: &Session, namespace: &str) -> Result<Vec<Strin
         }
 
         for workload in list(session, resource, namespace).await? {
-            let reason = meta::at(&workload, path).and_then(broken_rule);
+            let template = meta::at(&workload, path).filter(|_| !is_finished_job(&workload));
+            let reason = template.and_then(broken_rule);
             lines.extend(reason.map(|reason| format!("{} {reason}", display_name(&workload))));
         }
     }
+
+    let claims = list(session, "persistentvolumeclaims", namespace).await?;
+    lines.extend(claims.iter().filter_map(bound_path));
 
     for resource in ["clusterrolebindings", "rolebindings"] {
         let bindings = list(session, resource, "").await?;
@@ -50,6 +57,24 @@ async fn list(session: &Session, resource: &str, namespace: &str) -> Result<Vec<
 
 fn display_name(object: &Value) -> String {
     format!("{}/{}", meta::text(object, &["kind"]).to_lowercase(), meta::name(object))
+}
+
+fn is_finished_job(workload: &Value) -> bool {
+    let mut conditions = workload["status"]["conditions"].as_array().into_iter().flatten();
+    workload["kind"] == "Job"
+        && conditions.any(|condition| {
+            matches!(meta::text(condition, &["type"]), "Complete" | "Failed")
+                && condition["status"] == "True"
+        })
+}
+
+/// Says which path of a host a PVC stands for. Such a PVC outlasts the bind mount and its stack.
+fn bound_path(claim: &Value) -> Option<String> {
+    let path = meta::text(claim, &["metadata", "annotations", HOST_PATH]);
+    is_host_path(meta::name(claim)).then(|| {
+        let name = display_name(claim);
+        format!("{name} stands for the path {path} of a host; deleting the PVC erases no file")
+    })
 }
 
 /// Says why a confined namespace would refuse a pod or a pod template.
@@ -94,6 +119,26 @@ mod tests {
         pod["status"] = json!({"phase": "Succeeded"});
         assert_eq!(broken_rule(&pod), None);
         assert_eq!(broken_rule(&json!({"spec": {"containers": [{"name": "web"}]}})), None);
+    }
+
+    #[test]
+    fn a_job_counts_until_it_has_finished() {
+        let mut job = json!({"kind": "Job",
+            "status": {"conditions": [{"type": "Suspended", "status": "True"}]}});
+        assert!(!is_finished_job(&job));
+
+        job["status"]["conditions"][0]["type"] = "Complete".into();
+        assert!(is_finished_job(&job));
+    }
+
+    #[test]
+    fn a_pvc_is_an_obstacle_if_it_stands_for_a_bound_path() {
+        let mut claim = json!({"kind": "PersistentVolumeClaim",
+            "metadata": {"name": "host-path.site-0a1b2c", "annotations": {HOST_PATH: "/srv/site"}}});
+        assert!(bound_path(&claim).unwrap().contains("/srv/site"));
+
+        claim["metadata"]["name"] = "data".into();
+        assert_eq!(bound_path(&claim), None);
     }
 
     #[test]
