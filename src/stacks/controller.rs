@@ -148,6 +148,14 @@ impl Controller for StackController {
         .run()
         .await;
 
+        for reason in std::mem::take(&mut memory.refused_policies) {
+            let message = format!(
+                "Every pod can still reach a service of this stack, because its NetworkPolicy was \
+                 refused: {reason}. Remove the cause; the policy is tried again every minute"
+            );
+            pass.event(&stack, EventType::Warning, "NotIsolated", message);
+        }
+
         if stage(result.as_ref().map_or(&stack.status, |(status, _)| status)) != Stage::Ended {
             self.memories.lock().insert(key.clone(), (stack.uid().to_owned(), memory));
         }

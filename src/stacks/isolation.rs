@@ -10,14 +10,14 @@ use crate::object::meta;
 use crate::object::stack::FIELD_MANAGER;
 
 /// Gives each workload its policy, unless it has one. The controller acts as itself here, because such a
-/// stack has no author, and the policy only closes.
-pub(super) async fn add_missing_policies(scope: &Scope, live: &Live) -> Result<()> {
+/// stack has no author, and the policy only closes. Returns the reason for each policy that was refused.
+pub(super) async fn add_missing_policies(scope: &Scope, live: &Live) -> Result<Vec<String>> {
     let workloads = || live.workloads().filter(|workload| !meta::is_deleting(workload));
 
     // Usually nothing is missing, and the Services need not be read.
     let policies = scope.select(&[POLICY], "").await?;
     if missing_policies(workloads(), &policies).is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     let objects = scope.select(&NETWORK, "").await?;
@@ -27,17 +27,16 @@ pub(super) async fn add_missing_policies(scope: &Scope, live: &Live) -> Result<(
         ..WriteOptions::default()
     };
     let missing = missing_policies(workloads(), &objects);
+    let mut refusals = Vec::new();
     for policy in missing {
         let target = Target::object(&POLICY.gvr(), &scope.namespace, meta::name(&policy));
         let Err(status) = scope.client().apply(&target, &policy, &options).await else { continue };
 
         // A refusal, as by a quota, must not keep the stack from being deployed.
         match Error::of_request(&display_name(&policy), status) {
-            Error::Refused(reason) => {
-                tracing::warn!(%reason, "failed to isolate a service of a stack");
-            }
+            Error::Refused(reason) => refusals.push(reason),
             passing => return Err(passing),
         }
     }
-    Ok(())
+    Ok(refusals)
 }

@@ -27,6 +27,8 @@ use crate::reconcile::Object;
 
 /// When to ask a node again for the image of a pod.
 const PIN_RETRY: Duration = Duration::from_secs(15);
+/// When to try again to create a policy that was refused. No watch reports that a quota has been raised.
+const POLICY_RETRY: Duration = Duration::from_secs(60);
 
 /// What the controller keeps between the passes of one deployment. Losing it costs only time.
 #[derive(Default)]
@@ -34,6 +36,8 @@ pub(super) struct Memory {
     clocks: Clocks,
     record: Option<(Parts, Arc<Record>)>,
     preparation: Option<Started>,
+    /// Why the latest pass could not isolate services, until the controller has reported that.
+    pub refused_policies: Vec<String>,
 }
 
 pub(super) struct Pass<'a> {
@@ -100,7 +104,9 @@ impl Pass<'_> {
         let mut wake_in = None;
         if history::has_valid_name(self.stack) {
             if !stored.is_deploying() {
-                isolation::add_missing_policies(scope, &live).await?;
+                self.memory.refused_policies =
+                    isolation::add_missing_policies(scope, &live).await?;
+                wake_in = (!self.memory.refused_policies.is_empty()).then_some(POLICY_RETRY);
                 takeover::import(scope, status).await?;
             }
             if !(is_changing && stored.is_deploying())
