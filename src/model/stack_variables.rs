@@ -49,8 +49,12 @@ pub(crate) fn is_credential(name: &str, value: &str) -> bool {
 }
 
 /// Whether a variable's name shows that its value is no secret, as `POSTGRES_USER` does.
-pub(crate) fn is_harmless(name: &str) -> bool {
-    HARMLESS_WORDS.contains(&last_word(&name.to_uppercase())) && !names_credential(name)
+///
+/// `text` has the value. A name such as `APP_DB` proves nothing if that may be a connection string.
+pub(crate) fn is_harmless(name: &str, text: &str) -> bool {
+    HARMLESS_WORDS.contains(&last_word(&name.to_uppercase()))
+        && !names_credential(name)
+        && !text.contains(['@', '='])
 }
 
 /// Whether a command has a credential, as `--password=x`, `--requirepass x` and `redis://:x@cache` do.
@@ -155,7 +159,10 @@ mod tests {
 
     #[test]
     fn a_name_is_harmless_only_if_it_says_so() {
-        assert!(is_harmless("POSTGRES_USER") && is_harmless("domain"));
-        assert!(!is_harmless("LICENSE") && !is_harmless("PASSWORD_DB"));
+        assert!(is_harmless("POSTGRES_USER", "app") && is_harmless("domain", "a.test"));
+        assert!(!is_harmless("LICENSE", "x") && !is_harmless("PASSWORD_DB", "x"));
+        for text in ["app:walnut@tcp(db)/app", "host=db;pwd=walnut"] {
+            assert!(!is_harmless("APP_DB", text), "{text}");
+        }
     }
 }

@@ -58,7 +58,8 @@ impl<'a> Converter<'a> {
         private_words: &mut Pairs,
     ) -> Option<Vec<String>> {
         let sources = self.project.variables_in(&self.path_of(key));
-        let is_private = sources.into_iter().any(|name| !is_harmless(name))
+        let line = words.join(" ");
+        let is_private = sources.into_iter().any(|name| !is_harmless(name, &line))
             || has_credential(words)
             || self.credentials().any(|(_, value)| words.iter().any(|word| word.contains(value)));
         if !is_private {
@@ -134,7 +135,7 @@ impl<'a> Converter<'a> {
                 text.extend([value.as_str().unwrap_or_default(), "\n"]);
             }
         }
-        variables.retain(|name| !is_harmless(name));
+        variables.retain(|name| !is_harmless(name, &text));
 
         let repeated = self.credentials().filter(|(_, value)| has_word(&text, &escape(value)));
         variables.extend(repeated.map(|(name, _)| name));
