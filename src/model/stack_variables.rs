@@ -5,7 +5,8 @@
 
 /// On a workload: the names of the container's private variables, separated by commas.
 pub(crate) const PRIVATE_VARIABLES: &str = "stack.clusterd.io/private-variables";
-/// On a workload: the names of the private variables whose values are in its labels.
+/// On a workload: the names of the private variables whose values are in its routes. An earlier
+/// release has also listed those in its labels.
 pub(crate) const EXPOSED_VARIABLES: &str = "stack.clusterd.io/exposed-variables";
 
 /// Starts the name of each variable that holds a word of a private command.

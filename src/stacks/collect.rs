@@ -21,7 +21,7 @@ use crate::model::stack::images::{PINNED_IMAGES, familiar_name, pins_in, reposit
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::model::stack::parts::{DATA_OF, FOR_GENERATION, Parts, SECRET_TYPE};
 use crate::model::stack::pods;
-use crate::model::stack_variables::{WORD_PREFIX, is_credential};
+use crate::model::stack_variables::{EXPOSED_VARIABLES, WORD_PREFIX, is_credential};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta, time};
 use crate::reconcile::Object;
@@ -265,7 +265,10 @@ async fn delete_revealing_revisions(scope: &Scope) -> Result<()> {
             // A ControllerRevision has its template in `data`, and has no replicas.
             let old = template(revision.get("data").unwrap_or(&revision));
             let is_idle = revision["spec"]["replicas"].as_i64().unwrap_or(0) == 0;
-            if is_idle && reveals(&old["spec"], &template(workload)["spec"]) {
+            let had_private_label = !annotation(&revision, EXPOSED_VARIABLES).is_empty()
+                && annotation(workload, EXPOSED_VARIABLES).is_empty();
+            if is_idle && (had_private_label || reveals(&old["spec"], &template(workload)["spec"]))
+            {
                 let target = Target::object(&kind.gvr(), &scope.namespace, meta::name(&revision));
                 let uid = Some(meta::uid(&revision).to_owned());
                 let options = DeleteOptions { uid, ..DeleteOptions::default() };

@@ -139,8 +139,12 @@ impl Converter<'_> {
         self.container.tty = service.tty.then_some(true);
 
         let location = self.locate("labels");
-        self.output.add_labels(&location, &mut self.pod_metadata, &service.labels);
-        for (key, value) in &service.annotations {
+        let name = self.name;
+        let labels = self.public_labels(&["services", name, "labels"], &service.labels);
+        self.output.add_labels(&location, &mut self.pod_metadata, &labels);
+
+        let path = ["services", name, "annotations"];
+        for (key, value) in &self.public_labels(&path, &service.annotations) {
             annotate(&mut self.pod_metadata, key, value);
         }
 

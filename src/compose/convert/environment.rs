@@ -16,10 +16,10 @@ use crate::compose::routes::proxy::is_label_of_proxy;
 use crate::model::stack_variables::{
     EXPOSED_VARIABLES, PRIVATE_VARIABLES, WORD_PREFIX, has_credential, is_credential, is_harmless,
 };
-use crate::object::{Value, names};
+use crate::object::names;
 
-/// The keys of a service whose values viewers can read in its workload.
-const VISIBLE_KEYS: [&str; 3] = ["labels", "annotations", "deploy.labels"];
+/// The keys of a service from which `--proxy-routes` makes routes.
+const LABEL_KEYS: [&str; 2] = ["labels", "deploy.labels"];
 /// The shortest credential that is searched for. A shorter one is too likely to occur in a command by chance.
 const SEARCHED_LENGTH_MIN: usize = 6;
 /// Bounds the search for credentials, and the annotations with the names of variables.
@@ -94,16 +94,54 @@ impl<'a> Converter<'a> {
         private.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Warns about private values in labels. It also lists the private and the exposed variables
-    /// in annotations of the workload, which `ctl status` reads.
+    /// Returns the labels at `path` in the project that viewers may read, and warns about the others.
+    pub(super) fn public_labels(&mut self, path: &[&str], labels: &Pairs) -> Pairs {
+        let credentials = Vec::from_iter(self.credentials());
+        let mut public = Pairs::new();
+        for (label, text) in labels {
+            let path = [path, &[label.as_str()]].concat();
+            let variables = self.private_in_label(&path, text, &credentials);
+            if variables.is_empty() || is_plain_setting_of_proxy(label, text) {
+                public.insert(label.clone(), text.clone());
+                continue;
+            }
+
+            let warning = format!(
+                "is left out, because viewers of the namespace could read the value of {}; if that \
+                 is no secret, write it into the file",
+                Vec::from_iter(variables).join(", ")
+            );
+            self.output.warn(&self.project.locate(&path), &warning);
+        }
+        public
+    }
+
+    /// Returns the private variables whose values are in the label at `path`, apart from harmless ones.
+    fn private_in_label(
+        &self,
+        path: &[&str],
+        text: &str,
+        credentials: &[(&'a str, &'a str)],
+    ) -> BTreeSet<&'a str> {
+        let project = self.project;
+        let mut variables = project.variables_in(path);
+        variables.retain(|name| !is_harmless(name, text) && !matches!(text, "true" | "false"));
+
+        let repeated = credentials.iter().filter(|(_, value)| has_word(text, value));
+        variables.extend(repeated.map(|(name, _)| *name));
+        variables
+    }
+
+    /// Warns about private values in the service's routes. It also lists the private and the exposed
+    /// variables in annotations of the workload, which `ctl status` reads.
     pub(super) fn note_private_values(&mut self, workload: &mut ObjectMeta) {
         let mut exposed = BTreeSet::new();
-        for key in VISIBLE_KEYS {
-            let variables = self.variables_visible_in(key);
+        for key in LABEL_KEYS {
+            let variables = self.variables_in_routes(key);
             if !variables.is_empty() {
                 let text = format!(
-                    "viewers of the namespace can read the value of {} here; if it is secret, pass \
-                     it in `environment` instead",
+                    "viewers of the namespace can read the value of {} in the route; if it is \
+                     secret, pass it in `environment` instead",
                     Vec::from_iter(variables.iter().copied()).join(", ")
                 );
                 self.warn(key, &text);
@@ -121,44 +159,42 @@ impl<'a> Converter<'a> {
         }
     }
 
-    /// Returns the private variables whose values are in the labels at `key`, apart from harmless ones.
-    fn variables_visible_in(&self, key: &str) -> BTreeSet<&'a str> {
-        let project = self.project;
-        let path = self.path_of(key);
-        let written = path.iter().fold(&project.document, |node, key| &node[*key]);
-
+    /// Returns the private variables that `--proxy-routes` copies from the labels at `key` into routes.
+    fn variables_in_routes(&self, key: &str) -> BTreeSet<&'a str> {
         let mut variables = BTreeSet::new();
-        let mut text = String::new();
+        if self.inputs.routes.proxy.is_none() {
+            return variables;
+        }
+
+        // Only the document still has the labels that have become routes.
+        let path = self.path_of(key);
+        let written = path.iter().fold(&self.project.document, |node, key| &node[*key]);
+        let credentials = Vec::from_iter(self.credentials());
         for (label, value) in written.as_object().into_iter().flatten() {
-            if self.is_label_visible(label, value) {
-                variables.extend(project.variables_in(&[&path[..], &[label.as_str()]].concat()));
-                text.extend([value.as_str().unwrap_or_default(), "\n"]);
+            let text = value.as_str().unwrap_or_default().replace("$$", "$");
+            if is_label_of_proxy(label) && may_be_key_of_route(label, &text) {
+                let path = [&path[..], &[label.as_str()]].concat();
+                variables.extend(self.private_in_label(&path, &text, &credentials));
             }
         }
-        variables.retain(|name| !is_harmless(name, &text));
-
-        let repeated = self.credentials().filter(|(_, value)| has_word(&text, &escape(value)));
-        variables.extend(repeated.map(|(name, _)| name));
         variables
     }
+}
 
-    /// Returns whether a private value in this label would be exposed to viewers. A route's host name does
-    /// not count, because it is public anyway. With `--proxy-routes`, a route's users are moved to a Secret.
-    fn is_label_visible(&self, label: &str, value: &Value) -> bool {
-        let label = label.to_lowercase();
-        let text = value.as_str().unwrap_or_default();
-        let checks_key =
-            label.ends_with(".rule") && (text.contains("Header") || text.contains("Query"));
-        let may_be_key = checks_key
-            || label.contains(".customrequestheaders")
-            || label.contains(".forwardauth.");
+/// Whether a label of Traefik may have a key that its route checks or sends.
+fn may_be_key_of_route(label: &str, text: &str) -> bool {
+    let label = label.to_lowercase();
+    let checks_key =
+        label.ends_with(".rule") && (text.contains("Header") || text.contains("Query"));
+    checks_key || label.contains(".customrequestheaders") || label.contains(".forwardauth.")
+}
 
-        match self.inputs.routes.proxy {
-            _ if !is_label_of_proxy(&label) => true,
-            Some(_) => may_be_key,
-            None => may_be_key || label.contains("auth.users") || label.contains("auth.basic"),
-        }
-    }
+/// Whether a label of Traefik has a setting that is no secret, such as a route's host name.
+fn is_plain_setting_of_proxy(label: &str, text: &str) -> bool {
+    let lower = label.to_lowercase();
+    let has_secret =
+        ["auth.users", "auth.basic", ".plugin."].iter().any(|part| lower.contains(part));
+    is_label_of_proxy(label) && !has_secret && !may_be_key_of_route(label, text)
 }
 
 /// Whether `word` is in `text` other than as a part of a longer name, as `mailer` is in `mailer-worker`.
@@ -241,13 +277,13 @@ mod tests {
     }
 
     #[test]
-    fn a_label_gets_a_warning_only_for_a_credential() {
-        for (label, is_exposed) in
+    fn a_label_is_left_out_only_for_a_credential() {
+        for (label, is_private) in
             [("user:mailer", true), ("mailer-worker", false), ("${COMPOSE_PROJECT_NAME}", false)]
         {
             let manifests =
                 web(&format!("labels: {{a: '{label}'}}, environment: {{PASSWORD: mailer}}"));
-            assert_eq!(manifests.warnings.concat().contains("viewers"), is_exposed, "{label}");
+            assert_eq!(manifests.warnings.concat().contains("left out"), is_private, "{label}");
         }
     }
 }

@@ -306,10 +306,11 @@ impl Converter<'_> {
             ),
         }
 
+        let labels = self.public_labels(&["volumes", key, "labels"], &volume.labels);
         let origin = Origin::Definition(location.clone());
         claim_volume(self.output.add_once(&location, origin, |output| {
             let mut claim = new_claim(self.inputs, name, volume);
-            output.add_labels(&location, &mut claim.metadata, &volume.labels);
+            output.add_labels(&location, &mut claim.metadata, &labels);
             annotate(&mut claim.metadata, VOLUME_NAME, name);
             Manifest::Pvc(claim)
         }))

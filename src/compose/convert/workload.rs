@@ -144,7 +144,9 @@ impl Converter<'_> {
         };
 
         let location = self.locate("deploy.labels");
-        self.output.add_labels(&location, &mut metadata, &service.deploy.labels);
+        let path = ["services", self.name, "deploy", "labels"];
+        let labels = self.public_labels(&path, &service.deploy.labels);
+        self.output.add_labels(&location, &mut metadata, &labels);
         self.note_private_values(&mut metadata);
 
         let workload = Workload {

@@ -77,14 +77,31 @@ fn private_values_are_only_in_the_secret() {
 }
 
 #[test]
-fn a_private_value_in_a_label_gets_a_warning() {
+fn a_label_with_a_private_value_is_left_out() {
     for keys in [
         "labels: ['key=${FROM_DOT_ENV}']",
+        "labels: ['traefik.http.middlewares.login.basicauth.users=${FROM_DOT_ENV}']",
+        "deploy: {labels: ['key=${FROM_DOT_ENV}']}",
+        "annotations: ['key=${FROM_DOT_ENV}']",
         "labels: [key=walnut-42], environment: {PASSWORD: walnut-42}",
     ] {
         let manifests = web(keys);
-        assert!(manifests.warnings.concat().contains("viewers of the namespace"), "{keys}");
-        let annotations = &manifests.workloads[0].object["metadata"]["annotations"];
-        assert!(annotations["stack.clusterd.io/exposed-variables"].is_string(), "{keys}");
+        assert!(manifests.warnings.concat().contains("is left out"), "{keys}");
+        assert!(!manifests.workloads[0].object.to_string().contains("walnut"), "{keys}");
     }
+}
+
+#[test]
+fn a_route_keeps_the_private_values_of_its_labels() {
+    let text = "services:
+      web:
+        image: web
+        expose: [80]
+        labels:
+          traefik.http.routers.shop.rule: Host(`${FROM_DOT_ENV}.test`)";
+    let request =
+        Request { uses_proxy_routes: Some(true), are_routes_public: true, ..Request::default() };
+    let manifests = with_routes(text, &request);
+    assert_eq!(manifests.sites[0].host, "walnut-41.test");
+    assert!(!manifests.warnings.concat().contains("viewers"));
 }

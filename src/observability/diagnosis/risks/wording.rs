@@ -227,7 +227,7 @@ pub(super) const ALL: &[Wording] = &[
         risk: Risk::ReadableVariables,
         summary: "Viewers can read a stack's private values",
         advice: "Treat these values as known to everyone with the role view. Change them, take \
-                 them out of labels, and deploy the stack, which moves them to a Secret.",
+                 them out of routes, and deploy the stack, which moves them to a Secret.",
         command: "clusterd ctl stack deploy NAME",
     },
     Wording {
