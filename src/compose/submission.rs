@@ -15,8 +15,8 @@ use super::project::model::Project;
 use super::project::public::{self, PrivateParts};
 use super::project::stored::{Source, Variables};
 use super::record::{Pull, Record, ServiceRecord};
-use super::routes::Routes;
 use super::routes::proxy::{LocalFile, ProxyRoutes};
+use super::routes::{CheckedSites, Routes};
 use crate::model::stack::kind::StackSpec;
 use crate::object::Value;
 
@@ -35,6 +35,7 @@ pub(crate) struct PrivateData {
     values: PrivateParts,
     /// The routes that replace a reverse proxy. The client finds them, so no master parses a proxy's files.
     pub proxy: Option<ProxyRoutes>,
+    pub checked_sites: CheckedSites,
     pub files: Files,
     /// With this and `proxy_files`, `stack env` loads the project again.
     pub source: Source,
@@ -48,7 +49,12 @@ pub(crate) fn submit(project: &Project, routes: Routes, spec: &mut StackSpec) ->
 
     spec.project = Some(document);
     spec.sites = routes.flags.iter().map(ToString::to_string).collect();
-    PrivateData { values, proxy: routes.proxy, ..PrivateData::default() }
+    PrivateData {
+        values,
+        proxy: routes.proxy,
+        checked_sites: routes.checked,
+        ..PrivateData::default()
+    }
 }
 
 pub(crate) fn start_timeout(spec: &StackSpec) -> Duration {
@@ -81,7 +87,8 @@ impl Draft {
         );
 
         let mut project = public::join(document, &data.values)?;
-        let routes = Routes::submitted(&mut project, &spec.sites, data.proxy, deployed)?;
+        let routes =
+            Routes::submitted(&mut project, &spec.sites, data.proxy, data.checked_sites, deployed)?;
         for service in spec.builds.keys() {
             let exists = project.services.contains_key(service);
             ensure!(exists, "spec.builds: the project has no service {service:?}");

@@ -120,7 +120,9 @@ impl Converter<'_> {
         if routes.proxy.is_some() {
             annotate(&mut metadata, PROXY_ROUTES, "true");
         }
-        if routes.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()) {
+        if routes.checked.are_public
+            || routes.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty())
+        {
             annotate(&mut metadata, PUBLIC_ROUTES, "true");
         }
 

@@ -6,10 +6,12 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `caddy` | recognizes access control in the labels of caddy-docker-proxy |
 //! | `host_flag` | the value of `--host` |
 //! | `ports` | finds the port of a service whose route names none |
 //! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
 
+mod caddy;
 mod host_flag;
 pub(crate) mod ports;
 pub(crate) mod proxy;
@@ -69,6 +71,16 @@ pub(crate) struct Request {
     pub are_routes_public: bool,
 }
 
+/// The sites that a client has compared with the settings for a reverse proxy.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct CheckedSites {
+    /// The service of each site, by host name.
+    services: BTreeMap<String, String>,
+    /// Whether the user has accepted a site although its proxy's configuration could not be read.
+    pub are_public: bool,
+}
+
 /// The routes of a stack.
 #[derive(Default)]
 pub(crate) struct Routes {
@@ -82,6 +94,7 @@ pub(crate) struct Routes {
     pub found_ports: BTreeMap<String, u16>,
     /// The ports to which a route leads only if the user names them, by service.
     pub private_ports: BTreeMap<String, BTreeSet<u16>>,
+    pub checked: CheckedSites,
     pub warnings: Vec<String>,
 }
 
@@ -96,13 +109,13 @@ impl Routes {
     ) -> Result<Self> {
         let mut routes = Self::default();
 
+        let is_public = request.are_routes_public
+            || deployed.iter().any(|object| annotation(object, PUBLIC_ROUTES) == "true");
         let used_proxy_routes = deployed.iter().any(|it| annotation(it, PROXY_ROUTES) == "true");
         if request.uses_proxy_routes.unwrap_or(used_proxy_routes) {
             let replaced = proxy::replace(project, read)?;
-            let were_public =
-                deployed.iter().any(|object| annotation(object, PUBLIC_ROUTES) == "true");
             ensure!(
-                replaced.unread.is_empty() || request.are_routes_public || were_public,
+                replaced.unread.is_empty() || is_public,
                 "--proxy-routes: the routes may lack some of the proxy's access control, \
                  because {}; add the proxy's service and its files to the project, or pass \
                  --public-routes if the routes need only the access control that the project shows",
@@ -115,11 +128,17 @@ impl Routes {
 
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, request, deployed)?;
-        if let Some(replaced) = &routes.proxy {
-            routes.check_sites_bypass_nothing(replaced)?;
-        } else if !routes.sites.is_empty() {
-            routes.check_sites_bypass_nothing(&proxy::describe(project, read))?;
+        if routes.sites.is_empty() {
+            return Ok(routes);
         }
+
+        let described = routes.proxy.clone().unwrap_or_else(|| proxy::describe(project, read));
+        routes.check_sites_bypass_nothing(project, &described)?;
+        routes.check_unread_settings(project, &described, is_public)?;
+
+        let sites = routes.sites.iter();
+        routes.checked.services =
+            sites.map(|(host, backend)| (host.clone(), backend.service.clone())).collect();
         Ok(routes)
     }
 
@@ -128,6 +147,7 @@ impl Routes {
         project: &mut Project,
         flags: &[String],
         proxy: Option<ProxyRoutes>,
+        checked: CheckedSites,
         deployed: &[Value],
     ) -> Result<Self> {
         if let Some(proxy) = &proxy {
@@ -139,12 +159,12 @@ impl Routes {
             ..Request::default()
         };
 
-        let mut routes = Self { proxy, ..Self::default() };
+        let mut routes = Self { proxy, checked, ..Self::default() };
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, &request, &[])?;
-        if let Some(proxy) = &routes.proxy {
-            routes.check_sites_bypass_nothing(proxy)?;
-        }
+        let no_routes = ProxyRoutes::default();
+        routes.check_sites_bypass_nothing(project, routes.proxy.as_ref().unwrap_or(&no_routes))?;
+        routes.refuse_unchecked_sites(project)?;
         routes.fill_in_ports(project, deployed);
         Ok(routes)
     }
@@ -223,8 +243,15 @@ impl Routes {
     }
 
     /// Fails if a site would serve a host name or a service that the settings for a proxy protect.
-    fn check_sites_bypass_nothing(&self, proxy: &ProxyRoutes) -> Result<()> {
+    fn check_sites_bypass_nothing(&self, project: &Project, proxy: &ProxyRoutes) -> Result<()> {
         for (host, Backend { service, .. }) in &self.sites {
+            ensure!(
+                !caddy::protects(project, host, service),
+                "the site {host} would bypass the access control in the labels for Caddy. If the \
+                 site is public, remove those labels. Otherwise protect it with an Ingress of your \
+                 own, and remove it from --host or `x-clusterd`, or pass --remove-host {host}"
+            );
+
             let subject = if proxy.protects_host(host) {
                 "that name"
             } else if proxy.protects_service(service) {
@@ -237,6 +264,53 @@ impl Routes {
                  or nginx-proxy have for {subject}. If the site is public, remove those settings. \
                  Otherwise use --proxy-routes, and remove the site from --host or `x-clusterd`, \
                  or pass --remove-host {host}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails if a proxy served a site with settings that could not be read, unless the site `is_public`.
+    fn check_unread_settings(
+        &mut self,
+        project: &Project,
+        proxy: &ProxyRoutes,
+        is_public: bool,
+    ) -> Result<()> {
+        for (host, Backend { service, .. }) in &self.sites {
+            let reason = if !proxy.unread.is_empty() && proxy.serves(host, service) {
+                proxy.unread.join(", and ")
+            } else if caddy::imports(project, host, service) {
+                "its labels import a snippet of Caddy".to_owned()
+            } else {
+                continue;
+            };
+            ensure!(
+                is_public,
+                "the site {host} may lack some of its proxy's access control, because {reason}; if \
+                 the site is public, deploy with --public-routes"
+            );
+            self.checked.are_public = true;
+        }
+        Ok(())
+    }
+
+    /// Fails if a site that no client has checked has settings for a proxy, as in a Stack that was written
+    /// by hand. No master interprets those settings, so it cannot tell whether they protect the site.
+    fn refuse_unchecked_sites(&self, project: &Project) -> Result<()> {
+        for (host, Backend { service, .. }) in &self.sites {
+            if self.checked.services.get(host) == Some(service) {
+                continue;
+            }
+
+            let is_unread =
+                |proxy: &ProxyRoutes| !proxy.unread.is_empty() && proxy.serves(host, service);
+            let has_settings = proxy::has_settings_for(project, host, service)
+                || caddy::imports(project, host, service)
+                || self.proxy.as_ref().is_some_and(is_unread);
+            ensure!(
+                !has_settings,
+                "the site {host} would bypass the project's settings for a reverse proxy, which may \
+                 have access control; remove those settings, or deploy the files with `ctl stack deploy`"
             );
         }
         Ok(())
@@ -334,6 +408,7 @@ mod tests {
             project,
             &Vec::from_iter(flags.iter().map(ToString::to_string)),
             None,
+            CheckedSites::default(),
             &[],
         )
     }
@@ -385,6 +460,45 @@ mod tests {
     }
 
     #[test]
+    fn a_stack_that_was_written_by_hand_bypasses_no_labels() {
+        for (flag, is_allowed) in
+            [("blog=blog.test", true), ("blog=admin.test", false), ("admin=other.test", false)]
+        {
+            let project = &mut from_text(PROTECTED).unwrap();
+            let routes =
+                Routes::submitted(project, &[flag.to_owned()], None, CheckedSites::default(), &[]);
+            assert_eq!(routes.is_ok(), is_allowed, "{flag}");
+        }
+    }
+
+    #[test]
+    fn a_site_needs_consent_if_its_proxy_cannot_be_read() {
+        for (labels, results) in [
+            ("traefik.http.routers.web.rule: 'Host(`shop.test`)'", [false, true]),
+            ("caddy: shop.test, caddy.import: common", [false, true]),
+            ("caddy: shop.test, caddy.basicauth.ada: hash", [false, false]),
+            ("caddy_1.forward_auth: 'sso:9091'", [false, false]),
+            ("caddy: shop.test, caddy.reverse_proxy: web", [true, true]),
+        ] {
+            let text = format!("services: {{web: {{image: web, labels: {{{labels}}}}}}}");
+            let is_deployed = |are_routes_public| {
+                let flag = "web=shop.test".to_owned();
+                let added = vec![flag.parse().unwrap()];
+                let request = Request { added, are_routes_public, ..Request::default() };
+
+                let project = &mut from_text(&text).unwrap();
+                let routes = Routes::collect(project, &request, &[], &|_| Ok(Vec::new()));
+                routes
+                    .and_then(|routes| {
+                        Routes::submitted(project, &[flag], None, routes.checked, &[])
+                    })
+                    .is_ok()
+            };
+            assert_eq!([false, true].map(is_deployed), results, "{labels}");
+        }
+    }
+
+    #[test]
     fn the_routes_of_a_proxy_in_another_project_need_consent_once() {
         let mut request = Request { uses_proxy_routes: Some(true), ..Request::default() };
         let error = collect_protected(&request, &[]).err().unwrap().to_string();
@@ -401,7 +515,8 @@ mod tests {
         let routes = |flag: &str| {
             let text = "services: {web: {image: web, ports: ['127.0.0.1:9090:9090']}}";
             let project = &mut from_text(text).unwrap();
-            Routes::submitted(project, &[flag.to_owned()], None, &[]).unwrap()
+            Routes::submitted(project, &[flag.to_owned()], None, CheckedSites::default(), &[])
+                .unwrap()
         };
         assert_eq!(routes("web:9090=shop.test").sites["shop.test"].port, Some(9090));
 
@@ -419,7 +534,8 @@ mod tests {
         let service = json!({"metadata":
             {"labels": {SERVICE_LABEL: "api"}, "annotations": {FOUND_PORT: "8000"}}});
         let project = &mut from_text(FILE).unwrap();
-        let routes = Routes::submitted(project, &[], None, &[service]).unwrap();
+        let routes =
+            Routes::submitted(project, &[], None, CheckedSites::default(), &[service]).unwrap();
         assert_eq!(routes.sites["api.example.com"].port, Some(8000));
     }
 }

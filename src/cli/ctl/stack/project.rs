@@ -67,7 +67,7 @@ pub(crate) struct ProjectFlags {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     proxy_routes: Option<bool>,
-    /// With --proxy-routes, publish the routes although the proxy's own configuration cannot be read; later
+    /// Publish the routes and sites although their proxy's own configuration cannot be read; later
     /// deployments keep the choice
     #[arg(long)]
     public_routes: bool,

@@ -344,7 +344,8 @@ async fn edited(
             added,
             removed: Vec::new(),
             uses_proxy_routes: Some(old.proxy.is_some()),
-            are_routes_public: old.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()),
+            are_routes_public: old.checked_sites.are_public
+                || old.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()),
         };
         let read = |path: &Path| {
             old.proxy_files.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())

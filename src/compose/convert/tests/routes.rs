@@ -10,7 +10,8 @@ fn with_routes(text: &str, request: &Request) -> Manifests {
     let mut project = from_text(text).unwrap();
     let routes = Routes::collect(&mut project, request, &[], &|_| Ok(Vec::new())).unwrap();
     let flags = Vec::from_iter(routes.flags.iter().map(ToString::to_string));
-    let routes = Routes::submitted(&mut project, &flags, routes.proxy, &[]).unwrap();
+    let routes =
+        Routes::submitted(&mut project, &flags, routes.proxy, routes.checked, &[]).unwrap();
     convert(&project, &Inputs { routes, ..inputs() }).unwrap()
 }
 

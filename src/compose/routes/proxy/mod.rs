@@ -179,6 +179,12 @@ impl ProxyRoutes {
             || refused.any(|refusal| refusal.is_restricted || refusal.protected_rule.is_some())
     }
 
+    /// Whether a router that can be published names a host, or leads to a service.
+    pub(super) fn serves(&self, host: &str, service: &str) -> bool {
+        let mut routers = self.routers.iter();
+        routers.any(|router| router.backend.service == service || router.rule.hosts.contains(host))
+    }
+
     /// Keeps one of the routers that share a name. As in Traefik, they are all dropped unless they agree.
     fn merge_routers_of_one_name(&mut self) {
         let mut by_name: BTreeMap<String, Vec<Router>> = BTreeMap::new();
@@ -261,6 +267,19 @@ pub(super) fn offer(project: &Project) -> Option<String> {
          --proxy-routes to turn them into routes, and to leave out the proxy",
         project.locate(&["services", name])
     ))
+}
+
+/// Whether the service `own` has settings for a proxy, or another service's settings mention a host name.
+pub(super) fn has_settings_for(project: &Project, host: &str, own: &str) -> bool {
+    project.services.iter().any(|(name, service)| {
+        let labels = service.labels.iter().chain(&service.deploy.labels);
+        let variables =
+            service.environment.iter().filter(|(key, _)| key.starts_with("VIRTUAL_HOST"));
+        let mut settings = labels.filter(|(key, _)| routers::is_label(key)).chain(variables);
+
+        (routers::has_labels(service) || nginx::has_variables(service))
+            && (name == own || settings.any(|(_, value)| value.to_lowercase().contains(host)))
+    })
 }
 
 /// Returns the routes that the settings describe.
