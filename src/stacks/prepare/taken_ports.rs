@@ -66,7 +66,8 @@ impl TakenPorts {
     }
 
     /// Names the first of a service's ports that is taken. A host port is taken only if that holds on each
-    /// of the `nodes` that could run its pod. The port of a load balancer needs all nodes, and has no `nodes`.
+    /// of the `nodes` that could run its pod. For a load balancer's ports, `nodes` is empty, and any node
+    /// counts.
     pub(super) fn refusal(
         &self,
         service: &str,
