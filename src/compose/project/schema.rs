@@ -116,7 +116,7 @@ const SERVICE: Shape = Fields(&[
     ("environment", Variables),
     ("expose", List(&Short(forms::expose, &Text))),
     ("extends", Short(|service| Ok(json!({"service": service})), &EXTENDS)),
-    ("external_links", Refuse("reach a service of another stack as SERVICE.STACK")),
+    ("external_links", Refuse("name one network in both files, and use the service's name")),
     ("extra_hosts", Hosts),
     ("gpus", Short(|count| Ok(json!([{"count": count}])), &List(&DEVICE_REQUEST))),
     ("group_add", TEXTS),
