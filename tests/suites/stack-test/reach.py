@@ -426,11 +426,22 @@ def is_on_internal_network(answer: Answer) -> bool:
     return answer.source in members and answer.target in members
 
 
+def is_from_internal_to_host(answer: Answer) -> bool:
+    """Returns whether a service that has only an internal network has connected to its host's address."""
+    internal = [str(service) for service in SERVICES if service.networks == ["back"]]
+    return answer.source in internal and answer.target == HOST
+
+
 def differences(found: set[Answer], expected: set[Answer], firewall: str) -> list[str]:
     lines = []
     for answer in found - expected:
         # With firewalld, Docker 20.10 cuts these connections, although the file asks for them.
         if firewall == "firewalld" and is_on_internal_network(answer):
+            continue
+
+        # The client reaches every port of that service anyway.
+        direct = answer._replace(target=str(SERVERS[answer.server]))
+        if is_from_internal_to_host(answer) and is_on_internal_network(direct):
             continue
 
         # Every pod has both families. Where a container has only IPv4, its result in that family is the right one.
@@ -441,7 +452,8 @@ def differences(found: set[Answer], expected: set[Answer], firewall: str) -> lis
     for answer in expected - found:
         # Docker before release 28 lets a neighbour route to a container, although the host's FORWARD chain is closed.
         is_routed = answer.source == OUTSIDE and answer.target != HOST
-        if not is_routed and not is_relayed(answer) and not is_closed(answer, firewall):
+        is_excepted = is_routed or is_relayed(answer) or is_from_internal_to_host(answer)
+        if not is_excepted and not is_closed(answer, firewall):
             lines.append(f"only under Compose: {answer}")
 
     from_outside = [answer for answer in found if answer.source == OUTSIDE]
