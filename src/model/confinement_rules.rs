@@ -67,3 +67,17 @@ pub(crate) fn forbidden_in(pod: &Value) -> Option<String> {
 pub(crate) fn has_external_ips(service: &Value) -> bool {
     service["spec"]["externalIPs"].as_array().is_some_and(|addresses| !addresses.is_empty())
 }
+
+/// Returns the namespace whose ServiceAccounts a binding's subject stands for, if it is a single one.
+pub(crate) fn namespace_of_accounts<'a>(
+    kind: &str,
+    name: &'a str,
+    namespace: &'a str,
+) -> Option<&'a str> {
+    match kind {
+        "ServiceAccount" => Some(namespace).filter(|namespace| !namespace.is_empty()),
+        "User" => Some(name.strip_prefix("system:serviceaccount:")?.split_once(':')?.0),
+        "Group" => name.strip_prefix("system:serviceaccounts:"),
+        _ => None,
+    }
+}

@@ -30,7 +30,8 @@ use crate::volume_worker::job::Origin;
 pub(super) const LIMIT_RANGE: Kind = Kind::namespaced("v1", "LimitRange", "limitranges");
 pub(super) const QUOTA: Kind = Kind::namespaced("v1", "ResourceQuota", "resourcequotas");
 pub(super) const BINDING: Kind = Kind::namespaced(RBAC_V1, "RoleBinding", "rolebindings");
-const CLUSTER_BINDING: Kind = Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
+pub(super) const CLUSTER_BINDING: Kind =
+    Kind::cluster(RBAC_V1, "ClusterRoleBinding", "clusterrolebindings");
 
 pub(in crate::observability::diagnosis) const KINDS: &[Kind] = &[
     Kind::NODE,

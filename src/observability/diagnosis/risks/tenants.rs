@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 
-use super::objects::{BINDING, LIMIT_RANGE, QUOTA, binds_people, is_confined};
+use super::objects::{BINDING, CLUSTER_BINDING, LIMIT_RANGE, QUOTA, binds_people, is_confined};
 use crate::model::confinement_rules::{
     LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
+    namespace_of_accounts,
 };
 use crate::model::finding::shell_word;
 use crate::model::network_policy::DISABLED_SLICE;
@@ -47,6 +48,36 @@ pub(super) fn assess(inventory: &Inventory) -> Vec<Observation> {
             command: Some(command.clone()),
             ..Risk::UnconfinedTenant.seen(gap)
         }));
+    }
+
+    seen.extend(accounts_with_outside_rights(inventory));
+    seen
+}
+
+/// Finds the bindings that give a confined namespace's ServiceAccounts, and so its users, rights elsewhere.
+fn accounts_with_outside_rights(inventory: &Inventory) -> Vec<Observation> {
+    let mut seen = Vec::new();
+    for binding in inventory.all(BINDING).iter().chain(inventory.all(CLUSTER_BINDING)) {
+        let subjects = binding.binding().subjects.iter();
+        let namespaces = subjects.filter_map(|subject| {
+            namespace_of_accounts(
+                &subject.kind,
+                &subject.name,
+                subject.namespace.as_deref().unwrap_or(""),
+            )
+        });
+
+        for name in BTreeSet::from_iter(namespaces) {
+            let namespace = inventory.get(Kind::NAMESPACE, "", name).found();
+            if name != binding.metadata.namespace && namespace.is_some_and(is_confined) {
+                let gap =
+                    format!("its accounts have rights outside it, from {}", binding.subject());
+                seen.push(Observation {
+                    place: name.to_owned(),
+                    ..Risk::UnconfinedTenant.seen(gap)
+                });
+            }
+        }
     }
     seen
 }

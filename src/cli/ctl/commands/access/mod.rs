@@ -150,7 +150,7 @@ impl Grant {
 /// Confines a namespace, unless that would stop one of its workloads or leave a way out of it.
 async fn confine_for_grant(session: &Session, namespace: &Value) -> Result<()> {
     let name = meta::name(namespace);
-    let obstacles = obstacles::find(session, name).await?;
+    let obstacles = obstacles::find(session, name, has_label(namespace)).await?;
     ensure!(
         obstacles.is_empty(),
         "change these objects, or move them out of the namespace {name}:\n  {}",

@@ -4,13 +4,15 @@
 //! pods. The grantee could also use the tokens of the namespace's ServiceAccounts, and reach the files of a
 //! host through a PVC that stands for a bound path.
 
+use std::collections::BTreeSet;
+
 use anyhow::Result;
 
 use crate::cli::ctl::session::Session;
 use crate::client::ListOptions;
-use crate::model::confinement_rules::forbidden_in;
+use crate::model::confinement_rules::{forbidden_in, namespace_of_accounts};
 use crate::model::stack::claims::{HOST_PATH, is_host_path};
-use crate::object::well_known::label::POD_SECURITY;
+use crate::object::well_known::label::{NAMESPACE_NAME, POD_SECURITY};
 use crate::object::{Map, Value, meta, pod_security};
 
 /// The resources that run pods, each with the path of its pod template.
@@ -24,7 +26,11 @@ const WORKLOADS: [(&str, &[&str]); 6] = [
 ];
 
 /// Returns a line for each obstacle.
-pub(super) async fn find(session: &Session, namespace: &str) -> Result<Vec<String>> {
+pub(super) async fn find(
+    session: &Session,
+    namespace: &str,
+    is_confined: bool,
+) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for (resource, path) in WORKLOADS {
         // A pod would only repeat what is wrong with its workload.
@@ -41,6 +47,11 @@ pub(super) async fn find(session: &Session, namespace: &str) -> Result<Vec<Strin
 
     let claims = list(session, "persistentvolumeclaims", namespace).await?;
     lines.extend(claims.iter().filter_map(bound_path));
+
+    if !is_confined {
+        let policies = list(session, "networkpolicies", namespace).await?;
+        lines.extend(policies.iter().filter_map(shared_network));
+    }
 
     for resource in ["clusterrolebindings", "rolebindings"] {
         let bindings = list(session, resource, "").await?;
@@ -99,10 +110,34 @@ fn outside_rights(binding: &Value, namespace: &str) -> Option<String> {
     };
 
     let mut subjects = binding["subjects"].as_array()?.iter();
-    let account = subjects
-        .find(|subject| subject["kind"] == "ServiceAccount" && subject["namespace"] == namespace)?;
-    let name = meta::text(account, &["name"]);
-    Some(format!("serviceaccount/{name} has rights in {place}, from {}", display_name(binding)))
+    let account = subjects.find_map(|subject| {
+        let [kind, name, own] =
+            ["kind", "name", "namespace"].map(|key| meta::text(subject, &[key]));
+        let is_inside = namespace_of_accounts(kind, name, own) == Some(namespace);
+        is_inside.then(|| format!("{}/{name}", kind.to_lowercase()))
+    })?;
+    Some(format!("{account} has rights in {place}, from {}", display_name(binding)))
+}
+
+/// Says which namespaces a service would no longer reach over a network that it shares, given its policy
+/// `SERVICE.shared`. That policy lists only allowed namespaces once its own is confined.
+fn shared_network(policy: &Value) -> Option<String> {
+    let service = meta::name(policy).strip_suffix(".shared")?;
+    let namespace = meta::namespace(policy);
+
+    let peers = policy["spec"]["ingress"][0]["from"].as_array()?.iter();
+    let names =
+        peers.filter_map(|peer| peer["namespaceSelector"]["matchLabels"][NAMESPACE_NAME].as_str());
+    let others = BTreeSet::from_iter(names.filter(|name| *name != namespace));
+    let flags = Vec::from_iter(others.iter().map(|name| format!("--allow namespace/{name}")));
+
+    (!others.is_empty()).then(|| {
+        format!(
+            "the service {service} shares a network with another namespace; to keep that, first run \
+             `clusterd ctl access confine {namespace} {}`",
+            flags.join(" ")
+        )
+    })
 }
 
 #[cfg(test)]
@@ -153,5 +188,30 @@ mod tests {
 
         binding["metadata"]["namespace"] = "shop".into();
         assert_eq!(outside_rights(&binding, "shop"), None);
+    }
+
+    #[test]
+    fn accounts_are_also_bound_as_users_and_groups() {
+        for (kind, name, is_obstacle) in [
+            ("User", "system:serviceaccount:shop:robot", true),
+            ("Group", "system:serviceaccounts:shop", true),
+            ("Group", "system:serviceaccounts:blog", false),
+            ("Group", "system:serviceaccounts", false),
+        ] {
+            let binding = json!({"subjects": [{"kind": kind, "name": name}]});
+            assert_eq!(outside_rights(&binding, "shop").is_some(), is_obstacle, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_network_is_an_obstacle_if_another_namespace_shares_it() {
+        let policy = |other: &str| {
+            let peer = json!({"namespaceSelector": {"matchLabels": {NAMESPACE_NAME: other}}});
+            json!({"metadata": {"namespace": "blog", "name": "web.shared"},
+                "spec": {"ingress": [{"from": [peer]}]}})
+        };
+        let line = shared_network(&policy("shop")).unwrap();
+        assert!(line.contains("confine blog --allow namespace/shop"), "{line}");
+        assert_eq!(shared_network(&policy("blog")), None);
     }
 }
