@@ -387,6 +387,14 @@ groups:
       summary: The upgrade has closed something that was open.
       description: >-
         {{ $labels.target }} See the whole list, and how to open each thing again, with: clusterd ctl status --all
+  - alert: PortNotForwarded
+    expr: max by (node) (clusterd_background_job_failing{namespace="", name="published-ports"}) == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: A published port does not reach its service.
+      description: >-
+        Another program has the port on node {{ $labels.node }}. See which port with: clusterd ctl get events -A
   - alert: SnapshotPruningFailing
     expr: >-
       max by (target)
@@ -451,7 +459,7 @@ groups:
   - alert: BackgroundJobFailing
     expr: >-
       max by (node, name) (last_over_time(clusterd_background_job_failing{namespace="",
-      name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook|closed-by-upgrade"}[10m])) == 1
+      name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook|closed-by-upgrade|published-ports"}[10m])) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

@@ -35,6 +35,7 @@ use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{EventType, Informer, Informers, Object, ObjectKey, Recorder, job_events};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
+use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The Service whose EndpointSlices list the API servers.
@@ -144,6 +145,8 @@ pub struct ServiceSync {
     pods: podnet::Network,
     health: HealthChecks,
     recorder: Recorder,
+    /// Fails while a published port is left to a program of the host.
+    published_ports: BackgroundJob,
     /// This node's addresses, as they were last passed to the proxy.
     own_addresses: Mutex<BTreeSet<IpAddr>>,
     /// The topology zone that was last passed to the proxy.
@@ -201,6 +204,7 @@ impl ServiceSync {
             pods,
             health,
             recorder,
+            published_ports: BackgroundJob::new(JobKind::PUBLISHED_PORTS),
             own_addresses: Mutex::default(),
             node_zone: Mutex::default(),
             translation: Mutex::default(),
@@ -299,11 +303,20 @@ impl ServiceSync {
             resolvers.iter().for_each(|resolvers| proxy.set_dns_failover(resolvers));
             proxy.change_reserved(reservations);
             proxy.set_zone(node_zone);
-            proxy.sync(changed).map(|()| (proxy.next_sync(), proxy.take_refusals()))
+            proxy
+                .sync(changed)
+                .map(|()| (proxy.next_sync(), proxy.take_refusals(), proxy.any_port_in_use()))
         };
         let result = spawn_blocking(sync).await?;
-        let (next_sync, refusals) = result.context("failed to sync service rules")?;
+        let (next_sync, refusals, in_use) = result.context("failed to sync service rules")?;
         refusals.iter().for_each(|(owner, frontend)| self.report_port_in_use(owner, frontend));
+        match in_use {
+            Some(Frontend { address, port, .. }) => self.published_ports.failed(format_args!(
+                "another program listens on {}",
+                SocketAddr::new(address, port)
+            )),
+            None => self.published_ports.succeeded(),
+        }
 
         if !self.ready.send_replace(true) {
             tracing::info!(services, "initial sync of service rules and DNS finished");

@@ -105,6 +105,12 @@ impl HeldPorts {
         in_use
     }
 
+    /// Returns one of the ports that are left to a program.
+    pub(super) fn any_in_use(&self) -> Option<Frontend> {
+        let mut all = self.by_owner.values().flatten();
+        all.find(|(_, state)| matches!(state, State::InUse(_))).map(|(frontend, _)| *frontend)
+    }
+
     /// Whether an owner has a port that must be checked again.
     pub(super) fn is_waiting(&self, owner: &ObjectKey) -> bool {
         let mut states = self.by_owner.get(owner).into_iter().flat_map(|states| states.values());

@@ -151,6 +151,11 @@ impl Proxy {
         families.flat_map(|proxy| std::mem::take(&mut proxy.held_ports.refusals)).collect()
     }
 
+    /// Returns one of the ports that are not forwarded, because a program of the host has them.
+    pub(crate) fn any_port_in_use(&self) -> Option<Frontend> {
+        self.families.iter().find_map(|proxy| proxy.held_ports.any_in_use())
+    }
+
     fn is_waiting(&self, owner: &ObjectKey) -> bool {
         self.families.iter().any(|proxy| proxy.held_ports.is_waiting(owner))
     }

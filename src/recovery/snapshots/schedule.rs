@@ -120,9 +120,13 @@ async fn protect_and_run(
     drop(records);
 
     let job = BackgroundJob::with_target(JobKind::SNAPSHOT_PASSPHRASE, &configured.storage);
-    if let Some(missing) = missing {
-        tracing::warn!("{missing}");
-        job.failed(missing);
+    match missing {
+        Some(missing) => {
+            tracing::warn!("{missing}");
+            job.failed(missing);
+        }
+        // Without a new sample, the alert would go on for as long as the last one counts.
+        None => job.succeeded(),
     }
 
     if let Some(record) = plan.protection_record() {

@@ -33,6 +33,7 @@ impl JobKind {
     pub(crate) const MANIFEST_URL: Self = Self::new("manifest-url", "ManifestDownloadFailed");
     pub(crate) const CONNTRACK: Self = Self::new("conntrack", "ConntrackSettingFailed");
     pub(crate) const HOST_NETWORK: Self = Self::new("host-network", "HostNetworkRepairFailed");
+    pub(crate) const PUBLISHED_PORTS: Self = Self::new("published-ports", "PortNotForwarded");
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
     pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
