@@ -17,6 +17,8 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 /// With more, the ConfigMap could be too large.
 const STORED_MAX: usize = 1000;
+/// A message to Discord has at most 2,000 characters.
+const SUMMARY_BYTES_MAX: usize = 1500;
 
 pub(super) fn start(client: SharedClient, namespaces: Informer<Namespace>, tasks: &Tasks) {
     tasks.spawn("closed by the upgrade", RESTART, move |stop| {
@@ -31,7 +33,9 @@ async fn run(client: &dyn Client, namespaces: &Informer<Namespace>) -> anyhow::R
         Some(closed) => closed,
         None => store(client).await?,
     };
-    let Some(first) = closed.first() else { return std::future::pending().await };
+    if closed.is_empty() {
+        return std::future::pending().await;
+    }
 
     let changed = Arc::new(Notify::new());
     let _subscription = namespaces.subscribe({
@@ -39,15 +43,29 @@ async fn run(client: &dyn Client, namespaces: &Informer<Namespace>) -> anyhow::R
         move |_| changed.notify_one()
     });
 
-    let job = BackgroundJob::with_target(JobKind::CLOSED_BY_UPGRADE, &first.what);
+    let job = BackgroundJob::with_target(JobKind::CLOSED_BY_UPGRADE, summary(&closed));
     let acceptance = format!("{ACCEPTED_PREFIX}{}", Risk::ClosedByUpgrade);
     loop {
         changed.notified().await;
         match namespaces.get("", SYSTEM_NAMESPACE) {
-            Some(system) if system.annotation(&acceptance).is_none() => job.failed(&first.step),
+            Some(system) if system.annotation(&acceptance).is_none() => {
+                job.failed("see `ctl status --all`")
+            }
             _ => job.clear_failure(),
         }
     }
+}
+
+/// Returns as many of the sentences as fit into an alert.
+fn summary(closed: &[Closing]) -> String {
+    let mut text = String::new();
+    for (index, Closing { what, .. }) in closed.iter().enumerate() {
+        if text.len() + what.len() > SUMMARY_BYTES_MAX {
+            return format!("{text}The list has {} more.", closed.len() - index);
+        }
+        text.extend([what.as_str(), " "]);
+    }
+    text.trim_end().to_owned()
 }
 
 async fn store(client: &dyn Client) -> anyhow::Result<Vec<Closing>> {

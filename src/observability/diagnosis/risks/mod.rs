@@ -102,14 +102,18 @@ fn merge(wording: &Wording, observations: &[&Observation]) -> Finding {
     finding.is_minor = wording::MINOR.contains(&wording.risk);
 
     let details = BTreeSet::from_iter(observations.iter().map(|it| it.detail.as_str()));
-    // Nothing else shows what an upgrade has closed.
-    let shown = if wording.risk == Risk::ClosedByUpgrade { details.len() } else { DETAILS_MAX };
-    for detail in details.iter().take(shown) {
+    if wording.risk == Risk::ClosedByUpgrade {
+        // Nothing else shows these steps, so no limit of a finding may cut them.
+        finding.evidence = details.into_iter().map(str::to_owned).collect();
+        return finding;
+    }
+
+    for detail in details.iter().take(DETAILS_MAX) {
         let equal = Vec::from_iter(observations.iter().copied().filter(|it| it.detail == *detail));
         finding = finding.evidence(format!("{detail}{}", places(&equal)));
     }
-    if details.len() > shown {
-        finding = finding.evidence(format!("and {} more", details.len() - shown));
+    if details.len() > DETAILS_MAX {
+        finding = finding.evidence(format!("and {} more", details.len() - DETAILS_MAX));
     }
     finding
 }
