@@ -132,15 +132,16 @@ fn a_compose_project_keeps_its_volume_its_device_and_its_ports() {
         assert!(text(&again).contains("is never overwritten"), "{}", text(&again));
 
         let host_program = TcpListener::bind("127.0.0.1:8081").unwrap();
-        host_program.set_nonblocking(true).unwrap();
         fs::write(server.path("compose.yaml"), PROJECT).unwrap();
+        let refused = server.run(&format!("ctl --kubeconfig kubeconfig stack deploy {stack}"));
+        assert!(text(&refused).contains("the port 8081/tcp is in use"), "{}", text(&refused));
+
+        drop(host_program);
         server.ctl(&format!("stack deploy --detach {stack}"));
         check_files_and_device(&web_container(server, stack));
 
         let page = eventually("localhost answers", || page_on_localhost(8080));
         assert_eq!(page, "HTTP/1.1 200");
-        let _client = TcpStream::connect("127.0.0.1:8081").unwrap();
-        eventually("the host's program keeps its port", || host_program.accept().ok());
 
         check_only_devices_are_passed(server);
         check_runtimes_get_classes(server);
