@@ -57,7 +57,7 @@ need_integration_tools() {
   local server
   need ip:iproute2 nft:nftables socat:socat etcd:etcd-server etcdctl:etcd-client mkfs.ext4:e2fsprogs
   need htpasswd:apache2-utils readelf:binutils pebble:pebble curl:curl openssl:openssl
-  need rpmbuild:rpm minisign:minisign knotd:knot python3:python3
+  need ipset:ipset rpmbuild:rpm minisign:minisign knotd:knot python3:python3
   need_pypi moto_server 'moto[server]' # an S3 server for the snapshot test
   need_restic
   need_cni_plugins

@@ -47,7 +47,7 @@ pub(in crate::net) const TABLE: &str = "clusterd-firewall";
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often the rules of iptables-legacy are listed. They have no change notifications.
 const LEGACY_INTERVAL: Duration = Duration::from_secs(3);
-/// The longest time between two updates.
+/// The longest time between two updates. Changes of an ipset have no notification, and take this long.
 const SLOW_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(in crate::net) struct Gate {

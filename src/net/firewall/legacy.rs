@@ -3,19 +3,22 @@
 use std::net::IpAddr;
 
 use super::bounds::{Bounds, Field, Rule};
+use super::ipsets::Ipsets;
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, Verdict};
 use super::xtables;
 use crate::net::conntrack::{SERVICE_MARK, UNPUBLISHED_MARK};
 use crate::stdx::net::ip::{IpCidr, to_number};
 
+pub(super) const MATCH_SET: &str = "--match-set";
+
 /// Returns the rules of each chain in `listing` that match the packet.
-pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
+pub(super) fn matched_rules(listing: &str, ipsets: &Ipsets, packet: &Packet) -> MatchedRules {
     let mut chains = MatchedRules::new();
     for line in listing.lines() {
         match split_words(line).as_slice() {
             ["-P" | "-N", chain, ..] => chains.extend([((*chain).to_owned(), Vec::new())]),
             ["-A", chain, words @ ..] => {
-                let rule = match_rule(words, packet);
+                let rule = match_rule(words, ipsets, packet);
                 chains.entry((*chain).to_owned()).or_default().extend(rule);
             }
             _ => {}
@@ -25,20 +28,20 @@ pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
 }
 
 /// Returns the rules of one chain in `listing`.
-pub(super) fn rules_of<'a>(listing: &'a str, chain: &str) -> Vec<Rule<'a>> {
+pub(super) fn rules_of<'a>(listing: &'a str, ipsets: &'a Ipsets, chain: &str) -> Vec<Rule<'a>> {
     let prefix = format!("-A {chain} ");
     let mut rules = Vec::new();
 
     for line in listing.lines().filter_map(|line| line.strip_prefix(&prefix)) {
         let words = split_words(line);
-        let bounds = bounds_of(&words);
-        let run = Box::new(move |packet: &Packet| match_rule(&words, packet));
+        let bounds = bounds_of(&words, ipsets);
+        let run = Box::new(move |packet: &Packet| match_rule(&words, ipsets, packet));
         rules.push(Rule { bounds, run });
     }
     rules
 }
 
-fn bounds_of(words: &[&str]) -> Bounds {
+fn bounds_of(words: &[&str], ipsets: &Ipsets) -> Bounds {
     let mut bounds = Bounds::default();
     for (&option, &value) in words.iter().zip(words.iter().skip(1)) {
         match option {
@@ -47,6 +50,11 @@ fn bounds_of(words: &[&str]) -> Bounds {
                 let field = if option == "-s" { Field::Source } else { Field::Destination };
                 if let Ok(range) = value.parse::<IpCidr>() {
                     bounds.add(field, to_number(range.base()), to_number(range.last()));
+                }
+            }
+            MATCH_SET => {
+                if let Some(set) = ipsets.named(value) {
+                    set.add_bounds(&mut bounds);
                 }
             }
             "--dport" | "--dports" => {
@@ -91,7 +99,7 @@ fn split_words(line: &str) -> Vec<&str> {
     line.split(is_separator).filter(|word| !word.is_empty()).collect()
 }
 
-fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
+fn match_rule(words: &[&str], ipsets: &Ipsets, packet: &Packet) -> Option<MatchedRule> {
     let mut certain = true;
     let mut inverted = false;
     let mut words = words.iter().copied().peekable();
@@ -118,6 +126,10 @@ fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
             "--tcp-flags" => {
                 let examined = if value.contains("SYN") { "SYN" } else { "NONE" };
                 words.next().map(|expected| expected == examined)
+            }
+            MATCH_SET => {
+                let is_source = words.next() == Some("src");
+                ipsets.named(value).filter(|_| is_source).map(|set| set.contains(packet.source))
             }
             _ => matches_option(option, value, packet),
         };
@@ -187,7 +199,8 @@ mod tests {
             ("-m connmark --mark 0x200000/0xa00000", None),
             ("-m mark --mark 0x1/0x1", Some(false)),
         ] {
-            let found = matched_rules(&format!("-A INPUT {rule} -j ACCEPT"), &packet);
+            let found =
+                matched_rules(&format!("-A INPUT {rule} -j ACCEPT"), &Ipsets::default(), &packet);
             let expected = certain.map(|certain| MatchedRule { verdict: Verdict::Accept, certain });
             assert_eq!(found["INPUT"], Vec::from_iter(expected), "{rule}");
         }

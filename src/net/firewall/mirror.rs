@@ -4,7 +4,7 @@
 //! firewall's chains, but reduces each rule to the interfaces, addresses and ports that it matches. It does
 //! not depend on the Services, so it is in place before a port is published.
 //!
-//! A rule that depends on anything else, such as a packet mark or an ipset, is left out.
+//! A rule that depends on anything else, such as a packet mark, is left out.
 
 use std::collections::BTreeMap;
 
@@ -196,14 +196,15 @@ fn reduce_for_protocol(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::firewall::drops_of;
+    use crate::net::firewall::{Ipsets, drops_of};
 
     fn link(name: &str) -> Interface {
         Interface { name: name.to_owned(), index: 2 }
     }
 
     fn mirror(listing: &str) -> Option<Mirror> {
-        let table = FilterTable::of_legacy(Family::V4, listing.to_owned(), false);
+        let table =
+            FilterTable::of_legacy(Family::V4, listing.to_owned(), Ipsets::default(), false);
         Mirror::of(&table, &[link("eth0"), link("eth1")])
     }
 

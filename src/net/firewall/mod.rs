@@ -11,6 +11,7 @@ pub(crate) mod closed_ports;
 mod commands;
 pub(super) mod gate;
 mod gate_rules;
+mod ipsets;
 mod legacy;
 pub(crate) mod listeners;
 mod local_routes;
@@ -36,6 +37,7 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 use bounds::Rule;
 use commands::{DroppedPacket, Firewall};
+use ipsets::Ipsets;
 use packet::{HOOK_FORWARD, MatchedRule, MatchedRules, Packet, Traversal, Verdict};
 use traffic::{Traffic, required_traffic};
 
@@ -153,22 +155,22 @@ struct FilterTable {
 
 enum Rules {
     Nftables(nftables::Table),
-    /// The output of `iptables-legacy -S`.
-    Legacy(String),
+    /// The output of `iptables-legacy -S`, and the sets that it names.
+    Legacy(String, Ipsets),
 }
 
 impl Rules {
     fn matching(&self, packet: &Packet) -> MatchedRules {
         match self {
             Self::Nftables(table) => table.matched_rules(packet),
-            Self::Legacy(listing) => legacy::matched_rules(listing, packet),
+            Self::Legacy(listing, ipsets) => legacy::matched_rules(listing, ipsets, packet),
         }
     }
 
     fn of_chain(&self, chain: &str, family: Family) -> Vec<Rule<'_>> {
         match self {
             Self::Nftables(table) => table.rules_of(chain, family),
-            Self::Legacy(listing) => legacy::rules_of(listing, chain),
+            Self::Legacy(listing, ipsets) => legacy::rules_of(listing, ipsets, chain),
         }
     }
 }
@@ -185,7 +187,9 @@ fn read_filter_tables(family: Family) -> anyhow::Result<Vec<FilterTable>> {
 
     if let Some(listing) = docker_user::list_legacy_rules(family)? {
         let lacks_own_rules = docker_user::lacks_legacy_rules(family, &listing);
-        tables.push(FilterTable::of_legacy(family, listing, lacks_own_rules));
+        let has_ipsets = listing.contains(legacy::MATCH_SET);
+        let ipsets = if has_ipsets { Ipsets::read()? } else { Ipsets::default() };
+        tables.push(FilterTable::of_legacy(family, listing, ipsets, lacks_own_rules));
     }
 
     Ok(tables)
@@ -244,7 +248,7 @@ fn firewalld_zone(chain: &str) -> Option<&str> {
 }
 
 impl FilterTable {
-    fn of_legacy(family: Family, listing: String, lacks_own_rules: bool) -> Self {
+    fn of_legacy(family: Family, listing: String, ipsets: Ipsets, lacks_own_rules: bool) -> Self {
         let has_line = |wanted: String| listing.lines().any(|line| line == wanted);
         let has_chain = |name: &str| has_line(format!("-N {name}"));
         let firewall = identify_iptables_frontend(docker_user::legacy_program(family), has_chain);
@@ -256,7 +260,7 @@ impl FilterTable {
             drops_by_default: has_line(format!("-P {name} DROP")),
         });
 
-        let rules = Rules::Legacy(listing);
+        let rules = Rules::Legacy(listing, ipsets);
         Self { family, firewall, base_chains: base_chains.into(), rules, lacks_own_rules }
     }
 

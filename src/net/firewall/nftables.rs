@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use super::bounds::{Bounds, Field, Rule};
+use super::ipsets::Ipsets;
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, TCP, Verdict};
 use super::xtables;
 use crate::net::netlink::{Result, Socket};
@@ -20,6 +21,13 @@ const INTERFACE_NAME_BYTES: usize = 16;
 pub(super) struct Table {
     pub(super) chains: Chains,
     sets: BTreeMap<String, Set>,
+    ipsets: Ipsets,
+}
+
+/// Returns the parameters of an expression if it is iptables' match `set`. Its revision 0 has another form.
+fn ipset_match(expression: &Expression) -> Option<&[u8]> {
+    let is_set = expression.name == "match" && expression.attribute(1)?.text() == "set";
+    (is_set && expression.number(2)? > 0).then_some(expression.attribute(3)?.value)
 }
 
 impl Table {
@@ -28,13 +36,15 @@ impl Table {
 
         let mut sets = BTreeMap::new();
         let expressions = chains.values().flat_map(|chain| chain.rules.iter().flatten());
+        let has_ipsets = expressions.clone().any(|expression| ipset_match(expression).is_some());
         for lookup in expressions.filter(|expression| expression.name == "lookup") {
             let name = lookup.attribute(1).map_or("", |name| name.text());
             if !sets.contains_key(name) {
                 sets.insert(name.to_owned(), Set::new(id.elements(socket, name)?));
             }
         }
-        Ok(Self { chains, sets })
+        let ipsets = if has_ipsets { Ipsets::read()? } else { Ipsets::default() };
+        Ok(Self { chains, sets, ipsets })
     }
 
     pub(super) fn matched_rules(&self, packet: &Packet) -> MatchedRules {
@@ -53,6 +63,11 @@ impl Table {
             let mut search = BoundSearch { family, origins, bounds: Bounds::default() };
             for expression in rule {
                 search.step(expression, &self.sets);
+                if let Some((set, _)) =
+                    ipset_match(expression).and_then(|info| self.ipsets.of_match(info))
+                {
+                    set.add_bounds(&mut search.bounds);
+                }
             }
 
             let run = Box::new(move |packet: &Packet| self.run(rule, packet));
@@ -63,7 +78,8 @@ impl Table {
 
     fn run(&self, rule: &[Expression], packet: &Packet) -> Option<MatchedRule> {
         let registers = [None; REGISTER_BYTES];
-        Evaluation { packet, sets: &self.sets, registers, certain: true }.run(rule)
+        Evaluation { packet, sets: &self.sets, ipsets: &self.ipsets, registers, certain: true }
+            .run(rule)
     }
 }
 
@@ -190,6 +206,7 @@ impl Step {
 struct Evaluation<'a> {
     packet: &'a Packet,
     sets: &'a BTreeMap<String, Set>,
+    ipsets: &'a Ipsets,
     /// The nftables registers. A byte is `None` if the simulation does not know its value.
     registers: [Option<u8>; REGISTER_BYTES],
     certain: bool,
@@ -221,6 +238,11 @@ impl Evaluation<'_> {
     }
 
     fn step(&mut self, expression: &Expression) -> Option<Step> {
+        if let Some(info) = ipset_match(expression) {
+            let (set, is_inverted) = self.ipsets.of_match(info)?;
+            return Some(Step::continue_if(set.contains(self.packet.source) != is_inverted));
+        }
+
         match expression.name.as_str() {
             "counter" | "log" | "last" => Some(Step::Continue),
             // A rate limit is assumed not to be exceeded. The flag 1 stands for `limit rate over`.

@@ -276,6 +276,39 @@ fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
 }
 
 #[test]
+fn a_node_port_is_closed_to_the_clients_that_an_ipset_blocks() {
+    for program in ["iptables-nft", "iptables-legacy"] {
+        let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+        let host = lan.host(1);
+        let outside = lan.outsider();
+        let (pod, address) = host.pod("pod", &[]);
+        serve(&pod, "0.0.0.0:8080", "pod");
+        lan.service(json!({}), &[(address, &host)]);
+
+        let sets = [
+            "create other hash:ip",
+            "add other 192.0.2.1",
+            "create near hash:net",
+            "add near 192.168.0.0/16",
+            "add near 192.168.1.0/24",
+        ];
+        run_all(&host.space, sets.map(|line| format!("ipset {line}")).into());
+
+        for (condition, is_open) in [
+            ("--match-set near", false),
+            ("--match-set other", true),
+            ("! --match-set other", false),
+            ("! --match-set near", true),
+        ] {
+            let rule = format!("-A INPUT -p tcp --dport 30080 -m set {condition} src -j DROP");
+            let lines = ["-F INPUT", &rule].map(|line| format!("{program} -w {line}"));
+            run_all(&host.space, lines.into());
+            until(is_open, || fetch(&outside, "192.168.7.1:30080").is_ok());
+        }
+    }
+}
+
+#[test]
 fn a_closed_forward_chain_keeps_a_neighbour_from_pods_but_not_from_published_ports() {
     let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
     let host = lan.host(1);
