@@ -413,6 +413,12 @@ async fn restore_rules_on_change(
             for rules in families.iter().map(ForwardRules::of) {
                 spawn_blocking(move || rules.ensure_nft()).await??;
             }
+
+            // The rules in DOCKER-USER decide whether IPVS may serve the published ports.
+            let proxy = proxy.clone();
+            if spawn_blocking(move || proxy.lock().request_ipvs_sync()).await? {
+                dirty.wake();
+            }
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct FamilyProxy {
     table: Table,
     kernel: KernelTable,
     /// Set in IPVS mode.
-    ipvs: Option<IpvsSync>,
+    pub(super) ipvs: Option<IpvsSync>,
     /// Whether a previous process in IPVS mode may have left virtual services that must be removed.
     ipvs_cleanup_pending: bool,
     /// Whether nftables is known to match the desired state. If not, the next sync is a full resync.

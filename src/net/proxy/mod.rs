@@ -94,7 +94,9 @@ impl Proxy {
             NodeInfo { name: config.node_name.clone(), dns: config.node_link_address(stack) };
 
         let scheduler = config.ipvs.filter(|_| config.has_proxy);
-        let ipvs = scheduler.map(|scheduler| IpvsSync::open(scheduler, node.dns)).transpose()?;
+        let ipvs = scheduler
+            .map(|scheduler| IpvsSync::open(scheduler, node.dns, stack.service))
+            .transpose()?;
 
         let layout = Layout {
             cluster: stack.cluster,
@@ -122,6 +124,16 @@ impl Proxy {
     /// Makes the next sync a full resync. Call this when a table may have been modified externally.
     pub fn request_resync(&mut self) {
         self.families.iter_mut().for_each(FamilyProxy::request_resync);
+    }
+
+    /// Makes the next sync examine all virtual services. Returns whether the proxy is in IPVS mode.
+    pub(crate) fn request_ipvs_sync(&mut self) -> bool {
+        let mut uses_ipvs = false;
+        for ipvs in self.families.iter_mut().filter_map(|proxy| proxy.ipvs.as_mut()) {
+            ipvs.request_full_sync();
+            uses_ipvs = true;
+        }
+        uses_ipvs
     }
 
     /// Returns when [`Proxy::sync`] must run even if nothing changes.

@@ -8,6 +8,7 @@ use super::lan::{Families, Lan, until};
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, fetch, serve};
 use super::proxy::{Node, link};
+use super::uses_ipvs;
 use crate::support::process::{CLUSTERD, test_command};
 
 /// Returns the `firewall` lines of `clusterd check`, and the commands below them.
@@ -268,7 +269,8 @@ fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
         run_all(&host.space, close);
         until(false, || answers(&outside));
         assert!(answers(&host.space) && !answers(&client), "as in Docker, a pod is not the host");
-        assert!(fetch(&client, "10.43.1.1:80").is_ok(), "the cluster IP stays open");
+        // In IPVS mode, a cluster IP needs the commands of `clusterd check`.
+        assert!(uses_ipvs() || fetch(&client, "10.43.1.1:80").is_ok(), "the cluster IP stays open");
 
         run_all(&host.space, open);
         until(true, || answers(&outside));
@@ -328,5 +330,9 @@ fn a_closed_forward_chain_keeps_a_neighbour_from_pods_but_not_from_published_por
     assert!(!reaches_pod());
 
     run_all(&host.space, vec!["iptables-nft -A DOCKER-USER -s 192.168.7.0/24 -j DROP".to_owned()]);
-    assert!(!reaches_port(), "the user's rule comes first");
+    // IPVS mode first has to hand the port to nftables.
+    until(false, reaches_port);
+
+    run_all(&host.space, vec!["iptables-nft -R DOCKER-USER 1 -s 192.0.2.0/24 -j DROP".to_owned()]);
+    until(true, reaches_port);
 }

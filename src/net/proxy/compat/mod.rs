@@ -70,8 +70,8 @@ impl Proxy {
         scheduler: IpvsScheduler,
     ) -> anyhow::Result<Self> {
         let node = node.widen();
-        let ipvs = IpvsSync::open(scheduler, node.dns)?;
         let layout = Layout { ipvs_placeholder: Some(node.dns), ..default_layout(ranges) };
+        let ipvs = IpvsSync::open(scheduler, node.dns, layout.service)?;
 
         let mut proxy = Self::without_families()?;
         proxy.add_family(layout, node, Some(ipvs)).context("failed to set up nftables")?;

@@ -9,6 +9,9 @@
 //! `externalTrafficPolicy: Local`. It also serves host ports, cluster DNS, cluster IPs that forward all
 //! ports, and any frontend whose virtual service cannot be created.
 //!
+//! IPVS bypasses iptables' chain DOCKER-USER. While the user has rules there, DNAT therefore serves
+//! everything but cluster IPs.
+//!
 //! The kernel holds all state. A flag labels our virtual services, and others are never changed.
 
 mod plan;
@@ -28,8 +31,9 @@ use super::merged::{Delta, Table};
 use super::planner::{Elements, Frontend, Protocol, frontend_key};
 use crate::net::host_files::read_or_empty;
 use crate::net::options::IpvsScheduler;
+use crate::net::podnet::docker_user;
 use crate::net::{conntrack, netlink};
-use crate::stdx::net::ip::{Family, HasFamily};
+use crate::stdx::net::ip::{Family, HasFamily, IpCidr};
 use plan::{FRONTEND_SETS, VirtualService};
 use socket::{DestinationChange, IpvsSocket, ServiceOptions};
 
@@ -77,6 +81,9 @@ pub(crate) struct IpvsSync {
     socket: IpvsSocket,
     scheduler: IpvsScheduler,
     dns: IpAddr,
+    cluster_ips: IpCidr,
+    /// Whether DOCKER-USER had rules of the user at the last full sync.
+    has_rules_of_user: bool,
     /// The addresses on which IPVS serves node ports. Until the next full sync, DNAT serves new ones.
     node_addresses: BTreeSet<IpAddr>,
     /// The elements that nftables needs in this mode.
@@ -91,7 +98,11 @@ pub(crate) struct IpvsSync {
 
 impl IpvsSync {
     /// Loads the kernel modules and sets the sysctls. Existing virtual services keep working.
-    pub(crate) fn open(scheduler: IpvsScheduler, dns: IpAddr) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        scheduler: IpvsScheduler,
+        dns: IpAddr,
+        cluster_ips: IpCidr,
+    ) -> anyhow::Result<Self> {
         let socket = open_with_scheduler(scheduler)?;
         ensure_sysctls()?;
 
@@ -99,6 +110,8 @@ impl IpvsSync {
             socket,
             scheduler,
             dns,
+            cluster_ips,
+            has_rules_of_user: false,
             node_addresses: BTreeSet::new(),
             nftables: Table::default(),
             draining: BTreeSet::new(),
@@ -172,7 +185,7 @@ impl IpvsSync {
         delta
     }
 
-    /// Reloads the node's addresses, and adds every frontend that is desired or exists.
+    /// Reads the node's addresses and DOCKER-USER, and adds every frontend that is desired or exists.
     fn add_all_frontends(
         &mut self,
         desired: &Table,
@@ -188,6 +201,7 @@ impl IpvsSync {
 
         self.node_addresses = local_addresses(family)?;
         self.node_addresses.retain(|address| is_forwardable(*address) && *address != self.dns);
+        self.has_rules_of_user = docker_user::has_rules_of_user()?;
         Ok(())
     }
 
@@ -204,7 +218,10 @@ impl IpvsSync {
 
     /// Syncs the virtual service of a frontend. Returns the nftables elements that the frontend needs.
     fn sync_frontend(&mut self, desired: &Table, frontend: Frontend) -> Elements {
+        let must_be_forwarded =
+            self.has_rules_of_user && !self.cluster_ips.contains(frontend.address);
         let wanted = plan::virtual_service(desired, frontend, &self.node_addresses);
+        let wanted = wanted.filter(|_| !must_be_forwarded);
         self.draining.remove(&frontend);
 
         match self.sync_virtual_service(frontend, wanted.as_ref()) {
