@@ -1,7 +1,7 @@
 //! The addresses on which a node's Docker publishes the ports that name none.
 //!
-//! Hosts set these to 127.0.0.1 to keep such ports private. Each node reports them, so that a deployment from
-//! any machine can do the same.
+//! Hosts set these to 127.0.0.1 to keep such ports private. Each node reports them, so that the stack
+//! controller can do the same.
 
 use std::net::IpAddr;
 

@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use self::files::{Reader, parent};
 use self::model::{Network, Pairs, Project};
 use self::normalize::Scope;
-use self::source::{Content, Locations, Node};
+use self::source::{Locations, Node};
 use self::stored::{Disk, Edits, Source, Variables};
 use self::variables::{Environment, PROJECT_NAME};
 use crate::model::default_addresses::{DefaultAddresses, NETWORK_OPTION};
@@ -66,8 +66,6 @@ pub(crate) struct Options {
     pub profiles: Vec<String>,
     /// Takes precedence over the environment files.
     pub environment: Pairs,
-    /// For the ports whose address neither they nor their networks name.
-    pub default_addresses: DefaultAddresses,
 }
 
 /// Loads a project. A variable that neither `options` nor the files set gets its value from `stored`.
@@ -160,8 +158,7 @@ fn load_with_edits(
         [] => listed(&environment, "COMPOSE_PROFILES", ','),
         given => given.to_vec(),
     };
-    let mut project = finish(root, &profiles, &environment, &mut reader)?;
-    apply_docker_defaults(&mut project, options.default_addresses);
+    let project = finish(root, &profiles, &environment, &mut reader)?;
 
     let mut source = std::mem::take(&mut reader.source);
     source.used.extend(environment.asked());
@@ -290,23 +287,17 @@ fn apply_network_options(project: &mut Project) {
 }
 
 /// Gives each port that still has no address the default address of the nodes' Docker.
-///
-/// The address also goes into the project's nodes, because a submission is made of those.
-fn apply_docker_defaults(project: &mut Project, of_docker: DefaultAddresses) {
-    for (name, written) in project.locations.0.entries_mut("services") {
-        let Some(service) = project.services.get_mut(name.as_str()) else { continue };
+pub(crate) fn apply_docker_defaults(project: &mut Project, of_docker: DefaultAddresses) {
+    for service in project.services.values_mut() {
         let address = match service.network_mode.as_deref() {
             Some("bridge" | "default") => of_docker.bridge,
             _ => of_docker.networks,
         };
         let Some(address) = address else { continue };
-        let Some(ports) = written.get_mut("ports") else { continue };
-        let Content::List(nodes) = &mut ports.content else { continue };
 
-        for (port, node) in service.ports.iter_mut().zip(nodes) {
+        for port in &mut service.ports {
             if port.host_ip.as_deref().is_none_or(str::is_empty) {
                 port.host_ip = Some(address.to_string());
-                node.set("host_ip", address.to_string().into());
             }
         }
     }

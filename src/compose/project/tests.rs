@@ -45,12 +45,8 @@ fn a_port_without_an_address_gets_the_default_of_docker() {
                            old: {image: a, ports: ['83:83'], network_mode: bridge}}";
     let default_addresses =
         DefaultAddresses { bridge: "127.0.0.2".parse().ok(), networks: "127.0.0.1".parse().ok() };
-    let options = Options { default_addresses, ..Options::default() };
-    let project = load_files(&[("compose.yaml", text.as_bytes())], options).unwrap();
-
-    // The cluster sees only what is submitted.
-    let (document, private) = super::public::split(&project, &[]);
-    let project = super::public::join(&document, &private).unwrap();
+    let mut project = from_text(text).unwrap();
+    super::apply_docker_defaults(&mut project, default_addresses);
 
     let ports = ["web", "old"].iter().flat_map(|name| &project.services[*name].ports);
     let addresses = Vec::from_iter(ports.filter_map(|port| port.host_ip.as_deref()));

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use super::{Preparation, Prepared};
 use crate::compose::convert::Cluster;
+use crate::compose::project::apply_docker_defaults;
 use crate::compose::record::Record;
 use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
 use crate::compose::submission::Draft;
+use crate::model::default_addresses::DefaultAddresses;
 use crate::model::stack::kind::Revision;
 use crate::model::stack::kind::{Rollout, Stack, StackSpec};
 use crate::object::{Status, Value};
@@ -101,6 +103,9 @@ impl Preparation<'_> {
             deployed: self.live.workloads().cloned().chain(pods).collect(),
             preferred_node: draft.inputs.local_node.clone(),
         };
+
+        let of_docker = DefaultAddresses::of_nodes(&draft.inputs.cluster.nodes);
+        apply_docker_defaults(&mut draft.project, of_docker);
         Ok(draft)
     }
 

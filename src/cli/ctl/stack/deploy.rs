@@ -158,15 +158,14 @@ impl Deploy {
         disk: &LocalDisk,
         warnings: &mut Warnings,
     ) -> Result<(Project, Submission)> {
-        let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
         let (mut project, source) =
-            variables::load(stack, object, |stored| self.project.load(disk, stored, &nodes))
-                .await?;
+            variables::load(stack, object, |stored| self.project.load(disk, stored)).await?;
         let deployed = routes_and_services(stack, object).await?;
         let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
 
         // A user who may not list nodes can pass --local-node.
         let spec = &mut submission.spec;
+        let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
         if let Some(name) = &spec.local_node {
             let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
             ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");

@@ -20,7 +20,6 @@ use crate::compose::project::{self, Options};
 use crate::compose::routes::proxy::Refusal;
 use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
 use crate::compose::submission::{self, DEFAULT_VOLUME_SIZE, Draft, PrivateData, ProxyFiles};
-use crate::model::default_addresses::DefaultAddresses;
 use crate::model::stack::kind::StackSpec;
 use crate::object::Value;
 use crate::object::schema::encode;
@@ -80,12 +79,7 @@ pub(super) struct Submission {
 }
 
 impl ProjectFlags {
-    pub(super) fn load(
-        &self,
-        disk: &LocalDisk,
-        stored: &Variables,
-        nodes: &[Value],
-    ) -> Result<(Project, Source)> {
+    pub(super) fn load(&self, disk: &LocalDisk, stored: &Variables) -> Result<(Project, Source)> {
         let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((key.into_string().ok()?, value.into_string().ok()?))
         };
@@ -98,7 +92,6 @@ impl ProjectFlags {
             env_files: self.env_file.clone(),
             profiles: self.profile.clone(),
             environment: std::env::vars_os().filter_map(text).collect(),
-            default_addresses: DefaultAddresses::of_nodes(nodes),
         };
         project::load(&options, disk, stored)
     }
@@ -150,7 +143,7 @@ impl ProjectFlags {
     /// Runs `stack config`.
     pub(crate) fn print(&self, global: &GlobalFlags, as_compose: bool) -> Result<()> {
         let mut warnings = Warnings::default();
-        let (mut project, source) = self.load(&LocalDisk::default(), &Variables::default(), &[])?;
+        let (mut project, source) = self.load(&LocalDisk::default(), &Variables::default())?;
         if as_compose {
             warnings.print(&project.warnings);
             return output::print_data(&encode::yaml(&project.document));
