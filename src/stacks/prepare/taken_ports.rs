@@ -16,7 +16,7 @@ use crate::model::ownership::services::is_managed;
 use crate::model::predicates::is_terminal;
 use crate::model::stack::node_calls::PublishedPort;
 use crate::model::stack::pods;
-use crate::object::annotations::STACK_LABEL;
+use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::error::Result;
@@ -113,8 +113,20 @@ impl Preparation<'_> {
             |holder: Holder| format!("{}; remove it there", holder.as_seen_from(&scope.namespace));
 
         let mut taken = TakenPorts::default();
-        let placed = self.live.all_pods().filter(|pod| !pods::node(pod).is_empty());
-        taken.served.extend(placed.flat_map(pod_ports));
+        let (_, left) = obsolete(record, &self.live, prune);
+        let left_services = BTreeSet::from_iter(left.iter().map(|object| service_label(object)));
+        let advice =
+            |service: &str| format!("{service}, which is no longer in the file; pass --prune");
+
+        for pod in self.live.all_pods().filter(|pod| !pods::node(pod).is_empty()) {
+            let service = pod.label(SERVICE_LABEL).unwrap_or_default();
+            // A rollback stops such a service by itself.
+            if left_services.contains(service) && !is_terminal(pod) && !self.is_rollback() {
+                taken.add(pod_ports(pod), Some(pods::node(pod)), &advice(service));
+            } else {
+                taken.served.extend(pod_ports(pod));
+            }
+        }
 
         let options =
             ListOptions { label_selector: STACK_LABEL.to_owned(), ..ListOptions::default() };
@@ -137,15 +149,12 @@ impl Preparation<'_> {
             }
         }
 
-        let (_, left) = obsolete(record, &self.live, prune);
         let left = BTreeSet::from_iter(
             left.into_iter().filter(|object| SERVICE.matches(object)).map(meta::name),
         );
         for own in self.live.of_kinds(&[SERVICE]) {
             if left.contains(meta::name(own)) {
-                let text =
-                    format!("{}, which is no longer in the file; pass --prune", service_label(own));
-                taken.add(balanced_ports(own), None, &text);
+                taken.add(balanced_ports(own), None, &advice(service_label(own)));
             } else if has_address(own) {
                 taken.served.extend(balanced_ports(own));
             }
