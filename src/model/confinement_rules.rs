@@ -68,6 +68,13 @@ pub(crate) fn has_external_ips(service: &Value) -> bool {
     service["spec"]["externalIPs"].as_array().is_some_and(|addresses| !addresses.is_empty())
 }
 
+/// Whether a binding's subject gives a role to the ServiceAccounts of all namespaces. Every cluster does so
+/// with Kubernetes' roles for discovery.
+pub(crate) fn binds_all_accounts(kind: &str, name: &str, role: &str) -> bool {
+    let is_for_discovery = role.starts_with("system:") && role.ends_with("-discovery");
+    kind == "Group" && name == "system:serviceaccounts" && !is_for_discovery
+}
+
 /// Returns the namespace whose ServiceAccounts a binding's subject stands for, if it is a single one.
 pub(crate) fn namespace_of_accounts<'a>(
     kind: &str,

@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use super::objects::{BINDING, CLUSTER_BINDING, LIMIT_RANGE, QUOTA, binds_people, is_confined};
 use crate::model::confinement_rules::{
-    LIMITED_RESOURCES, LIMITS_NAME, forbidden_in, forbids_privileged_pods, has_external_ips,
-    namespace_of_accounts,
+    LIMITED_RESOURCES, LIMITS_NAME, binds_all_accounts, forbidden_in, forbids_privileged_pods,
+    has_external_ips, namespace_of_accounts,
 };
 use crate::model::finding::shell_word;
 use crate::model::network_policy::DISABLED_SLICE;
@@ -66,8 +66,19 @@ fn accounts_with_outside_rights(inventory: &Inventory) -> Vec<Observation> {
                 subject.namespace.as_deref().unwrap_or(""),
             )
         });
+        let mut names = BTreeSet::from_iter(namespaces);
 
-        for name in BTreeSet::from_iter(namespaces) {
+        let view = binding.binding();
+        let mut subjects = view.subjects.iter();
+        if subjects
+            .any(|subject| binds_all_accounts(&subject.kind, &subject.name, &view.role_ref.name))
+        {
+            names.extend(
+                inventory.all(Kind::NAMESPACE).iter().map(|all| all.metadata.name.as_str()),
+            );
+        }
+
+        for name in names {
             let namespace = inventory.get(Kind::NAMESPACE, "", name).found();
             if name != binding.metadata.namespace && namespace.is_some_and(is_confined) {
                 let gap =

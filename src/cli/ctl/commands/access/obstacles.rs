@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use crate::cli::ctl::session::Session;
 use crate::client::ListOptions;
-use crate::model::confinement_rules::{forbidden_in, namespace_of_accounts};
+use crate::model::confinement_rules::{binds_all_accounts, forbidden_in, namespace_of_accounts};
 use crate::model::stack::claims::{HOST_PATH, is_host_path};
 use crate::object::well_known::label::{NAMESPACE_NAME, POD_SECURITY};
 use crate::object::{Map, Value, meta, pod_security};
@@ -113,7 +113,8 @@ fn outside_rights(binding: &Value, namespace: &str) -> Option<String> {
     let account = subjects.find_map(|subject| {
         let [kind, name, own] =
             ["kind", "name", "namespace"].map(|key| meta::text(subject, &[key]));
-        let is_inside = namespace_of_accounts(kind, name, own) == Some(namespace);
+        let is_inside = namespace_of_accounts(kind, name, own) == Some(namespace)
+            || binds_all_accounts(kind, name, meta::text(binding, &["roleRef", "name"]));
         is_inside.then(|| format!("{}/{name}", kind.to_lowercase()))
     })?;
     Some(format!("{account} has rights in {place}, from {}", display_name(binding)))
@@ -196,11 +197,15 @@ mod tests {
             ("User", "system:serviceaccount:shop:robot", true),
             ("Group", "system:serviceaccounts:shop", true),
             ("Group", "system:serviceaccounts:blog", false),
-            ("Group", "system:serviceaccounts", false),
+            ("Group", "system:serviceaccounts", true),
         ] {
             let binding = json!({"subjects": [{"kind": kind, "name": name}]});
             assert_eq!(outside_rights(&binding, "shop").is_some(), is_obstacle, "{name}");
         }
+
+        let built_in = json!({"roleRef": {"name": "system:service-account-issuer-discovery"},
+            "subjects": [{"kind": "Group", "name": "system:serviceaccounts"}]});
+        assert_eq!(outside_rights(&built_in, "shop"), None);
     }
 
     #[test]
