@@ -60,7 +60,8 @@ split_page() {
 # as_reader HOST COMMAND...
 as_reader() {
   mkdir -p "$WORK/home"
-  on "$1" env --chdir "$WORK/home" HOME="$WORK/home" "${BLOCK_ENVIRONMENT[@]}" no_proxy='*' timeout $BLOCK_SECONDS "${@:2}" </dev/null
+  on "$1" env --chdir "$WORK/home" "${BLOCK_ENVIRONMENT[@]}" HOME="$WORK/home" no_proxy='*' \
+    timeout $BLOCK_SECONDS "${@:2}" </dev/null
 }
 
 stable_parts() { cat "$@" | grep -Ev -- "$IGNORED" | tr -s ' ' | grep -Eo -- "$STABLE" | sort -u; }
