@@ -79,8 +79,10 @@ impl Preparation<'_> {
 
         let pod = pod_of(manifest);
         for (other, other_pod) in &outlook.left {
-            let is_rival =
-                may_be_rivals(service, manifest, other) && write_same_files(&pod, other_pod);
+            // A deployment that needs the other's port has been refused already.
+            let needs_port = self.is_rollback() && share_port(&pod, other_pod);
+            let is_rival = may_be_rivals(service, manifest, other)
+                && (needs_port || write_same_files(&pod, other_pod));
             if !is_rival || self.have_run_together([manifest, other]).await? {
                 continue;
             }
@@ -225,13 +227,15 @@ fn may_be_rivals(service: &ServiceRecord, manifest: &Value, former: &Value) -> b
 fn share_data_or_port(first: &Pod, second: &Pod) -> bool {
     let uses_host_network =
         |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-    let other_ports = host_ports(second);
 
     (uses_host_network(first) && uses_host_network(second))
-        || host_ports(first)
-            .iter()
-            .any(|port| other_ports.iter().any(|other| port.conflicts(other)))
+        || share_port(first, second)
         || write_same_files(first, second)
+}
+
+fn share_port(first: &Pod, second: &Pod) -> bool {
+    let other_ports = host_ports(second);
+    host_ports(first).iter().any(|port| other_ports.iter().any(|other| port.conflicts(other)))
 }
 
 /// Returns the container ports that a Service lists, for one protocol or for all.
