@@ -35,6 +35,7 @@ pub mod gvk;
 pub(crate) mod helm;
 pub(crate) mod ingress;
 pub mod jsonpath;
+pub(crate) mod lifecycle;
 pub mod meta;
 pub(crate) mod names;
 pub(crate) mod node_identity;

@@ -1,37 +1,23 @@
-//! Converts a service's process: image, command, environment, health check, resources and privileges.
+//! Converts a service's process: image, command, environment, resources and privileges.
 
 use k8s_openapi::api::core::v1::{
-    AppArmorProfile, Capabilities, ExecAction, Lifecycle, LifecycleHandler, PodOS, Probe,
-    SeccompProfile, SecurityContext, Sysctl,
+    AppArmorProfile, Capabilities, SeccompProfile, SecurityContext, Sysctl,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::{Converter, annotate, non_empty, object_name, quantity, seconds, unique};
+use super::{Converter, annotate, non_empty, object_name, quantity, unique};
 use crate::compose::names::image_name;
-use crate::compose::project::model::{Amounts, Healthcheck, Hook, Pairs};
-use crate::model::stack_variables::command_from;
-use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
+use crate::compose::project::model::{Amounts, Pairs};
+use crate::object::annotations::USER_PREFIX;
 use crate::object::pod_security::SAFE_SYSCTLS;
 use crate::object::well_known::NAMESPACED_SYSCTLS;
-
-/// Docker's defaults for a health check. Times are in milliseconds.
-const INTERVAL: u64 = 30_000;
-const TIMEOUT: u64 = 30_000;
-const START_INTERVAL: u64 = 5_000;
-const RETRIES: u32 = 3;
-const STOP_GRACE_PERIOD: u64 = 10_000;
-/// The signals 1 to 15.
-const SIGNALS: [&str; 15] = [
-    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
-    "PIPE", "ALRM", "TERM",
-];
 
 /// Protects text from the expansion of `$(NAME)` and `$$` in commands, probes and variables.
 pub(super) fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
-fn escape_all(words: &[String]) -> Vec<String> {
+pub(super) fn escape_all(words: &[String]) -> Vec<String> {
     words.iter().map(|word| escape(word)).collect()
 }
 
@@ -85,41 +71,6 @@ fn apply_security_option(context: &mut SecurityContext, option: &str) -> bool {
         _ => return false,
     }
     true
-}
-
-impl Healthcheck {
-    /// Whether the file turns off the check, and also that of the image.
-    pub(crate) fn is_disabled(&self) -> bool {
-        self.disable || self.test.first().is_some_and(|form| form == "NONE")
-    }
-
-    /// Returns the command, unless the check is disabled or left to the image.
-    fn command(&self) -> Option<Vec<String>> {
-        if self.disable {
-            return None;
-        }
-
-        let (form, words) = self.test.split_first()?;
-        match form.as_str() {
-            "CMD" => Some(words.to_vec()),
-            "CMD-SHELL" => Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), words.join(" ")]),
-            _ => None,
-        }
-    }
-
-    fn interval_seconds(&self) -> u64 {
-        seconds(self.interval.filter(|time| *time > 0).unwrap_or(INTERVAL))
-    }
-
-    fn failures_max(&self) -> u64 {
-        self.retries.filter(|count| *count > 0).unwrap_or(RETRIES).into()
-    }
-
-    /// Returns the seconds after which Docker calls a container unhealthy that never passed the check.
-    pub(crate) fn start_seconds(&self) -> u64 {
-        let checks = self.interval_seconds().saturating_mul(self.failures_max());
-        checks.saturating_add(seconds(self.start_period.unwrap_or(0)))
-    }
 }
 
 impl Converter<'_> {
@@ -201,95 +152,6 @@ impl Converter<'_> {
                 self.container.args = command.and_then(non_empty);
             }
         }
-    }
-
-    /// Returns the service's check. That of the image counts only if the file relies on it: it may not fit
-    /// the service's settings, and in Compose an unhealthy container still gets traffic.
-    pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
-        let of_image =
-            || self.index.is_awaited(self.name, "service_healthy").then(Healthcheck::default);
-        self.service.healthcheck.clone().or_else(of_image).filter(|check| !check.is_disabled())
-    }
-
-    /// A container is ready once it has passed its check, and is restarted when it becomes unhealthy.
-    fn convert_healthcheck(&mut self, private_words: &mut Pairs) {
-        let Some(check) = self.healthcheck() else { return };
-        let Some(command) = check.command() else {
-            annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "true");
-            if self.service.healthcheck.is_some() {
-                let text =
-                    "without a test, that of the image runs every 5s, until it has passed once";
-                self.warn("healthcheck", text);
-            }
-            return;
-        };
-
-        let command = match self.hide_words("healthcheck.test", &command, private_words) {
-            Some(names) => command_from(&names),
-            None => escape_all(&command),
-        };
-        let timeout = seconds(check.timeout.filter(|time| *time > 0).unwrap_or(TIMEOUT));
-        let interval = check.interval_seconds();
-        let liveness = Probe {
-            exec: Some(ExecAction { command: Some(command) }),
-            period_seconds: Some(self.int32("healthcheck.interval", interval, "s")),
-            timeout_seconds: Some(self.int32("healthcheck.timeout", timeout, "s")),
-            failure_threshold: Some(self.int32("healthcheck.retries", check.failures_max(), "")),
-            ..Probe::default()
-        };
-
-        let start_interval = check.start_interval.filter(|time| *time > 0).map(seconds);
-        let start_interval = start_interval.unwrap_or(interval.min(seconds(START_INTERVAL)));
-        self.container.startup_probe = Some(Probe {
-            period_seconds: Some(self.int32("healthcheck.start_interval", start_interval, "s")),
-            // Compose never kills a container that starts slowly.
-            failure_threshold: Some(1_000_000),
-            ..liveness.clone()
-        });
-        self.container.liveness_probe = Some(liveness);
-    }
-
-    fn convert_lifecycle(&mut self, private_words: &mut Pairs) {
-        let service = self.service;
-        // Any number of milliseconds fits, once it is divided by 1000.
-        let grace = seconds(service.stop_grace_period.unwrap_or(STOP_GRACE_PERIOD));
-        self.pod.termination_grace_period_seconds = Some(grace as i64);
-
-        let mut lifecycle = Lifecycle {
-            post_start: self.hook("post_start", &service.post_start, private_words),
-            pre_stop: self.hook("pre_stop", &service.pre_stop, private_words),
-            stop_signal: None,
-        };
-        if let Some(signal) = &service.stop_signal {
-            let number = signal.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
-            let name = number.and_then(|index| SIGNALS.get(index).copied()).unwrap_or(signal);
-            let name = format!("SIG{}", name.to_uppercase().trim_start_matches("SIG"));
-            lifecycle.stop_signal = Some(name);
-            self.pod.os = Some(PodOS { name: "linux".to_owned() });
-        }
-
-        if lifecycle != Lifecycle::default() {
-            self.container.lifecycle = Some(lifecycle);
-        }
-    }
-
-    fn hook(
-        &mut self,
-        key: &str,
-        hooks: &[Hook],
-        private_words: &mut Pairs,
-    ) -> Option<LifecycleHandler> {
-        if hooks.len() > 1 {
-            self.refuse(key, "a container has one such hook; join the commands");
-        }
-
-        let words = &hooks.first()?.command;
-        let command = match self.hide_words(key, words, private_words) {
-            Some(names) => command_from(&names),
-            None => words.clone(),
-        };
-        let exec = ExecAction { command: Some(command) };
-        Some(LifecycleHandler { exec: Some(exec), ..LifecycleHandler::default() })
     }
 
     fn convert_resources(&mut self) {

@@ -5,6 +5,7 @@
 //! | `source` | YAML with positions, anchors and tags; the bound on expansion |
 //! | `variables` | interpolation and environment files |
 //! | `schema` | every key, and whether it has an effect |
+//! | `extension`, `hooks` | the keys and the model of `x-clusterd`, and of hooks |
 //! | `normalize`, `forms` | types, short forms and paths of one document |
 //! | `merge`, `files` | several files, `extends` and `include` |
 //! | `resolve` | profiles, defaults and references |
@@ -15,8 +16,10 @@
 //! | `public` | the project without its private values, as the Stack object has it |
 
 mod error;
+pub(crate) mod extension;
 mod files;
 pub(super) mod forms;
+pub(crate) mod hooks;
 mod merge;
 pub(crate) mod model;
 pub(crate) mod normalize;

@@ -3,6 +3,8 @@
 //! Paths on the client's machine are absolute, sizes are bytes and durations are milliseconds.
 //! A key of the specification that has no field here is refused or warned about in `schema`.
 
+use super::extension::Extension;
+use super::hooks::Hook;
 use super::source::Locations;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -122,6 +124,7 @@ pub(crate) struct Service {
     pub restart: Option<String>,
     pub stop_signal: Option<String>,
     pub stop_grace_period: Option<u64>,
+    pub pre_start: Vec<Hook>,
     pub post_start: Vec<Hook>,
     pub pre_stop: Vec<Hook>,
     pub user: Option<String>,
@@ -143,20 +146,6 @@ pub(crate) struct Service {
     pub deploy: Deploy,
     #[serde(rename = "x-clusterd")]
     pub extension: Extension,
-}
-
-/// The settings of a service that Compose does not have.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Extension {
-    /// Whether to back up the mount at each path of the container, and under `anonymous` all those volumes.
-    pub backup: BTreeMap<String, bool>,
-    /// The host names under which the service is a site.
-    pub hosts: Vec<String>,
-    /// The port to which routes lead, unless they name one.
-    pub port: Option<u16>,
-    /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.
-    pub wait_for_ports: Option<Vec<u16>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -262,12 +251,6 @@ pub(crate) struct Dependency {
     /// `service_started`, `service_healthy` or `service_completed_successfully`.
     pub condition: String,
     pub required: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Hook {
-    pub command: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -1,7 +1,8 @@
 //! Checks one document against the schema and rewrites it to the long forms.
 
 use super::error::ValueError;
-use super::schema::{EXTENSION, PROJECT, Shape};
+use super::extension::EXTENSION;
+use super::schema::{PROJECT, Shape};
 use super::source::{Content, Node, Tag, join};
 use super::variables::{Environment, Shared};
 use super::{forms, merge};

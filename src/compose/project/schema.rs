@@ -2,7 +2,9 @@
 
 use self::Shape::*;
 use super::error::{FormError, ValueError};
+use super::extension::{CLUSTER_SETTINGS, EXTENSION};
 use super::forms;
+use super::hooks::{HOOK, PRE_START};
 use super::normalize::{self, Scope};
 use super::source::Node;
 use serde_json::{Value, json};
@@ -50,8 +52,8 @@ pub(super) enum Shape {
 }
 
 /// Without the empty items that unset variables leave.
-const TEXTS: Shape = List(&Short(one_unless_empty, &Text));
-const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
+pub(super) const TEXTS: Shape = List(&Short(one_unless_empty, &Text));
+pub(super) const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
 const PATHS: Shape = Short(one_unless_empty, &List(&Short(one_unless_empty, &LocalPath)));
 
 const CGROUP: Shape = Warn("a pod has only requests and limits for CPU and memory");
@@ -60,7 +62,6 @@ const ADDRESS: Shape = Warn("the cluster assigns addresses, so reach the service
 const NETWORK: Shape = Warn("all pods are on the cluster's network");
 const BUILDER: Shape = Warn("the image is built once, for the local engine, with its cache");
 const BUILD_FIRST: Shape = Refuse("build and push the image yourself, and name it in `image`");
-const HOOK_USER: Shape = Refuse("a hook runs with the user and environment of its container");
 const DATA_DRIVER: Shape = Refuse("create the Secret or ConfigMap yourself, and set `external`");
 const MODELS: Shape = Refuse("it needs Docker's model runner");
 const BACK_OFF: Shape = Warn("the node restarts containers with exponential back-off");
@@ -145,6 +146,7 @@ const SERVICE: Shape = Fields(&[
     ("platform", Text),
     ("ports", List(&Short(forms::ports, &Then(&PORT, normalize::port)))),
     ("post_start", List(&HOOK)),
+    ("pre_start", PRE_START),
     ("pre_stop", List(&HOOK)),
     ("privileged", Flag),
     ("profiles", List(&Text)),
@@ -174,16 +176,6 @@ const SERVICE: Shape = Fields(&[
     ("volumes_from", Refuse("mount the same named volumes in both services")),
     ("working_dir", Text),
     (EXTENSION, CLUSTER_SETTINGS),
-]);
-
-/// The key of a service for the settings that Compose does not have.
-pub(super) const EXTENSION: &str = "x-clusterd";
-const PORT_NUMBER: Shape = Then(&Count, normalize::port_number);
-const CLUSTER_SETTINGS: Shape = Fields(&[
-    ("backup", FlagsByPath),
-    ("hosts", TEXT_OR_LIST),
-    ("port", PORT_NUMBER),
-    ("wait_for_ports", List(&PORT_NUMBER)),
 ]);
 
 fn one_unless_empty(text: &str) -> Result<Value, FormError> {
@@ -308,14 +300,6 @@ const DEPENDENCY: Shape = Fields(&[
     ("condition", OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
     ("required", Flag),
     ("restart", Warn("a service is not restarted when its dependency is updated")),
-]);
-
-const HOOK: Shape = Fields(&[
-    ("command", Command),
-    ("environment", HOOK_USER),
-    ("privileged", HOOK_USER),
-    ("user", HOOK_USER),
-    ("working_dir", HOOK_USER),
 ]);
 
 const DEPLOY: Shape = Fields(&[

@@ -7,6 +7,7 @@
 //! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
+//! | [`one_off`] | the pods of `stack run` and of scheduled commands |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
 pub(crate) mod claims;
@@ -14,6 +15,7 @@ pub(crate) mod data;
 pub(crate) mod images;
 pub(crate) mod kind;
 pub(crate) mod node_calls;
+pub(crate) mod one_off;
 pub(crate) mod parts;
 pub(crate) mod pods;
 pub(crate) mod system_paths;

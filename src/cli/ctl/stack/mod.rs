@@ -9,6 +9,7 @@
 //! | `variables` | the stored variables, and `stack env` |
 //! | `build` | builds images with the local Docker, and removes its old builds |
 //! | `deploy` | `stack deploy` and `stack rollback` |
+//! | `control` | `stack stop`, `start` and `restart` |
 //! | `request` | finds, writes and watches the Stack object |
 //! | `follow`, `failure` | print a deployment's progress, and describe a service that has failed |
 //! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
@@ -20,6 +21,7 @@
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
+pub(super) mod control;
 pub(crate) mod coverage;
 mod definitions;
 pub(super) mod deploy;

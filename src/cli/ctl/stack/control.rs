@@ -1,0 +1,1 @@
+//! `stack stop`, `start` and `restart`.

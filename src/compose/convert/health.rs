@@ -1,0 +1,98 @@
+//! Converts a service's health check.
+
+use k8s_openapi::api::core::v1::{ExecAction, Probe};
+
+use super::container::escape_all;
+use super::{Converter, annotate, seconds};
+use crate::compose::project::model::{Healthcheck, Pairs};
+use crate::model::stack_variables::command_from;
+use crate::object::annotations::IMAGE_HEALTHCHECK;
+
+/// Docker's defaults for a health check. Times are in milliseconds.
+const INTERVAL: u64 = 30_000;
+const TIMEOUT: u64 = 30_000;
+const START_INTERVAL: u64 = 5_000;
+const RETRIES: u32 = 3;
+
+impl Healthcheck {
+    /// Whether the file turns off the check, and also that of the image.
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.disable || self.test.first().is_some_and(|form| form == "NONE")
+    }
+
+    /// Returns the command, unless the check is disabled or left to the image.
+    fn command(&self) -> Option<Vec<String>> {
+        if self.disable {
+            return None;
+        }
+
+        let (form, words) = self.test.split_first()?;
+        match form.as_str() {
+            "CMD" => Some(words.to_vec()),
+            "CMD-SHELL" => Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), words.join(" ")]),
+            _ => None,
+        }
+    }
+
+    fn interval_seconds(&self) -> u64 {
+        seconds(self.interval.filter(|time| *time > 0).unwrap_or(INTERVAL))
+    }
+
+    fn failures_max(&self) -> u64 {
+        self.retries.filter(|count| *count > 0).unwrap_or(RETRIES).into()
+    }
+
+    /// Returns the seconds after which Docker calls a container unhealthy that never passed the check.
+    pub(crate) fn start_seconds(&self) -> u64 {
+        let checks = self.interval_seconds().saturating_mul(self.failures_max());
+        checks.saturating_add(seconds(self.start_period.unwrap_or(0)))
+    }
+}
+
+impl Converter<'_> {
+    /// Returns the service's check. That of the image counts only if the file relies on it: it may not fit
+    /// the service's settings, and in Compose an unhealthy container still gets traffic.
+    pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
+        let of_image =
+            || self.index.is_awaited(self.name, "service_healthy").then(Healthcheck::default);
+        self.service.healthcheck.clone().or_else(of_image).filter(|check| !check.is_disabled())
+    }
+
+    /// A container is ready once it has passed its check, and is restarted when it becomes unhealthy.
+    pub(super) fn convert_healthcheck(&mut self, private_words: &mut Pairs) {
+        let Some(check) = self.healthcheck() else { return };
+        let Some(command) = check.command() else {
+            annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "true");
+            if self.service.healthcheck.is_some() {
+                let text =
+                    "without a test, that of the image runs every 5s, until it has passed once";
+                self.warn("healthcheck", text);
+            }
+            return;
+        };
+
+        let command = match self.hide_words("healthcheck.test", &command, private_words) {
+            Some(names) => command_from(&names),
+            None => escape_all(&command),
+        };
+        let timeout = seconds(check.timeout.filter(|time| *time > 0).unwrap_or(TIMEOUT));
+        let interval = check.interval_seconds();
+        let liveness = Probe {
+            exec: Some(ExecAction { command: Some(command) }),
+            period_seconds: Some(self.int32("healthcheck.interval", interval, "s")),
+            timeout_seconds: Some(self.int32("healthcheck.timeout", timeout, "s")),
+            failure_threshold: Some(self.int32("healthcheck.retries", check.failures_max(), "")),
+            ..Probe::default()
+        };
+
+        let start_interval = check.start_interval.filter(|time| *time > 0).map(seconds);
+        let start_interval = start_interval.unwrap_or(interval.min(seconds(START_INTERVAL)));
+        self.container.startup_probe = Some(Probe {
+            period_seconds: Some(self.int32("healthcheck.start_interval", start_interval, "s")),
+            // Compose never kills a container that starts slowly.
+            failure_threshold: Some(1_000_000),
+            ..liveness.clone()
+        });
+        self.container.liveness_probe = Some(liveness);
+    }
+}
