@@ -403,6 +403,24 @@ pub struct ExecSpec {
     pub tty: bool,
     /// Attaches standard input.
     pub stdin: bool,
+    /// The user as `USER[:GROUP]`, or "" for that of the container.
+    pub user: String,
+    /// Variables as "NAME=value", besides those of the container.
+    pub env: Vec<String>,
+    /// The working directory, or "" for that of the container.
+    pub working_dir: String,
+    /// Grants all capabilities.
+    pub privileged: bool,
+}
+
+/// What a container has at a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum PathKind {
+    Missing,
+    File,
+    Directory,
+    /// A symbolic link, with the absolute path to which it leads in the end.
+    Link(String),
 }
 
 /// A process's output, as a stream of chunks.
@@ -527,6 +545,19 @@ pub(crate) trait ContainerEngine: Send + Sync {
     async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
     }
+    /// Returns what a container has at a path.
+    async fn path_kind(&self, _id: &str, _path: &str) -> Result<PathKind> {
+        Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
+    }
+    /// Streams a file, link or directory of a container. Each path in the archive starts with its name.
+    async fn export_path(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
+        Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
+    }
+    /// Unpacks an archive in a directory of a container. The files get the owners that the archive names.
+    async fn import_archive(&self, _id: &str, _path: &str, _archive: ArchiveStream) -> Result<()> {
+        Err(EngineError::Failed("this engine cannot copy into a container".to_owned()))
+    }
+
     /// Returns the directories of an image on which the engine would mount volumes of its own.
     async fn declared_volumes(&self, _image: &str) -> Result<Vec<String>> {
         Ok(Vec::new())

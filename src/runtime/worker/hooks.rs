@@ -32,7 +32,7 @@ type CommandResult = Result<(String, i32), String>;
 /// Runs a command to completion. Dropping the future kills the command; otherwise a hanging probe would
 /// leak a process every period. On kubelet shutdown it keeps running, like its container.
 pub async fn run_command(host: &Host, container: &str, command: &[String]) -> CommandResult {
-    let spec = ExecSpec { command: command.to_vec(), tty: false, stdin: false };
+    let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
     let (caller, result) = oneshot::channel();
     let work = supervise_command(host.shared_engine(), container.to_owned(), spec, caller);
     streaming::spawn_session(host, format!("command in {container}"), work);

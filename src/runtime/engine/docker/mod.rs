@@ -5,6 +5,7 @@
 
 mod activation;
 mod anonymous_volumes;
+mod archive;
 mod convert;
 mod features;
 mod files;
@@ -356,6 +357,10 @@ impl ContainerEngine for DockerEngine {
             tty: Some(spec.tty),
             detach_keys: Some(NO_DETACH_KEYS.to_owned()),
             cmd: Some(private_command::resolve(&client, id, &spec.command).await?),
+            user: Some(spec.user.clone()),
+            env: Some(spec.env.clone()),
+            working_dir: Some(spec.working_dir.clone()),
+            privileged: Some(spec.privileged),
             ..CreateExecOptions::default()
         };
         let created = client.create_exec(id, config).await.map_err(convert::to_engine_error)?;
@@ -516,16 +521,19 @@ impl ContainerEngine for DockerEngine {
     async fn export_directory(&self, id: &str, path: &str) -> Result<ArchiveStream> {
         // With the final slash, Docker follows a symlink to the directory.
         let path = format!("{}/", path.trim_end_matches('/'));
-        let options = query::DownloadFromContainerOptionsBuilder::default().path(&path).build();
-        let archive = self.client().await?.download_from_container(id, Some(options));
-        let mut archive = archive.map_err(convert::to_engine_error).boxed();
+        self.export_path(id, &path).await
+    }
 
-        // The first item tells whether the directory exists.
-        let first = archive.next().await.transpose()?;
-        Ok(futures::stream::iter(first.map(Ok))
-            .chain(archive)
-            .map_err(std::io::Error::other)
-            .boxed())
+    async fn path_kind(&self, id: &str, path: &str) -> Result<super::PathKind> {
+        archive::path_kind(&self.client().await?, id, path).await
+    }
+
+    async fn export_path(&self, id: &str, path: &str) -> Result<ArchiveStream> {
+        archive::export(&self.client().await?, id, path).await
+    }
+
+    async fn import_archive(&self, id: &str, path: &str, files: ArchiveStream) -> Result<()> {
+        archive::import(&self.client_with_timeout(IMAGE_TIMEOUT).await?, id, path, files).await
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {

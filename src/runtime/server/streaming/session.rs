@@ -316,8 +316,12 @@ async fn start(
 ) -> Result<Session, EngineError> {
     match process {
         Process::New { container, command } => {
-            let spec =
-                ExecSpec { command: command.clone(), tty: options.tty, stdin: options.stdin };
+            let spec = ExecSpec {
+                command: command.clone(),
+                tty: options.tty,
+                stdin: options.stdin,
+                ..ExecSpec::default()
+            };
             host.engine().exec(container, &spec).await
         }
         Process::Own { container, tty } => {
