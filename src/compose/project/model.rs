@@ -93,6 +93,10 @@ pub(crate) struct Service {
     pub working_dir: Option<String>,
     /// Includes `env_file`. A variable without a value that is not set here is left out.
     pub environment: Pairs,
+    /// The variables in `environment` that have no value and are set nowhere. Docker removes them from the
+    /// variables of the image.
+    #[serde(rename = "x-unset-variables")]
+    pub unset_variables: Vec<String>,
     /// Includes `label_file`.
     pub labels: Pairs,
     pub annotations: Pairs,
@@ -142,10 +146,36 @@ pub(crate) struct Service {
     pub tty: bool,
     pub pid: Option<String>,
     pub ipc: Option<String>,
-    /// Includes `scale`, `cpus`, `mem_limit` and `mem_reservation`.
+    /// `host`.
+    pub uts: Option<String>,
+    /// The cgroup namespace: `host` or `private`.
+    pub cgroup: Option<String>,
+    /// Rules such as `c 189:* rmw`.
+    pub device_cgroup_rules: Vec<String>,
+    /// By names such as `nofile`.
+    pub ulimits: BTreeMap<String, Ulimit>,
+    pub cpu_shares: Option<u32>,
+    /// CPUs such as `0-3` or `0,2`.
+    pub cpuset: Option<String>,
+    /// Microseconds in each `cpu_period`. Zero or less means no limit.
+    pub cpu_quota: Option<i64>,
+    /// Microseconds.
+    pub cpu_period: Option<u32>,
+    /// The limit of memory and swap together, or -1 for unlimited swap.
+    pub memswap_limit: Option<i64>,
+    /// From -1000 to 1000.
+    pub oom_score_adj: Option<i32>,
+    /// Includes `scale`, `cpus`, `mem_limit`, `mem_reservation` and `pids_limit`.
     pub deploy: Deploy,
     #[serde(rename = "x-clusterd")]
     pub extension: Extension,
+}
+
+/// A limit on a resource of each process. -1 means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Ulimit {
+    pub soft: i64,
+    pub hard: i64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -218,6 +248,8 @@ pub(crate) struct MountOptions {
     pub subpath: Option<String>,
     /// Of a tmpfs.
     pub size: Option<u64>,
+    /// Of a tmpfs: its permission bits, such as 0o1777.
+    pub mode: Option<u32>,
 }
 
 /// A secret or a config in a container.
@@ -251,6 +283,9 @@ pub(crate) struct Dependency {
     /// `service_started`, `service_healthy` or `service_completed_successfully`.
     pub condition: String,
     pub required: bool,
+    /// Whether the service restarts after a command has updated or restarted this dependency.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restart: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -280,6 +315,8 @@ pub(crate) struct Resources {
 pub(crate) struct Amounts {
     pub cpus: Option<f64>,
     pub memory: Option<u64>,
+    /// Only of limits: the number of processes. Zero or less means no limit.
+    pub pids: Option<i64>,
     /// Only of reservations.
     pub devices: Vec<DeviceRequest>,
 }

@@ -186,8 +186,11 @@ impl Normalizer<'_> {
             // Docker Compose refuses these, so the variable has probably been forgotten.
             Shape::Flag
             | Shape::Count
+            | Shape::Integer
             | Shape::Cpus
             | Shape::Bytes
+            | Shape::BytesOrUnlimited
+            | Shape::DirectoryMode
             | Shape::Duration
             | Shape::Mode => {
                 let text = format!("{}: it is empty, so it is not set", node.at.describe(path));
@@ -308,11 +311,15 @@ fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, ValueErr
             let count = text.parse::<i32>().ok().filter(|count| *count >= 0);
             count.ok_or_else(|| expected("a whole number from 0 to 2147483647"))?.into()
         }
+        Shape::Integer => {
+            text.parse::<i64>().ok().ok_or_else(|| expected("a whole number"))?.into()
+        }
         Shape::Cpus => {
             let cpus = text.parse::<f64>().ok().filter(|cpus| (0.0..1e6).contains(cpus));
             cpus.ok_or_else(|| expected("a number of CPUs such as 0.5"))?.into()
         }
-        Shape::Bytes => {
+        Shape::BytesOrUnlimited if text == "-1" => (-1).into(),
+        Shape::Bytes | Shape::BytesOrUnlimited => {
             let size = forms::bytes(&text).ok_or_else(|| expected("a size such as 512m"))?;
             return Ok(Content::Bytes(size));
         }
@@ -320,11 +327,12 @@ fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, ValueErr
             let time = duration::parse(&text).ok_or_else(|| expected("a time such as 1m30s"))?;
             return Ok(Content::Millis(time.as_nanos().div_ceil(1_000_000) as u64));
         }
-        Shape::Mode => {
+        Shape::Mode | Shape::DirectoryMode => {
             // YAML has already converted a number; text such as 0440 is octal.
             let is_number = matches!(node.content, Content::Scalar(Value::Number(_)));
             let mode = u32::from_str_radix(&text, if is_number { 10 } else { 8 }).ok();
-            let mode = mode.filter(|mode| *mode <= 0o777);
+            let highest = if matches!(shape, Shape::Mode) { 0o777 } else { 0o7777 };
+            let mode = mode.filter(|mode| *mode <= highest);
             mode.ok_or_else(|| expected("an octal mode with a leading zero, such as 0440"))?.into()
         }
         Shape::LocalPath => scope.resolve(&text)?,
@@ -446,6 +454,24 @@ pub(super) fn port_number(node: &mut Node, _: &Scope) -> Result<(), ValueError> 
         Ok(1..) => Ok(()),
         _ => Err(ValueError::WrongScalar { expected: "a port from 1 to 65535", found: text }),
     }
+}
+
+pub(super) fn oom_score(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    let text = node.text().unwrap_or_default();
+    match text.parse::<i32>() {
+        Ok(-1000..=1000) => Ok(()),
+        _ => Err(ValueError::WrongScalar { expected: "a number from -1000 to 1000", found: text }),
+    }
+}
+
+pub(super) fn ulimit(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    for key in ["soft", "hard"] {
+        let found = required(node, key)?;
+        if found.starts_with('-') && found != "-1" {
+            return Err(ValueError::WrongScalar { expected: "a limit, or -1 for none", found });
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {

@@ -3,6 +3,7 @@
 
 use super::files::{EnvFile, Reader};
 use super::model::Pairs;
+use super::schema::UNSET_VARIABLES;
 use super::source::{Node, Position, join};
 use super::variables::Environment;
 use crate::stdx::encoding::text::closest_name;
@@ -11,11 +12,12 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Keys of a service that mean the same as a key below `deploy`.
-const DEPLOY_SYNONYMS: [(&str, &[&str]); 4] = [
+const DEPLOY_SYNONYMS: [(&str, &[&str]); 5] = [
     ("scale", &["replicas"]),
     ("cpus", &["resources", "limits", "cpus"]),
     ("mem_limit", &["resources", "limits", "memory"]),
     ("mem_reservation", &["resources", "reservations", "memory"]),
+    ("pids_limit", &["resources", "limits", "pids"]),
 ];
 
 pub(super) fn project(
@@ -30,6 +32,7 @@ pub(super) fn project(
         let path = join("services", name);
         add_defaults(service, &path)?;
         add_files(service, &path, environment, reader)?;
+        list_unset_variables(service);
     }
 
     check_dependencies(root, &disabled)?;
@@ -98,27 +101,52 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
         *slot = value;
     }
 
-    // A service depends on those that it links to, or whose namespaces it shares.
-    let links = service
-        .items("links")
-        .iter()
-        .filter_map(|link| Some((link.text()?.split(':').next()?.to_owned(), link.at.clone())));
-    let shared = ["network_mode", "ipc", "pid"].iter().filter_map(|key| {
-        let node = service.get(key)?;
-        Some((node.text()?.strip_prefix("service:")?.to_owned(), node.at.clone()))
-    });
-    for (other, at) in links.chain(shared).collect::<Vec<_>>() {
-        let dependency = service.entry("depends_on").entry(&other);
-        if dependency.is_null() {
-            *dependency = Node::new(json!({}), &at);
-        }
-    }
-
+    add_implied_dependencies(service);
     for (_, dependency) in service.entries_mut("depends_on") {
         dependency.set_default("condition", "service_started".into());
         dependency.set_default("required", true.into());
     }
     Ok(())
+}
+
+/// Makes a service depend on those that it links to, or whose namespaces or volumes it shares. An entry that
+/// the file has in `depends_on` stays as it is.
+fn add_implied_dependencies(service: &mut Node) {
+    let mut implied = Vec::new();
+    let mut imply = |reference: &str, settings, node: &Node| {
+        let name = reference.split(':').next().unwrap_or_default();
+        implied.push((name.to_owned(), Node::new(settings, &node.at)));
+    };
+
+    for link in service.items("links") {
+        imply(&link.text().unwrap_or_default(), json!({"restart": true}), link);
+    }
+    for mode in ["network_mode", "ipc", "pid"].iter().filter_map(|key| service.get(key)) {
+        if let Some(name) = mode.text().unwrap_or_default().strip_prefix("service:") {
+            imply(name, json!({"restart": true}), mode);
+        }
+    }
+    for source in service.items("volumes_from") {
+        let reference = source.text().unwrap_or_default();
+        if !reference.starts_with("container:") {
+            imply(&reference, json!({}), source);
+        }
+    }
+
+    for (name, settings) in implied {
+        let dependency = service.entry("depends_on").entry(&name);
+        if dependency.is_null() {
+            *dependency = settings;
+        }
+    }
+}
+
+fn list_unset_variables(service: &mut Node) {
+    let unset = service.entries("environment").filter(|(_, value)| value.is_null());
+    let names = Vec::from_iter(unset.map(|(name, _)| name.clone()));
+    if !names.is_empty() {
+        service.set(UNSET_VARIABLES, names.into());
+    }
 }
 
 /// Adds `env_file` to `environment` and `label_file` to `labels`, whose own entries win.

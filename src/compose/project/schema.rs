@@ -14,11 +14,17 @@ pub(super) enum Shape {
     OneOf(&'static [&'static str]),
     Flag,
     Count,
+    /// A whole number, which may be negative.
+    Integer,
     Cpus,
     Bytes,
     Duration,
     /// Permission bits.
     Mode,
+    /// Permission bits, with the sticky, setgid and setuid bits.
+    DirectoryMode,
+    /// A size, or -1 for no limit.
+    BytesOrUnlimited,
     /// A path on the client's machine, which is made absolute.
     LocalPath,
     /// A command line or a list of words. A later file replaces it.
@@ -57,7 +63,6 @@ pub(super) const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
 const PATHS: Shape = Short(one_unless_empty, &List(&Short(one_unless_empty, &LocalPath)));
 
 const CGROUP: Shape = Warn("a pod has only requests and limits for CPU and memory");
-const PIDS: Shape = Warn("the limit on processes is a setting of the node");
 const ADDRESS: Shape = Warn("the cluster assigns addresses, so reach the service by its name");
 const NETWORK: Shape = Warn("all pods are on the cluster's network");
 const BUILDER: Shape = Warn("the image is built once, for the local engine, with its cache");
@@ -88,25 +93,25 @@ const SERVICE: Shape = Fields(&[
     ("build", Short(|context| Ok(json!({"context": context})), &Then(&BUILD, normalize::build))),
     ("cap_add", TEXTS),
     ("cap_drop", TEXTS),
-    ("cgroup", Refuse("a pod cannot choose its cgroup namespace")),
+    ("cgroup", OneOf(&["host", "private"])),
     ("cgroup_parent", Warn("the node places pods in its own cgroups")),
     ("command", Command),
     ("configs", List(&Short(source, &Then(&FILE_MOUNT, normalize::config)))),
     ("container_name", Text),
     ("cpu_count", CGROUP),
     ("cpu_percent", CGROUP),
-    ("cpu_period", CGROUP),
-    ("cpu_quota", CGROUP),
+    ("cpu_period", Count),
+    ("cpu_quota", Integer),
     ("cpu_rt_period", CGROUP),
     ("cpu_rt_runtime", CGROUP),
-    ("cpu_shares", CGROUP),
+    ("cpu_shares", Count),
     ("cpus", Cpus),
-    ("cpuset", CGROUP),
+    ("cpuset", Text),
     ("credential_spec", Refuse("it is for Windows containers")),
     ("depends_on", Names(&DEPENDENCY, &[("condition", "service_started"), ("required", "true")])),
     ("deploy", DEPLOY),
     ("develop", Warn("files are not watched, so deploy again after a change")),
-    ("device_cgroup_rules", Refuse("list the devices under `devices`, or set `privileged`")),
+    ("device_cgroup_rules", TEXTS),
     ("devices", List(&Short(forms::device, &Then(&DEVICE, normalize::device)))),
     ("dns", TEXT_OR_LIST),
     ("dns_opt", TEXTS),
@@ -135,14 +140,14 @@ const SERVICE: Shape = Fields(&[
     ("mem_limit", Bytes),
     ("mem_reservation", Bytes),
     ("mem_swappiness", CGROUP),
-    ("memswap_limit", CGROUP),
+    ("memswap_limit", BytesOrUnlimited),
     ("models", MODELS),
     ("network_mode", Text),
     ("networks", Names(&ATTACHMENT, &[])),
     ("oom_kill_disable", CGROUP),
-    ("oom_score_adj", Warn("the node derives it from the memory reservation")),
+    ("oom_score_adj", Then(&Integer, normalize::oom_score)),
     ("pid", Text),
-    ("pids_limit", PIDS),
+    ("pids_limit", Integer),
     ("platform", Text),
     ("ports", List(&Short(forms::ports, &Then(&PORT, normalize::port)))),
     ("post_start", List(&HOOK)),
@@ -167,16 +172,25 @@ const SERVICE: Shape = Fields(&[
     ("sysctls", Pairs),
     ("tmpfs", TEXT_OR_LIST),
     ("tty", Flag),
-    ("ulimits", Warn("containers get the limits of the node's engine")),
+    ("ulimits", ULIMITS),
     ("use_api_socket", Refuse("it would hand your registry credentials to the container")),
     ("user", Text),
     ("userns_mode", Warn("a pod is in the node's user namespace")),
-    ("uts", Refuse("a pod has the node's host name only with `network_mode: host`")),
+    ("uts", OneOf(&["host"])),
     ("volumes", List(&Short(forms::mount, &Then(&MOUNT, normalize::mount)))),
     ("volumes_from", Refuse("mount the same named volumes in both services")),
     ("working_dir", Text),
+    (UNSET_VARIABLES, TEXTS),
     (EXTENSION, CLUSTER_SETTINGS),
 ]);
+
+/// The loader's own key for the variables without a value, because a stored document has no nulls.
+pub(super) const UNSET_VARIABLES: &str = "x-unset-variables";
+
+const ULIMITS: Shape = Map(&Short(
+    |both| Ok(json!({"soft": both, "hard": both})),
+    &Then(&Fields(&[("hard", Integer), ("soft", Integer)]), normalize::ulimit),
+));
 
 fn one_unless_empty(text: &str) -> Result<Value, FormError> {
     Ok(if text.is_empty() { json!([]) } else { json!([text]) })
@@ -259,7 +273,7 @@ const MOUNT: Shape = Fields(&[
     ("read_only", Flag),
     ("source", Text),
     ("target", Text),
-    ("tmpfs", Fields(&[("size", Bytes), ("mode", Warn("every user can write to a tmpfs"))])),
+    ("tmpfs", Fields(&[("size", Bytes), ("mode", DirectoryMode)])),
     ("type", Text),
     ("volume", VOLUME_MOUNT),
 ]);
@@ -299,7 +313,7 @@ const HEALTHCHECK: Shape = Fields(&[
 const DEPENDENCY: Shape = Fields(&[
     ("condition", OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
     ("required", Flag),
-    ("restart", Warn("a service is not restarted when its dependency is updated")),
+    ("restart", Flag),
 ]);
 
 const DEPLOY: Shape = Fields(&[
@@ -320,7 +334,7 @@ const PLACEMENT: Shape = Fields(&[
     ("preferences", List(&Fields(&[("spread", Text)]))),
 ]);
 
-const LIMITS: Shape = Fields(&[("cpus", Cpus), ("memory", Bytes), ("pids", PIDS)]);
+const LIMITS: Shape = Fields(&[("cpus", Cpus), ("memory", Bytes), ("pids", Integer)]);
 
 const RESERVATIONS: Shape = Fields(&[
     ("cpus", Cpus),

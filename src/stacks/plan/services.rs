@@ -172,7 +172,8 @@ mod tests {
         for (condition, open) in
             [("service_started", 1), ("service_healthy", 2), ("service_completed_successfully", 3)]
         {
-            let mut dependency = Dependency { condition: condition.to_owned(), required: true };
+            let mut dependency =
+                Dependency { condition: condition.to_owned(), required: true, restart: false };
             for (index, phase) in phases.into_iter().enumerate() {
                 assert_eq!(is_met(&dependency, phase), (index >= open).then_some(true));
             }
