@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{
     ContainerPort, HostAlias, PodDNSConfigOption, Service, ServicePort, ServiceSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::output::{Key, Manifest};
+use super::output::Manifest;
 use super::{Converter, annotate, non_empty, object_name, unique};
 use crate::compose::isolation::is_loopback;
 use crate::compose::project::model::Port;
@@ -145,14 +144,6 @@ impl Converter<'_> {
             annotate(&mut metadata, DNS_ALIASES, &aliases.join(","));
         }
         self.add_service("", metadata, spec);
-    }
-
-    /// Lets the other services reach this one before it is ready.
-    pub(super) fn publish_not_ready_addresses(&mut self) {
-        let key = Key { kind: Service::KIND, name: object_name(self.name) };
-        if let Some(Manifest::Service(internal)) = self.output.objects.get_mut(&key) {
-            internal.spec.get_or_insert_default().publish_not_ready_addresses = Some(true);
-        }
     }
 
     /// Adds a Service that selects the service's pods. `key` locates a conflict between names.

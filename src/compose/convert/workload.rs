@@ -285,8 +285,6 @@ impl Converter<'_> {
 
         // A rolling update starts the new pod while the old one terminates, and may still write.
         let strategy = if update.stops_first && self.service.deploy.replicas.unwrap_or(1) <= 1 {
-            // There is no other pod to prefer, and peers may need each other to become healthy.
-            self.publish_not_ready_addresses();
             DeploymentStrategy { type_: Some("Recreate".to_owned()), rolling_update: None }
         } else {
             let Update { max_surge, max_unavailable, .. } = update;

@@ -110,9 +110,12 @@ fn address_slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> 
     slices.filter(|slice| Family::from_name(&slice.address_type).is_some())
 }
 
-/// Returns the address and optional hostname of each ready endpoint.
-fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (IpAddr, Option<&String>)> {
-    let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| is_endpoint_ready(endpoint));
+/// Returns the address and optional hostname of each endpoint that is listed.
+fn addresses(
+    slice: &EndpointSlice,
+    is_listed: fn(&Endpoint) -> bool,
+) -> impl Iterator<Item = (IpAddr, Option<&String>)> {
+    let endpoints = slice.endpoints.iter().flatten().filter(move |endpoint| is_listed(endpoint));
     endpoints.flat_map(|endpoint| {
         let host = endpoint.hostname.as_ref().filter(|host| !host.is_empty());
         let addresses = endpoint.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
@@ -123,7 +126,8 @@ fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (IpAddr, Optio
 /// Adds addresses for endpoints with a hostname behind a ClusterIP Service. The specification does not
 /// require this, but CoreDNS does it and StatefulSets rely on it.
 fn add_hostnames(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) {
-    for (address, host) in address_slices(state).flat_map(ready_addresses) {
+    let ready = address_slices(state).flat_map(|slice| addresses(slice, is_endpoint_ready));
+    for (address, host) in ready {
         if let Some(host) = host {
             records.add(&format!("{host}.{fqdn}"), Some(RecordData::Address(address)));
         }
@@ -134,6 +138,10 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
     // With no ready endpoints the name still exists: return NODATA, not NXDOMAIN.
     records.add(fqdn, None);
 
+    let mut all = address_slices(state).flat_map(|slice| slice.endpoints.iter().flatten());
+    let lists_unhealthy = state.takes_unhealthy_endpoints() && !all.any(is_endpoint_ready);
+    let is_listed = if lists_unhealthy { is_endpoint_staying } else { is_endpoint_ready };
+
     let mut found: BTreeMap<(IpAddr, String), BTreeSet<Port>> = BTreeMap::new();
     for slice in address_slices(state) {
         let ports = slice.ports.iter().flatten().filter_map(|port| {
@@ -142,7 +150,7 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
             Some((port.name.clone().unwrap_or_default(), protocol, number))
         });
         let ports: BTreeSet<Port> = ports.collect();
-        for (address, host) in ready_addresses(slice) {
+        for (address, host) in addresses(slice, is_listed) {
             let host = host.cloned().unwrap_or_else(|| dashed_hostname(address));
             found.entry((address, host)).or_default().extend(ports.iter().cloned());
         }
@@ -171,6 +179,10 @@ fn dashed_hostname(address: IpAddr) -> String {
 
 fn is_endpoint_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
+}
+
+fn is_endpoint_staying(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|conditions| conditions.terminating) != Some(true)
 }
 
 struct RecordsBuilder {
@@ -271,6 +283,23 @@ pub(super) mod tests {
         assert_eq!(at("web-0.web.default.svc.cluster.local"), only([10, 42, 0, 2]));
         assert_eq!(at("web.default.svc.cluster.local"), only([10, 43, 1, 1]));
         assert_eq!(records.len(), 3, "expected two A records and one PTR record");
+    }
+
+    #[test]
+    fn a_headless_service_of_a_stack_lists_unhealthy_pods_only_if_it_has_no_healthy_one() {
+        let addresses = |endpoints: Value| {
+            let mut state = service(json!({"clusterIP": "None"}), endpoints);
+            Arc::make_mut(&mut state.service).metadata.labels =
+                Some([(crate::object::annotations::STACK_LABEL.into(), "shop".into())].into());
+            let owner = name("web.default.svc.cluster.local").unwrap();
+            of_service(&state, "cluster.local").remove(&owner).unwrap()
+        };
+        let only = |address: [u8; 4]| BTreeSet::from([RecordData::Address(address.into())]);
+        let healthy = json!({"addresses": ["10.42.0.2"]});
+        let starting = json!({"addresses": ["10.42.0.3"], "conditions": {"ready": false}});
+
+        assert_eq!(addresses(json!([starting])), only([10, 42, 0, 3]));
+        assert_eq!(addresses(json!([starting, healthy])), only([10, 42, 0, 2]));
     }
 
     #[test]

@@ -197,7 +197,7 @@ fn a_database_never_runs_twice_on_its_volume() {
     assert!(!find(&manifests, "PersistentVolumeClaim", "db-data").is_null());
     let spec = &manifests.workloads[0].object["spec"];
     assert_eq!(spec["strategy"], json!({"type": "Recreate"}));
-    assert_eq!(find(&manifests, "Service", "db")["spec"]["publishNotReadyAddresses"], true);
+    assert_eq!(find(&manifests, "Service", "db")["spec"].get("publishNotReadyAddresses"), None);
     let anonymous = pod(&manifests)["volumes"][1]["name"].as_str().unwrap();
     let copied = &spec["template"]["metadata"]["annotations"]["clusterd.io/copy-from-image"];
     assert_eq!(*copied, format!("db-data,{anonymous}"));

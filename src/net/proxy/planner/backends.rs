@@ -24,6 +24,8 @@ pub(super) struct Backends {
 /// endpoint is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Readiness {
+    /// Not ready. Only the Services of stacks use such an endpoint, and only if they have no better one.
+    Unhealthy,
     /// Terminating but still serving.
     ServingTerminating,
     Ready,
@@ -37,7 +39,8 @@ pub(super) fn endpoint_readiness(endpoint: &Endpoint) -> Option<Readiness> {
         false if terminating && conditions.serving.unwrap_or(true) => {
             Some(Readiness::ServingTerminating)
         }
-        false => None,
+        false if terminating => None,
+        false => Some(Readiness::Unhealthy),
     }
 }
 
@@ -59,12 +62,17 @@ fn find_candidates(
     zone: Option<&str>,
 ) -> Candidates {
     let mut found = Candidates::new();
+    let takes_unhealthy = state.takes_unhealthy_endpoints();
 
     for slice in state.proxied_slices(node.family()) {
         let Some(number) = target_port(slice, port, protocol) else { continue };
 
         for endpoint in slice.endpoints.iter().flatten() {
             let Some(readiness) = endpoint_readiness(endpoint) else { continue };
+            if readiness == Readiness::Unhealthy && !takes_unhealthy {
+                continue;
+            }
+
             let Some(text) = endpoint.addresses.first() else { continue };
             let Some(address) = parse_address(text, node.family()) else { continue };
             let candidate = Candidate {
@@ -79,11 +87,14 @@ fn find_candidates(
         }
     }
 
+    // A version on trial gets no traffic while a healthy one serves, on whichever node.
+    if found.values().any(|candidate| candidate.readiness > Readiness::Unhealthy) {
+        found.retain(|_, candidate| candidate.readiness > Readiness::Unhealthy);
+    }
     found
 }
 
-/// Returns the endpoints of a Service port that are ready, or terminating and still serving, wherever they
-/// are.
+/// Returns the endpoints of a Service port that could get traffic, wherever they are.
 pub(crate) fn serving_endpoints(
     state: &ServiceState,
     port: &ServicePort,

@@ -25,7 +25,7 @@ use crate::model::floating::RESERVED_ANNOTATION;
 use crate::model::ownership::{Record, services};
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
-use crate::object::annotations::{ALL_PORTS, LOCALHOST};
+use crate::object::annotations::{ALL_PORTS, LOCALHOST, STACK_LABEL};
 use crate::object::well_known::label::HEADLESS_SERVICE;
 use crate::reconcile::Object;
 use crate::stdx::limits::RESERVED_PORTS;
@@ -138,6 +138,12 @@ pub struct ServiceState {
 }
 
 impl ServiceState {
+    /// Whether the Service leads to pods that are not ready, while it has no ready one. That holds for the
+    /// Services of stacks, because Docker connects to a container whatever its health.
+    pub(crate) fn takes_unhealthy_endpoints(&self) -> bool {
+        self.service.label(STACK_LABEL).is_some()
+    }
+
     /// Returns the slices whose endpoints get traffic.
     fn proxied_slices(&self, family: Family) -> impl Iterator<Item = &Arc<EndpointSlice>> {
         let slices = self.slices.iter().filter(move |slice| slice.address_type == family.name());

@@ -64,6 +64,31 @@ fn all_ports_of_an_annotated_service_are_one_frontend_per_protocol() {
 }
 
 #[test]
+fn a_service_of_a_stack_leads_to_unhealthy_pods_only_if_it_has_no_healthy_one() {
+    let targets = |label: &str, endpoints: serde_json::Value| {
+        let mut service = test_service(service_spec_with_overrides(json!({"type": "ClusterIP"})));
+        Arc::make_mut(&mut service).metadata.labels = Some([(label.into(), "shop".into())].into());
+        let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
+
+        let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
+        let targets =
+            lines.iter().filter_map(|line| line.rsplit(' ').next()?.strip_suffix(":8080"));
+        targets.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let healthy = json!({"addresses": ["10.42.0.2"]});
+    let starting = json!({"addresses": ["10.42.0.3"], "conditions": {"ready": false}});
+    let draining = json!({"addresses": ["10.42.0.4"],
+        "conditions": {"ready": false, "serving": true, "terminating": true}});
+    let ending = json!({"addresses": ["10.42.0.5"],
+        "conditions": {"ready": false, "serving": false, "terminating": true}});
+
+    assert_eq!(targets(STACK_LABEL, json!([starting, ending])), ["10.42.0.3"]);
+    assert_eq!(targets(STACK_LABEL, json!([starting, healthy])), ["10.42.0.2"]);
+    assert_eq!(targets(STACK_LABEL, json!([starting, draining])), ["10.42.0.4"]);
+    assert_eq!(targets("app", json!([starting])), [""; 0]);
+}
+
+#[test]
 fn matches_ports_by_name_and_adds_one_element_per_endpoint() {
     let endpoints = json!([{"addresses": ["10.42.0.2"], "nodeName": "here"},
         {"addresses": ["192.168.7.7"]}]);
