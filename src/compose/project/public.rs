@@ -103,6 +103,7 @@ impl<'a> Splitter<'a> {
     fn is_private(&self, node: &Node, text: &str) -> bool {
         match self.keys[..] {
             _ if text == HIDDEN => true,
+            ["services", _, "x-clusterd", "password", ..] => true,
             ["services", _, key, ..] if VISIBLE_KEYS.contains(&key) => false,
             _ if node.at.variables.is_some() => true,
             ["services", name, ..] if self.unseen.iter().any(|unseen| unseen == name) => true,
