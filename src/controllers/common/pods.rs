@@ -14,6 +14,7 @@ use serde_json::json;
 use super::duration;
 use super::pod_budget::PodBudget;
 use crate::client::PatchKind;
+use crate::object::lifecycle::STOPPED;
 use crate::object::status::Result;
 use crate::object::well_known::annotation::POD_DELETION_COST;
 use crate::object::{Status, Value, meta, time};
@@ -169,9 +170,12 @@ pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>]
     });
 }
 
-/// Builds a pod from a template, with a ControllerRef to `owner`.
+/// Builds a pod from a template, with a ControllerRef to `owner`. The pod of a stopped owner is stopped too.
 pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
-    let given = template.metadata.clone().unwrap_or_default();
+    let mut given = template.metadata.clone().unwrap_or_default();
+    if let Some(value) = owner.annotation(STOPPED) {
+        given.annotations.get_or_insert_default().insert(STOPPED.to_owned(), value.to_owned());
+    }
     let prefix: String = format!("{}-", owner.name()).chars().take(NAME_BYTES_MAX - 5).collect();
 
     Pod {

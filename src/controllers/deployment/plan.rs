@@ -105,7 +105,7 @@ impl<'a> Planner<'a> {
             .iter()
             .map(|set| PlannedReplicaSet {
                 before: Some(set.clone()),
-                set: (**set).clone(),
+                set: sets::stopped_like(deployment, set),
                 event: None,
                 delete: false,
             })

@@ -14,6 +14,7 @@ use super::scale::{max_unavailable, replicas};
 use super::sets::{available, size};
 use crate::controllers::common::duration;
 use crate::object::annotations::{ENDED, ENDED_REASON, ended_mark};
+use crate::object::lifecycle::STOPPED;
 use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::reconcile::Object;
 
@@ -97,8 +98,11 @@ pub fn sync_paused_condition(
     }
 
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
+    // A rollout whose pods are stopped on purpose cannot go on. One that is over gets no new deadline.
+    let is_held = deployment.annotation(STOPPED).is_some()
+        && !matches!(present, "NewReplicaSetAvailable" | ENDED_REASON);
     let noted = present == "DeploymentPaused";
-    let (reason, message) = match (paused, noted) {
+    let (reason, message) = match (paused || is_held, noted) {
         (true, false) => ("DeploymentPaused", "Deployment is paused"),
         (false, true) => ("DeploymentResumed", "Deployment is resumed"),
         _ => return,
@@ -200,6 +204,7 @@ fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp)
     match condition_reason(Some(condition)) {
         "NewReplicaSetAvailable" => false,
         "ProgressDeadlineExceeded" => true,
+        _ if deployment.annotation(STOPPED).is_some() => false,
         _ => {
             let from = condition.last_update_time.as_ref();
             from.is_some_and(|from| from.0 + allowed < now)

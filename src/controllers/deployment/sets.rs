@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::scale::max_surge;
+use crate::object::lifecycle::STOPPED;
 use crate::object::well_known::annotation::{
     DESIRED_REPLICAS, LAST_APPLIED, MAX_REPLICAS, REVISION, REVISION_HISTORY,
 };
@@ -184,6 +185,19 @@ pub fn annotate_new_replica_set(
     if is_new {
         set_replicas_annotations(deployment, set);
     }
+}
+
+/// Returns a ReplicaSet that is stopped exactly if its Deployment is. Other annotations reach only the new
+/// ReplicaSet, and are never removed from it.
+pub(super) fn stopped_like(deployment: &Deployment, set: &ReplicaSet) -> ReplicaSet {
+    let mut set = set.clone();
+    if let Some(value) = deployment.annotation(STOPPED) {
+        let annotations = set.metadata.annotations.get_or_insert_default();
+        annotations.insert(STOPPED.to_owned(), value.to_owned());
+    } else if let Some(annotations) = &mut set.metadata.annotations {
+        annotations.remove(STOPPED);
+    }
+    set
 }
 
 fn append_revision_history(history: &str, revision: &str) -> String {

@@ -13,6 +13,8 @@ use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSel
 use super::policy;
 use crate::controllers::common::completion_indexes::INDEX;
 use crate::controllers::common::pods;
+use crate::model::stack::pods::unrequested_restarts;
+use crate::object::annotations::STACK_LABEL;
 use crate::object::well_known::finalizer::JOB_TRACKING;
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::sort::StableSort;
@@ -36,6 +38,22 @@ impl Failures {
     pub fn total(&self) -> i32 {
         self.counted + self.ignored
     }
+}
+
+/// Returns how often the pod's containers were restarted, without the restarts that somebody has asked for.
+pub fn restarts_after_failures(pod: &CachedPod) -> i64 {
+    let total = pod.status.total_restarts;
+    // Decoding is slow, and only the pods of stacks get such requests.
+    if total == 0 || pod.label(STACK_LABEL).is_none() {
+        return total;
+    }
+
+    let Some(pod) = pod.decode_without_node_fields() else { return total };
+    let lists = pod
+        .status
+        .iter()
+        .flat_map(|status| status.init_container_statuses.iter().chain(&status.container_statuses));
+    lists.flatten().map(|container| i64::from(unrequested_restarts(&pod, container))).sum()
 }
 
 pub fn failures(pod: &CachedPod) -> Failures {

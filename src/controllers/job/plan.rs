@@ -337,7 +337,7 @@ impl<'a> Planner<'a> {
         }
 
         let live = self.pods.iter().filter(|pod| matches!(phase(pod), "Running" | "Pending"));
-        let restarts: i64 = live.map(|pod| pod.status.total_restarts).sum();
+        let restarts: i64 = live.map(|pod| job_pods::restarts_after_failures(pod)).sum();
         let limit = i64::from(self.backoff_limit());
         if limit == 0 { restarts > 0 } else { restarts >= limit }
     }

@@ -8,6 +8,11 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
 
 use crate::object::annotations::{ENDED, RESTART, Restart, TRIAL};
+pub(crate) use crate::object::lifecycle::Health;
+use crate::object::lifecycle::{
+    HEALTHY_CONDITION, Interruption, RESTART_REQUEST, RESTART_REQUEST_BYTES_MAX,
+    RESTARTED_CONDITION, STOPPED, STOPPED_CONDITION, STOPPED_REASON,
+};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
@@ -60,8 +65,65 @@ pub(crate) fn run_time(run: &ContainerStateTerminated) -> Option<Duration> {
     run.finished_at.as_ref()?.0.duration_since(run.started_at.as_ref()?.0).try_into().ok()
 }
 
+/// Returns how often the container was restarted since it was last started on request, as Docker counts.
 pub(crate) fn restart_count(pod: &Pod) -> u32 {
-    container(pod).map_or(0, |container| container.restart_count.unsigned_abs())
+    container(pod).map_or(0, |container| unrequested_restarts(pod, container))
+}
+
+/// Like [`restart_count`], for any container of the pod.
+pub(crate) fn unrequested_restarts(pod: &Pod, container: &ContainerStatus) -> u32 {
+    let interruptions = interruption(pod).into_iter().chain(last_interruption(pod));
+    let first = interruptions.map(|interruption| interruption.next_run(&container.name)).max();
+    container.restart_count.unsigned_abs().saturating_sub(first.unwrap_or(0))
+}
+
+/// Whether somebody has asked that the pod's container stays stopped.
+pub(crate) fn should_be_stopped(pod: &Pod) -> bool {
+    pod.annotation(STOPPED).is_some_and(|value| value != "false")
+}
+
+/// Whether the pod is stopped on purpose, and its node confirms that nothing runs.
+pub(crate) fn is_stopped(pod: &Pod) -> bool {
+    should_be_stopped(pod) && is_true(pod, STOPPED_CONDITION)
+}
+
+/// Whether the pod's container was asked to start or to restart, and has not done so yet.
+pub(crate) fn is_resuming(pod: &Pod) -> bool {
+    !should_be_stopped(pod)
+        && !matches!(phase(pod), "Succeeded" | "Failed")
+        && (interruption(pod).is_some() || unanswered_restart_request(pod).is_some())
+}
+
+/// Returns the runs that a request ends, until the containers have started again.
+pub(crate) fn interruption(pod: &Pod) -> Option<Interruption> {
+    interruption_in(pod, STOPPED_CONDITION)
+}
+
+/// Returns the last runs that a request has ended, and after which the containers have started again.
+pub(crate) fn last_interruption(pod: &Pod) -> Option<Interruption> {
+    interruption_in(pod, RESTARTED_CONDITION)
+}
+
+fn interruption_in(pod: &Pod, name: &str) -> Option<Interruption> {
+    serde_json::from_slice(condition(pod, name)?.message.as_ref()?.as_bytes()).ok()
+}
+
+/// Returns the pod's restart request, if its node has not taken it up yet.
+pub(crate) fn unanswered_restart_request(pod: &Pod) -> Option<&str> {
+    let request = pod.annotation(RESTART_REQUEST)?;
+    let answered = interruption(pod).and_then(|current| current.request);
+    let answered = answered.or_else(|| last_interruption(pod)?.request);
+
+    let is_valid = (1..=RESTART_REQUEST_BYTES_MAX).contains(&request.len());
+    (is_valid && answered.as_deref() != Some(request)).then_some(request)
+}
+
+/// Returns the health of a container that runs and has a check, from the Compose file or from its image.
+pub(crate) fn health(pod: &Pod) -> Option<Health> {
+    if !is_running(pod) {
+        return None;
+    }
+    Health::from_reason(condition(pod, HEALTHY_CONDITION)?.reason.as_deref()?)
 }
 
 /// Returns why the container waits, and the message that goes with that reason.
@@ -104,7 +166,7 @@ pub(crate) fn problem(pod: &Pod) -> Option<String> {
         }
         _ if phase(pod) == "Failed" => pod.status.as_ref()?.message.clone()?,
         _ if unscheduled.is_some() => unscheduled?.message.clone()?,
-        (_, "" | "ContainerCreating" | "PodInitializing") => return None,
+        (_, "" | "ContainerCreating" | "PodInitializing" | STOPPED_REASON) => return None,
         _ => format!("{reason}: {message}"),
     })
 }

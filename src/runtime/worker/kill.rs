@@ -14,6 +14,7 @@ use super::probe_types::ProbeKind;
 use super::{OperationResult, Worker, hooks};
 use crate::model::stack::pods::is_ready;
 use crate::object::annotations::STACK_LABEL;
+use crate::object::lifecycle::FAILED_PRE_STOP;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{Container, EngineError};
@@ -50,7 +51,9 @@ impl Worker {
         let round = Round::current(&self.model, &self.attempts);
         let grace = match round.is_pending && !self.is_stopping() {
             true => 0,
-            false => probe_grace_seconds(&self.model, unit, because).unwrap_or(self.grace),
+            false => probe_grace_seconds(&self.model, unit, because)
+                .or_else(|| self.requested_grace(name))
+                .unwrap_or(self.grace),
         };
 
         let kill = self.kill_operation(unit, id, grace);
@@ -150,7 +153,7 @@ impl KillContainerOperation {
                 &self.model,
                 &self.unit,
                 EventType::Warning,
-                "FailedPreStopHook",
+                FAILED_PRE_STOP,
                 "PreStopHook failed".to_owned(),
             );
         }

@@ -32,7 +32,8 @@
 //! | finished | keeps the containers for their logs | ends when the Pod is deleted (`report`) |
 //!
 //! Deletion, completion and failure, as by an eviction, lead to stopping. A pod that is only suspended
-//! for the host's shutdown stops its containers, and keeps its sandbox and volumes.
+//! for the host's shutdown stops its containers, and keeps its sandbox and volumes. So does a pod whose
+//! containers are stopped or restarted on request (`requests`).
 
 mod admit;
 pub(super) mod attempt;
@@ -53,6 +54,7 @@ mod probing;
 pub(super) mod registry;
 mod removed;
 mod report;
+mod requests;
 mod resize;
 mod saved_exits;
 mod setup;
@@ -435,6 +437,7 @@ impl Worker {
         operations::record_if_started(&before.pod, &self.model.pod, age);
         operations::record_terminations(&before.pod, &self.model.pod);
 
+        self.follow_requests(&before);
         if before.pod.spec != self.model.pod.spec {
             self.register_references();
             self.retry_at.clear();

@@ -29,6 +29,7 @@ impl Worker {
         self.add_resize_status(&mut status);
         super::trial::record_if_passed(&self.model.pod, &mut status, self.kubelet.clock.now());
         self.record_if_task_ended(&mut status);
+        self.record_requests(&mut status);
         devices::complete_status(&self.kubelet, &self.model, &mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination
@@ -55,6 +56,7 @@ impl Worker {
         };
         let mut waiting = self.waiting.clone();
         restart_all::add_waiting_reasons(&self.model, &self.attempts, &round, &mut waiting);
+        self.add_requested_waits(&mut waiting);
 
         let now = self.kubelet.clock.now();
         let mut status = status::status(&StatusInputs {

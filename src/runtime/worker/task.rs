@@ -38,7 +38,8 @@ impl Worker {
             let container = plan::newest(&self.attempts, unit.name())?;
             let State::Exited { code: 0, finished_at, .. } = container.state else { return None };
 
-            let was_signalled = self.signalled.get(unit.name()) == Some(&container.id);
+            let was_signalled = self.signalled.get(unit.name()) == Some(&container.id)
+                || plan::is_interrupted(&self.model, &self.attempts, unit.name());
             if was_signalled || container.labels.get(labels::SANDBOX_ID) != Some(&sandbox) {
                 return None;
             }

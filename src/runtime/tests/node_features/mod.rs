@@ -10,6 +10,7 @@ mod eviction;
 mod hook_output;
 mod image_healthcheck;
 mod kubelet_api;
+mod requests;
 mod restart_all;
 mod shims;
 mod shutdown;

@@ -3,6 +3,7 @@
 //! All rules for start order, restarts, backoff and termination are in this pure function, so a test can
 //! check any state. The worker only executes the plan.
 
+mod interruption;
 mod rounds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use self::rounds::Exit;
-use crate::model::stack::pods::is_true;
+use crate::model::stack::pods::{is_true, last_interruption};
 use crate::object::annotations::{ENDED_CONDITION, RESTART, Restart};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
@@ -19,6 +20,7 @@ use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
 pub use super::attempt::attempt_of;
+pub(super) use interruption::{is_held, is_interrupted};
 pub(super) use rounds::{RESTARTING_ALL, Round, round_of};
 
 /// The initial CrashLoopBackOff delay (as upstream).
@@ -228,7 +230,9 @@ pub fn is_running(container: Option<&Container>) -> bool {
 /// and none of them will be restarted.
 pub fn is_pod_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
     let round = Round::current(model, attempts);
-    !round.is_pending && round.has_completed_before(model, attempts, Timestamp::MAX)
+    !round.is_pending
+        && round.has_completed_before(model, attempts, Timestamp::MAX)
+        && !model.units.iter().any(|unit| is_interrupted(model, attempts, unit.name()))
 }
 
 /// Whether a container belongs to the pod's current sandbox. A container that an older clusterd release
@@ -299,6 +303,10 @@ pub fn plan(state: &PodState<'_>) -> Plan {
         if is_idle && !is_retry_pending(state, POD_KEY, &mut plan) {
             plan.steps.push(Step::Setup { attempt: next });
         }
+        return plan;
+    }
+
+    if !interruption::plan_requested_stops(state, &mut plan) {
         return plan;
     }
 
@@ -444,7 +452,9 @@ fn plan_init_containers(state: &PodState<'_>, round: &Round<'_>, plan: &mut Plan
             .filter(|one| is_in_current_sandbox(state, one) && !round.replaces(unit, one));
 
         if unit.kind == ContainerKind::Init {
-            if done || exit_code(container) == Some(0) {
+            let has_succeeded = exit_code(container) == Some(0)
+                && !is_interrupted(state.model, state.attempts, unit.name());
+            if done || has_succeeded {
                 continue;
             }
             plan_container(state, round, unit, plan);
@@ -491,6 +501,9 @@ fn plan_container(state: &PodState<'_>, round: &Round<'_>, unit: &PodContainer, 
                         because,
                     });
                 }
+            }
+            State::Exited { .. } if is_interrupted(state.model, state.attempts, name) => {
+                plan.steps.push(start(None));
             }
             State::Exited { code, finished_at, .. } => {
                 let exit = Exit { unit, code: *code, finished_at: *finished_at };
@@ -540,9 +553,11 @@ fn is_left_stopped(
         || is_outdated(unit, container)
         || state.health.get(&container.id).is_some_and(|health| health.failed.is_some());
 
+    // As in Docker, the limit of restarts begins anew with a start on request.
+    let first = last_interruption(&state.model.pod).map_or(0, |last| last.next_run(unit.name()));
     unit.kind == ContainerKind::Regular
         && !was_stopped
-        && !policy.restarts(code, attempt_of(container))
+        && !policy.restarts(code, attempt_of(container).saturating_sub(first))
 }
 
 /// Whether the pod's spec has changed since the container was created.

@@ -36,10 +36,21 @@ pub(in crate::runtime::worker) struct TrueCondition<'a> {
 impl TrueCondition<'_> {
     /// Sets this condition in a pod's status, keeping the `lastTransitionTime` of an existing one.
     pub(in crate::runtime::worker) fn set_in(&self, status: &mut core::PodStatus, now: Timestamp) {
+        self.set_as(true, status, now);
+    }
+
+    /// Like [`Self::set_in`], for a condition that stays while it is false.
+    pub(in crate::runtime::worker) fn set_as(
+        &self,
+        is_true: bool,
+        status: &mut core::PodStatus,
+        now: Timestamp,
+    ) {
+        let value = if is_true { "True" } else { "False" };
         let all = status.conditions.get_or_insert_default();
         let position = all.iter().position(|known| known.type_ == self.kind);
         let known = position.map(|position| all.remove(position));
-        let since = known.filter(|known| known.status == "True");
+        let since = known.filter(|known| known.status == value);
 
         all.push(core::PodCondition {
             last_probe_time: None,
@@ -49,9 +60,15 @@ impl TrueCondition<'_> {
             message: non_empty(self.message),
             observed_generation: self.generation,
             reason: non_empty(self.reason),
-            status: "True".to_owned(),
+            status: value.to_owned(),
             type_: self.kind.to_owned(),
         });
+    }
+}
+
+pub(in crate::runtime::worker) fn remove_condition(status: &mut core::PodStatus, kind: &str) {
+    if let Some(all) = &mut status.conditions {
+        all.retain(|known| known.type_ != kind);
     }
 }
 

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::plan::{Health, Round, attempt_of, is_pod_completed, newest};
+use super::plan::{Health, Round, attempt_of, is_interrupted, is_pod_completed, newest};
 use super::removed::LOST_EXIT_CODE;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::engine_outage::was_running;
@@ -25,7 +25,7 @@ use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::pod::{start_error, user};
 use crate::stdx::sort::StableSort;
 
-pub(super) use conditions::TrueCondition;
+pub(super) use conditions::{TrueCondition, remove_condition};
 
 /// The prefix of `status.message` for a pod that kubelet admission has rejected.
 pub(in crate::runtime) const REJECTED: &str = "Pod was rejected: ";
@@ -440,10 +440,13 @@ fn compute_pod_phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'s
         let Some(unit) = inputs.model.unit(&found.name) else { continue };
         let container = newest(inputs.attempts, unit.name());
         let runs_again = !inputs.ended && container.is_some_and(|one| round.replaces(unit, one));
+        let resumes = !inputs.ended && is_interrupted(inputs.model, inputs.attempts, unit.name());
 
         match unit.kind {
             // Its exit code decides nothing.
             _ if runs_again => counts.running += 1,
+            ContainerKind::Init if resumes => counts.pending_init += 1,
+            _ if resumes => counts.running += 1,
             ContainerKind::Init => counts.count_init_container(inputs, unit, found),
             ContainerKind::Sidecar => counts.count_sidecar(found),
             ContainerKind::Regular => counts.count_regular_container(inputs, unit, found),
