@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::output::Key;
+use crate::model::stack::one_off::is_one_off;
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::HOSTNAME;
 use crate::object::{Value, meta};
@@ -83,6 +84,7 @@ impl ClusterState {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
         if let Some(service) = pod.label(SERVICE_LABEL)
             && !pod.is_deleting()
+            && !is_one_off(pod)
             && reason.is_none_or(str::is_empty)
         {
             let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());

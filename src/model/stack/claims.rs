@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
+use super::one_off::is_one_off;
 use crate::model::volume_operations::BACKUP_SCHEDULE;
 use crate::object::annotations::{IMPLIED_CLAIMS, SERVICE_LABEL, STACK_LABEL};
 pub(crate) use crate::object::stack::is_implied_claim as is_implied;
@@ -72,9 +73,12 @@ pub(crate) fn anonymous_name(service: &str) -> String {
     format!("{ANONYMOUS_PREFIX}{}", name_part(service, service))
 }
 
-/// Like [`anonymous_name`], for the service of a pod. Returns `None` for a pod outside stacks.
+/// Like [`anonymous_name`], for the service of a pod. Returns `None` for a pod outside stacks, and for a
+/// one-off pod, whose anonymous volumes end with it.
 pub(crate) fn anonymous_name_of(pod: &Pod) -> Option<String> {
-    pod.label(STACK_LABEL)?;
+    if pod.label(STACK_LABEL).is_none() || is_one_off(pod) {
+        return None;
+    }
     Some(anonymous_name(pod.label(SERVICE_LABEL)?))
 }
 

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
 use crate::model::stack::data::write_same_files;
+use crate::model::stack::one_off::is_one_off;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Kubelet;
@@ -41,9 +42,12 @@ pub(super) async fn wait_for_predecessors(
     .await
 }
 
-/// Other services that have the same volume share it on purpose, and may take long to stop.
+/// Other services and one-off commands that have the same volume share it on purpose, and may take long to
+/// stop.
 fn is_predecessor(stopping: &Pod, pod: &Pod) -> bool {
     stopping.uid() != pod.uid()
+        && !is_one_off(stopping)
+        && !is_one_off(pod)
         && [STACK_LABEL, SERVICE_LABEL].iter().all(|key| stopping.label(key) == pod.label(key))
         && write_same_files(stopping, pod)
 }

@@ -10,7 +10,9 @@ use serde::Deserialize;
 
 use super::taint_toleration::tolerates_node_taints;
 use crate::model::predicates::node_affinity_matches;
-use crate::object::selector::Selector;
+use crate::model::stack::one_off::ONE_OFF;
+use crate::object::annotations::SERVICE_LABEL;
+use crate::object::selector::{Operator, Requirement, Selector};
 use crate::object::well_known::label;
 use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
@@ -100,6 +102,13 @@ fn constraint_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> 
         if !selector.requirements.contains(&requirement) {
             selector.requirements.push(requirement);
         }
+    }
+
+    // A one-off command has the labels of its service, but must not take the place of a replica.
+    if selector.requirements.iter().any(|requirement| requirement.key == SERVICE_LABEL) {
+        let key = ONE_OFF.to_owned();
+        let operator = Operator::DoesNotExist;
+        selector.requirements.push(Requirement { key, operator, values: [].into() });
     }
     selector
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
 use crate::model::predicates::{node_affinity_matches, untolerated};
-use crate::model::stack::claims::{anonymous_name, first_name};
+use crate::model::stack::claims::{anonymous_name_of, first_name};
 use crate::model::storage::StorageInformers;
 use crate::model::volume_copies::origin_of;
-use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL, STARTS_FIRST};
+use crate::object::annotations::{STACK_LABEL, STARTS_FIRST};
 use crate::reconcile::Object;
 
 /// Returns the volume on whose node the pod must run.
@@ -20,7 +20,7 @@ pub(super) fn volume_to_follow(
     pod: &Pod,
 ) -> Option<Arc<PersistentVolume>> {
     let stack = pod.label(STACK_LABEL)?;
-    let first = anonymous_name(pod.label(SERVICE_LABEL)?);
+    let first = anonymous_name_of(pod)?;
     if pod.controller().is_some_and(|owner| owner.kind == "DaemonSet") {
         return None;
     }

@@ -10,6 +10,7 @@ use super::STACK_LABEL;
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::{Client, ListOptions, Target, WriteOptions};
 use crate::model::stack::default_namespace;
+use crate::model::stack::one_off::ONE_OFF;
 use crate::object::stack::FIELD_MANAGER;
 use crate::object::status::Status;
 use crate::object::{Value, meta, names};
@@ -77,8 +78,10 @@ impl Stack<'_> {
         list(self.session, resources, self.namespace, &self.selector()).await
     }
 
+    /// Lists the instances of the stack's services, without the pods of one-off commands.
     pub(super) async fn pods(&self) -> Result<Vec<Pod>> {
-        decode(self.list(&["pods"]).await?)
+        let selector = format!("{},!{ONE_OFF}", self.selector());
+        decode(list(self.session, &["pods"], self.namespace, &selector).await?)
     }
 
     /// Lists the stack's Ingresses, IngressRoutes and Middlewares. A user who may not read a kind has none of
