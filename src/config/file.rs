@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 
 use super::{Error, yaml_deserializer};
+use crate::stdx::encoding::text::{pasting_hint, syntax_hint};
 
 /// The drop-in file that `clusterd backup enable` has each master write.
 const SHARED_BACKUP_FILE: &str = "shared-backup.yaml";
@@ -142,8 +143,10 @@ fn merge_entries(
 /// Why the text of a configuration file is refused.
 #[derive(Debug, thiserror::Error)]
 enum SyntaxError {
-    #[error("invalid YAML: {0}")]
-    Yaml(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("invalid YAML: {error}{hint}")]
+    Yaml { error: Box<dyn std::error::Error + Send + Sync>, hint: &'static str },
+    #[error("the line {line} is not a setting{hint}")]
+    Pasted { line: usize, hint: &'static str },
     #[error("must be a map of flag names to values, such as `https-port: 6443`")]
     NotMap,
     #[error("{0} is set twice, with different values: keep one, or write one list")]
@@ -156,10 +159,19 @@ fn parse_keys(text: &str) -> Result<Vec<(String, Node)>, SyntaxError> {
         other => Ok(other),
     });
 
-    let keys = match parsed.map_err(|error| SyntaxError::Yaml(error.into()))? {
+    let invalid =
+        |error| SyntaxError::Yaml { hint: syntax_hint(text, &error), error: error.into() };
+    let keys = match parsed.map_err(invalid)? {
         Node::Null => Vec::new(),
         Node::Map(keys) => keys,
-        _ => return Err(SyntaxError::NotMap),
+        _ => {
+            // `key: value` with a non-breaking space is valid YAML, but is one text.
+            let mut lines = (1..).zip(text.lines());
+            let pasted = lines.find_map(|(line, text)| {
+                Some(SyntaxError::Pasted { line, hint: pasting_hint(text)? })
+            });
+            return Err(pasted.unwrap_or(SyntaxError::NotMap));
+        }
     };
 
     for (index, (key, node)) in keys.iter().enumerate() {

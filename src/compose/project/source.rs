@@ -2,6 +2,7 @@
 
 use crate::object::schema::decode::yaml_guard;
 use crate::stdx::encoding::duration;
+use crate::stdx::encoding::text::syntax_hint;
 use anyhow::{Result, anyhow};
 use serde::de::{self, DeserializeSeed, Deserializer, VariantAccess as _};
 use serde::{Deserialize, Serialize};
@@ -305,7 +306,7 @@ pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>
     for document in serde_yaml::Deserializer::from_str(text) {
         let node = Seed { source: &source, line: 1 }.deserialize(document).map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
-            let hint = hint(text, line);
+            let hint = syntax_hint(text, &error);
             anyhow!("{file}:{line}: {error}{hint}")
         })?;
         if !node.is_null() {
@@ -313,21 +314,6 @@ pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>
         }
     }
     Ok(documents)
-}
-
-/// Names a cause of a syntax error that is hard to see. The parser may stop a line after it.
-fn hint(text: &str, line: usize) -> &'static str {
-    let mut near = text.lines().take(line).skip(line.saturating_sub(2));
-    let cause = near.find_map(|line| {
-        if duration::split_while(line, char::is_whitespace).0.contains('\t') {
-            Some(": indent with spaces, not tabs")
-        } else if line.contains('\u{a0}') {
-            Some(": replace the non-breaking spaces (U+00A0) with spaces")
-        } else {
-            line.starts_with("```").then_some(": remove the Markdown fence")
-        }
-    });
-    cause.unwrap_or_default()
 }
 
 struct Source<'a> {

@@ -47,6 +47,25 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_utf8_or_utf16(std::fs::File::open(path)?)
 }
 
+/// Names a cause of an error in YAML that is hard to see, after a colon, or returns nothing. The parser may
+/// stop a line after the cause.
+pub(crate) fn syntax_hint(text: &str, error: &serde_yaml::Error) -> &'static str {
+    let line = error.location().map_or(1, |location| location.line());
+    let mut near = text.lines().take(line).skip(line.saturating_sub(2));
+    near.find_map(pasting_hint).unwrap_or_default()
+}
+
+/// Names what a line has kept from the web page or chat from which it was copied, after a colon.
+pub(crate) fn pasting_hint(line: &str) -> Option<&'static str> {
+    if line.chars().take_while(|letter| letter.is_whitespace()).any(|letter| letter == '\t') {
+        Some(": indent with spaces, not tabs")
+    } else if line.contains('\u{a0}') {
+        Some(": replace the non-breaking spaces (U+00A0) with spaces")
+    } else {
+        line.starts_with("```").then_some(": remove the Markdown fence")
+    }
+}
+
 /// Returns the name that `key` most likely misspells, if any is close.
 pub(crate) fn closest_name<'a>(key: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let letters = |text: &str| -> Vec<char> {

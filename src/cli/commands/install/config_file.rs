@@ -90,7 +90,8 @@ fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 fn parse(text: &str) -> anyhow::Result<Settings> {
-    let settings: Option<Settings> = serde_yaml::from_str(text).ok().context("invalid YAML")?;
+    let settings: Option<Settings> = serde_yaml::from_str(text)
+        .map_err(|error| anyhow::anyhow!("invalid YAML{}", text::syntax_hint(text, &error)))?;
     Ok(settings.unwrap_or_default())
 }
 

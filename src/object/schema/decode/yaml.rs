@@ -12,7 +12,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visit
 
 use super::scan::{self, Node};
 use super::yaml_guard;
-use crate::stdx::encoding::text::to_utf8;
+use crate::stdx::encoding::text::{syntax_hint, to_utf8};
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 
 /// A YAML document's scalars may total this many bytes after alias expansion, or twice the input size if
@@ -29,6 +29,9 @@ pub(super) enum Error {
     Limit(#[from] yaml_guard::LimitExceeded),
     #[error(transparent)]
     Parse(#[from] serde_yaml::Error),
+    /// An error in a file, which a person has written.
+    #[error("{error}{hint}")]
+    ParseFile { error: serde_yaml::Error, hint: &'static str },
     #[error("it has more than {0} YAML tokens; split it")]
     TooManyTokens(usize),
     #[error("the file must have one YAML document")]
@@ -82,8 +85,14 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, Error> {
     let text = &*yaml_guard::rename_duplicate_anchors(text);
     let budget = ExpansionLimits::for_input(text);
     serde_yaml::Deserializer::from_slice(text)
-        .map(|document| parse_document(document, &budget))
+        .map(|document| parse_document(document, &budget).map_err(|error| add_hint(error, text)))
         .collect()
+}
+
+fn add_hint(error: Error, text: &[u8]) -> Error {
+    let Error::Parse(error) = error else { return error };
+    let hint = syntax_hint(&String::from_utf8_lossy(text), &error);
+    Error::ParseFile { error, hint }
 }
 
 /// Parses a stream that has at most one document that is not empty. That may have `tokens_max` tokens, and
@@ -99,7 +108,7 @@ pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'stati
     let budget = ExpansionLimits { nodes: tokens_max, ..ExpansionLimits::for_input(text) };
     let mut single = Node::Null;
     for document in serde_yaml::Deserializer::from_slice(text) {
-        match parse_document(document, &budget)? {
+        match parse_document(document, &budget).map_err(|error| add_hint(error, text))? {
             Node::Null => {}
             node if single == Node::Null => single = node,
             _ => return Err(Error::SeveralDocuments),
