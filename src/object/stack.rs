@@ -55,3 +55,19 @@ pub(crate) struct Submission {
 
 /// The parameter of a pod's log with which it begins with the container's runs before its last restart.
 pub(crate) const ALL_RUNS: &str = "allRuns";
+
+/// On a pod: a JSON list of [`VolumesFrom`]. If two services have a volume at one path, the first wins.
+pub(crate) const VOLUMES_FROM: &str = "stack.clusterd.io/volumes-from";
+/// The most entries of [`VOLUMES_FROM`].
+pub(crate) const LENDERS_MAX: usize = 64;
+
+/// A service of a pod's own stack, whose anonymous volumes the pod mounts at the same paths.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct VolumesFrom {
+    /// The value of the service's label.
+    pub service: String,
+    pub read_only: bool,
+    /// Whether the pod waits for the volumes even if the service has neither a pod nor a PVC.
+    pub required: bool,
+}

@@ -1,6 +1,7 @@
 //! Decodes what is known of the cluster, and tells which nodes suit a service.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
 
 use anyhow::Context as _;
 use k8s_openapi::Resource;
@@ -114,6 +115,16 @@ impl ClusterState {
 
         let mut on_name = constraints.iter().filter(|constraint| constraint.key == HOSTNAME);
         on_name.all(|constraint| meets(Some(name), constraint))
+    }
+
+    /// Returns the node that reports this address as its own.
+    pub(super) fn node_with(&self, address: IpAddr) -> Option<&str> {
+        let has_it = |node: &&Node| {
+            let mut all = node.status.iter().flat_map(|status| &status.addresses).flatten();
+            all.any(|own| own.address.parse() == Ok(address))
+        };
+        let nodes = self.nodes.values().filter(has_it).map(Node::name);
+        if address.is_loopback() { None } else { nodes.min() }
     }
 
     /// Returns the node for new data.

@@ -3,8 +3,12 @@
 //! Services form a group if they are connected by shared volumes or host paths. A group with a host path or
 //! a local image is bound to one node. In any other, each pod lists all of the group's PVCs: the first pod
 //! to be scheduled then places them on one node, and the others follow.
+//!
+//! `volumes_from` also connects services, and binds them to one node, because only a node knows whether an
+//! image has volumes. A port on an address of one host draws its service's group to that host.
 
 use std::collections::{BTreeSet, HashMap, HashSet, LinkedList};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use k8s_openapi::Resource;
@@ -20,7 +24,7 @@ use super::storage::claim_volume;
 use super::workload::{Draft, Spec};
 use super::{Inputs, label_value, non_empty, short_hash, unique};
 use crate::compose::project::model::Project;
-use crate::model::stack::claims::host_path_name;
+use crate::model::stack::claims::{anonymous_name, host_path_name};
 use crate::model::stack::system_paths::is_system_path;
 use crate::model::storage::SELECTED_NODE;
 use crate::object::storage_class;
@@ -37,10 +41,16 @@ struct Member<'a> {
     location: String,
     claims: BTreeSet<String>,
     paths: Vec<PathBuf>,
+    /// The first PVCs for the anonymous volumes that it shares through `volumes_from`, in either direction.
+    shared_anonymous: Vec<String>,
+    /// The address of one host on which it publishes a port, unless its replicas need several hosts.
+    address: Option<IpAddr>,
+    ports_location: String,
 }
 
 impl<'a> Member<'a> {
-    fn new(draft: &'a mut Draft, project: &Project) -> Self {
+    /// `lenders` are the services that any `volumes_from` names.
+    fn new(draft: &'a mut Draft, project: &Project, lenders: &HashSet<&String>) -> Self {
         let containers = draft.pod.containers.iter();
         let mounts = containers.flat_map(|container| &container.volume_mounts).flatten();
         let writable = mounts.filter(|mount| mount.read_only != Some(true));
@@ -58,8 +68,19 @@ impl<'a> Member<'a> {
             paths.extend(path.filter(|path| !is_system_path(path, is_read_only)));
         }
 
-        let location = project.locate(&["services", &draft.workload.service, "volumes"]);
-        Self { draft, location, claims, paths }
+        let name = &draft.workload.service;
+        let service = &project.services[name];
+        let sharers = service.lenders.iter().map(|lender| &lender.service);
+        let sharers = sharers.chain(lenders.get(name).copied());
+        let shared_anonymous = sharers.map(|name| anonymous_name(&label_value(name))).collect();
+
+        let ports = draft.pod.containers.iter().flat_map(|container| &container.ports).flatten();
+        let mut addresses = ports.filter_map(|port| port.host_ip.as_ref()?.parse().ok());
+        let address = if service.deploy.replicas > Some(1) { None } else { addresses.next() };
+
+        let location = project.locate(&["services", name, "volumes"]);
+        let ports_location = project.locate(&["services", name, "ports"]);
+        Self { draft, location, claims, paths, shared_anonymous, address, ports_location }
     }
 
     fn is_local(&self) -> bool {
@@ -72,7 +93,9 @@ impl<'a> Member<'a> {
 
     /// Whether it uses files or devices of whichever node it runs on.
     fn uses_host(&self) -> bool {
-        !self.paths.is_empty() || (self.draft.workload.needs_hardware && !self.is_spread())
+        !self.paths.is_empty()
+            || !self.shared_anonymous.is_empty()
+            || (self.draft.workload.needs_hardware && !self.is_spread())
     }
 
     fn constraints(&self) -> &[NodeSelectorRequirement] {
@@ -105,7 +128,9 @@ pub(super) fn keep_with_data(
     let mut placer = Placer { inputs, cluster, output, shared_entries: 0 };
 
     let movable = drafts.iter_mut().filter(|draft| !matches!(draft.spec, Spec::DaemonSet(_)));
-    let mut members: Vec<Member> = movable.map(|draft| Member::new(draft, project)).collect();
+    let lenders = project.services.values().flat_map(|service| &service.lenders);
+    let lenders = HashSet::from_iter(lenders.map(|lender| &lender.service));
+    let mut members = Vec::from_iter(movable.map(|draft| Member::new(draft, project, &lenders)));
     placer.leave_out_unbound_data(&mut members);
 
     for mut group in groups(members) {
@@ -125,8 +150,8 @@ fn groups(members: Vec<Member<'_>>) -> impl Iterator<Item = Vec<Member<'_>>> {
     let mut path_users = Paths::default();
 
     for (position, member) in members.into_iter().enumerate() {
-        let by_claim =
-            member.claims.iter().filter_map(|name| claim_users.insert(name.clone(), position));
+        let claims = member.claims.iter().chain(&member.shared_anonymous);
+        let by_claim = claims.filter_map(|name| claim_users.insert(name.clone(), position));
         let by_path = member.paths.iter().flat_map(|path| path_users.insert(path, position));
         let others = by_claim.chain(by_path).filter(|other| *other != position);
         let connected = BTreeSet::from_iter(others.map(|other| group_of(other, &mut successors)));
@@ -213,7 +238,8 @@ impl Placer<'_> {
 
     /// Returns the nodes that a member cannot leave: those of its volumes, local files and local image.
     fn fixed_nodes(&self, member: &Member<'_>) -> BTreeSet<String> {
-        let claims = member.claims.iter().filter_map(|name| self.cluster.claims.get(name));
+        let names = member.claims.iter().chain(&member.shared_anonymous);
+        let claims = names.filter_map(|name| self.cluster.claims.get(name));
         let mut nodes = Vec::from_iter(claims.filter_map(|claim| claim.annotation(SELECTED_NODE)));
         if member.is_local() {
             nodes.extend(self.inputs.local_node.as_deref());
@@ -251,6 +277,49 @@ impl Placer<'_> {
         nodes
     }
 
+    /// Returns the node that has the address of a member's port. Nodes do not report all their addresses,
+    /// so an unknown one is taken for that of the deploying machine, like 127.0.0.1.
+    fn node_of_address(&self, member: &Member<'_>, address: IpAddr) -> Option<String> {
+        let known = self.cluster.node_with(address).or(self.inputs.local_node.as_deref());
+        known.map(str::to_owned).or_else(|| {
+            let label = label_value(&member.draft.workload.service);
+            self.cluster.nodes_of(&member.draft.key(), &label).pop_first()
+        })
+    }
+
+    /// Returns the node on which a group must run for its ports to open on the right host. Warns about each
+    /// port that opens elsewhere, because the group's data is on `data_node` or its constraints say so.
+    fn node_for_ports(
+        &mut self,
+        group: &[Member<'_>],
+        data_node: Option<&String>,
+        constraints: &[NodeSelectorRequirement],
+    ) -> Option<String> {
+        let cluster = self.cluster;
+        let anonymous = group.iter().find_map(|member| {
+            let name = anonymous_name(&label_value(&member.draft.workload.service));
+            cluster.claims.get(&name)?.annotation(SELECTED_NODE).map(str::to_owned)
+        });
+        let settled = data_node.cloned().or(anonymous);
+
+        let mut chosen = None;
+        for member in group {
+            let Some(address) = member.address else { continue };
+            let wanted = self.node_of_address(member, address);
+            let node = chosen.clone().or(settled.clone());
+            let node = node.or(wanted.clone().filter(|node| cluster.allows(node, constraints)));
+
+            if node.is_some() && node == wanted {
+                chosen = node;
+            } else {
+                let place = node.as_deref().unwrap_or("the node that gets the service");
+                let text = format!("the port on {address} opens only on {place}");
+                self.output.warn(&member.ports_location, &text);
+            }
+        }
+        chosen
+    }
+
     fn place(&mut self, group: &mut [Member<'_>]) {
         let cluster = self.cluster;
         let constraints = unique(group.iter().flat_map(Member::constraints).cloned());
@@ -267,8 +336,14 @@ impl Placer<'_> {
 
         let uses_host = group.iter().any(Member::uses_host);
         let has_local_member = group.iter().any(Member::is_local);
-        if uses_host || has_local_member {
-            if let Some(node) = nodes.pop_first().or_else(|| cluster.choose_node(&constraints)) {
+        // With one node, a binding would only restart the services.
+        let for_ports = match self.inputs.cluster.nodes.len() {
+            0 | 1 => None,
+            _ => self.node_for_ports(group, nodes.first(), &constraints),
+        };
+        if uses_host || has_local_member || for_ports.is_some() {
+            let node = nodes.pop_first().or(for_ports);
+            if let Some(node) = node.or_else(|| cluster.choose_node(&constraints)) {
                 let others = group.iter_mut().filter(|member| !member.is_local());
                 return others.for_each(|member| member.bind_to(&node));
             }

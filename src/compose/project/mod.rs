@@ -9,12 +9,15 @@
 //! | `normalize`, `forms` | types, short forms and paths of one document |
 //! | `merge`, `files` | several files, `extends` and `include` |
 //! | `resolve` | profiles, defaults and references |
+//! | `builds` | the keys below `build`, and what they refer to |
+//! | `volumes_from` | the mounts that a service takes from others |
 //! | `support` | warnings and refusals |
 //! | `error` | what can be wrong with a value |
 //! | `model` | the result |
 //! | `stored` | the files and variables that a stack keeps, so that it can be loaded again |
 //! | `public` | the project without its private values, as the Stack object has it |
 
+pub(crate) mod builds;
 mod error;
 pub(crate) mod extension;
 mod files;
@@ -27,17 +30,21 @@ pub(crate) mod public;
 mod resolve;
 mod schema;
 mod source;
+#[cfg(test)]
+mod specification;
 pub(crate) mod stored;
 mod support;
 #[cfg(test)]
 mod tests;
 mod variables;
+mod volumes_from;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
+use self::builds::BuildInputs;
 use self::files::{Reader, parent};
 use self::model::{Network, Pairs, Project};
 use self::normalize::Scope;
@@ -67,6 +74,9 @@ pub(crate) struct Options {
     pub env_files: Vec<PathBuf>,
     /// Without any: `COMPOSE_PROFILES`.
     pub profiles: Vec<String>,
+    /// The services that a command names. Their profiles are enabled too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
     /// Takes precedence over the environment files.
     pub environment: Pairs,
 }
@@ -157,11 +167,15 @@ fn load_with_edits(
 
     let root =
         reader.project(&files, Scope { directory: &directory, environment: &environment }, "")?;
-    let profiles = match options.profiles.as_slice() {
+    let mut profiles = match options.profiles.as_slice() {
         [] => listed(&environment, "COMPOSE_PROFILES", ','),
         given => given.to_vec(),
     };
-    let project = finish(root, &profiles, &environment, &mut reader)?;
+    for (_, service) in root.entries("services").filter(|(name, _)| options.services.contains(name))
+    {
+        profiles.extend(service.items("profiles").iter().filter_map(Node::text));
+    }
+    let project = finish_with_builds(root, &profiles, &environment, &mut reader)?;
 
     let mut source = std::mem::take(&mut reader.source);
     source.used.extend(environment.asked());
@@ -228,6 +242,19 @@ fn find_files(options: &Options, reader: &mut Reader) -> Result<(Vec<PathBuf>, E
     Ok((files, environment))
 }
 
+/// Like [`finish`], on the machine that builds the images.
+fn finish_with_builds(
+    root: Node,
+    profiles: &[String],
+    env: &Environment,
+    reader: &mut Reader,
+) -> Result<Project> {
+    let inputs = BuildInputs::read(&root)?;
+    let mut project = finish(root, profiles, env, reader)?;
+    inputs.attach(&mut project);
+    Ok(project)
+}
+
 fn finish(
     mut root: Node,
     profiles: &[String],
@@ -240,6 +267,8 @@ fn finish(
             .declared_volumes
             .insert(volume.text_of("name").unwrap_or_else(|| key.clone()));
     }
+    reader.source.declared_services =
+        root.entries("services").map(|(name, _)| name.clone()).collect();
     resolve::project(&mut root, profiles, env, reader)?;
 
     // The stack's name replaces `name`, and `version` is only informative.
@@ -259,6 +288,7 @@ fn finish(
     project.document = root.to_document();
     project.locations = Locations(root);
     apply_network_options(&mut project);
+    volumes_from::inherit(&mut project)?;
     Ok(project)
 }
 
@@ -319,5 +349,5 @@ pub(crate) fn from_text(text: &str) -> Result<Project> {
     let mut reader = Reader::new(&no_files, scope.directory.to_owned());
     let mut root = Node::default();
     reader.add(&mut root, Path::new("/project/compose.yaml"), text, scope)?;
-    finish(files::complete(root, scope), &[], environment, &mut reader)
+    finish_with_builds(files::complete(root, scope), &[], environment, &mut reader)
 }

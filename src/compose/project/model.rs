@@ -3,9 +3,11 @@
 //! Paths on the client's machine are absolute, sizes are bytes and durations are milliseconds.
 //! A key of the specification that has no field here is refused or warned about in `schema`.
 
+use super::builds::Build;
 use super::extension::Extension;
 use super::hooks::Hook;
 use super::source::Locations;
+use super::volumes_from::Lender;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +118,13 @@ pub(crate) struct Service {
     pub dns_opt: Vec<String>,
     /// Addresses by host name.
     pub extra_hosts: BTreeMap<String, Vec<String>>,
+    /// Includes the mounts from `volumes_from`, except anonymous volumes. So do `secrets` and `configs`.
     pub volumes: Vec<Mount>,
+    /// `SERVICE` or `SERVICE:MODE`. The service is also in `depends_on`.
+    pub volumes_from: Vec<String>,
+    /// The services whose anonymous volumes it mounts, also through others. The first wins a path.
+    #[serde(skip)]
+    pub lenders: Vec<Lender>,
     /// `PATH` or `PATH:OPTIONS`.
     pub tmpfs: Vec<String>,
     pub shm_size: Option<u64>,
@@ -180,22 +188,6 @@ pub(crate) struct Ulimit {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Build {
-    /// An absolute path, or the URL of a repository.
-    pub context: String,
-    /// Relative to the context, or absolute. `Dockerfile` by default.
-    pub dockerfile: Option<String>,
-    pub dockerfile_inline: Option<String>,
-    pub target: Option<String>,
-    pub args: Pairs,
-    pub labels: Pairs,
-    pub network: Option<String>,
-    pub no_cache: bool,
-    pub pull: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
 pub(crate) struct Port {
     pub target: u16,
     /// `8080`, or a range such as `8000-9000` from which any one port will do.
@@ -216,7 +208,7 @@ pub(crate) struct Attachment {
     pub aliases: Vec<String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Mount {
     /// `volume`, `bind`, `tmpfs` or `image`.
@@ -232,7 +224,13 @@ pub(crate) struct Mount {
     pub image: MountOptions,
 }
 
-#[derive(Debug, Default, Deserialize)]
+impl Mount {
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.kind == "volume" && self.source.is_none()
+    }
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct MountOptions {
     /// Of a bind: the file gave a relative path, so it means a file of the project.
@@ -242,6 +240,8 @@ pub(crate) struct MountOptions {
     pub create_host_path: Option<bool>,
     /// Of a bind.
     pub propagation: Option<String>,
+    /// Of a bind: `z` or `Z`.
+    pub selinux: Option<String>,
     /// Of a volume.
     pub nocopy: bool,
     /// Of a volume or an image.
@@ -253,7 +253,7 @@ pub(crate) struct MountOptions {
 }
 
 /// A secret or a config in a container.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct FileMount {
     pub source: String,

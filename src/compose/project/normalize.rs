@@ -24,7 +24,7 @@ pub(super) struct Scope<'a> {
 }
 
 impl Scope<'_> {
-    fn resolve(&self, path: &str) -> Result<Value, ValueError> {
+    pub(super) fn resolve(&self, path: &str) -> Result<Value, ValueError> {
         forms::refuse_windows_path(path)?;
         let full = match path.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => {
@@ -107,7 +107,7 @@ impl Normalizer<'_> {
         }
 
         match shape {
-            Shape::Warn(_) | Shape::Refuse(_) | Shape::RefuseUnless(..) => {}
+            Shape::Ignored | Shape::Warn(_) | Shape::Refuse(_) | Shape::Judged(_) => {}
             Shape::Short(expand, long) => {
                 if let Some(text) = node.text() {
                     node.content = Node::new(expand(&text)?, &node.at).content;
@@ -510,16 +510,6 @@ pub(super) fn config(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     file_mount(node, "/")
 }
 
-pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
-    let remote = |context: &str| {
-        context.contains("://") || ["git@", "github.com/"].iter().any(|s| context.starts_with(s))
-    };
-    if let Some(context) = node.text_of("context").filter(|context| !remote(context)) {
-        node.set("context", scope.resolve(&context)?);
-    }
-    Ok(())
-}
-
 pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
     if let Some(variable) = node.text_of("environment") {
         node.set_default("x-content", scope.environment.get(&variable).cloned().into());
@@ -538,6 +528,21 @@ pub(super) fn restart(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
             return Err(ValueError::WrongScalar { expected, found: text });
         }
     }
+    Ok(())
+}
+
+/// Docker Compose also takes the words of `restart` for `restart_policy.condition`.
+pub(super) fn restart_condition(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    let condition = match node.text().unwrap_or_default().as_str() {
+        "none" | "no" | "false" => "none",
+        "any" | "always" | "unless-stopped" => "any",
+        "on-failure" => "on-failure",
+        other => {
+            let expected = "none, on-failure or any";
+            return Err(ValueError::WrongScalar { expected, found: other.to_owned() });
+        }
+    };
+    node.content = Content::Scalar(condition.into());
     Ok(())
 }
 

@@ -41,7 +41,7 @@ const VISIBLE_KEYS: [&str; 12] = [
 const UNSEEN_KEYS: [&str; 4] = ["build", "develop", "logging", "storage_opt"];
 
 /// The keys of a service that hold commands. Only the conversion can tell whether a command is private.
-const COMMAND_KEYS: [&str; 4] = ["command", "entrypoint", "post_start", "pre_stop"];
+const COMMAND_KEYS: [&str; 5] = ["command", "entrypoint", "pre_start", "post_start", "pre_stop"];
 
 /// What the public document lacks. Both maps have the paths of nodes as their keys.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

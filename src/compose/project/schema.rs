@@ -3,10 +3,11 @@
 use self::Shape::*;
 use super::error::{FormError, ValueError};
 use super::extension::{CLUSTER_SETTINGS, EXTENSION};
-use super::forms;
 use super::hooks::{HOOK, PRE_START};
 use super::normalize::{self, Scope};
 use super::source::Node;
+use super::support::{self, Verdict};
+use super::{builds, forms, volumes_from};
 use serde_json::{Value, json};
 
 pub(super) enum Shape {
@@ -49,12 +50,14 @@ pub(super) enum Shape {
     Short(fn(&str) -> Result<Value, FormError>, &'static Shape),
     /// The function checks and completes the value.
     Then(&'static Shape, fn(&mut Node, &Scope) -> Result<(), ValueError>),
+    /// Has no effect on a container of Docker Compose on Linux either.
+    Ignored,
     /// Has no effect in a cluster, for this reason.
     Warn(&'static str),
     /// The service would not work as intended without it.
     Refuse(&'static str),
-    /// Like `Refuse`, except for these values, which ask for what a cluster does anyway.
-    RefuseUnless(&'static [&'static str], &'static str),
+    /// Has no effect in a cluster, and the function tells whether that matters for this value.
+    Judged(fn(&Node) -> Verdict),
 }
 
 /// Without the empty items that unset variables leave.
@@ -62,11 +65,10 @@ pub(super) const TEXTS: Shape = List(&Short(one_unless_empty, &Text));
 pub(super) const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
 const PATHS: Shape = Short(one_unless_empty, &List(&Short(one_unless_empty, &LocalPath)));
 
-const CGROUP: Shape = Warn("a pod has only requests and limits for CPU and memory");
+const REAL_TIME: Shape = Warn("a pod gets no share of the time for real-time scheduling");
 const ADDRESS: Shape = Warn("the cluster assigns addresses, so reach the service by its name");
 const NETWORK: Shape = Warn("all pods are on the cluster's network");
-const BUILDER: Shape = Warn("the image is built once, for the local engine, with its cache");
-const BUILD_FIRST: Shape = Refuse("build and push the image yourself, and name it in `image`");
+const ONLY_ON_WINDOWS: Shape = Ignored;
 const DATA_DRIVER: Shape = Refuse("create the Secret or ConfigMap yourself, and set `external`");
 const MODELS: Shape = Refuse("it needs Docker's model runner");
 const BACK_OFF: Shape = Warn("the node restarts containers with exponential back-off");
@@ -76,6 +78,7 @@ pub(super) const PROJECT: Shape = Fields(&[
     ("name", Text),
     ("include", List(&Short(|path| Ok(json!({"path": path})), &INCLUDE))),
     ("services", Map(&SERVICE)),
+    ("jobs", Refuse("make the job a service, and give it `x-clusterd.schedule` or a profile")),
     ("networks", Map(&NETWORK_DEFINITION)),
     ("volumes", Map(&VOLUME)),
     ("secrets", Map(&Then(&DATA, normalize::data))),
@@ -88,9 +91,13 @@ const INCLUDE: Shape =
 
 const SERVICE: Shape = Fields(&[
     ("annotations", Pairs),
-    ("attach", Warn("logs are read with `ctl logs`")),
-    ("blkio_config", CGROUP),
-    ("build", Short(|context| Ok(json!({"context": context})), &Then(&BUILD, normalize::build))),
+    // It concerns only the terminal of `up` without `--detach`.
+    ("attach", Ignored),
+    ("blkio_config", Warn("the node does not limit or weigh a pod's use of disks")),
+    (
+        "build",
+        Short(|context| Ok(json!({"context": context})), &Then(&BUILD, builds::resolve_paths)),
+    ),
     ("cap_add", TEXTS),
     ("cap_drop", TEXTS),
     ("cgroup", OneOf(&["host", "private"])),
@@ -98,19 +105,19 @@ const SERVICE: Shape = Fields(&[
     ("command", Command),
     ("configs", List(&Short(source, &Then(&FILE_MOUNT, normalize::config)))),
     ("container_name", Text),
-    ("cpu_count", CGROUP),
-    ("cpu_percent", CGROUP),
+    ("cpu_count", ONLY_ON_WINDOWS),
+    ("cpu_percent", ONLY_ON_WINDOWS),
     ("cpu_period", Count),
     ("cpu_quota", Integer),
-    ("cpu_rt_period", CGROUP),
-    ("cpu_rt_runtime", CGROUP),
+    ("cpu_rt_period", REAL_TIME),
+    ("cpu_rt_runtime", REAL_TIME),
     ("cpu_shares", Count),
     ("cpus", Cpus),
     ("cpuset", Text),
     ("credential_spec", Refuse("it is for Windows containers")),
     ("depends_on", Names(&DEPENDENCY, &[("condition", "service_started"), ("required", "true")])),
     ("deploy", DEPLOY),
-    ("develop", Warn("files are not watched, so deploy again after a change")),
+    ("develop", Warn("nothing watches the files as `docker compose watch` does; deploy again")),
     ("device_cgroup_rules", TEXTS),
     ("devices", List(&Short(forms::device, &Then(&DEVICE, normalize::device)))),
     ("dns", TEXT_OR_LIST),
@@ -122,7 +129,7 @@ const SERVICE: Shape = Fields(&[
     ("environment", Variables),
     ("expose", List(&Short(forms::expose, &Text))),
     ("extends", Short(|service| Ok(json!({"service": service})), &EXTENDS)),
-    ("external_links", Refuse("name one network in both files, and use the service's name")),
+    ("external_links", Judged(support::external_links)),
     ("extra_hosts", Hosts),
     ("gpus", Short(|count| Ok(json!([{"count": count}])), &List(&DEVICE_REQUEST))),
     ("group_add", TEXTS),
@@ -131,20 +138,20 @@ const SERVICE: Shape = Fields(&[
     ("image", Text),
     ("init", Flag),
     ("ipc", Text),
-    ("isolation", Warn("it is for Windows containers")),
+    ("isolation", ONLY_ON_WINDOWS),
     ("label_file", PATHS),
     ("labels", Pairs),
     ("links", TEXTS),
-    ("logging", Warn("the node keeps and rotates the logs")),
+    ("logging", Judged(support::logging)),
     ("mac_address", ADDRESS),
     ("mem_limit", Bytes),
     ("mem_reservation", Bytes),
-    ("mem_swappiness", CGROUP),
+    ("mem_swappiness", Warn("the node's own vm.swappiness applies")),
     ("memswap_limit", BytesOrUnlimited),
     ("models", MODELS),
     ("network_mode", Text),
     ("networks", Names(&ATTACHMENT, &[])),
-    ("oom_kill_disable", CGROUP),
+    ("oom_kill_disable", Warn("the kernel ends a container that exceeds its memory limit")),
     ("oom_score_adj", Then(&Integer, normalize::oom_score)),
     ("pid", Text),
     ("pids_limit", Integer),
@@ -173,12 +180,13 @@ const SERVICE: Shape = Fields(&[
     ("tmpfs", TEXT_OR_LIST),
     ("tty", Flag),
     ("ulimits", ULIMITS),
+    ("umask", Refuse("a pod has no such setting; call `umask` in the service's entrypoint")),
     ("use_api_socket", Refuse("it would hand your registry credentials to the container")),
     ("user", Text),
-    ("userns_mode", Warn("a pod is in the node's user namespace")),
+    ("userns_mode", Judged(support::user_namespace)),
     ("uts", OneOf(&["host"])),
     ("volumes", List(&Short(forms::mount, &Then(&MOUNT, normalize::mount)))),
-    ("volumes_from", Refuse("mount the same named volumes in both services")),
+    ("volumes_from", List(&Then(&Text, volumes_from::check))),
     ("working_dir", Text),
     (UNSET_VARIABLES, TEXTS),
     (EXTENSION, CLUSTER_SETTINGS),
@@ -207,31 +215,43 @@ const ENV_FILE: Shape = Short(
     &Fields(&[("path", LocalPath), ("required", Flag), ("format", OneOf(&["raw"]))]),
 );
 
+const ATTESTATION: Shape = Warn("no attestation is added, because it would make each build differ");
+
 const BUILD: Shape = Fields(&[
-    ("additional_contexts", BUILD_FIRST),
+    ("additional_contexts", Pairs),
     ("args", Variables),
-    ("cache_from", BUILDER),
-    ("cache_to", BUILDER),
+    ("cache_from", TEXTS),
+    ("cache_to", TEXTS),
     ("context", Text),
     ("dockerfile", Text),
     ("dockerfile_inline", Text),
-    ("entitlements", BUILD_FIRST),
-    ("extra_hosts", BUILD_FIRST),
-    ("isolation", Warn("it is for Windows containers")),
+    ("entitlements", TEXTS),
+    ("extra_hosts", Hosts),
+    ("isolation", ONLY_ON_WINDOWS),
     ("labels", Pairs),
     ("network", Text),
     ("no_cache", Flag),
-    ("platforms", BUILDER),
-    ("privileged", BUILD_FIRST),
-    ("provenance", Warn("no attestation is added to the image")),
+    ("no_cache_filter", TEXT_OR_LIST),
+    ("platforms", TEXTS),
+    ("privileged", Flag),
+    ("provenance", ATTESTATION),
     ("pull", Flag),
-    ("sbom", Warn("no attestation is added to the image")),
-    ("secrets", BUILD_FIRST),
-    ("shm_size", Warn("the build has the limits of the local engine")),
-    ("ssh", BUILD_FIRST),
-    ("tags", Warn("the image gets only the name in `image`")),
+    ("sbom", ATTESTATION),
+    ("secrets", List(&Short(source, &BUILD_SECRET))),
+    ("shm_size", Bytes),
+    ("ssh", Short(one_unless_empty, &Pairs)),
+    ("tags", TEXTS),
     ("target", Text),
-    ("ulimits", Warn("the build has the limits of the local engine")),
+    ("ulimits", ULIMITS),
+]);
+
+/// As in Docker Compose, the `--mount` in the Dockerfile decides the owner and the mode.
+const BUILD_SECRET: Shape = Fields(&[
+    ("gid", Ignored),
+    ("mode", Ignored),
+    ("source", Text),
+    ("target", Text),
+    ("uid", Ignored),
 ]);
 
 const PORT: Shape = Fields(&[
@@ -264,11 +284,12 @@ const ATTACHMENT: Shape = Fields(&[
     ("link_local_ips", ADDRESS),
     ("mac_address", ADDRESS),
     ("priority", NETWORK),
+    ("use_service_name_alias", Judged(support::service_name_alias)),
 ]);
 
-const MOUNT: Shape = Fields(&[
+pub(super) const MOUNT: Shape = Fields(&[
     ("bind", BIND),
-    ("consistency", Warn("it is for Docker Desktop")),
+    ("consistency", Ignored),
     ("image", Fields(&[("subpath", Text)])),
     ("read_only", Flag),
     ("source", Text),
@@ -278,16 +299,11 @@ const MOUNT: Shape = Fields(&[
     ("volume", VOLUME_MOUNT),
 ]);
 
-const RECURSIVE: Shape = RefuseUnless(
-    &["enabled", "writable"],
-    "a bind includes the mounts below it, and they stay writable; bind only what the service needs",
-);
-
 const BIND: Shape = Fields(&[
     ("create_host_path", Flag),
     ("propagation", OneOf(forms::PROPAGATIONS)),
-    ("recursive", RECURSIVE),
-    ("selinux", Warn("the node does not relabel a bind")),
+    ("recursive", Judged(support::recursive_bind)),
+    ("selinux", OneOf(&["z", "Z"])),
     ("x-relative", Flag),
 ]);
 
@@ -344,7 +360,7 @@ const RESERVATIONS: Shape = Fields(&[
 ]);
 
 const RESTART_POLICY: Shape = Fields(&[
-    ("condition", OneOf(&["none", "on-failure", "any"])),
+    ("condition", Then(&Text, normalize::restart_condition)),
     ("delay", BACK_OFF),
     ("max_attempts", Count),
     ("window", BACK_OFF),
@@ -360,15 +376,15 @@ const UPDATE_CONFIG: Shape = Fields(&[
 ]);
 
 const NETWORK_DEFINITION: Shape = Fields(&[
-    ("attachable", Warn("only the services of stacks join a network")),
+    ("attachable", Ignored),
     ("driver", Text),
     ("driver_opts", Pairs),
-    ("enable_ipv4", NETWORK),
+    ("enable_ipv4", Judged(support::ipv4)),
     ("enable_ipv6", Flag),
     ("external", Flag),
     ("internal", Flag),
-    ("ipam", Warn("the cluster assigns addresses")),
-    ("labels", NETWORK),
+    ("ipam", Judged(support::address_management)),
+    ("labels", Warn("no object stands for a network, so nothing has these labels")),
     ("name", Text),
 ]);
 

@@ -99,6 +99,8 @@ pub(crate) struct Source {
     pub used: BTreeSet<String>,
     /// The names of all volumes in the files, even of those that no enabled service mounts.
     pub declared_volumes: BTreeSet<String>,
+    /// The names of all services in the files, even of those that no profile enables.
+    pub declared_services: BTreeSet<String>,
 }
 
 impl Source {

@@ -21,17 +21,101 @@ fn is_off(node: &Node) -> bool {
     }
 }
 
+/// What it means for a service that a key has no effect.
+pub(super) enum Verdict {
+    /// The value asks for what a cluster does anyway.
+    Same,
+    Differs(&'static str),
+    Unsupported(&'static str),
+}
+
+impl Verdict {
+    fn report(self, node: &Node, path: &str, project: &mut Project) {
+        let place = node.at.describe(path);
+        match self {
+            Self::Same => {}
+            Self::Differs(why) => project.warnings.push(format!("{place}: has no effect: {why}")),
+            Self::Unsupported(why) => project.unsupported.push(format!("{place}: {why}")),
+        }
+    }
+}
+
+pub(super) fn recursive_bind(node: &Node) -> Verdict {
+    match node.text().as_deref() {
+        Some("" | "enabled" | "writable") => Verdict::Same,
+        _ => Verdict::Unsupported(
+            "a bind includes the mounts below it, and they stay writable; bind only what the \
+             service needs",
+        ),
+    }
+}
+
+pub(super) fn logging(node: &Node) -> Verdict {
+    match node.text_of("driver").as_deref() {
+        None | Some("" | "json-file" | "local") if node.entries("options").next().is_none() => {
+            Verdict::Same
+        }
+        None | Some("" | "json-file" | "local") => {
+            Verdict::Differs("the node's own limits decide how much of the log is kept")
+        }
+        Some("none") => Verdict::Differs("the node keeps the log all the same"),
+        Some(_) => Verdict::Differs("the node keeps the log, and does not send it to this driver"),
+    }
+}
+
+pub(super) fn user_namespace(node: &Node) -> Verdict {
+    match node.text().as_deref() {
+        Some("" | "host") => Verdict::Same,
+        _ => Verdict::Differs("a pod is in the node's user namespace"),
+    }
+}
+
+pub(super) fn ipv4(node: &Node) -> Verdict {
+    match node.text().as_deref() {
+        Some("false") => Verdict::Differs("a pod has an address of each family of the cluster"),
+        _ => Verdict::Same,
+    }
+}
+
+pub(super) fn service_name_alias(node: &Node) -> Verdict {
+    match node.text().as_deref() {
+        Some("false") => Verdict::Differs("a service's name resolves on each of its networks"),
+        _ => Verdict::Same,
+    }
+}
+
+pub(super) fn address_management(node: &Node) -> Verdict {
+    let is_default = node.text_of("driver").is_none_or(|driver| driver == "default");
+    match is_default && node.items("config").is_empty() {
+        true => Verdict::Same,
+        false => Verdict::Differs("pods get their addresses from the cluster's range"),
+    }
+}
+
+/// A link without an alias adds nothing to the network that the two containers must share.
+pub(super) fn external_links(node: &Node) -> Verdict {
+    let links = match &node.content {
+        Content::List(links) if !links.is_empty() => links,
+        _ => return Verdict::Same,
+    };
+    let has_alias = |link: String| link.split_once(':').is_some_and(|(name, alias)| name != alias);
+
+    match links.iter().filter_map(Node::text).any(has_alias) {
+        true => Verdict::Unsupported(
+            "the alias would not resolve; name one network in both files, and give the other \
+             service the alias there",
+        ),
+        false => Verdict::Differs("the name resolves only if a stack on a shared network has it"),
+    }
+}
+
 fn visit(node: &Node, shape: &Shape, path: &str, project: &mut Project) {
     match (shape, &node.content) {
+        (_, Content::Null) => {}
+        (Shape::Judged(judge), _) => judge(node).report(node, path, project),
         _ if is_off(node) => {}
-        (Shape::Warn(reason), _) => {
-            project.warnings.push(format!("{}: has no effect: {reason}", node.at.describe(path)));
-        }
-        (Shape::RefuseUnless(allowed, _), Content::Scalar(value))
-            if allowed.iter().any(|text| *value == *text) => {}
-        (Shape::Refuse(reason) | Shape::RefuseUnless(_, reason), _) => {
-            project.unsupported.push(format!("{}: {reason}", node.at.describe(path)));
-        }
+        (Shape::Warn(reason), _) => Verdict::Differs(reason).report(node, path, project),
+        (Shape::Refuse(reason), _) => Verdict::Unsupported(reason).report(node, path, project),
         (Shape::Short(_, inner) | Shape::Then(inner, _), _) => visit(node, inner, path, project),
         (Shape::Fields(fields), Content::Map(map)) => {
             for (key, shape) in *fields {

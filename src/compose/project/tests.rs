@@ -338,21 +338,49 @@ fn errors_name_the_file_the_line_and_the_key() {
 
 #[test]
 fn keys_without_effect_warn_and_harmful_ones_are_unsupported() {
-    let project = web("logging: {driver: local}\nvolumes_from: [db]\nexternal_links: []").unwrap();
+    let project = web("logging: {driver: none}\nuse_api_socket: true\nexternal_links: []").unwrap();
     assert_eq!(
         project.warnings,
         [
-            "compose.yaml:4: services.web.logging: has no effect: the node keeps and rotates the logs"
+            "compose.yaml:4: services.web.logging: has no effect: the node keeps the log all the same"
         ]
     );
     assert_eq!(project.unsupported.len(), 1);
-    assert!(project.unsupported[0].starts_with("compose.yaml:5: services.web.volumes_from: "));
+    assert!(project.unsupported[0].starts_with("compose.yaml:5: services.web.use_api_socket: "));
 
     let fixed = |peer: &str| {
         web(&format!("networks: {{default: {{ipv4_address: 10.0.0.2}}}}\nenvironment: [A={peer}]"))
     };
     assert_eq!(fixed("10.0.0.20").unwrap().unsupported, [""; 0]);
     assert!(fixed("10.0.0.2:53").unwrap().unsupported[0].ends_with("use the name web"));
+}
+
+#[test]
+fn a_key_that_makes_no_difference_gets_no_warning() {
+    for line in [
+        "logging: {driver: json-file}",
+        "userns_mode: host",
+        "cpu_count: 2",
+        "volumes: ['/a:/a:z', '/b:/b:ro,Z', '/c:/c:cached']",
+    ] {
+        assert_eq!(web(line).unwrap().warnings, [""; 0], "{line}");
+    }
+}
+
+#[test]
+fn a_restart_condition_may_have_the_words_of_restart() {
+    for (word, meaning) in [("always", "any"), ("unless-stopped", "any"), ("'no'", "none")] {
+        let deploy = web_key(&format!("deploy: {{restart_policy: {{condition: {word}}}}}"));
+        assert_eq!(deploy["restart_policy"]["condition"], meaning);
+    }
+}
+
+#[test]
+fn a_variable_without_a_value_is_still_unset_in_the_cluster() {
+    let project = web("environment: [GONE, FROM_DOT_ENV, EMPTY=]").unwrap();
+    let (document, parts) = super::public::split(&project, &[]);
+    let joined = super::public::join(&document, &parts).unwrap();
+    assert_eq!(joined.services["web"].unset_variables, ["GONE"]);
 }
 
 #[test]

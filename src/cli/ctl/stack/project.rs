@@ -24,6 +24,7 @@ use crate::model::stack::kind::StackSpec;
 use crate::object::Value;
 use crate::object::schema::encode;
 use crate::stdx::encoding::duration;
+use crate::stdx::os::selinux;
 
 /// The flags that determine the manifests.
 #[derive(Args, Debug)]
@@ -91,6 +92,7 @@ impl ProjectFlags {
             project_directory: self.project_directory.clone(),
             env_files: self.env_file.clone(),
             profiles: self.profile.clone(),
+            services: Vec::new(),
             environment: std::env::vars_os().filter_map(text).collect(),
         };
         project::load(&options, disk, stored)
@@ -119,6 +121,7 @@ impl ProjectFlags {
         };
         let routes = Routes::collect(project, &request, deployed, &read);
         warnings.print(&project.warnings);
+        warnings.print(selinux_warning(project).as_slice());
 
         let routes = routes?;
         warnings.print(&routes.warnings);
@@ -172,6 +175,16 @@ impl ProjectFlags {
         let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
         output::print_data(&documents.join("---\n"))
     }
+}
+
+/// `:z` and `:Z` make a difference only on a host with SELinux, so one warning there covers all mounts.
+fn selinux_warning(project: &Project) -> Option<String> {
+    let mut mounts = project.services.values().flat_map(|service| &service.volumes);
+    let is_asked_for = mounts.any(|mount| mount.kind == "bind" && mount.bind.selinux.is_some());
+
+    let text = "the node does not relabel a bind for :z or :Z; if a service cannot open its files, \
+                run `chcon -R -t container_file_t DIRECTORY`";
+    (is_asked_for && selinux::is_enabled()).then(|| text.to_owned())
 }
 
 /// This comes after the progress of a deployment, where the user looks for the sites.

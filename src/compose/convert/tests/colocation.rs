@@ -157,3 +157,40 @@ fn a_malformed_object_of_the_cluster_is_named() {
     let error = try_convert(&with_bind(""), &inputs).err().unwrap();
     assert_eq!(error, "cannot decode the PersistentVolumeClaim \"db\"");
 }
+
+#[test]
+fn a_port_on_the_address_of_one_host_keeps_its_service_there() {
+    let with_port = |address: &str| {
+        format!("services: {{web: {{image: x, ports: ['{address}:3000:80'], volumes: [/cache]}}}}")
+    };
+    let mut cluster = two_nodes();
+    cluster.nodes[0]["status"] =
+        json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.7"}]});
+    assert_eq!(node_of(&convert_on(cluster, &with_port("192.0.2.7")), "web"), Some("away"));
+
+    let loopback = with_port("127.0.0.1");
+    assert_eq!(node_of(&convert_on(two_nodes(), &loopback), "web"), Some("here"));
+    assert_eq!(node_of(&convert_on(two_nodes(), &with_port("0.0.0.0")), "web"), None);
+
+    // The data wins.
+    let claim =
+        json!({"metadata": {"name": "anonymous.web", "annotations": {SELECTED_NODE: "away"}}});
+    let manifests = convert_on(Cluster { claims: vec![claim], ..two_nodes() }, &loopback);
+    assert_eq!(node_of(&manifests, "web"), None);
+    assert!(manifests.warnings[0].ends_with("the port on 127.0.0.1 opens only on away"));
+}
+
+#[test]
+fn a_service_runs_beside_the_one_whose_volumes_it_takes() {
+    let text = "services: {app: {image: x}, web: {image: x, volumes_from: ['app:ro']}}";
+    let claim =
+        json!({"metadata": {"name": "anonymous.app", "annotations": {SELECTED_NODE: "away"}}});
+    let manifests = convert_on(Cluster { claims: vec![claim], ..two_nodes() }, text);
+    assert_eq!(["app", "web"].map(|name| node_of(&manifests, name)), [Some("away"); 2]);
+
+    let pod = &find(&manifests, "Deployment", "web")["spec"]["template"];
+    assert_eq!(
+        pod["metadata"]["annotations"][crate::object::stack::VOLUMES_FROM],
+        r#"[{"readOnly":true,"required":true,"service":"app"}]"#
+    );
+}

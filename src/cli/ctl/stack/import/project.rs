@@ -85,6 +85,17 @@ async fn present_claims(stack: &Stack<'_>) -> Result<BTreeMap<String, Persistent
     Ok(finished.map(|claim| (claim.name().to_owned(), claim)).collect())
 }
 
+/// Returns the volumes of the services in `volumes_from`, which are imported with those services.
+fn borrowed_volumes<'a>(
+    service: &Service,
+    replicas: &BTreeMap<(&str, &str), &'a Container>,
+) -> BTreeSet<&'a String> {
+    let lends = |name: &str| service.lenders.iter().any(|lender| lender.service == name);
+    let lenders = replicas.iter().filter(|((name, _), _)| lends(name));
+    let mounts = lenders.flat_map(|(_, &container)| &container.mounts);
+    mounts.filter_map(|mount| mount.name.as_ref()).collect()
+}
+
 /// Docker gives an anonymous volume 64 hexadecimal digits as its name.
 fn is_anonymous(volume: &str) -> bool {
     volume.len() == 64 && volume.bytes().all(|digit| digit.is_ascii_hexdigit())
@@ -118,8 +129,10 @@ impl Leftovers {
         }
 
         let mut counts = BTreeMap::<&str, usize>::new();
-        for ((name, _), container) in containers.replicas() {
+        let replicas = containers.replicas();
+        for (&(name, _), &container) in &replicas {
             let Some(service) = project.services.get(name) else { continue };
+            let borrowed = borrowed_volumes(service, &replicas);
             let number = counts.entry(name).and_modify(|count| *count += 1).or_insert(1);
             let own_claim = numbered(&anonymous_name(&label_value(name)), *number);
 
@@ -127,6 +140,10 @@ impl Leftovers {
                 let Some(volume) = mount.name.clone().filter(|name| is_anonymous(name)) else {
                     continue;
                 };
+                if borrowed.contains(&volume) {
+                    continue;
+                }
+
                 let below = below_named_volume(service, container, &mount.destination)
                     .filter(|_it| *number == 1);
                 let below =

@@ -1,16 +1,21 @@
 //! Builds the images of services with the `docker` command, which knows `.dockerignore`, BuildKit and the
 //! user's logins.
 
-use std::collections::BTreeSet;
+mod command;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
+use self::command::{Builder, Invocation};
 use crate::cli::ctl::images;
+use crate::cli::ctl::output::notice;
 use crate::cli::ctl::temp_dir::TempDir;
-use crate::compose::project::model::{Build, Service};
+use crate::compose::project::builds::{Build, BuildInputs};
+use crate::compose::project::model::{Pairs, Service};
 use crate::model::stack::images::{BUILD_TAG, familiar_name, repository_of_build};
 use crate::stdx::ids;
 
@@ -24,32 +29,93 @@ pub(super) async fn build(
     build: &Build,
     node_platform: Option<&str>,
 ) -> Result<String> {
-    let dir = TempDir::new("clusterd-build")?;
-    let inline = build.dockerfile_inline.as_ref().map(|text| dir.write("Dockerfile", text));
-    let mut arguments = arguments(image, service, build, inline.transpose()?.as_deref());
+    let mut builds = Builds { inputs: &build.inputs, node_platform, bases: BTreeMap::new() };
+    let built = builds.run(repository(image), Some(image), service, build).await;
 
-    // Another build may take `image` at any moment. The ID from `--iidfile` is of no use either, because
-    // Docker's containerd store does not know it.
-    let own_name = format!("{}:building-{}", repository(image), ids::suffix(10));
-    arguments.insert(1, format!("--tag={own_name}"));
-
-    let environment: &[_] =
-        if must_ask_for_buildkit(build).await { &[("DOCKER_BUILDKIT", "1")] } else { &[] };
-    match foreign_platform(service, node_platform, default_platform().await.as_deref()) {
-        Some(platform) => {
-            arguments.insert(1, format!("--platform={platform}"));
-            docker(&arguments, environment)
-                .await
-                .with_context(|| advice_for_foreign_build(platform))?;
+    // The cache keeps the layers of the bases, so the next build that uses them is quick.
+    for name in builds.bases.values() {
+        if let Err(error) = images::docker(&["rmi", "--", name]).await {
+            tracing::debug!("failed to remove the base of a build: {error:#}");
         }
-        None => docker(&arguments, environment).await?,
     }
+    let own_name = built?;
 
     let id = images::docker(&["image", "inspect", "--format={{.Id}}", "--", &own_name]).await?;
     let unique = name_with_id(image, &id);
     images::docker(&["tag", "--", &own_name, &unique]).await?;
     images::docker(&["rmi", "--", &own_name]).await?;
     Ok(unique)
+}
+
+/// The build of one service, and those of the services whose images it uses.
+struct Builds<'a> {
+    inputs: &'a BuildInputs,
+    node_platform: Option<&'a str>,
+    /// The temporary name of each base that has been built, by its service.
+    bases: BTreeMap<&'a str, String>,
+}
+
+impl<'a> Builds<'a> {
+    /// Builds an image after its bases, and returns a temporary name for it in `repository`.
+    async fn run(
+        &mut self,
+        repository: &str,
+        image: Option<&str>,
+        service: &Service,
+        build: &'a Build,
+    ) -> Result<String> {
+        for name in build.bases() {
+            let base =
+                self.inputs.bases.get(name).and_then(|base| Some((base, base.build.as_ref()?)));
+            let (base, definition) = base.with_context(|| format!("{name} has no `build`"))?;
+            if !self.bases.contains_key(name) {
+                let built = Box::pin(self.run(repository, None, base, definition)).await;
+                self.bases.insert(name, built.with_context(|| format!("cannot build {name}"))?);
+            }
+        }
+
+        let asks_for_buildkit = must_ask_for_buildkit(build).await;
+        let builder = Builder::find(asks_for_buildkit).await;
+        let mut invocation = Invocation::new(build, self.inputs, &self.bases, builder)?;
+        if asks_for_buildkit {
+            invocation.environment.insert("DOCKER_BUILDKIT".to_owned(), "1".to_owned());
+        }
+
+        let dir = TempDir::new("clusterd-build")?;
+        if let Some(text) = &build.dockerfile_inline {
+            invocation.add("file", &dir.write("Dockerfile", text)?.display().to_string());
+        }
+
+        // Another build may take `image` at any moment. The ID from `--iidfile` is of no use either, because
+        // Docker's containerd store does not know it.
+        let own_name = format!("{repository}:building-{}", ids::suffix(10));
+        invocation.add("tag", &own_name);
+        if let Some(image) = image {
+            invocation.add("tag", image);
+            build.tags.iter().for_each(|tag| invocation.add("tag", tag));
+        }
+
+        let foreign =
+            foreign_platform(service, self.node_platform, default_platform().await.as_deref());
+        if let Some(platform) = service.platform.as_deref().or(foreign) {
+            invocation.add("platform", platform);
+        }
+        if let Some(platform) = service.platform.as_deref().or(self.node_platform)
+            && build.platforms.iter().any(|wanted| !wanted.starts_with(platform))
+        {
+            invocation.warnings.push(format!("platforms: the image is built only for {platform}"));
+        }
+        invocation.warnings.iter().for_each(|warning| notice!("Warning: build.{warning}"));
+
+        let context = vec!["--".to_owned(), build.context.clone()];
+        let arguments = [vec!["build".to_owned()], invocation.options, context].concat();
+        let built = docker(&arguments, &invocation.environment).await;
+        match foreign {
+            Some(platform) => built.with_context(|| advice_for_foreign_build(platform))?,
+            None => built?,
+        }
+        Ok(own_name)
+    }
 }
 
 /// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
@@ -131,38 +197,7 @@ fn advice_for_foreign_build(platform: &str) -> String {
 }
 
 pub(super) async fn push(image: &str) -> Result<()> {
-    docker(&["push", "--", image].map(str::to_owned), &[]).await
-}
-
-fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path>) -> Vec<String> {
-    let mut arguments = vec!["build".to_owned(), format!("--tag={image}")];
-
-    let context = Path::new(&build.context);
-    // Docker finds the file of a remote context in it, and that of a local one in the working directory.
-    let dockerfile = build.dockerfile.as_ref().map(|file| match context.is_absolute() {
-        true => context.join(file).display().to_string(),
-        false => file.clone(),
-    });
-    let dockerfile = inline.map(|file| file.display().to_string()).or(dockerfile);
-
-    let options = [
-        ("file", &dockerfile),
-        ("target", &build.target),
-        ("network", &build.network),
-        ("platform", &service.platform),
-    ];
-    for (flag, value) in options {
-        arguments.extend(value.iter().map(|value| format!("--{flag}={value}")));
-    }
-
-    for (flag, pairs) in [("build-arg", &build.args), ("label", &build.labels)] {
-        arguments.extend(pairs.iter().map(|(key, value)| format!("--{flag}={key}={value}")));
-    }
-
-    arguments.extend(build.no_cache.then(|| "--no-cache".to_owned()));
-    arguments.extend(build.pull.then(|| "--pull".to_owned()));
-    arguments.extend(["--".to_owned(), build.context.clone()]);
-    arguments
+    docker(&["push", "--", image].map(str::to_owned), &Pairs::new()).await
 }
 
 fn repository(image: &str) -> &str {
@@ -175,11 +210,11 @@ fn name_with_id(image: &str, id: &str) -> String {
     format!("{}{BUILD_TAG}{short}", repository(image))
 }
 
-async fn docker(arguments: &[String], environment: &[(&str, &str)]) -> Result<()> {
+async fn docker(arguments: &[String], environment: &Pairs) -> Result<()> {
     let mut command = Command::new("docker");
     // An attestation holds the time of the build, and would give an unchanged image a new ID.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdin(Stdio::null());
-    command.envs(environment.iter().copied());
+    command.envs(environment);
 
     let status = command.status().await.context(
         "cannot run docker: install it, or build the images elsewhere and pass --no-build",
@@ -213,17 +248,5 @@ mod tests {
         assert_eq!(foreign_platform(&services["web"], arm, arm), None);
         assert_eq!(foreign_platform(&services["web"], None, amd), None);
         assert_eq!(foreign_platform(&services["own"], arm, amd), None);
-    }
-
-    #[test]
-    fn the_dockerfile_is_relative_to_the_context() {
-        let text =
-            "services: {web: {build: {context: app, dockerfile: D, target: t, args: [A=1]}}}";
-        let project = crate::compose::project::from_text(text).unwrap();
-        let service = &project.services["web"];
-        assert_eq!(
-            arguments("app-web", service, service.build.as_ref().unwrap(), None).join(" "),
-            "build --tag=app-web --file=/project/app/D --target=t --build-arg=A=1 -- /project/app"
-        );
     }
 }
