@@ -55,11 +55,8 @@ pub(super) fn protected_rule(labels: &Settings) -> Option<Rule> {
 /// Returns the names and labels of the segments that have a rule. The service's own labels are their
 /// defaults.
 fn segments(service: &str, labels: &Settings) -> Vec<(String, Settings)> {
-    let mut shared = Settings::default();
-    let is_shared = |key: &str| key.starts_with("frontend.") || ["port", "protocol"].contains(&key);
-    for (key, value) in labels.entries().filter(|(key, _)| is_shared(key)) {
-        shared.set(key, value);
-    }
+    let shared =
+        labels.only(|key| key.starts_with("frontend.") || ["port", "protocol"].contains(&key));
 
     let mut found = Vec::new();
     for name in labels.names() {
@@ -89,7 +86,10 @@ impl Segment<'_> {
     fn translate(mut self) -> Result<(), String> {
         let given = std::mem::take(&mut self.given);
         for (key, value) in given.entries() {
-            self.translate_label(key, value)?;
+            if !SKIPPED.iter().any(|skipped| key.starts_with(skipped)) {
+                self.translate_label(key, value)?;
+                given.get(key);
+            }
         }
         // The path is rewritten last, after access control and redirects.
         self.translate_rule(given.get("frontend.rule").unwrap_or_default())?;
@@ -120,7 +120,6 @@ impl Segment<'_> {
             "frontend.redirect.replacement" => {
                 self.add("redirect", "redirectregex.replacement", value)
             }
-            _ if SKIPPED.iter().any(|skipped| key.starts_with(skipped)) => {}
             _ => {
                 if let Some(field) = key.strip_prefix("frontend.auth.basic.") {
                     self.add("auth", &format!("basicauth.{field}"), value);

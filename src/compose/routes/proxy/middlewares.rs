@@ -1,6 +1,6 @@
 //! Turns the middlewares that a router names into the settings of Middleware objects.
 //!
-//! A middleware that only tunes Traefik, such as `compress`, is skipped. Any type or field that is not listed
+//! A middleware that only tunes Traefik, such as `retry`, is skipped. Any type or field that is not listed
 //! here may be access control, so it refuses the route.
 
 use std::collections::BTreeSet;
@@ -18,8 +18,7 @@ use crate::object::{Value, meta};
 /// The most middlewares of one route. The ingress allows no more, and the limit also ends a chain that names
 /// itself.
 const MIDDLEWARES_MAX: usize = 32;
-const TUNING_ONLY: [&str; 6] =
-    ["circuitbreaker", "compress", "contenttype", "errors", "grpcweb", "retry"];
+const TUNING_ONLY: [&str; 5] = ["circuitbreaker", "contenttype", "errors", "grpcweb", "retry"];
 
 #[derive(Clone, Copy)]
 enum Shape {
@@ -186,7 +185,10 @@ impl Definitions<'_> {
                         false => format!("{it}{provider}"),
                     }));
                 }
+                // The ingress compresses the text of every site.
+                ["compress"] => _ = definition.get("compress"),
                 [kind] if TUNING_ONLY.contains(&kind) => {
+                    definition.accept_all();
                     let warning =
                         format!("the middleware {name} is skipped: the ingress has no {kind}");
                     if !routes.warnings.contains(&warning) {
@@ -234,7 +236,10 @@ impl Definitions<'_> {
 
         let mut settings = json!({});
         for (key, value) in given.entries() {
-            set_field(&mut settings, known, key, value)?;
+            if let Some(field) = convert_field(known, key, value)? {
+                meta::set(&mut settings, &field.path, field.value);
+                given.get(key);
+            }
         }
 
         let mut middleware =
@@ -291,12 +296,18 @@ impl Definitions<'_> {
     }
 }
 
-fn set_field(
-    settings: &mut Value,
+/// A field of a Middleware object.
+struct Field<'a> {
+    path: Vec<&'a str>,
+    value: Value,
+}
+
+/// Returns `None` for a setting that is left out.
+fn convert_field<'a>(
     known: &MiddlewareType,
-    key: &str,
+    key: &'a str,
     value: &str,
-) -> Result<(), String> {
+) -> Result<Option<Field<'a>>, String> {
     // Traefik 2.0 had this name for the list.
     let key = if key == "accesscontrolalloworigin" { "accesscontrolalloworiginlist" } else { key };
     let (section, header) = key.split_once('.').unwrap_or((key, ""));
@@ -310,8 +321,8 @@ fn set_field(
 
     let mut path = Vec::from_iter(name.split('.'));
     let value = match shape {
-        Shape::Skipped => return Ok(()),
-        Shape::Headers if header.is_empty() => return Ok(()),
+        Shape::Skipped => return Ok(None),
+        Shape::Headers if header.is_empty() => return Ok(None),
         Shape::Headers => {
             path.push(header);
             json!(value)
@@ -324,6 +335,5 @@ fn set_field(
             json!(number.map_err(|_| format!("has the {name} {value:?}, which is not a number"))?)
         }
     };
-    meta::set(settings, &path, value);
-    Ok(())
+    Ok(Some(Field { path, value }))
 }

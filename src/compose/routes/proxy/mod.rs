@@ -16,6 +16,7 @@
 //! | `nginx` | the variables of nginx-proxy, as labels of Traefik |
 //! | `middlewares` | the middlewares that a router names |
 //! | `rule` | the host names and the path in a router's rule |
+//! | `unused` | warns about every setting that nothing has used |
 
 mod files;
 mod legacy;
@@ -27,6 +28,7 @@ mod server;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod unused;
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,7 @@ use super::routers::Labels;
 use super::rule::Rule;
 use super::server::Server;
 use super::settings::Settings;
-use super::{LocalFile, ProxyRoutes, ReadFiles, program, read_mounted};
+use super::{COMPANIONS, LocalFile, ProxyRoutes, ReadFiles, program, read_mounted, unused};
 use crate::compose::project::model::{Project, Service};
 use crate::compose::routes::ports::is_any_address;
 
@@ -34,6 +34,26 @@ const ACCESS_DIRECTIVES: [&str; 8] = [
     "limit_except",
     "ssl_verify_client",
 ];
+/// The starts of the names of those variables and labels of an application that are meant for the proxy.
+const SETTING_STARTS: [&str; 14] = [
+    "acme_",
+    "acmesh_",
+    "cert_name",
+    "com.github.nginx-proxy.",
+    "enable_http_on_missing_cert",
+    "external_http",
+    "hsts",
+    "https_method",
+    "letsencrypt_",
+    "network_access",
+    "server_tokens",
+    "ssl_policy",
+    "virtual_",
+    "zerossl_",
+];
+/// The variables that only connect the proxy, its companions and Docker.
+const PLUMBING: [&str; 4] =
+    ["docker_host", "nginx_docker_gen_container", "nginx_proxy_container", "tz"];
 /// The clients that `NETWORK_ACCESS=internal` admits.
 const PRIVATE_RANGES: &str = "127.0.0.0/8,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7";
 
@@ -45,11 +65,56 @@ pub(super) fn is_proxy(service: &Service) -> bool {
 }
 
 pub(super) fn has_variables(service: &Service) -> bool {
-    variable(service, HOSTS).or(variable(service, "VIRTUAL_HOST_MULTIPORTS")).is_some()
+    let is_set = |name| service.environment.get(name).is_some_and(|value| !value.trim().is_empty());
+    is_set(HOSTS) || is_set("VIRTUAL_HOST_MULTIPORTS")
 }
 
-fn variable<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
-    service.environment.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
+fn variable<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
+    settings.get(&name.to_lowercase())
+}
+
+/// Returns the variables and labels that an application has for the proxy.
+fn settings_of(service: &Service) -> Settings {
+    let variables =
+        service.environment.iter().filter(|(name, _)| !name.contains(char::is_lowercase));
+    let mut all = Settings::default();
+    for (name, value) in variables.chain(service.labels.iter().filter(|(key, _)| key.contains('.')))
+    {
+        all.set(name, value);
+    }
+    all.only(|key| SETTING_STARTS.iter().any(|start| key.starts_with(start)))
+}
+
+/// Returns the variables of the proxy or of a companion, and the files of the project that it mounts. None of
+/// them is converted, apart from the passwords.
+fn own_settings(project: &Project, service: &Service, read: ReadFiles) -> Settings {
+    let mut all = Settings::default();
+    for (name, value) in &service.environment {
+        all.set(name, value);
+    }
+    PLUMBING.iter().for_each(|name| all.accept(name));
+
+    let binds = service.volumes.iter().filter(|mount| mount.kind == "bind");
+    let data = service.secrets.iter().chain(&service.configs).map(|mount| &mount.target);
+    for target in binds.map(|mount| &mount.target).chain(data) {
+        let is_replaced = target.ends_with(".sock") || target.starts_with("/etc/acme.sh");
+        if is_replaced || target.starts_with(PASSWORD_DIRECTORY) || target == "/etc/localtime" {
+            continue;
+        }
+
+        // Only these directories have been read, and each file in them is a setting of its own.
+        let has_settings = CONFIGURATION_PATHS.contains(&target.trim_end_matches('/'));
+        let files = if has_settings { read_mounted(project, service, target, read) } else { None };
+        match files {
+            Some(Ok(files)) if !target.ends_with(".conf") => {
+                for file in files.iter().filter(|file| !file.text.trim().is_empty()) {
+                    all.set(&format!("{}/{}", target.trim_end_matches('/'), file.name), "file");
+                }
+            }
+            _ => all.set(target, "file"),
+        }
+    }
+    all
 }
 
 /// What the proxy's own service adds to the routes.
@@ -70,20 +135,30 @@ pub(super) fn add(project: &Project, read: ReadFiles, routes: &mut ProxyRoutes) 
     let proxy = proxy_service.map_or(Ok(Proxy::default()), |it| Proxy::of(project, it, read));
 
     let mut labels = BTreeMap::new();
-    for (name, service) in project.services.iter().filter(|(_, service)| has_variables(service)) {
-        if routes.left_out.contains(name) {
+    let mut sources = Vec::new();
+    for (name, service) in &project.services {
+        if is_proxy(service) || COMPANIONS.contains(&program(service)) {
+            let own = own_settings(project, service, read);
+            routes.warnings.extend(unused::describe(name, &[&own]));
+        }
+        if !has_variables(service) || routes.left_out.contains(name) {
             continue;
         }
 
-        match proxy.as_ref().map_err(String::clone).and_then(|proxy| proxy.translate(name, service))
+        let given = settings_of(service);
+        match proxy.as_ref().map_err(String::clone).and_then(|proxy| proxy.translate(name, &given))
         {
-            Ok(own) => drop(labels.insert(name.as_str(), own)),
+            Ok(own) => {
+                labels.insert(name.as_str(), own);
+                sources.push(given);
+            }
             Err(reason) => {
-                let hosts = matcher("Host", variable(service, HOSTS).unwrap_or_default());
+                let hosts = matcher("Host", variable(&given, HOSTS).unwrap_or_default());
                 routes.refuse(name, name, reason, Some(Rule::parse(&hosts)));
             }
         }
     }
+    routes.warnings.extend(unused::describe("nginx-proxy", &Vec::from_iter(&sources)));
 
     if proxy_service.is_none() && !labels.is_empty() {
         routes.unread.push("nginx-proxy's service is not in this project".to_owned());
@@ -129,12 +204,12 @@ impl Proxy {
     }
 
     /// Returns the labels for the routes of a service.
-    fn translate(&self, name: &str, service: &Service) -> Result<Settings, String> {
-        let protocol = variable(service, "VIRTUAL_PROTO").unwrap_or("http");
+    fn translate(&self, name: &str, given: &Settings) -> Result<Settings, String> {
+        let protocol = variable(given, "VIRTUAL_PROTO").unwrap_or("http");
         if !["http", "https"].contains(&protocol) {
             return Err(format!("the ingress does not speak VIRTUAL_PROTO={protocol}"));
         }
-        if variable(service, "VIRTUAL_HOST_MULTIPORTS").is_some() {
+        if variable(given, "VIRTUAL_HOST_MULTIPORTS").is_some() {
             return Err(
                 "VIRTUAL_HOST_MULTIPORTS is not converted; use --host for each port".to_owned()
             );
@@ -144,13 +219,12 @@ impl Proxy {
         let mut labels = Settings::default();
         let backend = format!("http.services.{name}.loadbalancer.server");
         labels.set(&format!("{backend}.scheme"), protocol);
-        labels
-            .set(&format!("{backend}.port"), variable(service, "VIRTUAL_PORT").unwrap_or_default());
+        labels.set(&format!("{backend}.port"), variable(given, "VIRTUAL_PORT").unwrap_or_default());
 
-        let hosts = variable(service, HOSTS).unwrap_or_default().split(',').map(str::trim);
+        let hosts = variable(given, HOSTS).unwrap_or_default().split(',').map(str::trim);
         for (number, host) in (1..).zip(hosts.filter(|host| !host.is_empty())) {
             let router = if number == 1 { name.clone() } else { format!("{name}-{number}") };
-            self.add_router(&router, host, service, &mut labels)?;
+            self.add_router(&router, host, given, &mut labels)?;
         }
         Ok(labels)
     }
@@ -159,13 +233,13 @@ impl Proxy {
         &self,
         router: &str,
         host: &str,
-        service: &Service,
+        given: &Settings,
         labels: &mut Settings,
     ) -> Result<(), String> {
         if host.contains(['*', '~']) {
             return Err(format!("{HOSTS} has the pattern {host}; list the names instead"));
         }
-        let path = variable(service, "VIRTUAL_PATH").unwrap_or("/");
+        let path = variable(given, "VIRTUAL_PATH").unwrap_or("/");
         if !path.starts_with('/') || path.contains([',', '`']) {
             return Err(format!("VIRTUAL_PATH={path} is not a plain path"));
         }
@@ -175,7 +249,7 @@ impl Proxy {
             labels.set(&format!("http.middlewares.{router}-{purpose}.{key}"), value);
             middlewares.push(format!("{router}-{purpose}"));
         };
-        if variable(service, "NETWORK_ACCESS") == Some("internal") {
+        if variable(given, "NETWORK_ACCESS") == Some("internal") {
             add("allow", "ipallowlist.sourcerange", PRIVATE_RANGES);
         }
         // The file of a path is named after the host and a hash of that path.
@@ -186,7 +260,7 @@ impl Proxy {
         {
             add("auth", "basicauth.users", &format!("{}\n", file.text));
         }
-        if let Some(destination) = variable(service, "VIRTUAL_DEST") {
+        if let Some(destination) = variable(given, "VIRTUAL_DEST") {
             add("strip", "stripprefix.prefixes", path.trim_end_matches('/'));
             if destination != "/" {
                 add("prefix", "addprefix.prefix", destination.trim_end_matches('/'));
@@ -201,16 +275,18 @@ impl Proxy {
             |key: &str, value: &str| labels.set(&format!("http.routers.{router}.{key}"), value);
         set("rule", &rule);
         set("middlewares", &middlewares.join(","));
-        set("entrypoints", self.entry_points(service));
+        set("entrypoints", self.entry_points(given));
         Ok(())
     }
 
-    fn entry_points(&self, service: &Service) -> &'static str {
-        let asks_for_certificate = ["LETSENCRYPT_HOST", "ACME_HOST", "CERT_NAME"]
-            .iter()
-            .any(|it| variable(service, it).is_some());
+    fn entry_points(&self, given: &Settings) -> &'static str {
+        let names = ["LETSENCRYPT_HOST", "ACME_HOST", "CERT_NAME"];
+        let asks_for_certificate =
+            names.map(|name| variable(given, name)).iter().any(Option::is_some);
+        // The site gets a new certificate, and not the named one.
+        given.reject("cert_name");
 
-        match variable(service, "HTTPS_METHOD") {
+        match variable(given, "HTTPS_METHOD") {
             Some("nohttps") => "web",
             _ if !asks_for_certificate && !self.has_certificates => "web",
             Some("noredirect") => "web,websecure",

@@ -10,7 +10,7 @@ use super::middlewares::Definitions;
 use super::rule::Rule;
 use super::server::{EntryPoint, Server};
 use super::settings::Settings;
-use super::{ProxyRoutes, ReadFiles, Router, legacy, read_mounted};
+use super::{ProxyRoutes, ReadFiles, Router, legacy, read_mounted, unused};
 use crate::compose::project::model::{Project, Service};
 use crate::compose::routes::Backend;
 use crate::object::Value;
@@ -81,12 +81,23 @@ pub(super) fn add(project: &Project, read: ReadFiles, routes: &mut ProxyRoutes) 
         Some(files.into_iter().next()?.text)
     };
     let count_before = routes.routers.len();
-    Labels::new(project, &server, labels, &read_file).add_routers(routes);
+    let labels = Labels::new(project, &server, labels, &read_file);
+    labels.add_routers(routes);
 
     if routes.routers.len() > count_before {
         refuse_routers_of_files(&server, routes);
         routes.unread.extend(server.what_was_not_read());
     }
+
+    server.accept_replaced_settings();
+    for own in labels.by_service.values() {
+        for key in ["enable", "docker.network", "swarm.network"] {
+            own.accept(key);
+        }
+    }
+    let mut sources = vec![&server.settings, &server.files];
+    sources.extend(labels.by_service.values());
+    routes.warnings.extend(unused::describe("Traefik", &sources));
 }
 
 /// Fails if Traefik ignored the labels of a service.
@@ -137,6 +148,7 @@ fn refuse_routers_of_files(server: &Server, routes: &mut ProxyRoutes) {
         let is_open = !middlewares.is_empty() && middlewares.iter().all(admits_all);
 
         let protected = (is_protected(&router) && !is_open).then_some(rule);
+        router.accept_all();
         routes.refuse("Traefik", name, "it is in a file, and not in a label".to_owned(), protected);
     }
 }
@@ -214,6 +226,7 @@ impl<'a> Labels<'a> {
                     let reason =
                         format!("it is a {protocol} router; publish its port with `ports`");
                     routes.refuse(service, name, reason, None);
+                    labels.accept(protocol);
                 }
             }
 
@@ -249,8 +262,9 @@ impl<'a> Labels<'a> {
             let backend = router.get("service").and_then(|it| self.owner_of_backend(service, it));
             match backend.filter(|(owner, _)| *owner != service) {
                 Some(_) => self.add_router(service, name, &router, false, routes),
-                None if self.is_redirect_of_all(&router) => {}
+                None if self.is_redirect_of_all(&router) => router.accept_all(),
                 None => {
+                    router.accept_all();
                     let rule = Rule::parse(router.get("rule").unwrap_or_default());
                     let reason = "it belongs to Traefik itself".to_owned();
                     routes.refuse(service, name, reason, is_protected(&router).then_some(rule));
@@ -281,13 +295,17 @@ impl<'a> Labels<'a> {
         routes: &mut ProxyRoutes,
     ) {
         if self.is_redirect_of_all(settings) {
-            return;
+            return settings.accept_all();
         }
+        // Each host name gets a certificate, and the syntax shows in the rule.
+        settings.accept("tls.certresolver");
+        settings.accept("rulesyntax");
 
         let rule = Rule::parse(settings.get("rule").unwrap_or_default());
         match self.convert(service, name, settings, &rule, redirects_all, routes) {
             Ok(routers) => routes.routers.extend(routers),
             Err(Fault { reason, may_leak }) => {
+                settings.accept_all();
                 let entry_points = self.entry_points(settings).unwrap_or_default();
                 let protected = (may_leak && is_protected(settings)).then_some(rule);
                 let refusal = routes.refuse(service, name, reason, protected);

@@ -20,6 +20,9 @@ const CONFIG_FILES: [&str; 6] = [
     "/traefik.yaml",
     "/traefik.toml",
 ];
+/// The settings that only tell Traefik how to find containers. The cluster knows its own.
+const DISCOVERY_KEYS: [&str; 6] =
+    ["endpoint", "exposedbydefault", "network", "refreshseconds", "swarmmode", "watch"];
 const HTTP_NAMES: [&str; 5] = ["web", "http", "insecure", "web-insecure", "webinsecure"];
 const HTTPS_NAMES: [&str; 7] =
     ["websecure", "https", "web-secure", "web_secure", "websecured", "web-secured", "secure"];
@@ -173,6 +176,35 @@ impl<'a> Server<'a> {
             settings.extend(self.settings.below(section));
         }
         settings
+    }
+
+    /// Marks the settings whose work the cluster does anyway. Call it after all routers have been converted.
+    pub(super) fn accept_replaced_settings(&self) {
+        for provider in ["docker", "providers.docker", "providers.swarm"] {
+            self.settings.get(provider);
+            DISCOVERY_KEYS
+                .iter()
+                .for_each(|key| self.settings.accept(&format!("{provider}.{key}")));
+        }
+
+        let resolvers = self.settings.below("certificatesresolvers");
+        for name in resolvers.names() {
+            for key in ["httpchallenge", "storage", "tlschallenge"] {
+                resolvers.accept(&format!("{name}.acme.{key}"));
+            }
+        }
+
+        let entry_points = self.settings.below("entrypoints");
+        for name in entry_points.names() {
+            let own = entry_points.below(name);
+            if self.entry_point(name).is_err() {
+                own.reject("address");
+                continue;
+            }
+            for key in ["asdefault", "http.redirections", "http.tls.certresolver", "redirect"] {
+                own.accept(key);
+            }
+        }
     }
 
     /// Whether Traefik is known to read no labels.

@@ -1,8 +1,13 @@
 //! Traefik's settings as flat keys in lower case, such as `http.routers.web.rule`.
 //!
 //! Traefik takes the same settings as labels, flags, variables, YAML and TOML, and ignores the case of keys.
+//!
+//! Reading a value marks it as used, also in the settings that it was copied from. Whatever stays unmarked gets a
+//! warning, so nothing is dropped in silence.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use super::LocalFile;
 use crate::object::Value;
@@ -11,7 +16,21 @@ use crate::object::Value;
 const ITEM_END: char = '\n';
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Settings(BTreeMap<String, String>);
+pub(super) struct Settings(BTreeMap<String, Rc<Entry>>);
+
+#[derive(Debug)]
+struct Entry {
+    /// The whole key, as the user has written it.
+    written: String,
+    value: String,
+    is_used: Cell<bool>,
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.value == other.value
+    }
+}
 
 /// A configuration file is neither YAML nor TOML as Traefik's examples write it.
 #[derive(Debug, thiserror::Error)]
@@ -23,17 +42,62 @@ pub(super) struct SyntaxError {
 
 impl Settings {
     pub(super) fn set(&mut self, key: &str, value: impl Into<String>) {
-        self.0.insert(key.trim().to_lowercase(), value.into());
+        let written = key.trim().to_owned();
+        let entry = Entry { written, value: value.into(), is_used: Cell::new(false) };
+        self.0.insert(entry.written.to_lowercase(), Rc::new(entry));
+    }
+
+    fn read(&self, key: &str) -> Option<&str> {
+        let entry = self.0.get(key)?;
+        entry.is_used.set(true);
+        Some(&entry.value)
     }
 
     /// Returns a value that is not empty.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+        self.read(key).map(str::trim).filter(|value| !value.is_empty())
     }
 
     /// Returns the items of a list.
     pub(super) fn list(&self, key: &str) -> Vec<&str> {
-        self.0.get(key).map(|value| split_list(value)).unwrap_or_default()
+        self.read(key).map(split_list).unwrap_or_default()
+    }
+
+    /// Marks a key and all below it as used. That is for a setting whose work the cluster does anyway, or
+    /// which another message reports.
+    pub(super) fn accept(&self, key: &str) {
+        self.read(key);
+        self.below(key).accept_all();
+    }
+
+    pub(super) fn accept_all(&self) {
+        self.0.values().for_each(|entry| entry.is_used.set(true));
+    }
+
+    /// Marks a key as unused, although it has been read.
+    pub(super) fn reject(&self, key: &str) {
+        if let Some(entry) = self.0.get(key) {
+            entry.is_used.set(false);
+        }
+    }
+
+    pub(super) fn used_keys(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, entry)| entry.is_used.get()).map(|(key, _)| key.as_str())
+    }
+
+    /// Returns the unused keys, in lower case and as they were written. The heading of a section is no setting.
+    pub(super) fn unused(&self) -> impl Iterator<Item = (&str, &str)> {
+        let unused = self.0.iter().filter(|(key, entry)| {
+            !entry.is_used.get() && (!entry.value.is_empty() || self.below(key).is_empty())
+        });
+        unused.map(|(key, entry)| (key.as_str(), entry.written.as_str()))
+    }
+
+    /// Returns the settings whose keys meet a condition.
+    pub(super) fn only(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
+        let mut chosen = self.clone();
+        chosen.0.retain(|key, _| is_wanted(key));
+        chosen
     }
 
     pub(super) fn flag(&self, key: &str) -> Option<bool> {
@@ -58,8 +122,9 @@ impl Settings {
         self.0.keys().filter_map(|key| key.split('.').next()).collect()
     }
 
+    /// Returns all keys and values, and marks none of them as used.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
+        self.0.iter().map(|(key, entry)| (key.as_str(), entry.value.as_str()))
     }
 
     pub(super) fn is_empty(&self) -> bool {

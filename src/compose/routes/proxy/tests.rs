@@ -272,3 +272,57 @@ fn a_refused_router_for_http_does_not_withhold_the_one_for_https() {
     let routes = routes(TRAEFIK, &labels);
     assert_eq!(Vec::from_iter(routes.routers.iter().map(|it| &it.name)), ["tls"]);
 }
+
+#[test]
+fn every_setting_of_traefik_is_applied_or_named() {
+    let usual = "--providers.docker, --providers.docker.network=web, \
+                 --certificatesresolvers.le.acme.tlschallenge, \
+                 --entrypoints.web.http.redirections.entrypoint.to=websecure";
+    let labels = format!(
+        "{RULE}, traefik.enable: 'true', traefik.http.routers.shop.tls.certresolver: le,
+         traefik.http.routers.shop.middlewares: 'zip,safe', traefik.http.middlewares.zip.compress: 'true',
+         traefik.http.middlewares.safe.headers.stsSeconds: '9'"
+    );
+    assert_eq!(with_flags(usual, &labels).warnings, [""; 0]);
+
+    for (flag, words) in [
+        ("entrypoints.websecure.forwardedHeaders.trustedIPs", "ingress-trusted-proxies"),
+        ("certificatesresolvers.le.acme.dnschallenge.provider", "acme-dns-file"),
+        ("entrypoints.metrics.address", ""),
+        ("of.a.later.Release", ""),
+    ] {
+        let warnings = with_flags(&format!("{usual}, --{flag}=walnut"), &labels).warnings.concat();
+        assert!(warnings.contains(flag) && warnings.contains(words), "{warnings}");
+        assert!(!warnings.contains("walnut"), "{warnings}");
+    }
+    for label in [
+        "traefik.http.middlewares.safe.headers.sslHost",
+        "traefik.http.services.shop.loadbalancer.healthcheck.path",
+    ] {
+        let routes = with_flags(usual, &format!("{labels}, {label}: x"));
+        assert!(
+            routes.routers.len() == 1 && routes.warnings.concat().contains(label),
+            "{routes:?}"
+        );
+    }
+}
+
+#[test]
+fn every_setting_of_nginx_proxy_is_applied_or_named() {
+    let text = "services:
+      proxy:
+        image: nginx-proxy
+        ports: ['80:80']
+        environment: {DEFAULT_HOST: a.test}
+        volumes: ['./vhost:/etc/nginx/vhost.d', './t:/app/nginx.tmpl', '/run/docker.sock:/tmp/docker.sock']
+      web: {image: web, environment: {VIRTUAL_HOST: a.test, VIRTUAL_PORT: 81, HSTS: 'off', MODE: fast}}";
+    let (_, routes) = routes_with_files(text, &[("/project/vhost/a.test", "return 301 /b;")]);
+
+    let warnings = routes.warnings.concat();
+    for name in ["DEFAULT_HOST", "vhost.d/a.test", "nginx.tmpl", "HSTS"] {
+        assert!(warnings.contains(name), "{name}: {warnings}");
+    }
+    for name in ["VIRTUAL_", "MODE", "docker.sock"] {
+        assert!(!warnings.contains(name), "{name}: {warnings}");
+    }
+}
