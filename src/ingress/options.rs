@@ -14,8 +14,8 @@ const DEFAULT_HTTPS_PORT: u16 = 443;
 /// The ingress flags. `Default` must equal the flags' defaults.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct IngressOptions {
-    /// Address on which the ingress listens; :: accepts IPv6 and IPv4 clients [default: 0.0.0.0, or :: if
-    /// the cluster or the node IP has IPv6]
+    /// Address on which the ingress listens; :: accepts IPv6 and IPv4 clients [default: all addresses,
+    /// but no IPv6 in an IPv4 cluster whose firewall is closed only for IPv4]
     #[arg(long, value_name = "IP")]
     pub ingress_bind_address: Option<IpAddr>,
     /// Port on which the ingress serves HTTP

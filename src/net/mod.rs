@@ -140,6 +140,8 @@ pub struct Network {
     pods: podnet::Network,
     cni: Option<CniNetwork>,
     ready: watch::Receiver<bool>,
+    /// The TCP ports on which an IPv4 cluster may answer over IPv6 without getting around the firewall.
+    pub(crate) ipv6_ports: watch::Receiver<Vec<std::ops::RangeInclusive<u16>>>,
 }
 
 impl Network {
@@ -221,10 +223,11 @@ impl Network {
         let dirty = sync.dirty_services();
         let ready = sync.ready();
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
+        let ipv6_ports = gate.ipv6_ports();
         monitor_rules(notifications, OwnRules { port, families, proxy, dirty, gate }, tasks);
 
         start_routes(config, &pods, route_sources, subnet_tx, repairs, informers, tasks)?;
-        Ok(Self { pods, cni, ready })
+        Ok(Self { pods, cni, ready, ipv6_ports })
     }
 
     /// Returns the pod network that the kubelet attaches pods to.

@@ -24,6 +24,15 @@ pub(crate) const POD_GATEWAY: &str = "pod-gateway";
 pub(crate) const PORTS_IN_USE_ANNOTATION: &str = "clusterd.io/ports-in-use";
 pub(crate) const HTTP_PORT: u16 = 80;
 pub(crate) const HTTPS_PORT: u16 = 443;
+/// The annotation of an Ingress with a path that is removed from the start of each request's path.
+pub(crate) const STRIP_PATH_ANNOTATION: &str = "clusterd.io/strip-path";
+/// A request with this header gets it back from a stack's route, with the [`site_id`] of that route.
+pub(crate) const SITE_CHECK_HEADER: &str = "clusterd-site";
+
+/// Returns the number by which a client tells a stack's route from another server with the same site.
+pub(crate) fn site_id(route_uid: &str) -> u32 {
+    crc32fast::hash(route_uid.as_bytes())
+}
 
 /// Returns the value of a Node's [`SERVING_LABEL`]. Every value but "false" selects the node.
 pub(crate) fn serving_label(node: &Node) -> Option<bool> {

@@ -148,7 +148,7 @@ fn start_ingress(
 
     let cluster = &options.cluster;
     let pods = network.pod_view(cluster.cluster_cidr(), cluster.service_cidr(), options.ips);
-    ingress::node::start(context, options.ingress.clone(), pods, tasks)
+    ingress::node::start(context, options.ingress.clone(), pods, network.ipv6_ports.clone(), tasks)
 }
 
 async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Result<net::Network> {

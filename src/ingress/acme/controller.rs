@@ -353,7 +353,10 @@ impl Controller for AcmeController {
 
         let classes = self.caches.served_classes();
         let request = CertificateRequest::collect(key, &self.requesters, &classes, &self.config);
-        if let Some(message) = &request.conflict {
+        // The nodes report a stack that may not use the host at all.
+        if let Some(message) = &request.conflict
+            && !request.is_of_stacks()
+        {
             request.event(pass, EventType::Warning, "HostConflict", message);
         }
         if let Some(message) = &request.problem {

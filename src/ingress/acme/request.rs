@@ -9,8 +9,9 @@ use super::ownership::{Owners, covering_wildcard};
 use super::requesters::{Requester, Requesters};
 use super::{AcmeConfig, names, sha256_hex};
 use crate::ingress::node::Classes;
+use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::change::Pass;
-use crate::reconcile::{EventType, ObjectKey};
+use crate::reconcile::{EventType, Object, ObjectKey};
 
 /// What the Ingresses and Gateways of our classes ask for one Secret.
 #[derive(Default)]
@@ -107,6 +108,14 @@ impl CertificateRequest {
             self.dns_hosts.extend(dns.map(|_| host.clone()));
             self.hosts.insert(host);
         }
+    }
+
+    /// Whether only stacks ask. A stack's path on another namespace's host gets that one's certificate.
+    pub(super) fn is_of_stacks(&self) -> bool {
+        self.requesters.iter().all(|requester| match requester {
+            Requester::Ingress(ingress) => ingress.label(STACK_LABEL).is_some(),
+            Requester::Gateway(_) => false,
+        })
     }
 
     pub(super) fn uses_http(&self) -> bool {

@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::object::annotations::STACK_LABEL;
+use crate::object::ingress::site_id;
+
 /// The protocol between the proxy and a backend. A backend's certificate is not verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum BackendProtocol {
@@ -42,6 +47,8 @@ pub(crate) struct RouteSettings {
     pub(crate) skip_access_log: bool,
     /// Whether the Host header names the endpoint, and not what the client asked for.
     pub(crate) names_endpoint_as_host: bool,
+    /// The [`site_id`], if the route belongs to a stack. The text responses of such a route are compressed.
+    pub(crate) site_id: Option<u32>,
 }
 
 impl RouteSettings {
@@ -54,6 +61,17 @@ impl RouteSettings {
             names_endpoint_as_host: backend.names_endpoint_as_host,
             ..*self
         }
+    }
+
+    /// Gives a stack's route what the user of a Compose file expects of a reverse proxy. Other routes keep
+    /// their settings.
+    pub(crate) fn for_object(self, metadata: &ObjectMeta) -> Self {
+        if !metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(STACK_LABEL)) {
+            return self;
+        }
+
+        let site_id = Some(site_id(metadata.uid.as_deref().unwrap_or_default()));
+        Self { site_id, ..self.waiting_like_traefik() }
     }
 
     /// Replaces the default timeouts. Traefik waits for a quiet backend without a limit; ours frees the

@@ -30,7 +30,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 pub(crate) use self::translate::{Translation, service_backends, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
-use super::proxy::{AddressGuard, Proxy};
+use super::proxy::{AddressGuard, Ipv6Ports, Proxy};
 use super::table::{BackendTls, Router};
 pub(crate) use crate::model::ingress_classes::{Classes, class_name, is_ours};
 use crate::model::network_policy::{BY_GROUP, HOSTS_GROUP, PodView, members_of_slice};
@@ -90,8 +90,12 @@ pub(crate) fn start(
     context: NodeContext,
     mut options: IngressOptions,
     pods: Arc<dyn PodView>,
+    ipv6_ports: Ipv6Ports,
     tasks: &Tasks,
 ) -> Proxy {
+    let adds_ipv6 =
+        options.ingress_bind_address.is_none() && context.default_bind_address().is_ipv4();
+    let ipv6_ports = adds_ipv6.then_some(ipv6_ports);
     options.ingress_bind_address.get_or_insert(context.default_bind_address());
 
     let router = Arc::new(Router::default());
@@ -113,7 +117,8 @@ pub(crate) fn start(
             || hosts.iter().any(|slice| members_of_slice(slice).contains(&(address, 0)))
     };
     let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints, Box::new(is_of_node))));
-    let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, guard, tasks);
+    let proxy =
+        Proxy::start(router.clone(), options, &context.cluster_domain, guard, ipv6_ports, tasks);
     backend_events::start(&proxy, &router, &context, tasks);
 
     let reporter = proxy.clone();

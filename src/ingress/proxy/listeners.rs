@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::connection::KEEP_ALIVE_AFTER_RELOAD;
 use super::udp::UdpListener;
-use super::{Binding, ProxyState, connection};
+use super::{Binding, Ipv6Ports, ProxyState, connection};
 use crate::ingress::options::IngressOptions;
 use crate::ingress::table::{Listener, Scheme};
 use crate::stdx::net::ip::Family;
@@ -86,14 +88,29 @@ struct OpenPort {
     _stop_connections: DropGuard,
 }
 
+impl OpenPort {
+    fn new(address: SocketAddr, connections: &Tasks) -> Self {
+        let acceptor = Tasks::new();
+        Self {
+            address,
+            _stop_acceptor: acceptor.stop_token().drop_guard(),
+            _stop_connections: connections.stop_token().drop_guard(),
+            acceptor,
+        }
+    }
+}
+
 #[derive(Default)]
 struct OpenPorts {
     ports: BTreeMap<Listener, OpenPort>,
+    /// The second sockets of an IPv4 cluster. They are not among the bindings, because no route needs them.
+    ipv6: BTreeMap<Listener, OpenPort>,
 }
 
 /// Keeps the bound ports equal to the table's listeners until `stop` is cancelled.
 pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyhow::Result<()> {
     let mut listeners = state.router.listeners();
+    let mut ipv6_ports = state.ipv6_ports.clone();
     let mut open = OpenPorts::default();
     let busy = state.data_plane.delay_exit();
 
@@ -105,13 +122,20 @@ pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyh
             .into_iter()
             .map(|listener| Binding { listener, result: open.bind(&state, listener) })
             .collect();
-        let has_failed = bindings.iter().any(|binding| binding.result.is_err());
+        let mut has_failed = bindings.iter().any(|binding| binding.result.is_err());
+        if let Some(allowed) = ipv6_ports.as_mut().map(|ports| ports.borrow_and_update().clone())
+            && let Err(error) = open.add_ipv6(&state, &allowed).await
+        {
+            tracing::debug!(%error, "the ingress cannot listen on IPv6");
+            has_failed |= error.kind() == io::ErrorKind::AddrInUse;
+        }
         if *state.bindings.borrow() != bindings {
             state.bindings.send_replace(bindings);
         }
 
         tokio::select! {
             changed = listeners.changed() => changed?,
+            () = wait_for_change(&mut ipv6_ports) => {}
             () = tokio::time::sleep(BIND_RETRY_INTERVAL), if has_failed => {}
             () = stop.cancelled() => {}
             () = state.data_plane.wait_for_drain() => {
@@ -132,28 +156,64 @@ pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyh
     Ok(())
 }
 
+async fn wait_for_change(ports: &mut Option<Ipv6Ports>) {
+    if let Some(ports) = ports
+        && ports.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
 impl OpenPorts {
     /// Leaves new connections to the next process, and waits until the accepted ones have ended.
     async fn drain_after_reload(&mut self, state: &ProxyState) {
         state.is_replaced.store(true, Ordering::Relaxed);
-        for port in self.ports.values() {
+        for port in self.ports.values().chain(self.ipv6.values()) {
             port.acceptor.shutdown().await;
         }
 
         let _ = tokio::time::timeout(KEEP_ALIVE_AFTER_RELOAD, state.connections.all_closed()).await;
         self.ports.clear();
+        self.ipv6.clear();
         state.connections.all_closed().await;
     }
 
     async fn close_except(&mut self, wanted: &[Listener]) {
-        for (listener, port) in std::mem::take(&mut self.ports) {
-            if wanted.contains(&listener) {
-                self.ports.insert(listener, port);
-            } else {
-                port.acceptor.shutdown().await;
-                tracing::info!(address = %port.address, "the ingress stopped listening");
+        close_except(&mut self.ports, wanted).await;
+        close_except(&mut self.ipv6, wanted).await;
+    }
+
+    /// Keeps an IPv6 socket beside each bound port for HTTP and HTTPS that is among the `allowed` ones.
+    async fn add_ipv6(
+        &mut self,
+        state: &Arc<ProxyState>,
+        allowed: &[RangeInclusive<u16>],
+    ) -> io::Result<()> {
+        let mut wanted = BTreeMap::new();
+        for (listener, port) in &self.ports {
+            let number = port.address.port();
+            let is_for_sites = listener.scheme != Scheme::Udp
+                && [Listener::HTTP.port, Listener::HTTPS.port].contains(&listener.port);
+            if is_for_sites && allowed.iter().any(|range| range.contains(&number)) {
+                wanted.insert(*listener, number);
             }
         }
+        close_except(&mut self.ipv6, &Vec::from_iter(wanted.keys().copied())).await;
+
+        let mut result = Ok(());
+        wanted.retain(|listener, _| !self.ipv6.contains_key(listener));
+        for (listener, number) in wanted {
+            let bound = sockets::listen_on_ipv6_only(Purpose::Ingress, number, BACKLOG);
+            match bound.and_then(|port| accept_from(state, listener, port)) {
+                Ok(port) => {
+                    tracing::info!(address = %port.address, "the ingress is listening");
+                    self.ipv6.insert(listener, port);
+                }
+                Err(error) => result = Err(error),
+            }
+        }
+        result
     }
 
     fn bind(
@@ -182,36 +242,53 @@ impl OpenPorts {
     }
 }
 
+async fn close_except(ports: &mut BTreeMap<Listener, OpenPort>, wanted: &[Listener]) {
+    for (listener, port) in std::mem::take(ports) {
+        if wanted.contains(&listener) {
+            ports.insert(listener, port);
+        } else {
+            port.acceptor.shutdown().await;
+            tracing::info!(address = %port.address, "the ingress stopped listening");
+        }
+    }
+}
+
 fn listen(
     state: &Arc<ProxyState>,
     listener: Listener,
     address: SocketAddr,
 ) -> io::Result<OpenPort> {
-    let tasks = Tasks::new();
-    let connections = Tasks::new();
-    let mut open = OpenPort {
-        address,
-        acceptor: tasks.clone(),
-        _stop_acceptor: tasks.stop_token().drop_guard(),
-        _stop_connections: connections.stop_token().drop_guard(),
-    };
-
-    if listener.scheme == Scheme::Udp {
-        for port in sockets::bind_udp(Purpose::Ingress, address)? {
-            let udp =
-                Arc::new(UdpListener::new(state.clone(), listener, port, connections.clone())?);
-            open.address = udp.local_address()?;
-            tasks.spawn_loop("ingress UDP listener", RESTART, move || udp.clone().run());
-        }
-        return Ok(open);
+    if listener.scheme != Scheme::Udp {
+        return accept_from(state, listener, sockets::listen(Purpose::Ingress, address, BACKLOG)?);
     }
 
-    let port = sockets::listen(Purpose::Ingress, address, BACKLOG)?;
-    open.address = port.listener.local_addr()?;
+    let connections = Tasks::new();
+    let mut open = OpenPort::new(address, &connections);
+    for port in sockets::bind_udp(Purpose::Ingress, address)? {
+        let udp = Arc::new(UdpListener::new(state.clone(), listener, port, connections.clone())?);
+        open.address = udp.local_address()?;
+        open.acceptor.spawn_loop("ingress UDP listener", RESTART, move || udp.clone().run());
+    }
+    Ok(open)
+}
+
+fn accept_from(state: &Arc<ProxyState>, listener: Listener, port: Port) -> io::Result<OpenPort> {
+    let connections = Tasks::new();
+    let open = OpenPort::new(port.listener.local_addr()?, &connections);
 
     let acceptor = Arc::new(Acceptor { state: state.clone(), listener, port, connections });
-    tasks.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
+    open.acceptor.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
     Ok(open)
+}
+
+/// Whether a connection to the IPv6 socket of an IPv4 cluster uses a link-local address. Pods and neighbours
+/// have such addresses, which neither the policies nor the comparison of the firewall's rules cover.
+fn is_link_local(socket: &TcpStream, peer: SocketAddr) -> bool {
+    let is_scoped = |address: SocketAddr| match address.ip() {
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+        IpAddr::V4(_) => false,
+    };
+    peer.is_ipv6() && (is_scoped(peer) || socket.local_addr().map_or(true, is_scoped))
 }
 
 /// Returns the host's port for a listener, and how a user can change it.
@@ -241,6 +318,8 @@ impl Acceptor {
         loop {
             let permit = self.state.connections.permits.clone().acquire_owned().await?;
             match self.port.accept().await {
+                Ok((socket, peer))
+                    if self.state.ipv6_ports.is_some() && is_link_local(&socket, peer) => {}
                 Ok((socket, peer)) => {
                     retry.reset();
 

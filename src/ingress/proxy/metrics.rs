@@ -242,6 +242,8 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
     let mut bytes = ScrapeTimeFamily::new("clusterd_ingress_response_bytes_total", help);
     let mut durations =
         ScrapeTimeFamily::histogram("clusterd_ingress_request_duration_seconds", DURATION_HELP);
+    let help = "The first Service of a route. The value is always 1.";
+    let mut services = ScrapeTimeFamily::new("clusterd_ingress_route_service", help);
 
     for (route, counters) in routes {
         let labels = [
@@ -265,9 +267,14 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
 
         bytes.add_sample(&labels, load(&counters.response_bytes) as f64);
         durations.add_histogram(&labels, counters.durations.snapshot());
+
+        let service = counters.service.lock().clone();
+        if !service.is_empty() {
+            services.add_extended_sample(&labels, &[("service", &service)], 1.0);
+        }
     }
 
-    [requests, bytes, durations].into_iter().for_each(|family| family.write(out));
+    [requests, bytes, durations, services].into_iter().for_each(|family| family.write(out));
 }
 
 fn write_nginx_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String) {

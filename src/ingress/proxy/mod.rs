@@ -21,6 +21,7 @@ mod error_streak;
 mod failure;
 mod forwarded;
 mod framing;
+mod gzip;
 mod headers;
 mod http2;
 mod inspection;
@@ -33,6 +34,7 @@ mod redirect_loop;
 mod request;
 mod request_body;
 mod response;
+mod site;
 mod stream;
 mod stream_usage;
 mod target;
@@ -47,6 +49,7 @@ mod wake_filter;
 mod written_target;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -66,6 +69,9 @@ use crate::stdx::tasks::data_plane::DataPlane;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const QUEUED_FAILURES_MAX: usize = 32;
+
+/// The host's ports on which the firewall lets an IPv4 cluster answer over IPv6.
+pub(crate) type Ipv6Ports = watch::Receiver<Vec<RangeInclusive<u16>>>;
 
 /// A handle to a node's proxy.
 #[derive(Clone)]
@@ -95,6 +101,8 @@ struct ProxyState {
     tls: tls::ServerConfigs,
     pool: Arc<backend::Pool>,
     guard: Option<Arc<AddressGuard>>,
+    /// Set if the ports for HTTP and HTTPS get a second socket, for IPv6.
+    ipv6_ports: Option<Ipv6Ports>,
     metrics: Metrics,
     access_log: Option<Arc<AccessLog>>,
     connections: listeners::ConnectionLimit,
@@ -125,6 +133,7 @@ impl Proxy {
         options: IngressOptions,
         cluster_domain: &str,
         guard: Option<Arc<AddressGuard>>,
+        ipv6_ports: Option<Ipv6Ports>,
         tasks: &Tasks,
     ) -> Self {
         let data_plane = tasks.data_plane();
@@ -136,6 +145,7 @@ impl Proxy {
             tls: tls::ServerConfigs::default(),
             pool: backend::Pool::new(guard.clone()),
             guard,
+            ipv6_ports,
             metrics: Metrics::new(router),
             access_log: options
                 .ingress_access_log

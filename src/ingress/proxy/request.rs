@@ -21,6 +21,7 @@ use super::forwarded::Forwarded;
 use super::redirect_loop::{self, Asked};
 use super::request_body::RequestBody;
 use super::response::{self, RequestRecord, ResponseBody};
+use super::site::SiteRequest;
 use super::tls_policy::required_tls;
 use super::tunnel::Tunnel;
 use super::written_target::WrittenTarget;
@@ -119,6 +120,7 @@ pub(super) async fn handle(
         exchange.on_response(head.status, &mut head.headers, responder);
     }
     head.headers.entry(SERVER).or_insert(const { HeaderValue::from_static("clusterd") });
+    let gzip = record.site.and_then(|site| site.prepare_response(&mut head, responder.is_some()));
 
     record.set_waiting(false);
     let body = match body {
@@ -128,7 +130,7 @@ pub(super) async fn handle(
                 Some(Box::new(Tunnel { backend, from_backend, idle_timeout, record }));
             ResponseBody::new(BackendBody::Complete(Bytes::new()), None)
         }
-        body => ResponseBody::new(body, Some(record)),
+        body => ResponseBody::new(body, Some(record)).compressed_by(gzip),
     };
     Ok(Response::from_parts(head, body))
 }
@@ -314,6 +316,7 @@ fn search(
         return Ok(Err(Failure::NoRoute.into()));
     };
     record.route = Some(found.route.clone());
+    record.site = found.route.filters.settings.site_id.map(|id| SiteRequest::new(id, request));
 
     // Traefik's HostRegexp sees the dot, so there the request may reach another route, or none.
     if found.route.has_host_pattern()

@@ -20,6 +20,8 @@ use super::connection::Client;
 use super::error_streak::ServerError;
 use super::failure::Failure;
 use super::forwarded::Forwarded;
+use super::gzip::Gzip;
+use super::site::SiteRequest;
 use crate::ingress::filters::Exchange;
 use crate::ingress::table::Route;
 
@@ -100,6 +102,8 @@ pub(super) struct RequestRecord {
     is_waiting: bool,
     logged: Option<Box<LoggedRequest>>,
     pub route: Option<Arc<Route>>,
+    /// Set if the route belongs to a stack.
+    pub site: Option<SiteRequest>,
     /// The filters' state, which must live as long as the request.
     pub route_exchange: Option<Exchange>,
     pub backend_exchange: Option<Exchange>,
@@ -121,6 +125,7 @@ impl RequestRecord {
             started: Instant::now(),
             is_waiting: false,
             route: None,
+            site: None,
             route_exchange: None,
             backend_exchange: None,
             endpoint: None,
@@ -204,11 +209,16 @@ pub(super) struct ResponseBody {
     body: BackendBody,
     /// `None` if a tunnel continues the request.
     record: Option<RequestRecord>,
+    gzip: Option<Box<Gzip>>,
 }
 
 impl ResponseBody {
     pub(super) fn new(body: BackendBody, record: Option<RequestRecord>) -> Self {
-        Self { body, record }
+        Self { body, record, gzip: None }
+    }
+
+    pub(super) fn compressed_by(self, gzip: Option<Box<Gzip>>) -> Self {
+        Self { gzip, ..self }
     }
 }
 
@@ -223,7 +233,11 @@ impl Body for ResponseBody {
         let this = self.get_mut();
         let Some(record) = &mut this.record else { return Poll::Ready(None) };
 
-        let polled = this.body.poll_frame(&record.client.state.pool, context);
+        let mut next = || this.body.poll_frame(&record.client.state.pool, context);
+        let polled = match &mut this.gzip {
+            Some(gzip) => gzip.poll_frame(next),
+            None => next(),
+        };
         record.set_waiting(polled.is_pending());
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
@@ -236,14 +250,19 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.body, BackendBody::Complete(bytes) if bytes.is_empty())
+        match &self.gzip {
+            Some(gzip) => gzip.is_finished(),
+            None => matches!(&self.body, BackendBody::Complete(bytes) if bytes.is_empty()),
+        }
     }
 
     /// The length of a streamed body is in the backend's Content-Length header.
     fn size_hint(&self) -> SizeHint {
         match &self.body {
-            BackendBody::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            BackendBody::Http1(_) | BackendBody::Http2(_) => SizeHint::default(),
+            BackendBody::Complete(bytes) if self.gzip.is_none() => {
+                SizeHint::with_exact(bytes.len() as u64)
+            }
+            _ => SizeHint::default(),
         }
     }
 }

@@ -315,7 +315,9 @@ fn find_certificate_conflicts(
     // Namespaces that share a host often have copies of one certificate.
     for (source, offer) in offers.iter().filter(|(_, it)| it.listener == first.listener) {
         let is_copy = offer.secret.certificate().is_some_and(|it| it.key.cert == served.key.cert);
-        if source.namespace != first_source.namespace && !is_copy {
+        // A stack asks for a certificate only in case that its host has none.
+        let is_content = offer.allows_http_meanwhile && offer.secret.certificate().is_none();
+        if source.namespace != first_source.namespace && !is_copy && !is_content {
             let what = format!("the certificate of {host}");
             losses.entry(source.clone()).or_insert_with(|| Loss::new(&what, first_source));
         }

@@ -121,7 +121,8 @@ fn translate(
         source: Source::new(ROUTE_KIND, object.namespace(), object.name()),
         created: creation_millis(&object.metadata),
         is_strict: object.annotation(STRICT_TRAEFIK) == Some("true"),
-        settings: traefik_timeouts(object.metadata.annotations.as_ref(), &mut translation.warnings),
+        settings: traefik_timeouts(object.metadata.annotations.as_ref(), &mut translation.warnings)
+            .for_object(&object.metadata),
         lookups,
         references,
         charge,

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub(in crate::net) struct Gate {
     /// Held during an update.
     updating: Mutex<()>,
     closed_ports: watch::Sender<Vec<ClosedPorts>>,
+    /// The TCP ports on which an IPv4 cluster may also answer over IPv6.
+    ipv6_ports: watch::Sender<Vec<RangeInclusive<u16>>>,
     wake: Notify,
 }
 
@@ -73,6 +76,7 @@ impl Gate {
             knows_nodes: AtomicBool::new(false),
             updating: Mutex::default(),
             closed_ports: watch::Sender::new(Vec::new()),
+            ipv6_ports: watch::Sender::new(Vec::new()),
             wake: Notify::new(),
         });
 
@@ -85,6 +89,10 @@ impl Gate {
         let running = gate.clone();
         tasks.spawn("firewall rules", RESTART, move |stop| running.clone().run(stop));
         Ok(gate)
+    }
+
+    pub(in crate::net) fn ipv6_ports(&self) -> watch::Receiver<Vec<RangeInclusive<u16>>> {
+        self.ipv6_ports.subscribe()
     }
 
     /// Requests an update, because the host's nftables rules have changed.
@@ -177,6 +185,9 @@ impl Gate {
             if has_pods {
                 let firewall = HostFirewall::read(&mut links, family)?;
                 closed.extend(firewall.closed_ports(&mut links, node_ip)?);
+                if self.config.stacks.get(Family::V6).is_none() {
+                    self.update_ipv6_ports(&firewall, &mut links, node_ip);
+                }
                 rules.mirrors = firewall.into_mirrors();
             }
 
@@ -187,6 +198,17 @@ impl Gate {
             self.closed_ports.send_replace(closed);
         }
         Ok(())
+    }
+
+    /// No port is open over IPv6 if the rules cannot be compared. The cluster itself needs no IPv6.
+    fn update_ipv6_ports(&self, ipv4: &HostFirewall, links: &mut Links, node_ip: Option<IpAddr>) {
+        let ports = ipv4.ports_for_ipv6(links, node_ip).unwrap_or_else(|error| {
+            tracing::debug!("cannot inspect the host's firewall for IPv6: {error:#}");
+            Vec::new()
+        });
+        if *self.ipv6_ports.borrow() != ports {
+            self.ipv6_ports.send_replace(ports);
+        }
     }
 
     /// Returns the rules of one family, without the copies of the firewall's.

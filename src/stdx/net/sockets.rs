@@ -235,6 +235,16 @@ impl Registry {
         Ok(Bound { socket, kept_ipv4: Some(kept.socket.try_clone()?) })
     }
 
+    fn claim_or_bind_ipv6_only(&mut self, request: Request) -> io::Result<Socket> {
+        if let Some(socket) = self.claim(request.purpose, request.kind(), request.address)?.pop() {
+            return Ok(socket);
+        }
+
+        let socket = request.bind(true)?;
+        self.add(request.purpose, &socket)?;
+        Ok(socket)
+    }
+
     fn add(&mut self, purpose: Purpose, socket: &Socket) -> io::Result<()> {
         let entry = Entry { is_claimed: true, ..Entry::new(purpose, socket.try_clone()?)? };
         entry.store();
@@ -338,6 +348,19 @@ pub(crate) fn listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io:
         listener: into_listener(socket)?,
         kept_ipv4: kept_ipv4.map(into_listener).transpose()?,
     })
+}
+
+/// Listens on a TCP port at all IPv6 addresses, and leaves the port's IPv4 socket to its own listener.
+pub(crate) fn listen_on_ipv6_only(purpose: Purpose, port: u16, backlog: i32) -> io::Result<Port> {
+    let address = SocketAddr::new(Family::V6.unspecified(), port);
+    let request = Request { purpose, address, backlog: Some(backlog) };
+    let socket = match REGISTRY.lock().as_mut() {
+        Some(registry) => registry.claim_or_bind_ipv6_only(request)?,
+        None => request.bind(true)?,
+    };
+
+    let _registrations = vec![Registration::of(&socket)?];
+    Ok(Port { listener: into_listener(socket)?, kept_ipv4: None, _registrations })
 }
 
 /// Listens on a TCP address until the service stops, even if the result is dropped earlier. Serve `::` with

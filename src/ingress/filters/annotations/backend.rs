@@ -45,6 +45,7 @@ pub(super) fn read_settings(reader: &mut Reader<'_>) -> RouteSettings {
         use_cluster_address: reader.flag("service-upstream"),
         skip_access_log: reader.parse("enable-access-log", parse_bool) == Some(false),
         names_endpoint_as_host: false,
+        site_id: None,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads the annotations that change or answer HTTP messages: redirects, rewrites, headers and CORS.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use http::header::HOST;
@@ -12,6 +13,8 @@ use crate::ingress::filters::cors::{self, Cors, CorsDialect, OriginPattern};
 use crate::ingress::filters::response_rewrite::ResponseRewrite;
 use crate::ingress::filters::rewrite::Target;
 use crate::ingress::filters::variables::Template;
+use crate::ingress::filters::{FilterRule, PathModifier, UrlRewrite};
+use crate::object::ingress::STRIP_PATH_ANNOTATION;
 use crate::object::names;
 
 const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
@@ -70,6 +73,12 @@ pub(super) fn read_app_root(reader: &mut Reader<'_>) -> Option<Target> {
         }
         Ok(Target::parse_without_query(&format!("$scheme://$http_host{path}"))?)
     })
+}
+
+/// The rule that removes as many elements from the start of a path as the annotation has.
+pub(super) fn read_stripped_path(annotations: &BTreeMap<String, String>) -> Option<FilterRule> {
+    let modifier = PathModifier::prefix(annotations.get(STRIP_PATH_ANNOTATION)?, "/");
+    UrlRewrite::new(None, Some(modifier)).ok().map(FilterRule::Rewrite)
 }
 
 pub(super) fn read_server_aliases(reader: &mut Reader<'_>) -> Vec<String> {

@@ -41,6 +41,7 @@ use crate::ingress::table::{
     HostMatch, Listener, ObjectName, PathMatch, REGEX_OPERATORS, References, SecretData,
     literal_start,
 };
+use crate::object::ingress::STRIP_PATH_ANNOTATION;
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::regex::Error as RegexError;
 
@@ -93,6 +94,7 @@ pub(crate) struct ParsedAnnotations {
     response_rewrite: Option<FilterRule>,
     /// The annotation's text, and its parsed form.
     rewrite_target: Option<(String, Target)>,
+    stripped_path: Option<FilterRule>,
     request_headers: Vec<(HeaderName, Template)>,
     snippets: Vec<Arc<Snippet>>,
     /// The access control that ingress-nginx applies to all Ingresses of a host.
@@ -118,7 +120,7 @@ pub(crate) fn server_aliases(ingress: &Ingress) -> Vec<String> {
 fn annotation_cost(ingress: &Ingress) -> usize {
     let mut cost = 0;
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
-        let own = (key == AUTH_URL_CA).then_some(AUTH_URL_CA);
+        let own = [AUTH_URL_CA, STRIP_PATH_ANNOTATION].into_iter().find(|own| key == own);
         let Some(name) = key.strip_prefix(PREFIX).or(own) else { continue };
         cost += value.len() * PARSED_BYTES_PER_BYTE;
         cost += match name {
@@ -149,6 +151,8 @@ pub(crate) fn parse_annotations(
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
         let name = ObjectName::new(namespace, metadata.name.as_deref().unwrap_or_default());
         let mut parsed = read_main_ingress(&mut reader, &name, references);
+        parsed.settings = parsed.settings.for_object(metadata);
+        parsed.stripped_path = messages::read_stripped_path(annotations);
         parsed.read_for_traefik(annotations);
         if let Some(router) = TraefikRouter::read(ingress, &mut reader.warnings) {
             reader.is_for_traefik = true;
@@ -465,6 +469,7 @@ impl ParsedAnnotations {
 
         rules.extend(self.hash_by.clone().map(FilterRule::HashBy));
         rules.extend(self.response_rewrite.clone());
+        rules.extend(self.stripped_path.clone());
 
         if target.is_some() || !self.request_headers.is_empty() {
             rules.push(FilterRule::TemplateRewrite(Arc::new(TemplateRewrite {

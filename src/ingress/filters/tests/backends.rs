@@ -48,9 +48,21 @@ fn settings_are_read_with_nginx_units() {
         use_cluster_address: true,
         skip_access_log: true,
         names_endpoint_as_host: false,
+        site_id: None,
     };
     assert_eq!(site.filters.settings, expected);
     assert!(site.warnings.is_empty() && !site.filters.has_rules());
+}
+
+#[test]
+fn only_the_route_of_a_stack_waits_for_a_day_and_is_compressed() {
+    let mut metadata = ingress(&[]).metadata;
+    assert_eq!(RouteSettings::default().for_object(&metadata), RouteSettings::default());
+
+    metadata.labels = Some([("stack.clusterd.io/name".to_owned(), "shop".to_owned())].into());
+    let settings = RouteSettings::default().for_object(&metadata);
+    assert_eq!(settings.read_timeout, Some(Duration::from_secs(24 * 3600)));
+    assert!(settings.site_id.is_some());
 }
 
 #[tokio::test]

@@ -84,7 +84,7 @@ impl Fixture {
         route.filters = Arc::new(Filters::new(settings, Vec::new()));
         let routes = RouteSet { listeners, routes: vec![Arc::new(route)], ..RouteSet::default() };
         router.update(vec![(Self::source(), Some(routes))]);
-        let proxy = Proxy::start(router.clone(), options, "cluster.local", guard, &tasks);
+        let proxy = Proxy::start(router.clone(), options, "cluster.local", guard, None, &tasks);
         let fixture = Self { proxy, router, backend, tasks };
         fixture.set_endpoints(servers.iter().map(|server| server.address).collect());
         fixture

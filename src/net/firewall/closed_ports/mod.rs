@@ -1,5 +1,7 @@
 //! Finds the ports that the host's firewall closes to clients outside, and reports them in the Node.
 
+mod ipv6;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
