@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::json;
 
 use super::normalize;
 use super::schema::Shape::{self, *};
@@ -11,10 +12,17 @@ use super::schema::TEXT_OR_LIST;
 /// The key of a service for the settings that Compose does not have.
 pub(super) const EXTENSION: &str = "x-clusterd";
 const PORT_NUMBER: Shape = Then(&Count, normalize::port_number);
+/// An empty entry stays, so that an unset variable is an error and does not open a site.
+const ACCESS_ENTRIES: Shape = Short(|text| Ok(json!([text])), &List(&Text));
 pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
+    ("allow", ACCESS_ENTRIES),
     ("backup", FlagsByPath),
     ("hosts", TEXT_OR_LIST),
+    ("password", ACCESS_ENTRIES),
     ("port", PORT_NUMBER),
+    ("redirect_from", TEXT_OR_LIST),
+    ("shared_with", TEXT_OR_LIST),
+    ("strip_path", Flag),
     ("wait_for_ports", List(&PORT_NUMBER)),
 ]);
 
@@ -24,8 +32,18 @@ pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
 pub(crate) struct Extension {
     /// Whether to back up the mount at each path of the container, and under `anonymous` all those volumes.
     pub backup: BTreeMap<String, bool>,
-    /// The host names under which the service is a site.
+    /// The host names under which the service is a site, each with an optional path.
     pub hosts: Vec<String>,
+    /// The host names that redirect to the first site.
+    pub redirect_from: Vec<String>,
+    /// The users of the sites, as `[PATH] USER:PASSWORD`.
+    pub password: Vec<String>,
+    /// The clients of the sites, as `[PATH] RANGE...`.
+    pub allow: Vec<String>,
+    /// Whether the service gets its requests without the path of the site.
+    pub strip_path: bool,
+    /// The stacks that may have paths on the host names.
+    pub shared_with: Vec<String>,
     /// The port to which routes lead, unless they name one.
     pub port: Option<u16>,
     /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.

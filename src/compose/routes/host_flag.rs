@@ -22,9 +22,12 @@ pub(crate) enum HostError {
     #[error("{0:?} is not a port from 1 to 65535")]
     InvalidPort(String),
     #[error(
-        "{0:?} is not a host name such as shop.example.com; leave out any scheme, port and path"
+        "{0:?} is not a host name such as shop.example.com; leave out any scheme and port, and write \
+         a path only in `hosts` of `x-clusterd`"
     )]
     InvalidHost(String),
+    #[error("{0:?} is not a plain path such as /api; it covers all paths below it")]
+    InvalidPath(String),
     #[error("{0} is an address, and a site needs a name; publish a port with `ports` instead")]
     Address(String),
 }

@@ -6,13 +6,19 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `address` | the host name and the path of a site |
 //! | `caddy` | recognizes access control in the labels of caddy-docker-proxy |
 //! | `host_flag` | the value of `--host` |
+//! | `login` | a user of a site, and the hash of the password |
+//! | `options` | the passwords, allow lists and redirects in `x-clusterd` |
 //! | `ports` | finds the port of a service whose route names none |
 //! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
 
+mod address;
 mod caddy;
 mod host_flag;
+mod login;
+mod options;
 pub(crate) mod ports;
 pub(crate) mod proxy;
 
@@ -21,7 +27,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::address::{Address, ROOT};
 pub(crate) use self::host_flag::{HostFlag, parse_host_name};
+pub(crate) use self::options::{SiteOptions, SiteRule};
 use self::proxy::{ProxyRoutes, ReadFiles};
 use super::names::label_value;
 use crate::compose::project::model::Project;
@@ -30,6 +38,8 @@ use crate::object::{Value, meta};
 
 /// On the Ingress of the sites: the values of `--host` that are in force, separated by commas.
 pub(crate) const HOST_FLAGS: &str = "stack.clusterd.io/host-flags";
+/// The end of the name of the Ingress that has all host names and certificates.
+pub(crate) const MAIN_INGRESS_SUFFIX: &str = "-sites";
 /// On each service's own Service, "true": the stack was deployed with `--proxy-routes`.
 pub(crate) const PROXY_ROUTES: &str = "stack.clusterd.io/proxy-routes";
 /// On each service's own Service, "true": the user has accepted routes whose proxy could not be read.
@@ -75,8 +85,10 @@ pub(crate) struct Request {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct CheckedSites {
-    /// The service of each site, by host name.
+    /// The service of each site, by its address.
     services: BTreeMap<String, String>,
+    /// The values of `--host`. After the stack's removal, they return with its variables.
+    pub flags: Vec<String>,
     /// Whether the user has accepted a site although its proxy's configuration could not be read.
     pub are_public: bool,
 }
@@ -84,8 +96,12 @@ pub(crate) struct CheckedSites {
 /// The routes of a stack.
 #[derive(Default)]
 pub(crate) struct Routes {
-    /// The sites from `--host` and `x-clusterd`, by host name.
-    pub sites: BTreeMap<String, Backend>,
+    /// The sites from `--host` and `x-clusterd`.
+    pub sites: BTreeMap<Address, Backend>,
+    /// The options of each service's sites.
+    pub options: BTreeMap<String, SiteOptions>,
+    /// The site to which each host name of `redirect_from` leads.
+    pub redirects: BTreeMap<String, Address>,
     /// The values of `--host` to remember.
     pub flags: Vec<HostFlag>,
     /// The routes that replace a reverse proxy, if they were asked for.
@@ -128,6 +144,7 @@ impl Routes {
 
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, request, deployed)?;
+        routes.add_options(project)?;
         if routes.sites.is_empty() {
             return Ok(routes);
         }
@@ -138,7 +155,8 @@ impl Routes {
 
         let sites = routes.sites.iter();
         routes.checked.services =
-            sites.map(|(host, backend)| (host.clone(), backend.service.clone())).collect();
+            sites.map(|(site, backend)| (site.to_string(), backend.service.clone())).collect();
+        routes.checked.flags = routes.flags.iter().map(ToString::to_string).collect();
         Ok(routes)
     }
 
@@ -162,6 +180,7 @@ impl Routes {
         let mut routes = Self { proxy, checked, ..Self::default() };
         routes.add_sites_of_file(project)?;
         routes.add_sites_of_flags(project, &request, &[])?;
+        routes.add_options(project)?;
         let no_routes = ProxyRoutes::default();
         routes.check_sites_bypass_nothing(project, routes.proxy.as_ref().unwrap_or(&no_routes))?;
         routes.refuse_unchecked_sites(project)?;
@@ -173,13 +192,13 @@ impl Routes {
         for (name, service) in &project.services {
             let location = project.locate(&["services", name, "x-clusterd", "hosts"]);
             for text in &service.extension.hosts {
-                let host = match parse_host_name(text) {
-                    Ok(host) => host,
+                let site = match text.parse() {
+                    Ok(site) => site,
                     Err(error) => bail!("{location}: {error}"),
                 };
 
                 let backend = Backend { service: name.clone(), port: None };
-                if let Some(other) = self.sites.insert(host, backend) {
+                if let Some(other) = self.sites.insert(site, backend) {
                     let other = other.service;
                     ensure!(other == *name, "{location}: {other} has {text} too; keep one of them");
                 }
@@ -202,12 +221,12 @@ impl Routes {
             deployed.iter().flat_map(|it| annotation(it, HOST_FLAGS).split_terminator(','));
         let earlier = earlier.filter_map(|text| text.parse::<HostFlag>().ok());
         let mut flags: BTreeMap<String, HostFlag> = earlier
-            .filter(|flag| !self.sites.contains_key(&flag.host))
+            .filter(|flag| !self.sites.contains_key(&Address::root_of(&flag.host)))
             .map(|flag| (flag.host.clone(), flag))
             .collect();
 
         for host in &request.removed {
-            let is_in_file = self.sites.contains_key(host);
+            let is_in_file = self.sites.contains_key(&Address::root_of(host));
             ensure!(
                 !is_in_file,
                 "--remove-host: the file names {host}; remove it from `x-clusterd`"
@@ -236,7 +255,7 @@ impl Routes {
                 );
             }
 
-            self.sites.insert(host.clone(), backend.clone());
+            self.sites.insert(Address::root_of(host), backend.clone());
             self.flags.push(flag);
         }
         Ok(())
@@ -244,7 +263,7 @@ impl Routes {
 
     /// Fails if a site would serve a host name or a service that the settings for a proxy protect.
     fn check_sites_bypass_nothing(&self, project: &Project, proxy: &ProxyRoutes) -> Result<()> {
-        for (host, Backend { service, .. }) in &self.sites {
+        for (Address { host, .. }, Backend { service, .. }) in &self.sites {
             ensure!(
                 !caddy::protects(project, host, service),
                 "the site {host} would bypass the access control in the labels for Caddy. If the \
@@ -276,7 +295,7 @@ impl Routes {
         proxy: &ProxyRoutes,
         is_public: bool,
     ) -> Result<()> {
-        for (host, Backend { service, .. }) in &self.sites {
+        for (Address { host, .. }, Backend { service, .. }) in &self.sites {
             let reason = if !proxy.unread.is_empty() && proxy.serves(host, service) {
                 proxy.unread.join(", and ")
             } else if caddy::imports(project, host, service) {
@@ -297,8 +316,9 @@ impl Routes {
     /// Fails if a site that no client has checked has settings for a proxy, as in a Stack that was written
     /// by hand. No master interprets those settings, so it cannot tell whether they protect the site.
     fn refuse_unchecked_sites(&self, project: &Project) -> Result<()> {
-        for (host, Backend { service, .. }) in &self.sites {
-            if self.checked.services.get(host) == Some(service) {
+        for (site, Backend { service, .. }) in &self.sites {
+            let host = &site.host;
+            if self.checked.services.get(&site.to_string()) == Some(service) {
                 continue;
             }
 
@@ -415,7 +435,9 @@ mod tests {
 
     #[test]
     fn a_flag_is_kept_until_it_is_replaced_or_removed() {
-        let site = |routes: Result<Routes>| routes.unwrap().sites.remove("shop.example.com");
+        let site = |routes: Result<Routes>| {
+            routes.unwrap().sites.remove(&Address::root_of("shop.example.com"))
+        };
         let backend = |service: &str, port| Some(Backend { service: service.to_owned(), port });
         let earlier = "web=shop.example.com";
 
@@ -518,10 +540,13 @@ mod tests {
             Routes::submitted(project, &[flag.to_owned()], None, CheckedSites::default(), &[])
                 .unwrap()
         };
-        assert_eq!(routes("web:9090=shop.test").sites["shop.test"].port, Some(9090));
+        assert_eq!(
+            routes("web:9090=shop.test").sites[&Address::root_of("shop.test")].port,
+            Some(9090)
+        );
 
         let unnamed = routes("web=shop.test");
-        assert_eq!(unnamed.sites["shop.test"].port, None);
+        assert_eq!(unnamed.sites[&Address::root_of("shop.test")].port, None);
         assert_eq!(unnamed.choose_port("web", &[9090].into()), None);
         assert_eq!(unnamed.choose_port("web", &[8000, 9090].into()), Some(8000));
     }
@@ -536,6 +561,6 @@ mod tests {
         let project = &mut from_text(FILE).unwrap();
         let routes =
             Routes::submitted(project, &[], None, CheckedSites::default(), &[service]).unwrap();
-        assert_eq!(routes.sites["api.example.com"].port, Some(8000));
+        assert_eq!(routes.sites[&Address::root_of("api.example.com")].port, Some(8000));
     }
 }

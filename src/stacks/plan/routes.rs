@@ -2,10 +2,12 @@
 //!
 //! A host name that the stack gives up stops working at once.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::compose::names::object_name;
 use crate::compose::record::Record;
+use crate::compose::routes::MAIN_INGRESS_SUFFIX;
 use crate::compose::routes::proxy::rule::Rule;
 use crate::object::{Value, meta};
 use crate::stacks::live::Live;
@@ -130,18 +132,32 @@ pub(super) fn present_forms<'a>(
 
     let mut applied = Vec::new();
     for route in record.objects.iter().filter(|object| is_route(object)) {
-        if kind(route) == "Ingress" {
+        if kind(route) == "Ingress" && meta::name(route).ends_with(MAIN_INGRESS_SUFFIX) {
             applied.push(with_waiting_rules(route, live.get(route), waiting));
         } else if !waits(route) {
             applied.push(route.clone());
         }
     }
+    applied.sort_by_cached_key(|route| Reverse(specificity(route)));
 
     let wanted = BTreeSet::from_iter(record.objects.iter().map(display_name));
     let unwanted = live
         .of_kinds(&ROUTES)
         .filter(|route| is_route(route) && !wanted.contains(&display_name(route)));
-    (applied, unwanted.filter(|route| !waits(route)).collect())
+    let mut unwanted = Vec::from_iter(unwanted.filter(|route| !waits(route)));
+    unwanted.sort_by_cached_key(|route| specificity(route));
+    (applied, unwanted)
+}
+
+/// Returns the length of the path of an Ingress that has only one, and zero for any other route.
+///
+/// A protected path must be there whenever a shorter path is, because that would take its requests.
+pub(in crate::stacks) fn specificity(route: &Value) -> usize {
+    let path = &route["spec"]["rules"][0]["http"]["paths"][0]["path"];
+    if meta::name(route).ends_with(MAIN_INGRESS_SUFFIX) {
+        return 0;
+    }
+    path.as_str().map_or(0, str::len)
 }
 
 /// Returns an Ingress in which the waiting host names have the backends that they have now.

@@ -27,6 +27,91 @@ fn a_site_gets_a_route_a_listed_port_and_a_certificate() {
     assert_eq!(find(&manifests, "Service", "web")["spec"]["ports"][0]["port"], 8000);
 }
 
+/// Returns a line for each path of each Ingress, with the service and the names of the annotations.
+fn paths(manifests: &Manifests) -> Vec<String> {
+    let mut lines = Vec::new();
+    for ingress in manifests.objects.iter().filter(|object| kind(object) == "Ingress") {
+        let keys = ingress["metadata"]["annotations"].as_object().unwrap().keys();
+        let names = keys.filter_map(|key| key.rsplit('/').next());
+        let shown = ["allowlist-source-range", "auth-secret", "permanent-redirect", "strip-path"];
+        let names = Vec::from_iter(names.filter(|name| shown.contains(name))).join(" ");
+
+        for rule in items(&ingress["spec"]["rules"]) {
+            for path in rule["http"]["paths"].as_array().into_iter().flatten() {
+                let parts = [&rule["host"], &path["path"], &path["backend"]["service"]["name"]];
+                let [host, path, service] = parts.map(|text| text.as_str().unwrap());
+                lines.push(format!("{host}{path} {service} {names}").trim_end().to_owned());
+            }
+        }
+    }
+    lines.sort();
+    lines
+}
+
+#[test]
+fn each_protected_path_has_all_the_access_control_that_covers_it() {
+    let text = "services:
+      web:
+        image: web
+        x-clusterd: {hosts: shop.test, port: 80, redirect_from: www.shop.test,
+                     password: '/Admin/ ada:{SHA}x', allow: /admin/sql 192.0.2.1}
+      tool:
+        image: tool
+        x-clusterd: {hosts: shop.test/tool, port: 80, strip_path: true,
+                     password: '/.git bo:{SHA}y', allow: '192.0.2.0/24, 2001:db8::/32'}";
+
+    assert_eq!(
+        paths(&with_routes(text, &Request::default())),
+        [
+            "shop.test/ web",
+            "shop.test/admin web auth-secret",
+            "shop.test/admin/sql web allowlist-source-range auth-secret",
+            "shop.test/tool tool strip-path allowlist-source-range",
+            "shop.test/tool/\\.git tool strip-path allowlist-source-range auth-secret",
+            "www.shop.test/ web permanent-redirect",
+        ]
+    );
+}
+
+#[test]
+fn a_plain_password_is_stored_only_as_a_hash_that_stays_the_same() {
+    let text = "services: {web: {image: web,
+        x-clusterd: {hosts: shop.test, port: 80, password: 'ada:${FROM_DOT_ENV}'}}}";
+    let manifests = with_routes(text, &Request::default());
+    assert_eq!(paths(&manifests), ["shop.test/ web auth-secret"]);
+    assert_eq!(manifests.objects, with_routes(text, &Request::default()).objects);
+
+    let secret = manifests.objects.iter().find(|object| kind(object) == "Secret").unwrap();
+    let line = STANDARD.decode(secret["data"]["auth"].as_str().unwrap()).unwrap();
+    let hash = str::from_utf8(&line).unwrap().trim().strip_prefix("ada:").unwrap();
+    assert!(bcrypt::verify("walnut-41", hash).unwrap());
+
+    let (public, _) = crate::compose::project::public::split(&from_text(text).unwrap(), &[]);
+    assert!(manifests.all().chain([&public]).all(|object| !object.to_string().contains("walnut")));
+}
+
+#[test]
+fn access_control_that_would_not_apply_is_refused() {
+    for (keys, words) in [
+        ("password: '${UNSET:-}'", "USER:PASSWORD"),
+        ("password: 'ada:${UNSET:-}'", "is empty"),
+        ("password: '/admin:walnut'", "a space"),
+        ("password: '/admin ada:walnut'", "whole path"),
+        ("allow: '${UNSET:-}'", "no address"),
+        ("allow: '/api 010.0.0.0/8'", "neither an address"),
+        ("redirect_from: shop.test", "is a site too"),
+    ] {
+        let text = format!(
+            "services: {{web: {{image: web, x-clusterd: {{hosts: shop.test/api, {keys}}}}}}}"
+        );
+        let project = &mut from_text(&text).unwrap();
+        let routes = Routes::collect(project, &Request::default(), &[], &|_| Ok(Vec::new()));
+
+        let error = format!("{:#}", routes.err().unwrap());
+        assert!(error.contains(words) && !error.contains("walnut"), "{keys}: {error}");
+    }
+}
+
 #[test]
 fn a_service_with_a_site_leaves_the_ports_of_the_ingress_alone() {
     let text = "services: {web: {image: web, ports: ['80:80', '443:443', '8080:80'],

@@ -118,7 +118,7 @@ pub(super) fn check_conflict(facts: &Facts, served: &Served) -> Option<Finding> 
     let finding = Finding::broken("HostConflict", summary).evidence(evidence);
     Some(finding.advice(
         "Use another host or path. To share a host, its owner lists this namespace in the \
-         annotation clusterd.io/shared-with of its route.",
+         annotation clusterd.io/shared-with of its route, or in `shared_with` of `x-clusterd`.",
     ))
 }
 

@@ -2,9 +2,11 @@
 //!
 //! One Ingress has all host names, so that moving a site to another service is one change. It also orders the
 //! certificates of the IngressRoutes. Each host name has a certificate of its own, so that a missing DNS
-//! record holds up no other site.
+//! record holds up no other site. A path with options, such as a password, has an Ingress of its own.
 
-use std::collections::{BTreeSet, HashSet};
+mod options;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressBackend, IngressRule,
@@ -17,7 +19,7 @@ use super::output::{Manifest, Output};
 use super::traefik::{self, IngressRoute, MiddlewareReference, Route, RouteService};
 use super::{Inputs, annotate, non_empty, object_name};
 use crate::compose::routes::proxy::{Middleware, ProxyRoutes, Router};
-use crate::compose::routes::{Backend, HOST_FLAGS, Site};
+use crate::compose::routes::{Address, Backend, HOST_FLAGS, MAIN_INGRESS_SUFFIX, Site};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::meta;
 use crate::object::well_known::annotation::{STRICT_TRAEFIK, TLS_ACME};
@@ -28,13 +30,20 @@ const LOCATION: &str = "--proxy-routes";
 /// Adds the objects of all routes, and returns the sites to check after the deployment.
 pub(super) fn convert(inputs: &Inputs, secrets: &Secrets<'_>, output: &mut Output) -> Vec<Site> {
     let routes = &inputs.routes;
-    let mut sites = Vec::from_iter(routes.sites.iter().map(|(host, backend)| Site {
+    let site = |address: Address, backend: &Backend| Site {
         service: backend.service.clone(),
-        host: host.clone(),
-        path: "/".to_owned(),
+        host: address.host,
+        path: address.path,
         has_tls: true,
         has_http: true,
-    }));
+    };
+    let mut sites = Vec::from_iter(
+        routes.sites.iter().map(|(address, backend)| site(address.clone(), backend)),
+    );
+    for (host, target) in &routes.redirects {
+        sites.push(site(Address::root_of(host), &routes.sites[target]));
+    }
+    options::convert(inputs, secrets, output);
 
     if let Some(proxy) = &routes.proxy {
         output.warnings.extend_from_slice(&proxy.warnings);
@@ -76,11 +85,17 @@ fn sites_of_routers(routers: &[Router]) -> Vec<Site> {
 
 fn ingress(inputs: &Inputs, sites: &[Site]) -> Ingress {
     let routes = &inputs.routes;
-    let hosts = BTreeSet::from_iter(sites.iter().map(|site| &site.host));
-    let rules = hosts.into_iter().map(|host| IngressRule {
+    let mut paths = BTreeMap::from_iter(sites.iter().map(|site| (&site.host, Vec::new())));
+    for (site, backend) in &routes.sites {
+        let options = &routes.options[&backend.service];
+        if options.rules(site).first().is_some_and(|whole| options.is_plain(whole)) {
+            paths.entry(&site.host).or_default().extend(path_to(backend, &site.path));
+        }
+    }
+    let rules = paths.into_iter().map(|(host, paths)| IngressRule {
         host: Some(host.clone()),
-        // A host has no paths if an IngressRoute serves it, or if its port is still to be found.
-        http: routes.sites.get(host).and_then(all_paths_to),
+        // A host has no paths if other objects serve it, or if its port is still to be found.
+        http: non_empty(paths).map(|paths| HTTPIngressRuleValue { paths }),
     });
 
     let secure = sites.iter().filter(|site| site.has_tls).map(|site| &site.host);
@@ -90,7 +105,8 @@ fn ingress(inputs: &Inputs, sites: &[Site]) -> Ingress {
     });
     let tls = non_empty(certificates.collect());
 
-    let mut metadata = inputs.metadata(&format!("{}-sites", object_name(&inputs.stack)));
+    let mut metadata =
+        inputs.metadata(&format!("{}{MAIN_INGRESS_SUFFIX}", object_name(&inputs.stack)));
     if tls.is_some() {
         annotate(&mut metadata, TLS_ACME, "true");
         annotate(&mut metadata, HTTP_UNTIL_CERTIFICATE, "true");
@@ -104,15 +120,15 @@ fn ingress(inputs: &Inputs, sites: &[Site]) -> Ingress {
     Ingress { metadata, spec: Some(spec), status: None }
 }
 
-fn all_paths_to(backend: &Backend) -> Option<HTTPIngressRuleValue> {
+/// Returns `None` while the port of the backend is not known.
+fn path_to(backend: &Backend, path: &str) -> Option<HTTPIngressPath> {
     let port = ServiceBackendPort { number: Some(backend.port?.into()), name: None };
     let service = IngressServiceBackend { name: object_name(&backend.service), port: Some(port) };
-    let path = HTTPIngressPath {
-        path: Some("/".to_owned()),
+    Some(HTTPIngressPath {
+        path: Some(path.to_owned()),
         path_type: "Prefix".to_owned(),
         backend: IngressBackend { service: Some(service), resource: None },
-    };
-    Some(HTTPIngressRuleValue { paths: vec![path] })
+    })
 }
 
 fn add_routers(inputs: &Inputs, proxy: &ProxyRoutes, output: &mut Output) {
