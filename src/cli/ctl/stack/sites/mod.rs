@@ -1,18 +1,24 @@
 //! Checks each site of a stack after a deployment, and prints its URL or what is still missing.
 //!
-//! A URL is called working only if the cluster finds no failure on its path, its name leads to this cluster,
-//! and a request from here gets an answer. While a user moves in, the name may still lead to the old server,
-//! so an answer alone proves nothing.
+//! A URL is called working only if the cluster finds no failure on its path, and every address of its name
+//! answers with this site. While a user moves in, the name may still lead to the old server, so an answer
+//! alone proves nothing.
+
+mod removed;
+mod visit;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
+pub(super) use self::removed::{describe_removed, left_behind};
+use self::visit::{Visit, Visitor};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::stack::objects::Stack;
 use crate::cli::ctl::stack::{items, kind};
@@ -23,29 +29,20 @@ use crate::model::finding::{
     CERTIFICATE_STEP, CERTIFICATES_OFF, ENABLE_CERTIFICATES, Explanation, Finding, Outcome,
     Severity, Step,
 };
+use crate::object::ingress::site_id;
 use crate::object::well_known::annotation::ACME_ORDER_PREFIX;
 use crate::object::{Value, meta};
-use crate::stdx::net::connector;
-use crate::stdx::net::tls::TrustedCertificates;
 
 /// How long to wait for a certificate. An order takes a few seconds if the host name leads to the cluster.
 const CERTIFICATE_WAIT: Duration = Duration::from_secs(60);
 /// The time that the nodes have to learn of a new route.
 const ROUTE_WAIT: Duration = Duration::from_secs(10);
+/// For so long, a failed request is repeated. The node that `why` asks may be ahead of the others.
+const VISIT_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// More sites than this are not checked, so that a deployment ends in reasonable time.
 const SITES_MAX: usize = 50;
-
-/// Where a host name leads.
-#[derive(Debug, PartialEq)]
-enum Dns {
-    Missing,
-    Here,
-    /// To addresses that the cluster does not know as its own. They may belong to a router or a CDN in front.
-    Elsewhere(BTreeSet<IpAddr>),
-}
 
 /// What the cluster says about a site's certificate.
 #[derive(Debug, PartialEq)]
@@ -67,6 +64,7 @@ struct Verdict {
 
 struct Checker<'a> {
     stack: &'a Stack<'a>,
+    sites: &'a [Site],
     /// The addresses at which the cluster serves the stack's routes.
     addresses: BTreeSet<IpAddr>,
     /// The stack's Ingress, IngressRoutes and Middlewares.
@@ -81,7 +79,8 @@ pub(crate) async fn print(stack: &Stack<'_>, sites: &[Site]) -> Result<()> {
     }
 
     let started = Instant::now();
-    let mut checker = Checker { stack, addresses: BTreeSet::new(), routes: Vec::new(), started };
+    let mut checker =
+        Checker { stack, sites, addresses: BTreeSet::new(), routes: Vec::new(), started };
     checker.read_addresses().await?;
 
     for site in sites.iter().take(SITES_MAX) {
@@ -119,8 +118,8 @@ impl Checker<'_> {
             ));
         }
 
-        let dns = self.look_up(host).await;
-        if dns != Dns::Missing {
+        let dns = look_up(host).await;
+        if !dns.is_empty() {
             self.retry_failed_order(host).await?;
         }
         let verdict = match self.wait_for_verdict(site, &dns).await {
@@ -136,11 +135,24 @@ impl Checker<'_> {
         let is_plain = matches!(verdict.certificate, Certificate::NotWanted | Certificate::Off);
         let url = format!("{}://{host}{path}", if is_plain { "http" } else { "https" });
         let mut missing = self.missing_steps(host, &dns, &verdict);
+        let mut state = "is not working yet";
         if missing.is_empty() {
-            missing.extend(request(&url).await.err());
+            let visits = self.visit(&url, &dns).await?;
+            if visits.iter().all(|visit| *visit == Visit::Site) {
+                state = "is working";
+            } else if !visits.iter().any(|visit| matches!(visit, Visit::Failure(_))) {
+                state = "is served, but could not be checked from here";
+            }
+
+            for visit in visits {
+                if let Visit::Failure(text) | Visit::Unknown(text) = visit
+                    && !missing.contains(&text)
+                {
+                    missing.push(text);
+                }
+            }
         }
 
-        let state = if missing.is_empty() { "is working" } else { "is not working yet" };
         if verdict.certificate == Certificate::Off {
             missing.push(format!("For HTTPS, run `{ENABLE_CERTIFICATES}` on a master."));
         }
@@ -148,17 +160,24 @@ impl Checker<'_> {
         Ok(line(0, &format!("{service}: {url} {state}")) + &steps)
     }
 
-    async fn look_up(&self, host: &str) -> Dns {
-        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
-        let found = lookup.into_iter().flatten().flatten();
-        let found: BTreeSet<IpAddr> = found.map(|address| address.ip().to_canonical()).collect();
+    /// Requests a URL at each address. A failure is tried again while the nodes may still be learning of the
+    /// route.
+    async fn visit(&self, url: &str, addresses: &BTreeSet<IpAddr>) -> Result<Vec<Visit>> {
+        let url = url.parse()?;
+        let ids = self.routes.iter().map(|route| site_id(meta::uid(route)).to_string());
+        let visitor = Visitor {
+            own_addresses: &self.addresses,
+            site_ids: ids.collect(),
+            hosts: self.sites.iter().map(|site| site.host.as_str()).collect(),
+        };
 
-        if found.is_empty() {
-            Dns::Missing
-        } else if found.is_disjoint(&self.addresses) {
-            Dns::Elsewhere(found)
-        } else {
-            Dns::Here
+        loop {
+            let visits = join_all(addresses.iter().map(|ip| visitor.visit(&url, *ip))).await;
+            let has_failed = visits.iter().any(|visit| matches!(visit, Visit::Failure(_)));
+            if !has_failed || self.started.elapsed() > VISIT_WAIT {
+                return Ok(visits);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -184,10 +203,10 @@ impl Checker<'_> {
         Ok(())
     }
 
-    async fn wait_for_verdict(&self, site: &Site, dns: &Dns) -> Result<Verdict> {
+    async fn wait_for_verdict(&self, site: &Site, dns: &BTreeSet<IpAddr>) -> Result<Verdict> {
         loop {
             let verdict = self.ask_cluster(site).await?;
-            let is_ordering = verdict.certificate == Certificate::Missing && *dns != Dns::Missing;
+            let is_ordering = verdict.certificate == Certificate::Missing && !dns.is_empty();
             let patience = match verdict.failure {
                 Some(_) => ROUTE_WAIT,
                 None if is_ordering => CERTIFICATE_WAIT,
@@ -218,7 +237,10 @@ impl Checker<'_> {
             true => Certificate::Missing,
         };
 
-        let failure = findings.into_iter().find(|finding| finding.severity != Severity::Risk);
+        // An API may well have no page at the path of its site.
+        let failure = findings
+            .into_iter()
+            .find(|finding| finding.severity != Severity::Risk && finding.reason != "OnlyNotFound");
         Ok(Verdict { certificate, failure: self.other_route(site, &steps).or(failure) })
     }
 
@@ -234,24 +256,26 @@ impl Checker<'_> {
             "The requests go to the {} {}/{}, which had {} first.",
             route.kind, route.namespace, route.name, site.host
         );
-        let advice = "Choose another host name, or remove that route.";
+        let advice = "Choose another host name, or remove that route. To add a path to another stack's site, name \
+             this stack in that service's `x-clusterd: {shared_with: STACK}`.";
         (!is_own).then(|| Finding::broken("HostConflict", summary).advice(advice))
     }
 
-    fn missing_steps(&self, host: &str, dns: &Dns, verdict: &Verdict) -> Vec<String> {
+    fn missing_steps(&self, host: &str, dns: &BTreeSet<IpAddr>, verdict: &Verdict) -> Vec<String> {
         let own = describe(&self.addresses);
         let mut steps = Vec::new();
-        match dns {
-            Dns::Missing => steps.push(format!("Add a DNS record that leads {host} to {own}.")),
-            // A valid certificate shows that the name leads here, if by way of a router.
-            Dns::Elsewhere(found) if verdict.certificate != Certificate::Valid => {
-                let found = describe(found);
-                steps.push(format!(
-                    "{host} leads to {found}. Unless that forwards to this cluster, change the DNS \
-                     record to {own}."
-                ));
-            }
-            _ => {}
+        let has_no_certificate =
+            matches!(verdict.certificate, Certificate::Missing | Certificate::OffButNeeded);
+        let others = dns - &self.addresses;
+        if dns.is_empty() {
+            steps.push(format!("Add a DNS record that leads {host} to {own}."));
+        } else if has_no_certificate && !others.is_empty() {
+            // No request can tell whether those belong to this server, to a router or to a CDN.
+            steps.push(format!(
+                "{host} leads to {}. Unless that is this server or forwards to it, change the DNS \
+                 record to {own}.",
+                describe(&others)
+            ));
         }
 
         match &verdict.failure {
@@ -288,23 +312,8 @@ fn describe(addresses: &BTreeSet<IpAddr>) -> String {
     if shown.is_empty() { "the server's address".to_owned() } else { shown.join(", ") }
 }
 
-/// Requests a URL as a visitor would. The error says what went wrong.
-async fn request(url: &str) -> Result<(), String> {
-    let send = async {
-        let tls = TrustedCertificates::of_system().client_builder()?.with_no_client_auth();
-        let client = connector::http_client(url, tls).timeout(REQUEST_TIMEOUT).build()?;
-        anyhow::Ok(client.get(url).send().await?.status())
-    };
-
-    match send.await {
-        Ok(status) if status.is_server_error() => {
-            Err(format!("It answers {status}. `clusterd ctl stack logs` shows the services' logs."))
-        }
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!(
-            "The cluster serves it, but a request from here failed: {}. Check that the firewall \
-             admits ports 80 and 443.",
-            error.root_cause()
-        )),
-    }
+/// Returns the addresses of a host name, in both families.
+async fn look_up(host: &str) -> BTreeSet<IpAddr> {
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
+    lookup.into_iter().flatten().flatten().map(|address| address.ip().to_canonical()).collect()
 }
