@@ -24,6 +24,7 @@ pub(crate) mod backup_hooks;
 pub(crate) mod cel;
 pub(crate) mod changes;
 mod compat;
+pub(crate) mod container_settings;
 pub(crate) mod csi_migration;
 pub(crate) mod csr;
 pub(crate) mod device_quota;

@@ -14,6 +14,7 @@ use crate::api::handlers::admit::Admission;
 use crate::api::handlers::write::{self, partial};
 use crate::api::state::{Api, Call};
 use crate::api::{kind, metadata};
+use crate::object::container_settings::CONTAINER_SETTINGS;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Gvr, Value, meta, time};
 
@@ -82,6 +83,11 @@ fn validate_binding(binding: &Value) -> Result<()> {
     }
     if meta::text(binding, &["target", "name"]).is_empty() {
         errors.push(FieldError::required("target.name", ""));
+    }
+    // The pod would get the settings without being examined by Pod Security.
+    if meta::at(binding, &["metadata", "annotations", CONTAINER_SETTINGS]).is_some() {
+        let field = format!("metadata.annotations[{CONTAINER_SETTINGS}]");
+        errors.push(FieldError::forbidden(field, "may be set only when the pod is created"));
     }
     if errors.is_empty() {
         return Ok(());
@@ -181,6 +187,15 @@ pub fn set_condition(pod: &mut Value, mut condition: Value, now: Timestamp) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_binding_gives_a_pod_no_container_settings() {
+        let mut binding = json!({"metadata": {"name": "p"}, "target": {"name": "n1"}});
+        assert!(validate_binding(&binding).is_ok());
+
+        binding["metadata"]["annotations"] = json!({CONTAINER_SETTINGS: "{}"});
+        assert!(validate_binding(&binding).is_err());
+    }
 
     #[test]
     fn a_pod_is_bound_once() {

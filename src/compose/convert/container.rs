@@ -5,12 +5,12 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
+use super::settings::cpus_of_quota;
 use super::{Converter, annotate, non_empty, object_name, quantity, unique};
 use crate::compose::names::image_name;
 use crate::compose::project::model::{Amounts, Pairs};
 use crate::object::annotations::USER_PREFIX;
-use crate::object::pod_security::SAFE_SYSCTLS;
-use crate::object::well_known::NAMESPACED_SYSCTLS;
+use crate::object::container_settings::{is_plain_name, is_sysctl_of_container};
 
 /// Protects text from the expansion of `$(NAME)` and `$$` in commands, probes and variables.
 pub(super) fn escape(text: &str) -> String {
@@ -104,6 +104,7 @@ impl Converter<'_> {
         self.convert_privileges();
         self.convert_sysctls();
         self.convert_namespaces();
+        self.convert_settings();
     }
 
     fn convert_image(&mut self) {
@@ -156,7 +157,10 @@ impl Converter<'_> {
 
     fn convert_resources(&mut self) {
         let given = &self.service.deploy.resources;
-        for (resource, limit) in quantities(&given.limits) {
+        let cpus = given.limits.cpus.filter(|cpus| *cpus > 0.0).or(cpus_of_quota(self.service));
+        let limits = Amounts { cpus, memory: given.limits.memory, ..Amounts::default() };
+
+        for (resource, limit) in quantities(&limits) {
             let resources = self.container.resources.get_or_insert_default();
             resources.limits.get_or_insert_default().insert(resource.clone(), limit);
             // Without a request, Kubernetes would reserve the whole limit.
@@ -187,8 +191,12 @@ impl Converter<'_> {
         for group in &service.group_add {
             match group.parse::<u32>() {
                 Ok(id) => groups.push(i64::from(id)),
+                Err(_) if is_plain_name(group) => self.settings.group_add.push(group.clone()),
                 Err(_) => {
-                    self.refuse("group_add", &format!("give the number of the group {group:?}"));
+                    self.refuse(
+                        "group_add",
+                        &format!("give the name or the number of the group {group:?}"),
+                    );
                 }
             }
         }
@@ -221,47 +229,16 @@ impl Converter<'_> {
     }
 
     fn convert_sysctls(&mut self) {
-        let service = self.service;
-        let mut not_safe = Vec::new();
-        for (name, value) in &service.sysctls {
+        for (name, value) in &self.service.sysctls {
             let sysctl = Sysctl { name: name.clone(), value: value.clone() };
             let context = self.pod.security_context.get_or_insert_default();
             context.sysctls.get_or_insert_default().push(sysctl);
 
-            if !NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix)) {
+            if !is_sysctl_of_container(&name.replace('/', ".")) {
                 let text =
                     format!("{name} applies to the whole host, so set it there, in /etc/sysctl.d");
                 self.refuse("sysctls", &text);
-            } else if !SAFE_SYSCTLS.contains(&name.as_str()) {
-                not_safe.push(name.as_str());
             }
         }
-
-        if !not_safe.is_empty() {
-            let names = not_safe.join(",");
-            let text = format!(
-                "the service runs only on a node that was started with \
-                 --allowed-unsafe-sysctls={names}"
-            );
-            self.warn("sysctls", &text);
-        }
-    }
-
-    fn convert_namespaces(&mut self) {
-        let service = self.service;
-        self.pod.host_pid = self.uses_host_namespace("pid", service.pid.as_deref()).then_some(true);
-        self.pod.host_ipc = self.uses_host_namespace("ipc", service.ipc.as_deref()).then_some(true);
-
-        // The pod's sandbox then is process 1, and reaps orphans.
-        if service.init && self.pod.host_pid.is_none() {
-            self.pod.share_process_namespace = Some(true);
-        }
-    }
-
-    fn uses_host_namespace(&mut self, key: &str, mode: Option<&str>) -> bool {
-        if !matches!(mode, None | Some("" | "private" | "shareable" | "host")) {
-            self.refuse(key, "a pod has its own namespace or that of the host");
-        }
-        mode == Some("host")
     }
 }

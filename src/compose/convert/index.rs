@@ -2,13 +2,15 @@
 //!
 //! The index is built once, because a search for each service would take quadratic time.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
-use super::Inputs;
 use super::paths::Paths;
+use super::settings::Ranking;
+use super::{Inputs, namespaces};
 use crate::compose::names::image_name;
 use crate::compose::project::model::{Project, Service};
+use crate::object::container_settings::SharedNamespace;
 
 #[derive(Default)]
 pub(super) struct Index<'a> {
@@ -24,13 +26,19 @@ pub(super) struct Index<'a> {
     pub written_paths: Paths<()>,
     /// The images that were built, by their name in the file without `:latest`.
     built_images: HashMap<String, &'a String>,
+    /// The namespaces of each service that other services join.
+    pub shared_namespaces: HashMap<&'a str, BTreeSet<SharedNamespace>>,
+    pub ranking: Ranking,
 }
 
 impl<'a> Index<'a> {
     pub(super) fn new(project: &'a Project, inputs: &'a Inputs) -> Self {
-        let mut index = Self::default();
+        let mut index = Self { ranking: Ranking::new(&project.services), ..Self::default() };
         for (name, service) in &project.services {
             index.add_service(name, service);
+            for (kind, owner) in namespaces::joined(project, service) {
+                index.shared_namespaces.entry(owner).or_default().insert(kind);
+            }
 
             if let Some(built) = inputs.images.get(name) {
                 let image = image_name(&inputs.stack, name, service);

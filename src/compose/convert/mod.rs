@@ -13,12 +13,14 @@ mod environment;
 mod health;
 mod index;
 mod lifecycle;
+mod namespaces;
 mod network;
 mod output;
 mod paths;
 mod placement;
 mod policy;
 mod routes;
+mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -46,6 +48,7 @@ use super::routes::{Routes, Site};
 use crate::compose::project::model::{Pairs, Project, Service};
 use crate::object::Value;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
+use crate::object::container_settings::ContainerSettings;
 
 /// The annotation with a hash of a Job's spec, which cannot be updated.
 pub(crate) const SPEC_HASH: &str = "stack.clusterd.io/spec-hash";
@@ -64,6 +67,8 @@ pub(crate) struct Inputs {
     pub files: Files,
     /// Whether pods get copies of the project's read-only files, although the local node has those.
     pub copies_files: bool,
+    /// Whether the namespace enforces a Pod Security level that keeps pods from their host.
+    pub is_guarded: bool,
     /// The stack's Secrets in the cluster. One with the wanted content keeps its name.
     pub secrets: Vec<Value>,
     /// Random, so that the name of a new Secret tells nothing about its content.
@@ -163,6 +168,7 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
             pod_metadata: ObjectMeta::default(),
             pod: PodSpec::default(),
             container: Container::default(),
+            settings: ContainerSettings::default(),
             node_term: NodeSelectorTerm::default(),
             needs_local_image: false,
             needs_local_files: false,
@@ -206,6 +212,7 @@ struct Converter<'a> {
     /// The pod, without its container and its node affinity.
     pod: PodSpec,
     container: Container,
+    settings: ContainerSettings,
     /// Selects the nodes on which the pod may run.
     node_term: NodeSelectorTerm,
     /// Whether the pods need an image that only the local node has.
@@ -228,6 +235,7 @@ impl Converter<'_> {
         self.convert_devices();
         self.convert_network();
         self.convert_placement();
+        self.annotate_settings();
         self.convert_workload()
     }
 
@@ -258,7 +266,11 @@ impl Converter<'_> {
 
     /// Returns the labels that select the service's pods.
     fn labels(&self) -> Pairs {
-        pairs([(STACK_LABEL, &self.inputs.stack), (SERVICE_LABEL, &label_value(self.name))])
+        self.labels_of(self.name)
+    }
+
+    fn labels_of(&self, service: &str) -> Pairs {
+        pairs([(STACK_LABEL, &self.inputs.stack), (SERVICE_LABEL, &label_value(service))])
     }
 
     /// Returns the metadata of an object that belongs to the service, and is named after it.

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::namespaces::Source;
 use super::output::Manifest;
 use super::{Converter, annotate, non_empty, object_name, unique};
 use crate::compose::isolation::is_loopback;
@@ -18,6 +19,7 @@ use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
     PLACEHOLDER_PORT,
 };
+use crate::object::container_settings::{SharedNamespace, is_plain_name};
 use crate::object::names;
 use crate::stdx::limits::RESERVED_PORTS;
 
@@ -25,6 +27,7 @@ use crate::stdx::limits::RESERVED_PORTS;
 const LISTED_PORTS_MAX: usize = 100;
 /// A Service with twice as many ports is too large to be stored.
 const PUBLISHED_PORTS_MAX: usize = 5000;
+const DNS_LABEL_MAX: usize = 63;
 /// The TCP ports on which the ingress serves the sites of all stacks.
 const SITE_PORTS: [u16; 2] = [80, 443];
 
@@ -70,26 +73,29 @@ fn host_ip(port: &Port) -> Option<&str> {
 
 impl Converter<'_> {
     pub(super) fn convert_network(&mut self) {
-        let service = self.service;
-        let mode = service.network_mode.as_deref();
+        let source = self.source(SharedNamespace::Network);
         let mut published = BTreeSet::new();
-        match mode {
-            None | Some("bridge" | "default" | "none") => self.publish_ports(&mut published),
-            Some("host") => {
+        match source {
+            Source::Own | Source::Unknown => self.publish_ports(&mut published),
+            Source::Host => {
                 self.is_exclusive = true;
                 self.pod.host_network = Some(true);
                 self.pod.dns_policy = Some("ClusterFirstWithHostNet".to_owned());
-                if !service.ports.is_empty() {
+                if !self.service.ports.is_empty() {
                     self.warn("ports", "has no effect on the network of the host");
                 }
             }
-            Some(_) => self.refuse("network_mode", "a pod cannot join the network of another"),
+            Source::Service { name, .. } => {
+                self.check_keys_of_network(name);
+                self.add_internal_service();
+                return self.add_policy(published);
+            }
         }
 
         self.add_internal_service();
         self.convert_resolver();
         self.convert_extra_hosts();
-        if mode != Some("host") {
+        if source != Source::Host {
             self.convert_hostname();
             self.add_policy(published);
         }
@@ -148,7 +154,11 @@ impl Converter<'_> {
 
     /// Adds a Service that selects the service's pods. `key` locates a conflict between names.
     fn add_service(&mut self, key: &str, metadata: ObjectMeta, mut spec: ServiceSpec) {
-        spec.selector = Some(self.labels());
+        // The pod of a service in the network of another has no address.
+        spec.selector = Some(match self.source(SharedNamespace::Network) {
+            Source::Service { name, .. } => self.labels_of(name),
+            _ => self.labels(),
+        });
         spec.ip_family_policy = self.asks_for_ipv6().then(|| "PreferDualStack".to_owned());
 
         let service = Service { metadata, spec: Some(spec), status: None };
@@ -173,7 +183,16 @@ impl Converter<'_> {
         let own = attached.chain(&service.container_name).chain(&service.hostname);
         let linked = self.index.link_aliases.get(self.name).into_iter().flatten().copied();
         let all = own.map(String::as_str).chain(linked).chain([self.name]);
-        all.map(str::to_lowercase).filter(|alias| *alias != object_name(self.name)).collect()
+        let mut aliases = BTreeSet::from_iter(all.map(str::to_lowercase));
+        aliases.remove(&object_name(self.name));
+
+        // This is the name that Compose gives to the service's first container.
+        let of_container = format!("{}-{}-1", self.inputs.stack, self.name).to_lowercase();
+        let fits = of_container.len() <= DNS_LABEL_MAX && aliases.len() < DNS_ALIASES_MAX;
+        if service.container_name.is_none() && fits {
+            aliases.insert(of_container);
+        }
+        aliases
     }
 
     /// Adds to `open` the container ports that clients outside the host can reach.
@@ -224,9 +243,9 @@ impl Converter<'_> {
             } else if is_fixed && RESERVED_PORTS.contains(&(&*protocol, number)) {
                 self.refuse(&key, &format!("the nodes need the port {number}; publish another"));
             } else if host_ip(port).is_some_and(|ip| ip.parse() == Ok(Ipv6Addr::LOCALHOST)) {
-                self.refuse(&key, "Linux cannot forward from ::1; publish on 127.0.0.1");
+                self.report_ipv6_loopback(&key, port);
             } else if host_ip(port).is_some() || (port.mode == "host" && is_fixed) {
-                self.add_host_port(&key, host_port(number, port));
+                self.add_host_port(number, port);
             } else if is_fixed {
                 fixed.push(published_port(number, port));
             } else {
@@ -238,23 +257,44 @@ impl Converter<'_> {
         self.add_node_ports(random);
     }
 
-    fn add_host_port(&mut self, key: &str, port: ContainerPort) {
-        self.is_exclusive = true;
-        let ports = self.container.ports.get_or_insert_default();
-
-        // Server-side apply tells a container's ports apart only by these two fields.
-        let is_repeated = ports.iter().any(|other| {
-            other.container_port == port.container_port && other.protocol == port.protocol
+    /// A client of `localhost` also tries 127.0.0.1, so a port that is published there too is not refused.
+    fn report_ipv6_loopback(&mut self, key: &str, port: &Port) {
+        let is_also_on_ipv4 = self.service.ports.iter().any(|other| {
+            host_ip(other) == Some("127.0.0.1")
+                && other.published == port.published
+                && other.protocol == port.protocol
         });
-        if !is_repeated {
-            return ports.push(port);
-        }
 
-        let text = format!(
-            "the container port {} can be published on only one address and port; keep one of them",
-            port.container_port
-        );
-        self.refuse(key, &text);
+        match is_also_on_ipv4 {
+            true => self
+                .warn(key, "Linux cannot forward from ::1, so the port is open only on 127.0.0.1"),
+            false => self.refuse(key, "Linux cannot forward from ::1; publish on 127.0.0.1"),
+        }
+    }
+
+    /// Server-side apply tells a container's ports apart only by their number and protocol. So each further
+    /// entry for a port gets an unused number, which the node maps back.
+    fn add_host_port(&mut self, number: u16, port: &Port) {
+        self.is_exclusive = true;
+        let mut entry = host_port(number, port);
+        let entries = self.container.ports.get_or_insert_default();
+
+        let is_repeated = entries.iter().any(|other| {
+            other.container_port == entry.container_port && other.protocol == entry.protocol
+        });
+        if is_repeated {
+            let stand_ins = &mut self.settings.port_targets;
+            let highest = stand_ins.keys().next().map_or(u16::MAX, |lowest| lowest - 1);
+            let is_unused =
+                |number: &u16| self.service.ports.iter().all(|port| port.target != *number);
+
+            // A service publishes far fewer ports than there are.
+            if let Some(unused) = (1..=highest).rev().find(is_unused) {
+                stand_ins.insert(unused, port.target);
+                entry.container_port = unused.into();
+            }
+        }
+        entries.push(entry);
     }
 
     /// Adds the Service for the ports that are published under a fixed number.
@@ -327,7 +367,7 @@ impl Converter<'_> {
             return;
         }
 
-        if service.network_mode.as_deref() == Some("host") {
+        if self.source(SharedNamespace::Network) == Source::Host {
             self.pod.dns_policy = Some("None".to_owned());
             self.pod.dns_config.get_or_insert_default().nameservers = Some(servers);
             self.warn(
@@ -364,8 +404,12 @@ impl Converter<'_> {
         for (address, hosts) in hosts_by_address {
             let hosts = Vec::from_iter(hosts.into_iter().map(str::to_lowercase));
             if address == "host-gateway" {
-                let text = format!("{} will not resolve; give a host's address", hosts.join(", "));
-                self.warn("extra_hosts", &text);
+                let (plain, other): (Vec<_>, Vec<_>) =
+                    hosts.into_iter().partition(|host| is_plain_name(host));
+                self.settings.host_gateway = unique(plain);
+                for host in other {
+                    self.warn("extra_hosts", &format!("{host:?} is no host name, and is left out"));
+                }
             } else {
                 let ip = address.trim_matches(['[', ']']).to_owned();
                 aliases.push(HostAlias { ip, hostnames: Some(hosts) });

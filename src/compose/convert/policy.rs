@@ -6,6 +6,7 @@ use super::output::Manifest;
 use super::{Converter, label_value};
 use crate::compose::isolation::{Isolation, NETWORK_PREFIX, Reach};
 use crate::compose::project::model::Network;
+use crate::object::container_settings::SharedNamespace;
 
 impl Converter<'_> {
     /// Lets only the service's networks and its namespace's routes reach it, and everybody the `published`
@@ -14,7 +15,10 @@ impl Converter<'_> {
         let project = self.project;
         let inputs = self.inputs;
         let service = self.service;
-        let reach = if service.network_mode.as_deref() == Some("none") {
+        // A service in the network of another is subject to that one's policy. Its own policy matters on a
+        // node of release 0.4.0, which would give it a network of its own.
+        let has_joined = self.settings.joins.contains_key(&SharedNamespace::Network);
+        let reach = if has_joined || service.network_mode.as_deref() == Some("none") {
             Reach::Nowhere
         } else if self.is_internal() {
             Reach::OwnNetworks

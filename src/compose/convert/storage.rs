@@ -25,6 +25,7 @@ use crate::object::annotations::{
     COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable, MOUNT_FLAGS,
 };
 use crate::object::annotations::{NO_CREATE, STACK_LABEL};
+use crate::object::container_settings::{SharedNamespace, TmpfsAccess};
 use crate::reconcile::Object as _;
 
 /// The pod annotation with the Secrets that have the versions of its small, read-only bind mounts.
@@ -32,6 +33,9 @@ const BOUND_FILES: &str = "stack.clusterd.io/bound-files";
 
 /// The mount options that forbid something besides writing. A node applies them to a tmpfs.
 const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
+
+/// The mode that a node gives to a tmpfs.
+const TMPFS_MODE: u32 = 0o1777;
 
 /// Where the content of a secret or a config is.
 struct StoredData {
@@ -94,12 +98,13 @@ fn restrictions(options: &str) -> impl Iterator<Item = &'static str> {
     RESTRICTIONS.into_iter().filter(|flag| has_flag(options, flag, &flag["no".len()..]))
 }
 
-/// Returns the mount options that have no effect, if there are any. Those with a value start with `known`.
-fn idle_options(options: &str, known: &str) -> Option<String> {
+/// Returns the mount options that have no effect, if there are any. `is_applied` gets the name of each option
+/// that has a value.
+fn idle_options(options: &str, is_applied: impl Fn(&str) -> bool) -> Option<String> {
     let is_handled = |option: &&str| {
-        ["", "ro", "rw", "exec", "suid", "dev"].contains(option)
+        ["", "defaults", "ro", "rw", "exec", "suid", "dev"].contains(option)
             || RESTRICTIONS.contains(option)
-            || option.starts_with(known)
+            || option.split_once('=').is_some_and(|(name, _)| is_applied(name))
     };
     // An option may be a password.
     let idle = options.split(',').filter(|option| !is_handled(option));
@@ -108,8 +113,9 @@ fn idle_options(options: &str, known: &str) -> Option<String> {
     (!names.is_empty()).then(|| format!("these options have no effect: {}", names.join(", ")))
 }
 
+/// Returns the size of a tmpfs, unless it is a percentage of the host's memory.
 fn size_option(options: &str) -> Option<Quantity> {
-    option(options, "size").map(size_quantity)
+    option(options, "size").filter(|size| !size.ends_with('%')).map(size_quantity)
 }
 
 /// Turns a size such as `64m` or `2GiB` into a quantity. Docker's units are binary.
@@ -147,7 +153,11 @@ impl Converter<'_> {
                 "bind" => self.convert_bind(&key, mount),
                 "tmpfs" => {
                     let size = mount.tmpfs.size.filter(|size| *size > 0).map(quantity);
-                    self.mount(tmpfs(size), mount_at(&mount.target, mount.read_only));
+                    let name = self.mount(tmpfs(size), mount_at(&mount.target, mount.read_only));
+                    self.set_tmpfs_access(
+                        &name,
+                        TmpfsAccess { mode: mount.tmpfs.mode, ..TmpfsAccess::default() },
+                    );
                 }
                 "image" => self.convert_image_mount(mount),
                 other => self.refuse(&key, &format!("a pod has no mount of the type {other:?}")),
@@ -156,14 +166,15 @@ impl Converter<'_> {
 
         for entry in &service.tmpfs {
             let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
-            if let Some(text) = idle_options(options, "size=") {
-                self.warn("tmpfs", &text);
-            }
             let mount = mount_at(target, has_flag(options, "ro", "rw"));
             let name = self.mount(tmpfs(size_option(options)), mount);
-            self.restrict(&name, options);
+            self.apply_tmpfs_options("tmpfs", &name, options);
         }
-        if let Some(size) = service.shm_size.filter(|size| *size > 0) {
+
+        // As in Docker, the owner of a joined IPC namespace decides the size.
+        if let Some(size) = service.shm_size.filter(|size| *size > 0)
+            && !self.settings.joins.contains_key(&SharedNamespace::Ipc)
+        {
             self.mount(tmpfs(Some(quantity(size))), mount_at("/dev/shm", false));
         }
 
@@ -194,10 +205,33 @@ impl Converter<'_> {
         list.and_modify(|others| others.extend([",", &item])).or_insert(item);
     }
 
-    /// Has the node apply the restrictions among the mount options of a tmpfs.
-    fn restrict(&mut self, volume: &str, options: &str) {
+    /// Has the node apply the mount options of a tmpfs, apart from its size.
+    fn apply_tmpfs_options(&mut self, key: &str, volume: &str, options: &str) {
         restrictions(options)
             .for_each(|flag| self.add_to_list(MOUNT_FLAGS, format!("{volume}={flag}")));
+
+        let number = |name, radix| u32::from_str_radix(option(options, name)?, radix).ok();
+        let mode = number("mode", 8).filter(|mode| *mode <= 0o7777);
+        let access = TmpfsAccess { uid: number("uid", 10), gid: number("gid", 10), mode };
+        self.set_tmpfs_access(volume, access);
+
+        let is_applied = |name: &str| match name {
+            "size" => size_option(options).is_some(),
+            "uid" => access.uid.is_some(),
+            "gid" => access.gid.is_some(),
+            "mode" => access.mode.is_some(),
+            _ => false,
+        };
+        if let Some(text) = idle_options(options, is_applied) {
+            self.warn(key, &text);
+        }
+    }
+
+    fn set_tmpfs_access(&mut self, volume: &str, mut access: TmpfsAccess) {
+        access.mode.take_if(|mode| *mode == TMPFS_MODE);
+        if access != TmpfsAccess::default() {
+            self.settings.tmpfs.insert(volume.to_owned(), access);
+        }
     }
 
     fn convert_image_mount(&mut self, mount: &Mount) {
@@ -249,7 +283,7 @@ impl Converter<'_> {
 
         let name = self.mount(source, entry);
         if is_tmpfs {
-            self.restrict(&name, options);
+            self.apply_tmpfs_options(key, &name, options);
         }
         if is_new && !mount.volume.nocopy && mount.volume.subpath.is_none() {
             self.add_to_list(COPY_FROM_IMAGE, name);
@@ -286,7 +320,7 @@ impl Converter<'_> {
 
         match (setting("type"), option(options, "addr")) {
             ("nfs" | "nfs4", Some(server)) => {
-                if let Some(text) = idle_options(options, "addr=") {
+                if let Some(text) = idle_options(options, |name| name == "addr") {
                     self.output.warn(&location, &text);
                 }
 

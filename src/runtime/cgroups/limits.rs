@@ -6,9 +6,10 @@ use crate::model::predicates::{Amounts, pod_limits, pod_requests};
 use crate::runtime::Machine;
 use crate::runtime::pod::model::{ContainerKind, PodModel};
 use crate::runtime::pod::resources::{
-    CPU_PERIOD, ContainerResources, ENGINE_MEMORY_MIN, millicores_to_cpu_quota,
+    CPU_PERIOD, CPU_SHARES_MIN, ContainerResources, ENGINE_MEMORY_MIN, millicores_to_cpu_quota,
     millicores_to_cpu_shares,
 };
+use crate::runtime::pod::settings;
 
 /// The kernel's highest PID limit.
 pub(in crate::runtime) const PIDS_MAX: i64 = 4 * 1024 * 1024;
@@ -26,6 +27,9 @@ pub(super) enum Version {
 pub(crate) struct CgroupLimits {
     /// The CPU request in millicores, which determines the CPU weight.
     pub cpu_request: i64,
+    /// The least CPU weight, as a multiple of the weight of a pod without a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub least_cpu_weight: Option<i64>,
     /// Microseconds of CPU time in each period.
     pub cpu_quota: Option<i64>,
     /// The memory limit in bytes.
@@ -36,7 +40,7 @@ pub(crate) struct CgroupLimits {
 
 impl CgroupLimits {
     pub(super) fn unlimited(cpu_request: i64) -> Self {
-        Self { cpu_request, cpu_quota: None, memory: None, pids: None }
+        Self { cpu_request, least_cpu_weight: None, cpu_quota: None, memory: None, pids: None }
     }
 
     /// Returns the limits of all pods together: the machine's capacity minus the reservations.
@@ -65,6 +69,7 @@ impl CgroupLimits {
 
         Self {
             cpu_request: pod_requests(&model.pod).get("cpu").copied().unwrap_or(0),
+            least_cpu_weight: settings::of(&model.pod).cpu_weight.map(i64::from),
             cpu_quota: limit("cpu", |one| one.cpu_limit).map(millicores_to_cpu_quota),
             memory: limit("memory", |one| one.memory_limit).map(|sum| sum.saturating_add(headroom)),
             pids: pod_max_pids.filter(|limit| *limit > 0),
@@ -76,6 +81,7 @@ impl CgroupLimits {
         let max = |one: Option<i64>, other: Option<i64>| Some(one?.max(other?));
         Self {
             cpu_request: self.cpu_request.max(other.cpu_request),
+            least_cpu_weight: other.least_cpu_weight,
             cpu_quota: max(self.cpu_quota, other.cpu_quota),
             memory: max(self.memory, other.memory),
             pids: other.pids,
@@ -83,12 +89,14 @@ impl CgroupLimits {
     }
 
     pub(super) fn cpu_shares(&self) -> i64 {
-        millicores_to_cpu_shares(self.cpu_request)
+        let least = self.least_cpu_weight.unwrap_or(1) * CPU_SHARES_MIN;
+        millicores_to_cpu_shares(self.cpu_request).max(least)
     }
 
     /// Maps the CPU shares (2 to 262144) linearly to a cgroup v2 weight (1 to 10000), as upstream.
     pub(super) fn cpu_weight(&self) -> i64 {
-        1 + (self.cpu_shares() - 2) * 9999 / 262_142
+        let of_request = 1 + (millicores_to_cpu_shares(self.cpu_request) - 2) * 9999 / 262_142;
+        of_request.max(self.least_cpu_weight.unwrap_or(1))
     }
 
     /// Returns the cgroup files to write, with their content.

@@ -10,6 +10,7 @@ pub mod docker;
 pub mod fake;
 mod fake_network;
 mod limitation;
+mod tuning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use tokio::io::AsyncWrite;
 pub(crate) use super::compat::engine::EngineHandle;
 pub use super::compat::engine::{Engine, SharedEngine};
 pub(crate) use limitation::Limitation;
+pub(crate) use tuning::Tuning;
 
 /// An error from the container engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -236,6 +238,8 @@ pub struct ContainerOptions {
     pub(crate) shim_group: String,
     /// Whether the engine keeps no log of the container.
     pub(crate) discards_output: bool,
+    /// The further options of a stack's service.
+    pub(crate) tuning: Tuning,
 }
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.

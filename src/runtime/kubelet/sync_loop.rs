@@ -15,7 +15,8 @@ use super::engine_watch::EngineUpdate;
 use super::orphans::{CleanupCandidates, list_pod_uids};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::runtime::engine::{Container, EngineEvent};
+use crate::runtime::engine::{Container, EngineEvent, EventKind};
+use crate::runtime::pod::joined::{self, JOINED_LABEL};
 use crate::runtime::worker::{Event, Mailbox, Worker};
 use crate::runtime::{SharedKubelet, labels, static_pods};
 use crate::stdx::sort::StableSort;
@@ -73,6 +74,10 @@ impl SyncLoop {
     }
 
     fn dispatch_engine_event(&mut self, event: EngineEvent) {
+        if event.kind == EventKind::Died && joined::may_be_joined(&self.kubelet, &event.labels) {
+            self.stop_stranded_pods();
+        }
+
         let Some(uid) = event.labels.get(labels::POD_UID) else { return };
         if let Some(mailbox) = self.workers.lock().get(uid) {
             mailbox.send(Event::Engine(event));
@@ -81,7 +86,18 @@ impl SyncLoop {
         }
     }
 
+    /// Stops the pods that are in the namespaces of a container that has ended.
+    fn stop_stranded_pods(&self) {
+        let kubelet = self.kubelet.clone();
+        let stop = async move { joined::stop_stranded(&kubelet).await };
+        self.kubelet.tasks.spawn_once("stranded pods", stop);
+    }
+
     fn handle_relist(&mut self, all: Vec<Container>) {
+        if all.iter().any(|container| container.labels.contains_key(JOINED_LABEL)) {
+            self.stop_stranded_pods();
+        }
+
         let mut by_pod = BTreeMap::<String, Vec<Container>>::new();
         for container in all {
             let uid = container.labels.get(labels::POD_UID).cloned().unwrap_or_default();

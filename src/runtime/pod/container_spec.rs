@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 use super::env::{self, EnvError, Snapshot};
 use super::env_files::EnvFiles;
 use super::expansion::{Expansion, TooLarge};
+use super::joined::SHARED_MEMORY;
 use super::model::{ContainerKind, PodContainer, PodModel};
 use super::nested_mounts::{
     MountPointError, create_missing_mount_points, normalize_mount_target, remove_covered_mounts,
 };
 use super::security::{NonRootError, ProfileError};
-use super::{etc_files, resources, security};
+use super::sysctls::{self, Holder};
+use super::{etc_files, resources, security, settings};
 use crate::object::pod_support::{self, Effect};
 use crate::reconcile::Object;
 use crate::runtime::engine::{
@@ -92,13 +94,7 @@ fn container_name(model: &PodModel, container: &str, attempt: u32) -> String {
 /// Builds the spec of a pod's sandbox container.
 pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> ContainerSpec {
     let spec = model.spec();
-    let context = spec.security_context.as_ref();
     let host_network = model.host_network();
-    let sysctls = context.and_then(|context| context.sysctls.as_ref());
-    let sysctls = sysctls
-        .into_iter()
-        .flatten()
-        .map(|one| (super::sysctls::normalize(&one.name), one.value.clone()));
 
     ContainerSpec {
         name: container_name(model, labels::SANDBOX_NAME, attempt),
@@ -111,7 +107,7 @@ pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> Cont
         network: if host_network { Namespace::Host } else { Namespace::Own },
         ipc: if spec.host_ipc == Some(true) { Namespace::Host } else { Namespace::Shared },
         pid: if spec.host_pid == Some(true) { Namespace::Host } else { Namespace::Own },
-        sysctls: sysctls.collect(),
+        sysctls: sysctls::of(model, Holder::Sandbox),
         resources: Resources {
             cpu_shares: 2,
             oom_score_adj: SANDBOX_OOM_SCORE.max(host.machine.oom_floor),
@@ -175,7 +171,7 @@ pub(in crate::runtime) fn build_container(
         hostname: String::new(),
         command,
         args,
-        env: variables.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        env: environment(model, unit, &variables),
         working_dir: spec.working_dir.clone().unwrap_or_default(),
         user: identity.user,
         groups: identity.groups,
@@ -194,7 +190,7 @@ pub(in crate::runtime) fn build_container(
             Some(id) => Namespace::Of(id.to_owned()),
             None => pid_namespace(model, inputs.sandbox),
         },
-        sysctls: BTreeMap::new(),
+        sysctls: sysctls::of(model, Holder::Container),
         mounts: build_container_mounts(host, volume_manager, model, unit, inputs, &variables)?,
         resources: resources::container_cgroup_settings(model, unit, &host.machine),
         security: security::resolve_security_options(model, unit, &engine, &seccomp_dir)?,
@@ -204,6 +200,18 @@ pub(in crate::runtime) fn build_container(
             .and_then(|own| own.stop_signal.clone())
             .unwrap_or_default(),
     })
+}
+
+/// A name without a value makes Docker leave out the image's variable of that name.
+fn environment(
+    model: &PodModel,
+    unit: &PodContainer,
+    variables: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let mut unset = settings::of(&model.pod).unset_variables;
+    unset.retain(|name| unit.kind != ContainerKind::Ephemeral && !variables.contains_key(name));
+
+    variables.iter().map(|(name, value)| format!("{name}={value}")).chain(unset).collect()
 }
 
 fn pid_namespace(model: &PodModel, sandbox: &str) -> Namespace {
@@ -334,7 +342,7 @@ fn expand_sub_path_expr(
     }
 }
 
-/// Adds mounts for `/etc/hosts`, `/etc/resolv.conf` and the termination message file.
+/// Adds mounts for `/etc/hosts`, `/etc/resolv.conf`, joined shared memory and the termination message file.
 fn add_managed_mounts(
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
@@ -352,6 +360,9 @@ fn add_managed_mounts(
 
     add(&pod_dir.join("etc-hosts"), "/etc/hosts");
     add(&pod_dir.join("resolv.conf"), "/etc/resolv.conf");
+    if let Some(of_owner) = inputs.volumes.get(SHARED_MEMORY) {
+        add(of_owner, SHARED_MEMORY);
+    }
 
     let message_file = termination_file(pod_dir, unit.name(), inputs.attempt);
     create_termination_file(&message_file)

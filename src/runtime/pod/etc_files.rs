@@ -8,9 +8,10 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::PodModel;
+use super::settings;
 use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
-use crate::stdx::net::ip::HasFamily;
+use crate::stdx::net::ip::{DualStack, HasFamily};
 
 pub use crate::runtime::compat::resolv_conf;
 
@@ -84,6 +85,23 @@ pub fn hosts(model: &PodModel, cluster_domain: &str, addresses: &[IpAddr], host:
         }
     }
     text
+}
+
+/// Returns the lines of `/etc/hosts` that lead a pod to its node, in the families that the pod can use.
+pub(in crate::runtime) fn host_gateway_lines(
+    model: &PodModel,
+    addresses: &[IpAddr],
+    node_ips: DualStack<IpAddr>,
+) -> String {
+    let names = settings::of(&model.pod).host_gateway.join("\t");
+    if names.is_empty() {
+        return String::new();
+    }
+
+    let reachable = node_ips.iter().filter(|node_ip| {
+        model.host_network() || addresses.iter().any(|own| own.family() == node_ip.family())
+    });
+    Vec::from_iter(reachable.map(|node_ip| format!("{node_ip}\t{names}\n"))).concat()
 }
 
 /// Name servers, search domains and options of a resolver.

@@ -137,7 +137,13 @@ impl PodModel {
     pub(in crate::runtime) fn port_mappings(&self) -> Vec<IpPortMapping> {
         let units = self.units.iter().filter(|unit| unit.kind != ContainerKind::Init);
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
-        ports.filter_map(port_mapping).collect()
+        let mut mappings = Vec::from_iter(ports.filter_map(port_mapping));
+
+        let targets = super::settings::of(&self.pod).port_targets;
+        for mapping in &mut mappings {
+            mapping.pod_port = targets.get(&mapping.pod_port).copied().unwrap_or(mapping.pod_port);
+        }
+        mappings
     }
 
     /// Returns "name_namespace(uid)", the pod's name in upstream's messages.

@@ -9,8 +9,10 @@ use std::time::Duration;
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use super::model::PodModel;
+use super::settings::{self, Ceiling};
 use super::shims::ShimGrouping;
 use crate::client::Target;
+use crate::object::container_settings::OPEN_FILES_DEFAULT;
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
@@ -21,14 +23,13 @@ const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
 const RUNTIME_LABEL: &str = "io.clusterd.runtime";
 const SHIM_GROUP_LABEL: &str = "io.clusterd.shim-group";
 
-/// The open files limit (`RLIMIT_NOFILE`) of containers, as in k3s. Docker's default can be a billion,
-/// and some programs allocate memory or loop for each possible descriptor.
-static OPEN_FILES_LIMIT: LazyLock<Option<i64>> = LazyLock::new(|| {
+/// The kernel's highest limit of open files (`RLIMIT_NOFILE`).
+static OPEN_FILES_MAX: LazyLock<Option<i64>> = LazyLock::new(|| {
     const PATH: &str = "/proc/sys/fs/nr_open";
     let kernel_max = std::fs::read_to_string(PATH)
         .inspect_err(|error| tracing::debug!(%error, "failed to read {PATH}"))
         .ok()?;
-    Some(kernel_max.trim().parse::<i64>().ok()?.min(1 << 20))
+    kernel_max.trim().parse().ok()
 });
 
 /// The runtime or the cgroup of a new sandbox cannot be determined.
@@ -156,13 +157,21 @@ impl Placement {
         // Another runtime may need another kind of shim, and is often chosen for its isolation.
         let shim_group = self.runtime.is_empty().then(|| self.shim_group.clone());
 
+        // This is the limit of k3s. Docker's default can be a billion, and some programs allocate memory or
+        // loop for each possible descriptor.
+        let open_files = OPEN_FILES_MAX.map(|highest| highest.min(OPEN_FILES_DEFAULT));
+        let ceiling = Ceiling { may_raise_limits, open_files: *OPEN_FILES_MAX };
+        // Without an explicit PID limit, a container gets systemd's low default `TasksMax`.
+        let default_pids = (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX);
+        let own_pids = settings::of(&model.pod).pids_limit.map(|limit| limit.min(PIDS_MAX));
+
         ContainerOptions {
             devices,
             stop_timeout: Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs())),
             runtime: self.runtime.clone(),
-            open_files_limit: OPEN_FILES_LIMIT.filter(|_| may_raise_limits),
-            // Without an explicit PID limit, a container gets systemd's low default `TasksMax`.
-            pids_limit: (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX),
+            open_files_limit: if may_raise_limits { open_files } else { None },
+            pids_limit: own_pids.or(default_pids),
+            tuning: settings::tuning(host, model, ceiling),
             cgroup_parent: self.cgroup_parent.clone(),
             shim_group: shim_group.unwrap_or_default(),
             ..ContainerOptions::default()

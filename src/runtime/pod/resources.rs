@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use serde::{Deserialize, Serialize};
 
 use super::model::{ContainerKind, PodContainer, PodModel};
+use super::settings;
 use crate::model::predicates;
 use crate::object::quantity::Quantity;
 use crate::runtime::Machine;
@@ -20,7 +21,7 @@ pub(in crate::runtime) const CPU_PERIOD: i64 = 100_000;
 /// The kernel's minimum CFS quota in microseconds.
 const CPU_QUOTA_MIN: i64 = 1_000;
 /// The kernel's minimum CPU shares, also used for containers without a request.
-const CPU_SHARES_MIN: i64 = 2;
+pub(in crate::runtime) const CPU_SHARES_MIN: i64 = 2;
 /// The kernel's maximum CPU shares.
 const CPU_SHARES_MAX: i64 = 262_144;
 /// The `oom_score_adj` of Guaranteed pods' containers, which are OOM-killed last.
@@ -129,12 +130,22 @@ pub fn container_cgroup_settings(
 ) -> Resources {
     let ContainerResources { cpu_request, cpu_limit, memory_limit, .. } =
         ContainerResources::new(model, unit);
+    let settings = settings::of(&model.pod);
+    let score = settings.oom_score_adj.map(i64::from);
+
+    // The kernel's least quota must not be more than the limit allows in a short period.
+    let quota_in = |period: i64| cpu_limit.saturating_mul(period) / 1000;
+    let period = settings.cpu_period.map(i64::from).filter(|time| quota_in(*time) >= CPU_QUOTA_MIN);
+    let period = period.unwrap_or(CPU_PERIOD);
+
     Resources {
-        cpu_shares: millicores_to_cpu_shares(cpu_request),
-        cpu_quota: if cpu_limit == 0 { 0 } else { millicores_to_cpu_quota(cpu_limit) },
-        cpu_period: if cpu_limit == 0 { 0 } else { CPU_PERIOD },
+        cpu_shares: settings.cpu_shares.map_or(millicores_to_cpu_shares(cpu_request), i64::from),
+        cpu_quota: if cpu_limit == 0 { 0 } else { quota_in(period).max(CPU_QUOTA_MIN) },
+        cpu_period: if cpu_limit == 0 { 0 } else { period },
         memory: if memory_limit == 0 { 0 } else { memory_limit.max(ENGINE_MEMORY_MIN) },
-        oom_score_adj: oom_score(model, unit, machine.memory).max(machine.oom_floor),
+        oom_score_adj: score
+            .unwrap_or_else(|| oom_score(model, unit, machine.memory))
+            .max(machine.oom_floor),
     }
 }
 

@@ -6,6 +6,7 @@
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::{PodContainer, PodModel};
+use super::settings;
 use crate::object::annotations::USER_PREFIX;
 use crate::reconcile::Object;
 use crate::runtime::engine::{EngineInfo, Image, Security};
@@ -121,6 +122,10 @@ pub(in crate::runtime) fn resolve_identity(
     if let Some(pod) = effective.pod {
         let all = pod.fs_group.iter().chain(pod.supplemental_groups.iter().flatten());
         groups.extend(all.map(ToString::to_string));
+    }
+    // A container with another image, such as a debugger, may lack the names.
+    if model.spec().containers.iter().any(|regular| regular.image == unit.spec.image) {
+        groups.extend(settings::of(&model.pod).group_add);
     }
 
     Ok(Identity { user, groups })

@@ -1,13 +1,19 @@
 //! The sysctls that a pod may set on this node.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1 as core;
 
 use super::admission::Rejection;
+use super::model::PodModel;
+use crate::object::annotations::STACK_LABEL;
+use crate::object::container_settings::{DOMAIN_NAME_SYSCTL, is_sysctl_of_container};
 use crate::object::pod_security::SAFE_SYSCTLS;
 use crate::object::well_known::NAMESPACED_SYSCTLS;
+use crate::reconcile::Object;
 
 /// Returns the name with dots as separators. In the form with slashes, a dot is part of a segment.
-pub(super) fn normalize(name: &str) -> String {
+fn normalize(name: &str) -> String {
     if name.chars().find(|c| matches!(c, '.' | '/')) != Some('/') {
         return name.to_owned();
     }
@@ -29,7 +35,32 @@ pub(in crate::runtime) fn parse_pattern(text: &str) -> Result<String, String> {
     Ok(pattern)
 }
 
+/// The container with which a sysctl is set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    Sandbox,
+    Container,
+}
+
+/// Returns the sysctls to set with the sandbox, or with each container.
+///
+/// A sandbox starts before it has `eth0`, and does not share its UTS namespace.
+pub(super) fn of(model: &PodModel, holder: Holder) -> BTreeMap<String, String> {
+    let context = model.spec().security_context.iter();
+    let all = context.flat_map(|context| context.sysctls.iter().flatten());
+    let all = all.map(|sysctl| (normalize(&sysctl.name), sysctl.value.clone()));
+
+    let holder_of = |name: &str| match name.contains(".eth0.") || name == DOMAIN_NAME_SYSCTL {
+        true => Holder::Container,
+        false => Holder::Sandbox,
+    };
+    all.filter(|(name, _)| holder_of(name) == holder).collect()
+}
+
 /// Rejects a pod that sets a sysctl which is neither safe nor matched by one of the `allowed` patterns.
+///
+/// As in Docker, the pod of a stack can set all sysctls of its own namespaces. Pod Security has refused the
+/// unsafe ones in each namespace whose users must not reach the host.
 pub(in crate::runtime) fn check(pod: &core::Pod, allowed: &[String]) -> Result<(), Rejection> {
     let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     for sysctl in context.and_then(|context| context.sysctls.as_deref()).unwrap_or_default() {
@@ -38,7 +69,8 @@ pub(in crate::runtime) fn check(pod: &core::Pod, allowed: &[String]) -> Result<(
             Some(prefix) => name.starts_with(prefix),
             None => name == *pattern,
         };
-        if !SAFE_SYSCTLS.contains(&name.as_str()) && !allowed.iter().any(matches) {
+        let is_of_stack = pod.label(STACK_LABEL).is_some() && is_sysctl_of_container(&name);
+        if !SAFE_SYSCTLS.contains(&name.as_str()) && !is_of_stack && !allowed.iter().any(matches) {
             let message = format!("forbidden sysctl: {name:?} not allowlisted; {}", advice(&name));
             return Err(Rejection::new("SysctlForbidden", message));
         }
@@ -74,6 +106,19 @@ mod tests {
         assert_eq!(rejection("kernel.msgmax", &["kernel.msg", "net.*"]), forbidden);
         assert_eq!(rejection("kernel.msgmax", &["kernel.msg*"]), None);
         assert_eq!(rejection("net/core/somaxconn", &["net.core.somaxconn"]), None);
+    }
+
+    #[test]
+    fn the_pod_of_a_stack_sets_any_sysctl_of_its_own_namespaces() {
+        let is_admitted = |name: &str| {
+            let context = json!({"sysctls": [{"name": name, "value": "1"}]});
+            let pod = json!({"metadata": {"labels": {STACK_LABEL: "vpn"}},
+                "spec": {"containers": [], "securityContext": context}});
+            check(&serde_json::from_value(pod).unwrap(), &[]).is_ok()
+        };
+
+        assert!(is_admitted("net.ipv4.ip_forward") && is_admitted("kernel.msgmax"));
+        assert!(!is_admitted("vm.max_map_count"));
     }
 
     #[test]

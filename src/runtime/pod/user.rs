@@ -54,7 +54,15 @@ pub(in crate::runtime) async fn apply(
 
     let name = if spec.user.is_empty() { &image.user } else { &spec.user };
     let accounts = accounts::read(kubelet, model, &image.id).await.map_err(UserError::Read);
-    let mut user = match accounts.and_then(|accounts| resolve(name, &accounts, is_strict)) {
+    let resolved = accounts.and_then(|accounts| {
+        let mut user = resolve(name, &accounts, is_strict)?;
+        for group in &spec.groups {
+            user.groups.insert(resolve_group(group, &accounts)?);
+        }
+        Ok(user)
+    });
+
+    let mut user = match resolved {
         Ok(user) => user,
         Err(error) if is_strict => return Err(error),
         // Docker resolves the user, or fails the start. Only the status is incomplete.
@@ -63,7 +71,6 @@ pub(in crate::runtime) async fn apply(
             return Ok(());
         }
     };
-    user.groups.extend(spec.groups.iter().filter_map(|group| group.parse::<u32>().ok()));
     user.groups.remove(&user.gid);
 
     // Otherwise Docker arrives at the same ids by itself.

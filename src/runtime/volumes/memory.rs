@@ -4,11 +4,14 @@
 //! emptyDir cannot: containers write to it, and a ramfs has no size limit.
 
 use std::ffi::CString;
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
 use rustix::io::{Errno, Result};
 use rustix::mount::MountFlags;
 
+use crate::object::container_settings::TmpfsAccess;
 use crate::stdx::os::selinux;
 
 /// What a volume in memory holds.
@@ -32,6 +35,14 @@ pub(super) fn restrict(path: &Path, volume: &str, list: &str) -> Result<()> {
     match flags_of(volume, list) {
         flags if flags.is_empty() => Ok(()),
         flags => rustix::mount::mount_remount(path, flags | MountFlags::BIND, ""),
+    }
+}
+
+pub(super) fn set_access(path: &Path, access: TmpfsAccess) -> std::io::Result<()> {
+    chown(path, access.uid, access.gid)?;
+    match access.mode {
+        Some(mode) => std::fs::set_permissions(path, Permissions::from_mode(mode)),
+        None => Ok(()),
     }
 }
 

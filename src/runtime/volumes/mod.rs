@@ -48,6 +48,7 @@ use self::host::HostError;
 use super::cgroups::CgroupLimits;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
+use super::pod::settings;
 use crate::object::annotations::{MOUNT_FLAGS, NO_CREATE};
 use crate::object::csi_migration::Plugin;
 use crate::reconcile::Object;
@@ -108,7 +109,7 @@ enum SetUpError {
 pub type Tokens = BTreeMap<(String, String), String>;
 
 /// Returns a volume's directory within the pod's directory, using upstream's plugin names.
-fn volume_dir(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
+pub(super) fn volume_dir(pod_dir: &Path, volume: &core::Volume) -> PathBuf {
     let plugin = if volume.config_map.is_some() {
         "kubernetes.io~configmap"
     } else if volume.secret.is_some() {
@@ -196,15 +197,16 @@ fn prepare_volume(
     let path = volume_dir(pod_dir, volume);
     let group = model.spec().security_context.as_ref().and_then(|context| context.fs_group);
     if let Some(source) = &volume.empty_dir {
-        match source.medium.as_deref().filter(|medium| medium.starts_with(huge_pages::MEDIUM)) {
-            Some(medium) => huge_pages::set_up(&path, model, medium, group)?,
-            None => host::set_up_empty_dir(&path, source, group, pod_memory(model, snapshot))?,
-        }
-        if let Some(list) = model.pod.annotation(MOUNT_FLAGS)
-            && source.medium.as_deref() == Some("Memory")
-        {
-            memory::restrict(&path, &volume.name, list)
-                .map_err(|errno| HostError::Io(errno.into()))?;
+        match source.medium.as_deref() {
+            Some(medium) if medium.starts_with(huge_pages::MEDIUM) => {
+                huge_pages::set_up(&path, model, medium, group)?;
+            }
+            Some("Memory") => {
+                let is_new = !host::is_mount_point(&path)?;
+                host::set_up_empty_dir(&path, source, group, pod_memory(model, snapshot))?;
+                apply_tmpfs_options(&path, model, &volume.name, is_new)?;
+            }
+            _ => host::set_up_empty_dir(&path, source, group, None)?,
         }
         return Ok(path);
     }
@@ -229,6 +231,23 @@ fn prepare_volume(
     let owner = atomic::Owner { user: content::token_user(model), group };
     atomic::write(&path, &files, &owner)?;
     Ok(path)
+}
+
+/// Only a new tmpfs gets its owner and mode, because a container may have changed them since.
+fn apply_tmpfs_options(
+    path: &Path,
+    model: &PodModel,
+    volume: &str,
+    is_new: bool,
+) -> Result<(), HostError> {
+    if let Some(access) = settings::of(&model.pod).tmpfs.get(volume)
+        && is_new
+    {
+        memory::set_access(path, *access)?;
+    }
+
+    let flags = model.pod.annotation(MOUNT_FLAGS).unwrap_or("");
+    memory::restrict(path, volume, flags).map_err(|errno| HostError::Io(errno.into()))
 }
 
 /// Returns the most memory that the pod can use: its own limit, or that of all pods on the node.

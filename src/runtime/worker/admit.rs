@@ -13,7 +13,7 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::node::cached::{cached_node, has_allocatable};
 use crate::runtime::pod::admission::{self, Rejection};
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::pod::{container_spec, preemption, sysctls};
+use crate::runtime::pod::{container_spec, preemption, settings, sysctls};
 use crate::runtime::{Kubelet, devices};
 
 /// Timeout for reading the Node from a master; after it, admission uses the cached Node.
@@ -96,6 +96,7 @@ pub(in crate::runtime) fn check_pod_alone(
     if let Some((reason, message)) = check_node_admission(kubelet, &model.pod) {
         return Err(Rejection::new(reason, message));
     }
+    settings::check(&model.pod)?;
     sysctls::check(&model.pod, &kubelet.options.allowed_unsafe_sysctls)
 }
 

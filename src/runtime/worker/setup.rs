@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RETRY, ReadySandbox, one_writer, plan};
 use crate::client::{Target, WriteOptions};
+use crate::object::container_settings::SharedNamespace;
 use crate::object::rehearsal::RUN_UNCONFINED;
 use crate::object::{Gvr, Status, meta, time};
 use crate::reconcile::{EventType, Object};
@@ -23,9 +24,10 @@ use crate::runtime::kubelet::families::host_port_warning;
 use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::etc_files::{self, Resolver};
+use crate::runtime::pod::joined::{self, Joined, SHARED_MEMORY};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
-use crate::runtime::pod::{config_cache, container_spec};
+use crate::runtime::pod::{config_cache, container_spec, settings};
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{host_paths, rescue};
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
@@ -228,10 +230,12 @@ pub(super) async fn set_up_pod(
     volumes.extend(managed);
     let AttachedSandbox { container, addresses } = sandbox?;
 
-    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
-    write_pod_network_files(kubelet, model, &pod_dir, &addresses)
-        .await
-        .map_err(SetupError::Files)?;
+    let shared_memory = Joined::of_sandbox(&container).shared_memory;
+    volumes.extend(shared_memory.map(|path| (SHARED_MEMORY.to_owned(), path)));
+
+    if !keeps_network_files(kubelet, model, is_adopted).await {
+        write_pod_network_files(kubelet, model, &addresses).await.map_err(SetupError::Files)?;
+    }
     Ok(ReadySandbox { sandbox: container, addresses, volumes, renew })
 }
 
@@ -262,7 +266,7 @@ async fn ensure_sandbox(
 ) -> Result<AttachedSandbox, SetupError> {
     let SandboxRequest { attempt, existing, limits, .. } = request;
     let pod = model.reference();
-    let has_pod_network = !model.host_network() && !restore_test::is_check(model);
+    let has_pod_network = has_pod_network(model);
     let mut prepared = Ok(());
 
     let (container, is_new) = match existing {
@@ -276,6 +280,8 @@ async fn ensure_sandbox(
                 kubelet.cgroups.forget_driver();
             }
 
+            let joined = Box::pin(join_other_services(kubelet, model, stop)).await?;
+
             // A low CPU limit would slow down the start of the sandbox, so it is set afterwards.
             let initial = CgroupLimits { cpu_quota: None, ..limits };
             let placement = Placement::prepare(kubelet, model, &initial).await?;
@@ -284,7 +290,7 @@ async fn ensure_sandbox(
                 permit = kubelet.turns.sandbox() => permit,
                 () = stop.cancelled() => return Err(SetupError::Terminating),
             };
-            let create = permit.run(create_sandbox(kubelet, model, attempt, &placement));
+            let create = permit.run(create_sandbox(kubelet, model, attempt, &placement, &joined));
             let prepare_network = async {
                 if has_pod_network {
                     prepared = kubelet.network().prepare(&pod).await;
@@ -327,6 +333,24 @@ async fn ensure_sandbox(
     }
 }
 
+fn has_pod_network(model: &PodModel) -> bool {
+    !model.host_network() && !restore_test::is_check(model) && !joined::joins_network(model)
+}
+
+/// Waits for the services whose namespaces a new sandbox joins, if there are any.
+async fn join_other_services(
+    host: &Host,
+    model: &PodModel,
+    stop: &CancellationToken,
+) -> Result<Joined, SetupError> {
+    let joined = stop.run_until_cancelled(Joined::wait_for_owners(host, model)).await;
+    let joined = joined.ok_or(SetupError::Terminating)?;
+
+    let pod_dir = host.config.pod_dir(model.pod.uid());
+    joined.link_network_files(host, &pod_dir).await.map_err(SetupError::Files)?;
+    Ok(joined)
+}
+
 /// Connects a sandbox to the pod network, and returns the pod's addresses.
 async fn attach_network(
     kubelet: &Kubelet,
@@ -355,9 +379,11 @@ async fn create_sandbox(
     model: &PodModel,
     attempt: u32,
     placement: &Placement,
+    joined: &Joined,
 ) -> Result<Container, EngineError> {
     let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
     spec.labels.extend(placement.sandbox_labels());
+    joined.apply(&mut spec);
     let options = placement.sandbox_options();
 
     let id = match kubelet.engine().create(&spec, &options).await {
@@ -396,20 +422,31 @@ pub(super) async fn remove_container_attempt(
     Ok(())
 }
 
+/// Whether `/etc/hosts` and `/etc/resolv.conf` belong to a shared network that is in use. A VPN may have written
+/// its own name server there.
+async fn keeps_network_files(host: &Host, model: &PodModel, is_adopted: bool) -> bool {
+    let is_owner = settings::of(&model.pod).shares.contains(&SharedNamespace::Network);
+    let last_written = host.config.pod_dir(model.pod.uid()).join("resolv.conf");
+
+    joined::joins_network(model)
+        || (is_owner && is_adopted && tokio::fs::metadata(last_written).await.is_ok())
+}
+
 async fn write_pod_network_files(
     kubelet: &Kubelet,
     model: &PodModel,
-    pod_dir: &Path,
     addresses: &[IpAddr],
 ) -> std::io::Result<()> {
     let domain = &kubelet.config.cluster_domain;
-    tokio::fs::create_dir_all(pod_dir).await?;
+    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
+    tokio::fs::create_dir_all(&pod_dir).await?;
 
     let own_hosts = match model.host_network() {
         true => read_optional_host_file("/etc/hosts").await,
         false => String::new(),
     };
-    let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
+    let mut hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
+    hosts.push_str(&etc_files::host_gateway_lines(model, addresses, kubelet.families.node_ips));
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
 

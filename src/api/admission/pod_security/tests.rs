@@ -7,6 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::api::admission::tests::{request, update};
 use crate::api::objects::MemoryObjects;
+use crate::object::container_settings::CONTAINER_SETTINGS;
 
 fn plugin_with_labels(labels: Value) -> PodSecurity {
     let namespace = json!({"metadata": {"name": "ns", "labels": labels}});
@@ -28,6 +29,24 @@ fn restricted_pod() -> Value {
 async fn rejection_message(plugin: &PodSecurity, pod: Value) -> Option<String> {
     let request = request("pods", "", "ns", pod);
     plugin.validate(&request).await.err().map(|status| status.message)
+}
+
+#[tokio::test]
+async fn the_baseline_rejects_container_settings_that_reach_the_host() {
+    let plugin = plugin_with_level("baseline");
+    for (settings, is_rejected) in [
+        (json!({"pids_limit": 9, "cgroup": "private", "host_gateway": ["host"]}), false),
+        (json!({"device_cgroup_rules": ["b 8:* rwm"]}), true),
+        (json!({"cgroup": "host"}), true),
+        (json!({"host_uts": true}), true),
+        (json!({"oom_score_adj": 0}), true),
+        (json!({"ulimits": {"rtprio": {"soft": 0, "hard": 99}}}), true),
+        (json!({"unknown": true}), true),
+    ] {
+        let mut pod = restricted_pod();
+        pod["metadata"]["annotations"] = json!({CONTAINER_SETTINGS: settings.to_string()});
+        assert_eq!(rejection_message(&plugin, pod).await.is_some(), is_rejected, "{settings}");
+    }
 }
 
 #[tokio::test]

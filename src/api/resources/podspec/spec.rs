@@ -10,6 +10,7 @@ use super::{
 };
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate};
+use crate::object::container_settings::{CONTAINER_SETTINGS, ContainerSettings};
 use crate::object::status::FieldError;
 use crate::object::well_known::annotation;
 
@@ -306,6 +307,13 @@ pub(in crate::api::resources) fn validate_pod_annotations(
     let cost = annotations.map_entry(annotation::POD_DELETION_COST);
     if cost.is_set() && !is_deletion_cost(cost.str_or_empty()) {
         out.push(cost.invalid("must be a 32bit integer"));
+    }
+
+    let settings = annotations.map_entry(CONTAINER_SETTINGS);
+    if settings.is_set()
+        && let Err(error) = ContainerSettings::parse(settings.str_or_empty())
+    {
+        out.push(settings.invalid_omitting_value(error.to_string()));
     }
 
     profiles::check_annotations(annotations, spec, out);

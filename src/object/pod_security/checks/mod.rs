@@ -4,6 +4,7 @@
 //! and warnings.
 
 mod messages;
+mod settings;
 pub(super) mod sysctls;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,7 @@ const fn restricted_check(
 pub(crate) const CHECKS: &[Check] = &[
     baseline_check("appArmorProfile", &[(0, check_app_armor)]),
     baseline_check("capabilities_baseline", &[(0, check_baseline_capabilities)]),
+    baseline_check("containerSettings", &[(0, settings::check_container_settings)]),
     baseline_check("hostNamespaces", &[(0, check_host_namespaces)]),
     baseline_check("hostPathVolumes", &[(0, check_host_path_volumes)]),
     baseline_check("hostPorts", &[(0, check_host_ports)]),

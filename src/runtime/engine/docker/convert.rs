@@ -9,6 +9,7 @@ use bollard::errors::Error;
 use bollard::models;
 use jiff::Timestamp;
 
+use super::tuning::tuned;
 use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
     EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace, Propagation, Resources,
@@ -427,7 +428,7 @@ pub(super) fn container_create_body(
             test: Some(vec!["NONE".to_owned()]),
             ..Default::default()
         }),
-        host_config: Some(host_config(spec, options)),
+        host_config: Some(tuned(host_config(spec, options), &options.tuning)),
         ..Default::default()
     }
 }
@@ -533,6 +534,7 @@ mod tests {
             recursive_read_only: Vec::new(),
             shim_group: "group".into(),
             discards_output: true,
+            tuning: Default::default(),
         };
         let body = container_create_body(&ContainerSpec::default(), &options);
         let body = serde_json::to_value(body).unwrap();

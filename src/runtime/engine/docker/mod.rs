@@ -16,6 +16,7 @@ mod logs;
 mod private_command;
 mod pull_progress;
 mod survivors;
+mod tuning;
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

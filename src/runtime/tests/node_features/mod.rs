@@ -9,6 +9,7 @@ mod env_files;
 mod eviction;
 mod hook_output;
 mod image_healthcheck;
+mod joined_namespaces;
 mod kubelet_api;
 mod requests;
 mod restart_all;

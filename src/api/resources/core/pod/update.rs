@@ -9,6 +9,7 @@ use crate::api::resources::columns::list_at;
 use crate::api::resources::diff::unified_diff;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate as checks};
+use crate::object::container_settings::CONTAINER_SETTINGS;
 use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::well_known::{REQUIRED_AFFINITY, annotation};
 use crate::object::{Value, meta};
@@ -208,11 +209,19 @@ fn has_only_additions(new: &Value, old: &Value) -> bool {
     })
 }
 
-/// Rejects changes to the AppArmor and mirror pod annotations.
+/// Rejects changes to the AppArmor and mirror pod annotations, and to the settings of the containers.
 fn validate_annotations(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let metadata = root.get("metadata");
     let field = metadata.get("annotations");
+
+    // Pod Security examines the settings only when the pod is created.
+    let path = ["metadata", "annotations", CONTAINER_SETTINGS];
+    if meta::at(new, &path) != meta::at(old, &path) {
+        let detail = "may not be added, changed or removed; create a new pod";
+        out.push(field.map_entry(CONTAINER_SETTINGS).forbidden(detail));
+    }
+
     let before = meta::annotations(old);
     for (key, _) in before.into_iter().flatten() {
         if before.and_then(|before| before.get(key))
@@ -447,6 +456,18 @@ fn validate_conditions(list: &Field, out: &mut Errors) {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn not_even_a_write_of_the_status_changes_the_container_settings() {
+        let pod = |text: &str| json!({"metadata": {"annotations": {CONTAINER_SETTINGS: text}}});
+        let on_host = pod(r#"{"host_uts":true}"#);
+
+        assert!(validate_status(&on_host, &on_host).is_empty());
+        for other in [pod("{}"), json!({})] {
+            assert_eq!(validate_status(&on_host, &other).len(), 1);
+            assert_eq!(validate_status(&other, &on_host).len(), 1);
+        }
+    }
 
     #[test]
     fn changed_pod_ip_is_validated() {
