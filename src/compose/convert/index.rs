@@ -42,7 +42,10 @@ impl<'a> Index<'a> {
 
             if let Some(built) = inputs.images.get(name) {
                 let image = image_name(&inputs.stack, name, service);
-                index.built_images.entry(without_latest(&image).to_owned()).or_insert(built);
+                let tags = service.build.iter().flat_map(|build| &build.tags);
+                for name in tags.chain([&image]) {
+                    index.built_images.entry(without_latest(name).to_owned()).or_insert(built);
+                }
             }
         }
 

@@ -25,6 +25,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod traefik;
+mod volumes_from;
 mod workload;
 
 use std::collections::{BTreeMap, HashSet};
@@ -232,6 +233,7 @@ impl Converter<'_> {
 
         self.convert_container();
         self.convert_storage();
+        self.convert_volumes_from();
         self.convert_devices();
         self.convert_network();
         self.convert_placement();

@@ -53,6 +53,7 @@ pub(in crate::runtime) async fn add_mounts(
     let Some(pod) = StackPod::new(kubelet, model).filter(|_| is_main(model, unit)) else {
         return Ok(());
     };
+    super::borrowed::add_mounts(pod, unit, spec).await?;
     let targets = targets(pod, unit, spec).await?;
     if targets.is_empty() {
         return Ok(());
