@@ -90,6 +90,13 @@ pub(crate) fn load(
     load_with_edits(options, disk, stored, Edits::new())
 }
 
+/// Returns the directory of a project, without reading its Compose files.
+pub(crate) fn directory(options: &Options, disk: &dyn Disk) -> Result<PathBuf> {
+    let mut reader = Reader::new(disk, options.working_directory.clone());
+    find_files(options, &mut reader)?;
+    Ok(reader.project_directory)
+}
+
 /// Loads a project again from what its stack has stored, with some variables changed.
 pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source)> {
     let mut edits = source.edits.clone();

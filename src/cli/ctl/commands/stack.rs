@@ -1,15 +1,17 @@
-//! `ctl stack`: deploys, lists, rolls back and removes Compose projects.
+//! `ctl stack`: deploys, lists, rolls back and removes Compose projects, and runs commands in them.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::deploy::{Deploy, RollBack};
 use crate::cli::ctl::stack::export::Export;
 use crate::cli::ctl::stack::logs::LogOptions;
-use crate::cli::ctl::stack::objects::{self, namespace_of, parse_name};
+use crate::cli::ctl::stack::name::{self, Operands};
+use crate::cli::ctl::stack::objects::{self, parse_name};
 use crate::cli::ctl::stack::project::ProjectFlags;
 use crate::cli::ctl::stack::restore::Restore;
 use crate::cli::ctl::stack::variables::Env;
@@ -23,19 +25,34 @@ pub(crate) struct Stack {
     action: Action,
 }
 
+/// The flags of a command, after the name of its stack.
+#[derive(Args, Debug)]
+struct Named<T: Args> {
+    /// Name of the stack [default: the stack that was deployed from this folder]
+    name: Option<String>,
+    #[command(flatten)]
+    flags: T,
+}
+
+/// The flags of a command that takes the name of its stack, and services.
+#[derive(Args, Debug)]
+struct ForServices<T: Args> {
+    /// Name of the stack, which may be left out in the folder that it was deployed from
+    name: Option<String>,
+    /// Only these services [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    flags: T,
+}
+
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Create or update a stack from Compose files, and wait until it runs
     #[command(visible_alias = "up")]
-    Deploy(Deploy),
-    /// Print the manifests of a stack, without contacting a cluster
-    Config {
-        #[command(flatten)]
-        project: ProjectFlags,
-        /// What to print: the manifests, or the merged and interpolated Compose file
-        #[arg(long, short, default_value = "manifests", value_parser = ["manifests", "compose"])]
-        output: String,
-    },
+    Deploy(ForServices<Deploy>),
+    /// Print the manifests of a stack; with its name, no cluster is contacted
+    Config(Named<Config>),
     /// List the stacks of all namespaces, or of the one given with --namespace
     #[command(visible_alias = "list")]
     Ls,
@@ -43,57 +60,78 @@ enum Action {
     OnStack(OnStack),
 }
 
+#[derive(Args, Debug)]
+struct Config {
+    #[command(flatten)]
+    project: ProjectFlags,
+    /// What to print: the manifests, or the merged and interpolated Compose file
+    #[arg(long, short, default_value = "manifests", value_parser = ["manifests", "compose"])]
+    output: String,
+}
+
 /// The commands for a stack that exists.
 #[derive(Debug, Subcommand)]
 enum OnStack {
     /// List the pods of a stack
-    Ps {
-        /// Name of the stack
-        #[arg(value_parser = parse_name)]
-        name: String,
-    },
+    Ps(Named<NoFlags>),
     /// Print the logs of a stack's services
-    Logs {
-        /// Name of the stack
-        #[arg(value_parser = parse_name)]
-        name: String,
-        #[command(flatten)]
-        options: LogOptions,
-    },
+    Logs(ForServices<LogOptions>),
     /// List or change the variables of a stack; a change is deployed
-    Env(Env),
+    Env(Named<Env>),
     /// List a stack's revisions: who submitted each, what it changed, and how it ended
-    History {
-        /// Name of the stack
-        #[arg(value_parser = parse_name)]
-        name: String,
-    },
+    History(Named<NoFlags>),
     /// Restore an earlier revision of a stack, with its images, configs and secrets
-    Rollback(RollBack),
+    Rollback(Named<RollBack>),
     /// Bring back a stack's revision and all its data from the backups, in a way that can be undone
-    Restore(Restore),
+    Restore(Named<Restore>),
     /// Write a folder in which `docker compose up` runs the stack with its data; run it as root on its node
-    Export(Export),
+    Export(Named<Export>),
     /// Remove a stack, except for its volumes and its namespace
     #[command(visible_aliases = ["remove", "down"])]
-    Rm {
-        /// Name of the stack
-        #[arg(value_parser = parse_name)]
-        name: String,
-        /// Also delete the stack's volumes and their data
-        #[arg(long)]
-        volumes: bool,
-        /// Maximum time to wait for the pods to end; 0 does not wait
-        #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
-        timeout: Duration,
-    },
+    Rm(Named<Remove>),
+}
+
+#[derive(Args, Debug)]
+struct NoFlags {}
+
+#[derive(Args, Debug)]
+struct Remove {
+    /// Also delete the stack's volumes and their data
+    #[arg(long)]
+    volumes: bool,
+    /// Maximum time to wait for the pods to end; 0 does not wait
+    #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
+    timeout: Duration,
+}
+
+/// The words of a command that are no flags, and what they may be.
+struct Words {
+    all: Vec<String>,
+    operands: Operands,
+}
+
+impl<T: Args> Named<T> {
+    fn words(&self) -> Words {
+        Words { all: Vec::from_iter(self.name.clone()), operands: Operands::None }
+    }
+
+    /// Takes out the first word if no stack can have that name, so that it is the command's operand.
+    fn take_operand(&mut self) -> Option<String> {
+        self.name.take_if(|word| parse_name(word).is_err())
+    }
+}
+
+impl<T: Args> ForServices<T> {
+    fn words(&self, operands: Operands) -> Words {
+        Words { all: self.name.iter().chain(&self.services).cloned().collect(), operands }
+    }
 }
 
 impl Stack {
-    pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<i32> {
-        match &self.action {
-            Action::Deploy(deploy) => Box::pin(deploy.run(global)).await?,
-            Action::Config { project, output } => project.print(global, output == "compose")?,
+    pub(crate) async fn run(self, global: &GlobalFlags) -> Result<i32> {
+        match self.action {
+            Action::Deploy(command) => Box::pin(deploy(command, global)).await?,
+            Action::Config(command) => print_config(command, global).await?,
             Action::Ls => listing::print_stacks(global).await?,
             Action::OnStack(action) => Box::pin(action.run(global)).await?,
         }
@@ -101,30 +139,78 @@ impl Stack {
     }
 }
 
+async fn deploy(command: ForServices<Deploy>, global: &GlobalFlags) -> Result<()> {
+    let Words { all, operands } = command.words(Operands::Project);
+    let mut deploy = command.flags;
+    let chosen = name::choose_for_project(global, &all, operands, &deploy.project).await?;
+
+    let global = &chosen.flags(global);
+    deploy.project.name = chosen.name;
+    deploy.services = chosen.operands;
+    deploy.run(global).await
+}
+
+async fn print_config(command: Named<Config>, global: &GlobalFlags) -> Result<()> {
+    let Words { all, operands } = command.words();
+    let Config { mut project, output } = command.flags;
+    let chosen = name::choose_for_project(global, &all, operands, &project).await?;
+
+    project.name.clone_from(&chosen.name);
+    project.print(&chosen.flags(global), output == "compose")
+}
+
 impl OnStack {
-    async fn run(&self, global: &GlobalFlags) -> Result<()> {
-        let name = match self {
-            Self::Ps { name }
-            | Self::Logs { name, .. }
-            | Self::History { name }
-            | Self::Rm { name, .. } => name,
-            Self::Env(env) => &env.name,
-            Self::Rollback(rollback) => &rollback.name,
-            Self::Restore(restore) => &restore.name,
-            Self::Export(export) => &export.name,
-        };
+    fn words(&mut self) -> Result<Words> {
+        Ok(match self {
+            Self::Ps(command) | Self::History(command) => command.words(),
+            Self::Logs(command) => command.words(Operands::ServicesToRead),
+            Self::Env(command) => {
+                if command.flags.variable.is_none() {
+                    command.flags.variable = command.take_operand();
+                    let is_edit =
+                        command.flags.set_from.is_some() || !command.flags.unset.is_empty();
+                    ensure!(
+                        !is_edit || command.flags.variable.is_none(),
+                        "give either a variable to print, or --set-from and --unset"
+                    );
+                }
+                command.words()
+            }
+            Self::Export(command) => {
+                if command.flags.folder.is_none() {
+                    command.flags.folder = command.take_operand().map(PathBuf::from);
+                }
+                command.words()
+            }
+            Self::Rollback(command) => command.words(),
+            Self::Restore(command) => command.words(),
+            Self::Rm(command) => Words { operands: Operands::Project, ..command.words() },
+        })
+    }
+
+    async fn run(mut self, global: &GlobalFlags) -> Result<()> {
+        let Words { all, operands } = self.words()?;
         let session = &Session::open(global)?;
-        let stack = &objects::Stack { session, name, namespace: &namespace_of(global, name) };
+        let chosen = name::choose(global, session, &all, operands).await?;
+        let stack = &objects::Stack { session, name: &chosen.name, namespace: &chosen.namespace };
+        let services = &chosen.operands;
 
         match self {
-            Self::Ps { .. } => listing::print_pods(stack).await,
-            Self::Logs { options, .. } => options.print(stack).await,
-            Self::Env(env) => env.run(stack).await,
-            Self::History { .. } => listing::print_history(stack).await,
-            Self::Rollback(rollback) => rollback.run(stack).await,
-            Self::Restore(restore) => Box::pin(restore.run(stack)).await,
-            Self::Export(export) => Box::pin(export.run(stack)).await,
-            Self::Rm { volumes, timeout, .. } => remove::run(stack, *volumes, *timeout).await,
+            Self::Ps(_) => listing::print_pods(stack).await,
+            Self::Logs(command) => command.flags.print(stack, services).await,
+            Self::Env(command) => command.flags.run(stack).await,
+            Self::History(_) => listing::print_history(stack).await,
+            Self::Rollback(command) => command.flags.run(stack).await,
+            Self::Restore(command) => Box::pin(command.flags.run(stack)).await,
+            Self::Export(command) => Box::pin(command.flags.run(stack)).await,
+            Self::Rm(Named { flags, .. }) => {
+                ensure!(
+                    services.is_empty(),
+                    "`rm` removes a whole stack; to remove a service, take it out of the file and \
+                     run `deploy --prune`"
+                );
+                remove::run(stack, flags.volumes, flags.timeout).await
+            }
         }
     }
 }

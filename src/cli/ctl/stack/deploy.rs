@@ -10,7 +10,7 @@ use super::coverage::Coverage;
 use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::import::project::Leftovers;
-use super::objects::{self, Stack, empty_if_unreadable, namespace_of, parse_name};
+use super::objects::{self, Stack, empty_if_unreadable, namespace_of};
 use super::project::{ProjectFlags, Submission, report_refused_routes};
 use super::{build, definitions, local_node, sites, variables};
 use crate::cli::ctl::images::Images;
@@ -31,7 +31,10 @@ const MEASURING_PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Args, Debug)]
 pub(crate) struct Deploy {
     #[command(flatten)]
-    project: ProjectFlags,
+    pub project: ProjectFlags,
+    /// The services to deploy, or none for all.
+    #[arg(skip)]
+    pub services: Vec<String>,
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
@@ -70,6 +73,7 @@ struct Builds {
 
 impl Deploy {
     pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<()> {
+        ensure!(self.services.is_empty(), "cannot deploy only some services; leave them out");
         let name = &self.project.name;
         let namespace = &namespace_of(global, name);
         let session = &Session::open(global)?;
@@ -114,6 +118,7 @@ impl Deploy {
             }
         };
 
+        super::name::remember_folder(stack, &submitted, &self.project).await;
         let deployed = follow::run(stack, &submitted, &self.waiting, warnings).await;
         builds.remove_earlier(stack, &submitted).await;
         if deployed.is_ok() && !self.waiting.detach {
@@ -290,9 +295,6 @@ async fn may_push(images: &Images<'_>) -> Result<bool> {
 
 #[derive(Args, Debug)]
 pub(crate) struct RollBack {
-    /// Name of the stack
-    #[arg(value_parser = parse_name)]
-    pub name: String,
     /// The revision to restore, from `stack history` [default: the last successful one before the latest]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u32).range(1..))]
     to: Option<u32>,

@@ -23,9 +23,6 @@ const FOLLOWED_MAX: usize = 90;
 
 #[derive(Args, Debug)]
 pub(crate) struct LogOptions {
-    /// Services whose logs to print [default: all]
-    #[arg(value_name = "SERVICE")]
-    services: Vec<String>,
     /// Stream new lines, also of containers that start later
     #[arg(long, short)]
     follow: bool,
@@ -47,21 +44,21 @@ struct Log {
 }
 
 impl LogOptions {
-    pub(crate) async fn print(&self, stack: &Stack<'_>) -> Result<()> {
+    pub(crate) async fn print(&self, stack: &Stack<'_>, services: &[String]) -> Result<()> {
         let Stack { name, namespace, .. } = stack;
         let pods = stack.list(&["pods"]).await?;
         ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
-        for service in &self.services {
+        for service in services {
             let has_pods = pods.iter().any(|pod| label(pod, SERVICE_LABEL) == service);
             ensure!(has_pods, "the service {service:?} has no pods; see `ctl stack ps {name}`");
         }
 
-        let logs = self.logs_of(stack, &pods, true).await?;
+        let logs = self.logs_of(stack, services, &pods, true).await?;
         if logs.is_empty() {
             notice!("No container has started yet; see `ctl stack ps {name}`.");
         }
         if self.follow {
-            return self.follow(stack, logs).await;
+            return self.follow(stack, services, logs).await;
         }
 
         let mut is_complete = true;
@@ -72,7 +69,12 @@ impl LogOptions {
         Ok(())
     }
 
-    async fn follow(&self, stack: &Stack<'_>, mut logs: Vec<Log>) -> Result<()> {
+    async fn follow(
+        &self,
+        stack: &Stack<'_>,
+        services: &[String],
+        mut logs: Vec<Log>,
+    ) -> Result<()> {
         let mut streams = FuturesUnordered::new();
         let mut known = BTreeSet::new();
 
@@ -99,7 +101,7 @@ impl LogOptions {
                     Some(printed) = streams.next() => { printed?; }
                 }
             };
-            logs = self.logs_of(stack, &pods, false).await?;
+            logs = self.logs_of(stack, services, &pods, false).await?;
         }
     }
 
@@ -107,6 +109,7 @@ impl LogOptions {
     async fn logs_of(
         &self,
         stack: &Stack<'_>,
+        services: &[String],
         pods: &[Value],
         with_past: bool,
     ) -> Result<Vec<Log>> {
@@ -116,8 +119,8 @@ impl LogOptions {
 
         let mut logs = Vec::new();
         for pod in pods {
-            let is_named = self.services.iter().any(|it| it == label(pod, SERVICE_LABEL));
-            if !is_named && !self.services.is_empty() {
+            let is_named = services.iter().any(|it| it == label(pod, SERVICE_LABEL));
+            if !is_named && !services.is_empty() {
                 continue;
             }
 

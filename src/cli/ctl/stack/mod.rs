@@ -4,6 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `name` | finds the stack that a command is for |
 //! | `files` | reads the project's files from this machine |
 //! | `project` | turns a loaded project into a submission |
 //! | `variables` | the stored variables, and `stack env` |
@@ -33,6 +34,7 @@ pub(super) mod import;
 pub(super) mod listing;
 mod local_node;
 pub(super) mod logs;
+pub(super) mod name;
 pub(super) mod objects;
 pub(super) mod project;
 pub(super) mod remove;

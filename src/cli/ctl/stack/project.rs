@@ -10,7 +10,7 @@ use clap::Args;
 use super::files::{self, LocalDisk};
 use super::follow::Warnings;
 use super::local_node;
-use super::objects::{self, explicit_namespace, namespace_of, parse_name};
+use super::objects::{self, explicit_namespace, namespace_of};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::GlobalFlags;
 use crate::compose::convert::convert;
@@ -29,8 +29,8 @@ use crate::stdx::os::selinux;
 /// The flags that determine the manifests.
 #[derive(Args, Debug)]
 pub(crate) struct ProjectFlags {
-    /// Name of the stack, and of its namespace unless --namespace is given
-    #[arg(value_parser = parse_name)]
+    /// The name of the stack, which the command finds out before it loads the project.
+    #[arg(skip)]
     pub name: String,
     /// Compose file, or - for standard input (repeatable) [default: compose.yaml and its override file]
     #[arg(long, short = 'c', value_name = "FILE")]
@@ -79,23 +79,32 @@ pub(super) struct Submission {
     pub data: PrivateData,
 }
 
+/// Returns the options that select the project of the working directory.
+pub(super) fn local_options() -> Result<Options> {
+    let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
+        Some((key.into_string().ok()?, value.into_string().ok()?))
+    };
+    Ok(Options {
+        working_directory: std::env::current_dir().context("cannot find the working directory")?,
+        environment: std::env::vars_os().filter_map(text).collect(),
+        ..Options::default()
+    })
+}
+
 impl ProjectFlags {
-    pub(super) fn load(&self, disk: &LocalDisk, stored: &Variables) -> Result<(Project, Source)> {
-        let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((key.into_string().ok()?, value.into_string().ok()?))
-        };
-        let options = Options {
-            working_directory: std::env::current_dir()
-                .context("cannot find the working directory")?,
+    pub(super) fn options(&self) -> Result<Options> {
+        Ok(Options {
             name: self.name.clone(),
             files: self.compose_file.clone(),
             project_directory: self.project_directory.clone(),
             env_files: self.env_file.clone(),
             profiles: self.profile.clone(),
-            services: Vec::new(),
-            environment: std::env::vars_os().filter_map(text).collect(),
-        };
-        project::load(&options, disk, stored)
+            ..local_options()?
+        })
+    }
+
+    pub(super) fn load(&self, disk: &LocalDisk, stored: &Variables) -> Result<(Project, Source)> {
+        project::load(&self.options()?, disk, stored)
     }
 
     /// Decides the routes, which may take services out of the project, and reads the files that it mounts.

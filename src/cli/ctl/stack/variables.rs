@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Secret;
 use super::files::{self, LocalDisk};
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
-use super::objects::{self, Stack, WORKLOADS, decode, parse_name};
+use super::objects::{self, Stack, WORKLOADS, decode};
 use super::{SERVICE_LABEL, items, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::compose::names::label_value;
@@ -213,18 +213,15 @@ fn parse_variable_name(text: &str) -> Result<String> {
 
 #[derive(Args, Debug)]
 pub(crate) struct Env {
-    /// Name of the stack
-    #[arg(value_parser = parse_name)]
-    pub name: String,
     /// Print the value of this variable, instead of the names of all
     #[arg(value_name = "VARIABLE", conflicts_with_all = ["set_from", "unset"])]
-    variable: Option<String>,
+    pub variable: Option<String>,
     /// Set the variables in a file of NAME=VALUE lines, or in standard input for -
     #[arg(long, value_name = "FILE")]
-    set_from: Option<PathBuf>,
+    pub set_from: Option<PathBuf>,
     /// Remove variables, so that the defaults in the Compose file apply
     #[arg(long, value_name = "VARIABLE", num_args = 1.., value_parser = parse_variable_name)]
-    unset: Vec<String>,
+    pub unset: Vec<String>,
     #[command(flatten)]
     waiting: Waiting,
 }

@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeCl
 use serde_json::json;
 
 use self::document::{Layout, host_place, volume_place};
-use super::objects::{self, Stack, parse_name};
+use super::objects::{self, Stack};
 use super::{local_node, variables};
 use crate::cli::ctl::images::docker;
 use crate::cli::ctl::output::{self, notice};
@@ -45,11 +45,8 @@ use crate::reconcile::{Object, get};
 
 #[derive(Args, Debug)]
 pub(crate) struct Export {
-    /// Name of the stack
-    #[arg(value_parser = parse_name)]
-    pub name: String,
     /// The folder to create [default: NAME-export]
-    folder: Option<PathBuf>,
+    pub folder: Option<PathBuf>,
     /// The node that runs on this machine [default: detected]
     #[arg(long, value_name = "NAME")]
     local_node: Option<String>,

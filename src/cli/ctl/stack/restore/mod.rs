@@ -15,7 +15,7 @@ use self::version::Version;
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
 use super::local_node;
-use super::objects::{self, Stack, empty_if_unreadable, parse_name};
+use super::objects::{self, Stack, empty_if_unreadable};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::past_time::parse_time;
 use crate::cli::ctl::volumes::bound_paths;
@@ -30,9 +30,6 @@ use crate::reconcile::{Object, ObjectKey, get};
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
-    /// Name of the stack
-    #[arg(value_parser = parse_name)]
-    pub name: String,
     /// Take the last backups up to this time, such as 2h or 2026-01-31T12:00:00Z [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<Timestamp>,

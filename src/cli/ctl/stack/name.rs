@@ -1,0 +1,386 @@
+//! Finds the stack that a command is for, whose name may be left out in the folder of its project.
+//!
+//! `stack deploy` notes on the Stack from which folder it has come. A command's first word is a service only
+//! if the stack of the present folder has such a service. If a stack has that name too, and the two readings
+//! differ, the command fails.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::files::LocalDisk;
+use super::local_node;
+use super::objects::{self, Stack, explicit_namespace, namespace_of, parse_name};
+use super::project::{ProjectFlags, local_options};
+use crate::cli::ctl::output::notice;
+use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
+use crate::compose::project::stored::{Disk, Variables};
+use crate::compose::project::{self, Options};
+use crate::model::stack::kind::Stack as StackObject;
+use crate::reconcile::Object;
+use crate::stdx::encoding::text;
+use crate::stdx::ids;
+
+/// On a Stack: the digest of the machine and the folder from which it was last deployed.
+const FOLDER: &str = "stack.clusterd.io/folder";
+
+/// What a command takes after the stack's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operands {
+    /// Nothing that could be mistaken for the name.
+    None,
+    /// Any number of services, on which it acts.
+    Services,
+    /// Any number of services, which it only reads.
+    ServicesToRead,
+    /// Any number of services, as `deploy` does. Alone, the name of the folder's stack means that stack.
+    Project,
+    /// One service, and a command.
+    Command,
+}
+
+/// The stack that a command is for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Chosen {
+    pub name: String,
+    pub namespace: String,
+    /// The command's words, without the stack's name.
+    pub operands: Vec<String>,
+}
+
+impl Chosen {
+    /// Returns the flags with which the stack's name leads to its namespace.
+    pub(crate) fn flags(&self, global: &GlobalFlags) -> GlobalFlags {
+        let mut flags = global.clone();
+        if self.namespace != namespace_of(global, &self.name) {
+            flags.namespace = Some(self.namespace.clone());
+        }
+        flags
+    }
+}
+
+/// A stack that exists.
+#[derive(Debug)]
+struct Known {
+    name: String,
+    namespace: String,
+    services: BTreeSet<String>,
+    is_of_folder: bool,
+}
+
+/// The words of one command, and what they may refer to.
+struct Reading<'a> {
+    words: &'a [String],
+    operands: Operands,
+    stacks: &'a [Known],
+    /// The namespace that the stack has if the first word is its name.
+    named_namespace: &'a str,
+}
+
+/// Reads only regular files. A pipe can be read once, and the deployment needs it.
+#[derive(Default)]
+struct RegularFiles(LocalDisk);
+
+impl Disk for RegularFiles {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let is_pipe = path == Path::new("-") || (path.exists() && !path.is_file());
+        if is_pipe { Ok(Vec::new()) } else { self.0.read(path) }
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.0.is_file(path)
+    }
+}
+
+/// Returns the value of [`FOLDER`]. Viewers can read it, so it does not show the path.
+fn digest(folder: &Path) -> Option<String> {
+    let machine = text::read("/etc/machine-id").ok().filter(|id| !id.trim().is_empty());
+    let machine = machine.unwrap_or_else(local_node::hostname);
+    let folder = folder.canonicalize().ok()?;
+
+    let identity = [machine.trim().as_bytes(), folder.as_os_str().as_bytes()].join(&0);
+    Some(ids::hex(&Sha256::digest(identity)[..16]))
+}
+
+/// Returns `None` if there is no project.
+fn project_folder(options: &Options) -> Option<PathBuf> {
+    project::directory(options, &RegularFiles::default()).ok()
+}
+
+/// Notes on a Stack that it has been deployed from the folder of these files.
+pub(super) async fn remember_folder(stack: &Stack<'_>, object: &StackObject, flags: &ProjectFlags) {
+    let folder = flags.options().ok().and_then(|options| digest(&project_folder(&options)?));
+    if object.annotation(FOLDER) == folder.as_deref() {
+        return;
+    }
+
+    let patch = json!({"metadata": {"uid": object.uid(), "annotations": {FOLDER: folder}}});
+    let options = WriteOptions::default();
+    let patched =
+        stack.session.http.patch(&object.target(), PatchKind::Merge, patch, &options).await;
+    if let Err(status) = patched {
+        notice!(
+            "Warning: cannot note the stack's folder, so give later commands its name: {status}"
+        );
+    }
+}
+
+/// Returns the stack for the words of a command that does not load a project.
+pub(crate) async fn choose(
+    global: &GlobalFlags,
+    session: &Session,
+    words: &[String],
+    operands: Operands,
+) -> Result<Chosen> {
+    if let (Operands::None, Some((name, rest))) = (operands, words.split_first()) {
+        return named(name, &namespace_of(global, name), rest);
+    }
+
+    // A project whose files have other names than the default is found only in its own folder.
+    let options = local_options()?;
+    let folders = [project_folder(&options), Some(options.working_directory)];
+    let folders = Vec::from_iter(folders.iter().flatten().filter_map(|folder| digest(folder)));
+
+    let stacks = known_stacks(global, session, &folders).await?;
+    read(global, words, operands, &stacks)
+}
+
+/// Returns the stack for the words of a command that loads a project.
+pub(crate) async fn choose_for_project(
+    global: &GlobalFlags,
+    words: &[String],
+    operands: Operands,
+    flags: &ProjectFlags,
+) -> Result<Chosen> {
+    if let (Operands::None, Some((name, rest))) = (operands, words.split_first()) {
+        return named(name, &namespace_of(global, name), rest);
+    }
+
+    let options = flags.options()?;
+    let folders = Vec::from_iter(project_folder(&options).and_then(|folder| digest(&folder)));
+    let mut stacks = known_stacks(global, &Session::open(global)?, &folders).await?;
+
+    // The files may have a service that has not been deployed yet.
+    for stack in stacks.iter_mut().filter(|stack| stack.is_of_folder && !words.is_empty()) {
+        let options =
+            Options { name: stack.name.clone(), profiles: vec!["*".to_owned()], ..options.clone() };
+        match project::load(&options, &RegularFiles::default(), &Variables::default()) {
+            Ok((project, _)) => stack.services.extend(project.services.into_keys()),
+            Err(_) => tracing::debug!("failed to load the project without its stored variables"),
+        }
+    }
+    read(global, words, operands, &stacks)
+}
+
+fn read(
+    global: &GlobalFlags,
+    words: &[String],
+    operands: Operands,
+    stacks: &[Known],
+) -> Result<Chosen> {
+    let named_namespace = &namespace_of(global, words.first().map_or("", String::as_str));
+    Reading { words, operands, stacks, named_namespace }.choose()
+}
+
+/// Lists the stacks that the user may see. `folders` has the digests that count as the present folder.
+async fn known_stacks(
+    global: &GlobalFlags,
+    session: &Session,
+    folders: &[String],
+) -> Result<Vec<Known>> {
+    let mut listed = list_stacks(session, explicit_namespace(global).unwrap_or("")).await;
+    if listed.as_ref().is_err_and(objects::is_forbidden) {
+        listed = list_stacks(session, &session.namespace).await;
+    }
+    let listed = match listed {
+        Err(error) if objects::is_forbidden(&error) => Vec::new(),
+        listed => listed?,
+    };
+
+    let known = listed.iter().map(|stack| {
+        let declared =
+            stack.spec.project.iter().flat_map(|project| project["services"].as_object());
+        let declared = declared.flat_map(|services| services.keys());
+        let deployed = stack.status.deployment.iter().flat_map(|rollout| rollout.services.keys());
+        let services = declared.chain(deployed).chain(&stack.status.expected_services);
+
+        Known {
+            name: stack.stack_name().to_owned(),
+            namespace: stack.namespace().to_owned(),
+            services: services.cloned().collect(),
+            is_of_folder: folders.iter().any(|folder| stack.annotation(FOLDER) == Some(folder)),
+        }
+    });
+    Ok(known.collect())
+}
+
+async fn list_stacks(session: &Session, namespace: &str) -> Result<Vec<StackObject>> {
+    let target = Target::all(&StackObject::gvr(), namespace);
+    let listed = match session.http.list(&target, &ListOptions::default()).await {
+        // A master installs the definition of Stack a moment after its start.
+        Err(status) if status.is_not_found() => return Ok(Vec::new()),
+        listed => listed?,
+    };
+    listed.items.iter().map(|json| Ok(StackObject::from_json(json)?)).collect()
+}
+
+fn named(name: &str, namespace: &str, operands: &[String]) -> Result<Chosen> {
+    // The message must not repeat the word, which may be a variable with its value.
+    let name = parse_name(name).context("invalid name of a stack")?;
+    Ok(Chosen { name, namespace: namespace.to_owned(), operands: operands.to_vec() })
+}
+
+impl Reading<'_> {
+    fn choose(&self) -> Result<Chosen> {
+        let Some((first, rest)) = self.words.split_first() else { return self.of_folder() };
+        let is_service =
+            self.stacks.iter().any(|stack| stack.is_of_folder && stack.services.contains(first));
+        let namesake = self
+            .stacks
+            .iter()
+            .find(|stack| stack.name == *first && stack.namespace == self.named_namespace);
+
+        let is_name = match namesake {
+            Some(stack) if is_service => self.is_name(stack, rest)?,
+            _ => !is_service,
+        };
+        if is_name { named(first, self.named_namespace, rest) } else { self.of_folder() }
+    }
+
+    /// Returns the only stack of the folder, for which all words are operands.
+    fn of_folder(&self) -> Result<Chosen> {
+        match Vec::from_iter(self.stacks.iter().filter(|stack| stack.is_of_folder))[..] {
+            [only] => Ok(Chosen {
+                name: only.name.clone(),
+                namespace: only.namespace.clone(),
+                operands: self.words.to_vec(),
+            }),
+            [] => bail!(
+                "give the name of a stack, because none was last deployed from this folder; see \
+                 `clusterd ctl stack ls`"
+            ),
+            ref several => {
+                let names =
+                    several.iter().map(|stack| format!("{}/{}", stack.namespace, stack.name));
+                let names = Vec::from_iter(names).join(", ");
+                bail!("give the name of a stack, because this folder has several: {names}")
+            }
+        }
+    }
+
+    /// Decides about a first word that names both this stack and a service of the folder's stack.
+    fn is_name(&self, stack: &Known, rest: &[String]) -> Result<bool> {
+        let name = &stack.name;
+        if self.operands == Operands::Command {
+            return match self.words.iter().position(|word| word == "--") {
+                Some(1) => Ok(false),
+                Some(2) => Ok(true),
+                _ if !rest.first().is_some_and(|word| stack.services.contains(word)) => Ok(false),
+                _ => bail!(
+                    "{name} is both a stack and a service; put -- between the service and its command"
+                ),
+            };
+        }
+
+        let has_other_services = !rest.iter().all(|word| stack.services.contains(word));
+        if has_other_services && self.operands != Operands::Project {
+            return Ok(false);
+        }
+
+        let is_same = rest.contains(name) || stack.services.len() == 1;
+        let is_whole_stack = self.operands == Operands::Project && rest.is_empty();
+        if self.operands == Operands::ServicesToRead
+            || (stack.is_of_folder && (is_same || is_whole_stack))
+        {
+            return Ok(true);
+        }
+
+        let own = self.of_folder()?;
+        let words = self.words.join(" ");
+        let way_to_stack = match stack.is_of_folder {
+            true if rest.is_empty() => "leave out the name".to_owned(),
+            true => format!("write only `{}`", rest.join(" ")),
+            false if own.namespace == stack.namespace => "use another folder".to_owned(),
+            false => format!("add --namespace {}", stack.namespace),
+        };
+        bail!(
+            "{name} is both a stack and a service. For the service, write `{} {words}`. For the \
+             stack, {way_to_stack}",
+            own.name
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Operands::{Command, Project, Services, ServicesToRead};
+    use super::*;
+
+    fn stack(name: &str, services: &str, is_of_folder: bool) -> Known {
+        let services = services.split(' ').map(str::to_owned).collect();
+        Known { name: name.to_owned(), namespace: name.to_owned(), services, is_of_folder }
+    }
+
+    /// Returns `STACK: OPERANDS`, or `refused`.
+    fn reading(stacks: &[Known], operands: Operands, line: &str) -> String {
+        let words = &Vec::from_iter(line.split_whitespace().map(str::to_owned));
+        let named_namespace = words.first().map_or("", String::as_str);
+        match (Reading { words, operands, stacks, named_namespace }).choose() {
+            Ok(chosen) => format!("{}: {}", chosen.name, chosen.operands.join(" ")),
+            Err(_) => "refused".to_owned(),
+        }
+    }
+
+    #[test]
+    fn the_name_may_be_left_out_only_in_the_folder_of_one_stack() {
+        let one = [stack("shop", "web db", true), stack("blog", "web", false)];
+        assert_eq!(reading(&one, Services, ""), "shop: ");
+        assert_eq!(reading(&one, Services, "db web"), "shop: db web");
+        assert_eq!(reading(&one, Services, "blog web"), "blog: web");
+        assert_eq!(reading(&one, Project, "new"), "new: ");
+        assert_eq!(reading(&one[1..], Services, ""), "refused");
+
+        let two = [stack("shop", "web", true), stack("test", "web", true)];
+        assert_eq!(reading(&two, Services, ""), "refused");
+        assert_eq!(reading(&two, Project, "web"), "refused");
+        assert_eq!(reading(&two, Services, "test web"), "test: web");
+    }
+
+    #[test]
+    fn a_word_that_names_a_stack_and_a_service_is_not_guessed() {
+        let own = [stack("git", "git db", true)];
+        let other = [stack("shop", "web db", true), stack("db", "main", false)];
+        for (stacks, operands, line, expected) in [
+            (&own[..], Services, "git", "refused"),
+            (&own, Services, "git db", "refused"),
+            (&own, Services, "git git", "git: git"),
+            (&own, ServicesToRead, "git", "git: "),
+            (&own, Project, "git", "git: "),
+            (&own, Command, "git sh", "git: git sh"),
+            (&own, Command, "git git admin", "refused"),
+            (&own, Command, "git -- git admin", "git: git -- git admin"),
+            (&own, Command, "git db -- psql", "git: db -- psql"),
+            (&other, Services, "db", "refused"),
+            (&other, Project, "db", "refused"),
+            (&other, Services, "db web", "shop: db web"),
+        ] {
+            assert_eq!(reading(stacks, operands, line), expected, "{operands:?} {line}");
+        }
+    }
+
+    #[test]
+    fn folders_with_the_same_base_name_differ() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, second] = ["a/shop", "b/shop"].map(|path| root.path().join(path));
+        [&first, &second].into_iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
+
+        assert_ne!(digest(&first), digest(&second));
+        assert_eq!(digest(&first), digest(&second.join("../../a/shop")));
+    }
+}
