@@ -18,12 +18,13 @@ use serde_json::json;
 
 use super::model::PodModel;
 use super::settings;
-use crate::model::stack::pods;
+use crate::model::stack::{one_off, pods};
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::container_settings::{Join, SharedNamespace};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{self, Container, ContainerSpec, EngineError, Namespace, State};
 use crate::runtime::volumes::copies::restore_test;
+use crate::runtime::worker::attempt::attempt_of;
 use crate::runtime::{Host, Kubelet, labels, volumes};
 use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::backoff::Backoff;
@@ -36,6 +37,8 @@ pub(in crate::runtime) const JOINED_LABEL: &str = "io.clusterd.joined";
 pub(in crate::runtime) const SHARED_MEMORY: &str = "/dev/shm";
 /// The files in a pod's directory that belong to its network.
 const NETWORK_FILES: [&str; 2] = ["etc-hosts", "resolv.conf"];
+/// How long a pod that is asked to leave may take beyond its grace period.
+const LEAVING_TIME: Duration = Duration::from_secs(5);
 const POLLING: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// The namespaces that a sandbox takes from other pods.
@@ -78,6 +81,7 @@ fn may_join(pod: &Pod, kind: SharedNamespace, join: &Join, owner: &Pod) -> bool 
     owner.namespace() == pod.namespace()
         && pod.label(STACK_LABEL).is_some_and(|stack| owner.label(STACK_LABEL) == Some(stack))
         && owner.label(SERVICE_LABEL) == Some(join.service.as_str())
+        && !one_off::is_one_off(owner)
         && is_of_host != Some(true)
         && settings::of(owner).shares.contains(&kind)
 }
@@ -86,12 +90,17 @@ fn is_running(container: &Container) -> bool {
     matches!(container.state, State::Running { .. })
 }
 
-/// Returns the id of the container of a service's pod, if it runs and is as healthy as `join` demands.
+/// Returns the id of the container of a service's pod, if it runs, is not being stopped, and is as
+/// healthy as `join` demands.
 async fn usable_container(host: &Host, owner: &Pod, join: &Join) -> Option<String> {
     let name = &owner.spec.as_ref()?.containers.first()?.name;
     let started = host.started_containers(owner, name).await;
     let started = started.inspect_err(|error| tracing::debug!(%error, "failed to list containers"));
-    let id = started.ok()?.pop().filter(is_running)?.id;
+    let container = started.ok()?.pop().filter(is_running)?;
+    if pods::interruption(owner).is_some_and(|runs| runs.covers(name, attempt_of(&container))) {
+        return None;
+    }
+    let id = container.id;
 
     // The status may still describe the container's previous run.
     let is_healthy = pods::container(owner).is_some_and(|status| {
@@ -245,15 +254,68 @@ pub(in crate::runtime) fn may_be_joined(
     }
 }
 
-/// Stops the sandboxes whose owner's container has ended. After a failure, the next relist tries again.
-pub(in crate::runtime) async fn stop_stranded(kubelet: &Kubelet) {
-    let listed = kubelet.engine().list(JOINED_LABEL, "").await;
+/// Returns this node's running sandboxes that have joined another pod, or none if the engine fails.
+async fn joining_sandboxes(host: &Host) -> Vec<Container> {
+    let listed = host.engine().list(JOINED_LABEL, "").await;
     let listed = listed.inspect_err(|error| tracing::debug!(%error, "failed to list sandboxes"));
 
-    let own = listed.iter().flatten().filter(|sandbox| {
-        is_running(sandbox) && sandbox.labels.get(labels::NODE) == Some(&kubelet.config.name)
+    let mut sandboxes = listed.unwrap_or_default();
+    sandboxes.retain(|sandbox| {
+        is_running(sandbox) && sandbox.labels.get(labels::NODE) == Some(&host.config.name)
     });
-    let stops = own.map(|sandbox| async move {
+    sandboxes
+}
+
+/// Before a container is stopped or restarted on request, lets the pods in its namespaces stop gracefully.
+pub(in crate::runtime) async fn dismiss_joiners(host: &Host, owner: &Pod, container_id: &str) {
+    if pods::interruption(owner).is_none() || settings::of(owner).shares.is_empty() {
+        return;
+    }
+
+    let mut sandboxes = joining_sandboxes(host).await;
+    sandboxes.retain(|sandbox| {
+        Joined::of_sandbox(sandbox).owners.values().any(|owner| owner.container_id == container_id)
+    });
+    let stops = sandboxes.iter().map(|sandbox| async move {
+        if let Err(error) = dismiss(host, sandbox).await {
+            tracing::debug!(container = %sandbox.id, %error, "failed to stop a sandbox");
+        }
+    });
+    futures::future::join_all(stops).await;
+}
+
+/// Stops a sandbox, and waits until the pod's worker has stopped the containers in it.
+async fn dismiss(host: &Host, sandbox: &Container) -> engine::Result<()> {
+    host.engine().stop(&sandbox.id, Duration::ZERO).await?;
+
+    let grace = sandbox.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
+    let patience = Duration::from_secs(grace.unwrap_or(0)).saturating_add(LEAVING_TIME);
+    let emptied = tokio::time::timeout(patience, async {
+        let mut retry = Retry::new(POLLING);
+        while host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?.iter().any(is_running) {
+            retry.sleep().await;
+        }
+        Ok(())
+    });
+
+    match emptied.await {
+        Ok(result) => result,
+        Err(_) => kill_containers(host, sandbox).await,
+    }
+}
+
+async fn kill_containers(host: &Host, sandbox: &Container) -> engine::Result<()> {
+    let containers = host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?;
+    let running = containers.iter().filter(|container| is_running(container));
+
+    let stops = running.map(|container| host.engine().stop(&container.id, Duration::ZERO));
+    futures::future::join_all(stops).await.into_iter().collect()
+}
+
+/// Stops the sandboxes whose owner's container has ended. After a failure, the next relist tries again.
+pub(in crate::runtime) async fn stop_stranded(kubelet: &Kubelet) {
+    let sandboxes = joining_sandboxes(kubelet).await;
+    let stops = sandboxes.iter().map(|sandbox| async move {
         if let Err(error) = stop_if_stranded(kubelet, sandbox).await {
             tracing::debug!(container = %sandbox.id, %error, "failed to stop a sandbox");
         }
@@ -268,30 +330,42 @@ async fn stop_if_stranded(kubelet: &Kubelet, sandbox: &Container) -> engine::Res
             continue;
         }
 
-        // Without its VPN, a network that is still connected would send the pod's traffic in the clear. So
-        // the pod's containers then get no time to stop.
-        let mut doomed = vec![sandbox.clone()];
-        if *kind == SharedNamespace::Network && !may_stop_gracefully(kubelet, owner).await {
-            doomed.extend(kubelet.engine().list(labels::SANDBOX_ID, &sandbox.id).await?);
+        let stop_sandbox = kubelet.engine().stop(&sandbox.id, Duration::ZERO);
+        if *kind != SharedNamespace::Network || may_stop_gracefully(kubelet, owner).await {
+            return stop_sandbox.await;
         }
 
-        let running = doomed.iter().filter(|container| is_running(container));
-        let stops = running.map(|container| kubelet.engine().stop(&container.id, Duration::ZERO));
-        return futures::future::join_all(stops).await.into_iter().collect();
+        // Without its VPN, a network that is still connected would send the pod's traffic in the clear.
+        let (stopped, killed) = tokio::join!(stop_sandbox, kill_containers(kubelet, sandbox));
+        return stopped.and(killed);
     }
     Ok(())
 }
 
-/// Disconnects the network of an owner that will not run again, ahead of its teardown. A pod that has joined
-/// it may then take its time. So it may when the host shuts down, which has told all pods to stop already.
+/// Whether a pod may take its time to leave a network whose owner has ended.
+///
+/// If the owner will not run again, this disconnects the network ahead of its teardown. When the host shuts
+/// down, all pods have been told to stop at the same time.
 async fn may_stop_gracefully(kubelet: &Kubelet, owner: &Owner) -> bool {
-    let pod = owner.pod(kubelet);
-    if pod.is_some_and(|pod| !pod.is_deleting() && !kubelet.workers.is_stopping(&pod)) {
-        return kubelet.shutdown.check_admission().is_some();
+    if let Some(pod) = owner.pod(kubelet)
+        && !pod.is_deleting()
+        && !kubelet.workers.is_stopping(&pod)
+    {
+        return !may_set_routes(&pod) || kubelet.shutdown.check_admission().is_some();
     }
 
     let detached = kubelet.network().detach(&owner.pod_uid).await;
     detached.inspect_err(|error| tracing::debug!("failed to detach a network: {error:#}")).is_ok()
+}
+
+/// Whether a pod has the privileges that a VPN needs.
+fn may_set_routes(pod: &Pod) -> bool {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    containers.filter_map(|container| container.security_context.as_ref()).any(|context| {
+        let mut added = context.capabilities.iter().flat_map(|all| all.add.iter().flatten());
+        context.privileged == Some(true)
+            || added.any(|name| name.ends_with("NET_ADMIN") || name == "ALL")
+    })
 }
 
 #[cfg(test)]
@@ -317,6 +391,7 @@ mod tests {
             (&["metadata", "namespace"][..], json!("other")),
             (&["metadata", "labels", STACK_LABEL], json!("other")),
             (&["metadata", "labels", SERVICE_LABEL], json!("other")),
+            (&["metadata", "labels", one_off::ONE_OFF], json!("vpn")),
             (&["spec", "hostNetwork"], json!(true)),
         ] {
             let mut other = vpn.clone();

@@ -12,7 +12,8 @@ impl Fixture {
             "metadata": {"name": service, "namespace": "default",
                 "labels": {STACK_LABEL: "media", SERVICE_LABEL: service},
                 "annotations": {CONTAINER_SETTINGS: settings.to_string()}},
-            "spec": {"nodeName": "n1", "containers": [{"name": service, "image": "app:1"}]}});
+            "spec": {"nodeName": "n1", "containers": [{"name": service, "image": "app:1",
+                "securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}}]}});
         let target = Target::all(&core::Pod::gvr(), "default");
         self.client.create(&target, pod, &WriteOptions::default()).await.unwrap();
     }
