@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::compose_hooks::{HOOKS, Hooks};
 use super::{Value, meta};
 
 /// On a Service: more names in its namespace, separated by commas. They may contain underscores and dots.
@@ -45,11 +46,14 @@ pub(crate) const NO_CREATE: &str = "nocreate";
 pub(crate) const IMPLIED_CLAIMS: &str = "stack.clusterd.io/claims";
 /// On a pod: it starts on the anonymous volumes of an earlier version that still runs.
 pub(crate) const STARTS_FIRST: &str = "stack.clusterd.io/starts-first";
-/// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none.
+/// On a pod, "true": the HEALTHCHECK of its image is the startup probe of each container that has none,
+/// and a container that fails it later is not ready. With "false", a stack's pod does not run it at all.
 pub(crate) const IMAGE_HEALTHCHECK: &str = "clusterd.io/image-healthcheck";
 /// On a pod: the TCP ports, separated by commas, that must accept a connection before the pod is ready for
 /// the first time. Its containers must also have run for the [`trial_duration`]. The list may be empty.
 pub(crate) const TRIAL: &str = "clusterd.io/trial";
+/// An entry of [`TRIAL`] besides the ports: the HEALTHCHECK of the image must pass too, if there is one.
+pub(crate) const TRIAL_HEALTHY: &str = "healthy";
 /// How long a container that has never crashed runs before it can pass its [`TRIAL`].
 const FIRST_TRIAL: Duration = Duration::from_secs(10);
 const LONGEST_TRIAL: Duration = Duration::from_secs(60);
@@ -190,6 +194,10 @@ pub(crate) fn trial_ports(text: &str) -> impl Iterator<Item = u16> {
     text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(TRIAL_PORTS_MAX)
 }
 
+fn listed_ports(trial: &str) -> usize {
+    trial.split_terminator(',').filter(|entry| *entry != TRIAL_HEALTHY).count()
+}
+
 /// Warns about the annotations of a pod that have no effect.
 pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
     match key {
@@ -199,8 +207,11 @@ pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
         DNS_SERVERS if dns_servers(value).count() != value.split(',').count() => {
             Some("only three IP addresses, separated by commas, are used")
         }
-        TRIAL if trial_ports(value).count() != value.split_terminator(',').count() => {
+        TRIAL if trial_ports(value).count() != listed_ports(value) => {
             Some("only 32 port numbers, separated by commas, are checked")
+        }
+        HOOKS if Hooks::parse(value).is_none() => {
+            Some("ignored, because it is not a JSON object with the lists postStart and preStop")
         }
         _ => None,
     }

@@ -21,6 +21,7 @@
 
 pub(crate) mod annotations;
 pub(crate) mod backup_hooks;
+pub(crate) mod compose_hooks;
 pub(crate) mod cel;
 pub(crate) mod changes;
 mod compat;

@@ -1,6 +1,7 @@
 //! Refuses a change to an existing pod's backup hooks unless the user may run commands in that pod.
 //!
-//! New pods are not checked, because whoever creates a pod chooses its commands anyway.
+//! New pods are not checked, because whoever creates a pod chooses its commands anyway. The hooks of a
+//! Compose service can have more privileges than their container, so nobody can change those.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use super::{Operation, Plugin, Request};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::object::backup_hooks;
+use crate::object::compose_hooks::HOOKS;
 use crate::object::status::Result;
 use crate::object::{Gvr, meta};
 
@@ -22,7 +24,11 @@ impl Plugin for BackupHookAccess {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        let Some(key) = changed_annotation(request) else { return Ok(()) };
+        if changed_annotation(request, &[HOOKS]).is_some() {
+            let text = format!("the annotation {HOOKS} cannot be changed; replace the pod");
+            return Err(request.forbidden(text));
+        }
+        let Some(key) = changed_annotation(request, &backup_hooks::ALL) else { return Ok(()) };
 
         let exec = Attributes {
             verb: "create".to_owned(),
@@ -42,7 +48,7 @@ impl Plugin for BackupHookAccess {
     }
 }
 
-fn changed_annotation(request: &Request) -> Option<&'static str> {
+fn changed_annotation(request: &Request, keys: &[&'static str]) -> Option<&'static str> {
     // An update of the status can change annotations too, and a Binding adds its own to the pod.
     let is_update = request.operation == Operation::Update
         && request.is_sub("", "pods", &request.attributes.subresource);
@@ -50,7 +56,7 @@ fn changed_annotation(request: &Request) -> Option<&'static str> {
     let new = request.object.as_ref().filter(|_| is_update || is_binding)?;
     let old = request.old.as_deref().filter(|_| is_update);
 
-    backup_hooks::ALL.into_iter().find(|key| {
+    keys.iter().copied().find(|key| {
         let path = ["metadata", "annotations", *key];
         meta::at(new, &path) != old.and_then(|old| meta::at(old, &path))
     })
@@ -74,6 +80,16 @@ mod tests {
             }
             Decision::NoOpinion(String::new())
         }
+    }
+
+    #[tokio::test]
+    async fn nobody_can_add_compose_hooks_to_an_existing_pod() {
+        let plugin = BackupHookAccess(Arc::new(ExecInDev));
+        let plain = json!({"metadata": {"name": "db"}});
+        let hooked = json!({"metadata": {"name": "db", "annotations": {HOOKS: "{}"}}});
+
+        assert!(plugin.validate(&request("pods", "", "dev", hooked.clone())).await.is_ok());
+        assert!(plugin.validate(&update("pods", "", "dev", hooked, plain)).await.is_err());
     }
 
     #[tokio::test]

@@ -23,6 +23,8 @@ use futures::stream::{BoxStream, StreamExt};
 use jiff::Timestamp;
 use tokio::io::AsyncWrite;
 
+use crate::object::lifecycle::HealthTimes;
+
 pub(crate) use super::compat::engine::EngineHandle;
 pub use super::compat::engine::{Engine, SharedEngine};
 pub(crate) use limitation::Limitation;
@@ -578,6 +580,10 @@ pub(crate) trait ContainerEngine: Send + Sync {
 
     /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>>;
+    /// Returns the settings that an image's HEALTHCHECK gives besides its command.
+    async fn image_health_times(&self, _image: &str) -> Result<HealthTimes> {
+        Ok(HealthTimes::default())
+    }
     /// Returns the part of [`Self::disk_usage`] that the container's log files take.
     async fn log_disk_usage(&self, id: &str) -> Result<u64>;
     /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine

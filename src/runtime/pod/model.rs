@@ -82,17 +82,6 @@ pub struct PodModel {
     pub units: Vec<PodContainer>,
 }
 
-/// Returns the probe that stands for the HEALTHCHECK of an image. It has no handler, and Docker's default
-/// times for a starting container. Like Docker, it never ends the container.
-fn image_probe() -> core::Probe {
-    core::Probe {
-        period_seconds: Some(5),
-        timeout_seconds: Some(30),
-        failure_threshold: Some(i32::MAX),
-        ..core::Probe::default()
-    }
-}
-
 impl PodModel {
     /// Collects the containers of a pod.
     pub fn new(pod: Arc<core::Pod>) -> Self {
@@ -107,7 +96,8 @@ impl PodModel {
             let regular = |container: &core::Container| {
                 let mut spec = container.clone();
                 if pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
-                    spec.startup_probe.get_or_insert_with(image_probe);
+                    // A probe without a handler stands for the image's check; see `worker::image_check`.
+                    spec.startup_probe.get_or_insert_default();
                 }
                 if pod.annotation(TRIAL).is_some() {
                     // A probe without a handler stands for the trial; see `worker::trial`.

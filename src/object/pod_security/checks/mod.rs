@@ -3,6 +3,7 @@
 //! Reasons and details copy upstream (`pod-security-admission/policy`), because users see them in errors
 //! and warnings.
 
+mod hooks;
 mod messages;
 mod settings;
 pub(super) mod sysctls;
@@ -66,6 +67,7 @@ pub(crate) const CHECKS: &[Check] = &[
     baseline_check("hostPorts", &[(0, check_host_ports)]),
     baseline_check("hostProbesAndHostLifecycle", &[(34, check_probe_hosts)]),
     baseline_check("privileged", &[(0, check_privileged)]),
+    baseline_check("privilegedHooks", &[(0, hooks::check_privileged_hooks)]),
     baseline_check("procMount", &[(0, check_proc_mount), (35, proc_mount_1_35)]),
     baseline_check("seLinuxOptions", &[(0, se_linux_1_0), (31, se_linux_1_31)]),
     baseline_check("seccompProfile_baseline", &[(0, seccomp_1_0), (19, seccomp_1_19)]),
@@ -92,6 +94,7 @@ pub(crate) const CHECKS: &[Check] = &[
     ),
     restricted_check("procMount_restricted", &[(35, check_proc_mount)], Some("procMount")),
     restricted_check("restrictedVolumes", &[(0, check_volume_types)], Some("hostPathVolumes")),
+    restricted_check("rootHooks", &[(0, hooks::check_root_hooks)], None),
     restricted_check("runAsNonRoot", &[(0, non_root_1_0), (35, non_root_1_35)], None),
     restricted_check("runAsUser", &[(23, user_1_23), (35, user_1_35)], None),
     restricted_check(

@@ -10,6 +10,7 @@ use bollard::models;
 use jiff::Timestamp;
 
 use super::tuning::tuned;
+use crate::object::lifecycle::HealthTimes;
 use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
     EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace, Propagation, Resources,
@@ -215,6 +216,21 @@ pub(super) fn healthcheck_command(image: models::ImageInspect) -> Vec<String> {
         Some((form, words)) if form == "CMD" => words.to_vec(),
         Some((form, words)) if form == "CMD-SHELL" => [shell.as_slice(), words].concat(),
         _ => Vec::new(),
+    }
+}
+
+/// Docker's times are in nanoseconds, and zero stands for the default.
+pub(super) fn health_times(image: models::ImageInspect) -> HealthTimes {
+    let check = image.config.and_then(|config| config.healthcheck).unwrap_or_default();
+    let positive = |number: Option<i64>| u64::try_from(number?).ok().filter(|number| *number > 0);
+    let milliseconds = |time: Option<i64>| Some(positive(time)?.div_ceil(1_000_000));
+
+    HealthTimes {
+        interval: milliseconds(check.interval),
+        timeout: milliseconds(check.timeout),
+        start_period: milliseconds(check.start_period),
+        start_interval: milliseconds(check.start_interval),
+        retries: positive(check.retries),
     }
 }
 

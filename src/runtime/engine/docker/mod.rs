@@ -35,6 +35,7 @@ use super::{
     EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, ImageArchive, LogQuery,
     Output, OutputStream, Resources, Result, Session, State, Usage,
 };
+use crate::object::lifecycle::HealthTimes;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::operations::EngineRequest;
 use crate::stdx::tasks::backoff::Backoff;
@@ -359,7 +360,7 @@ impl ContainerEngine for DockerEngine {
             detach_keys: Some(NO_DETACH_KEYS.to_owned()),
             cmd: Some(private_command::resolve(&client, id, &spec.command).await?),
             user: Some(spec.user.clone()),
-            env: Some(spec.env.clone()),
+            env: Some(private_command::resolve_variables(&client, id, &spec.env).await?),
             working_dir: Some(spec.working_dir.clone()),
             privileged: Some(spec.privileged),
             ..CreateExecOptions::default()
@@ -468,6 +469,11 @@ impl ContainerEngine for DockerEngine {
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
         let image = image_inspection::inspect(&self.client().await?, image).await?;
         Ok(convert::healthcheck_command(image))
+    }
+
+    async fn image_health_times(&self, image: &str) -> Result<HealthTimes> {
+        let image = image_inspection::inspect(&self.client().await?, image).await?;
+        Ok(convert::health_times(image))
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
