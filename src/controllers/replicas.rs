@@ -20,7 +20,7 @@ use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::pods::{self, is_active, time_until_available};
 use super::common::workload::{LocalWorkload, WorkloadController};
-use super::common::{BURST_PODS, handlers, pod_budget};
+use super::common::{BURST_PODS, first_pod, handlers, pod_budget};
 use crate::object::annotations::{ENDED, ended_mark};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
@@ -351,7 +351,8 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
                 let Some(template) = set.template() else { return Ok(()) };
                 let pod = pods::from_template(template, set);
                 let number = pod_budget::burst(template, number);
-                let results = pods::create(pass, &self.pods, set, vec![pod; number]).await;
+                let new = first_pod::pods_to_create(pod, number, active);
+                let results = pods::create(pass, &self.pods, set, new).await;
                 match results.into_iter().find_map(Result::err) {
                     Some(status) if !is_namespace_terminating(&status) => Err(status),
                     _ => Ok(()),

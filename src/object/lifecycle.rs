@@ -30,6 +30,16 @@ pub(crate) const HEALTHY_CONDITION: &str = "clusterd.io/Healthy";
 /// On a pod: the [`HealthTimes`] that the Compose file gives, as JSON.
 pub(crate) const HEALTH_TIMES: &str = "clusterd.io/healthcheck-times";
 
+/// How long a container may take to start, besides the retries of its check, unless the Compose file gives it a
+/// longer `start_period`. That is also how long a deployment waits by default.
+pub(crate) const START_PERIOD_ASSUMED: Duration = Duration::from_secs(120);
+
+/// Starts the names of the init containers that are the `pre_start` steps of a stack's service.
+pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
+/// On the pod template of a ReplicaSet: the init containers, separated by commas, that only its first pod runs.
+pub(crate) const ONCE_PER_SERVICE: &str = "clusterd.io/once-per-service";
+/// The condition of a pod whose container runs although one of its `post_start` hooks has failed.
+pub(crate) const POST_START_FAILED_CONDITION: &str = "clusterd.io/PostStartFailed";
 /// The reason of the event about a failed stop hook.
 pub(crate) const FAILED_PRE_STOP: &str = "FailedPreStopHook";
 /// How long all stop hooks of a stack's container may take together. Its grace period starts after them.

@@ -21,10 +21,10 @@
 
 pub(crate) mod annotations;
 pub(crate) mod backup_hooks;
-pub(crate) mod compose_hooks;
 pub(crate) mod cel;
 pub(crate) mod changes;
 mod compat;
+pub(crate) mod compose_hooks;
 pub(crate) mod container_settings;
 pub(crate) mod csi_migration;
 pub(crate) mod csr;

@@ -31,7 +31,7 @@ fn quantities(amounts: &Amounts) -> impl Iterator<Item = (String, Quantity)> {
     all.filter_map(|(resource, amount)| Some((resource.to_owned(), amount?)))
 }
 
-fn capability_names(names: &[String]) -> Option<Vec<String>> {
+pub(super) fn capability_names(names: &[String]) -> Option<Vec<String>> {
     let names = names.iter().map(|name| name.to_uppercase().trim_start_matches("CAP_").to_owned());
     non_empty(unique(names))
 }

@@ -1,12 +1,16 @@
 //! Converts a service's health check.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{ExecAction, Probe};
+use serde_json::json;
 
 use super::container::escape_all;
 use super::{Converter, annotate, seconds};
 use crate::compose::project::model::{Healthcheck, Pairs};
 use crate::model::stack_variables::command_from;
 use crate::object::annotations::IMAGE_HEALTHCHECK;
+use crate::object::lifecycle::{HEALTH_TIMES, HealthTimes, START_PERIOD_ASSUMED};
 
 /// Docker's defaults for a health check. Times are in milliseconds.
 const INTERVAL: u64 = 30_000;
@@ -34,6 +38,18 @@ impl Healthcheck {
         }
     }
 
+    /// Returns the settings that replace those of the image. As in Docker, zero replaces nothing.
+    fn times(&self) -> HealthTimes {
+        let given = |number: Option<u64>| number.filter(|number| *number > 0);
+        HealthTimes {
+            interval: given(self.interval),
+            timeout: given(self.timeout),
+            start_period: given(self.start_period),
+            start_interval: given(self.start_interval),
+            retries: given(self.retries.map(u64::from)),
+        }
+    }
+
     fn interval_seconds(&self) -> u64 {
         seconds(self.interval.filter(|time| *time > 0).unwrap_or(INTERVAL))
     }
@@ -50,7 +66,7 @@ impl Healthcheck {
 }
 
 impl Converter<'_> {
-    /// Returns the service's check. That of the image counts only if the file relies on it: it may not fit
+    /// Returns the check that the file relies on. Otherwise that of the image is only shown: it may not fit
     /// the service's settings, and in Compose an unhealthy container still gets traffic.
     pub(super) fn healthcheck(&self) -> Option<Healthcheck> {
         let of_image =
@@ -58,18 +74,30 @@ impl Converter<'_> {
         self.service.healthcheck.clone().or_else(of_image).filter(|check| !check.is_disabled())
     }
 
-    /// A container is ready once it has passed its check, and is restarted when it becomes unhealthy.
+    fn annotate_times(&mut self, times: HealthTimes) {
+        if times != HealthTimes::default() {
+            annotate(&mut self.pod_metadata, HEALTH_TIMES, &json!(times).to_string());
+        }
+    }
+
+    /// A container is ready once it has passed its check. The file's own `test` also restarts it when it
+    /// becomes unhealthy.
     pub(super) fn convert_healthcheck(&mut self, private_words: &mut Pairs) {
+        if self.service.healthcheck.as_ref().is_some_and(Healthcheck::is_disabled) {
+            annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "false");
+        }
         let Some(check) = self.healthcheck() else { return };
         let Some(command) = check.command() else {
             annotate(&mut self.pod_metadata, IMAGE_HEALTHCHECK, "true");
-            if self.service.healthcheck.is_some() {
-                let text =
-                    "without a test, that of the image runs every 5s, until it has passed once";
-                self.warn("healthcheck", text);
-            }
+            self.annotate_times(check.times());
             return;
         };
+
+        // The probes have all other times. The usual start period stays out of the pod, because adding it
+        // would restart the services that earlier releases have deployed.
+        let is_long = |time: &u64| Duration::from_millis(*time) > START_PERIOD_ASSUMED;
+        let start_period = check.start_period.filter(is_long);
+        self.annotate_times(HealthTimes { start_period, ..HealthTimes::default() });
 
         let command = match self.hide_words("healthcheck.test", &command, private_words) {
             Some(names) => command_from(&names),

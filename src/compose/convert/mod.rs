@@ -19,6 +19,7 @@ mod output;
 mod paths;
 mod placement;
 mod policy;
+mod pre_start;
 mod routes;
 mod settings;
 mod storage;
@@ -238,6 +239,7 @@ impl Converter<'_> {
         self.convert_network();
         self.convert_placement();
         self.annotate_settings();
+        self.convert_pre_start();
         self.convert_workload()
     }
 

@@ -5,7 +5,7 @@
 
 use super::builds::Build;
 use super::extension::Extension;
-use super::hooks::Hook;
+use super::hooks::{Hook, Step};
 use super::source::Locations;
 use super::volumes_from::Lender;
 use serde::{Deserialize, Serialize};
@@ -136,7 +136,7 @@ pub(crate) struct Service {
     pub restart: Option<String>,
     pub stop_signal: Option<String>,
     pub stop_grace_period: Option<u64>,
-    pub pre_start: Vec<Hook>,
+    pub pre_start: Vec<Step>,
     pub post_start: Vec<Hook>,
     pub pre_stop: Vec<Hook>,
     pub user: Option<String>,

@@ -8,6 +8,7 @@ pub(crate) mod definition;
 pub(super) mod duration;
 pub(crate) mod failover;
 pub(super) mod failure_backoff;
+pub(super) mod first_pod;
 pub(super) mod handlers;
 pub(super) mod int_or_percent;
 pub(super) mod node_addresses;

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
 
-use crate::object::annotations::{ENDED, RESTART, Restart, TRIAL};
+use crate::object::annotations::{ENDED, RESTART, Restart, STACK_LABEL, TRIAL, TRIAL_HEALTHY};
 pub(crate) use crate::object::lifecycle::Health;
 use crate::object::lifecycle::{
-    HEALTHY_CONDITION, Interruption, RESTART_REQUEST, RESTART_REQUEST_BYTES_MAX,
-    RESTARTED_CONDITION, STOPPED, STOPPED_CONDITION, STOPPED_REASON,
+    HEALTHY_CONDITION, Interruption, POST_START_FAILED_CONDITION, PRE_START_PREFIX,
+    RESTART_REQUEST, RESTART_REQUEST_BYTES_MAX, RESTARTED_CONDITION, STOPPED, STOPPED_CONDITION,
+    STOPPED_REASON,
 };
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
@@ -150,8 +151,60 @@ pub(crate) fn has_completed(pod: &Pod) -> bool {
     phase(pod) == "Succeeded" || exit_code_if_final(pod) == Some(0)
 }
 
+/// Whether a container of the pod is a `pre_start` step of its service.
+pub(crate) fn is_pre_start_step(pod: &Pod, container: &str) -> bool {
+    let mut all = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+    pod.label(STACK_LABEL).is_some()
+        && container.starts_with(PRE_START_PREFIX)
+        && all.any(|init| init.name == container)
+}
+
+/// Returns the status of the first `pre_start` step that has not succeeded.
+pub(crate) fn current_step(pod: &Pod) -> Option<&ContainerStatus> {
+    let mut all = pod.status.as_ref()?.init_container_statuses.iter().flatten();
+    all.find(|step| !step.ready && is_pre_start_step(pod, &step.name))
+}
+
+/// Returns the failure of a `post_start` hook in the container that runs now.
+pub(crate) fn failed_post_start(pod: &Pod) -> Option<&str> {
+    condition(pod, POST_START_FAILED_CONDITION)?.message.as_deref()
+}
+
+/// Returns the failure of a `pre_start` step or of a `post_start` hook.
+pub(crate) fn failed_hook(pod: &Pod) -> Option<String> {
+    let Some(step) = current_step(pod) else { return failed_post_start(pod).map(str::to_owned) };
+    let state = step.state.as_ref()?;
+    let run = match state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref()) {
+        Some("CrashLoopBackOff") => step.last_state.as_ref()?.terminated.as_ref()?,
+        _ => state.terminated.as_ref()?,
+    };
+    Some(format!("{} exited with code {}", step_title(step), run.exit_code))
+}
+
+fn step_title(step: &ContainerStatus) -> String {
+    format!("pre_start step {}", step.name.trim_start_matches(PRE_START_PREFIX))
+}
+
+/// Returns what keeps a `pre_start` step from starting.
+fn step_problem(pod: &Pod) -> Option<String> {
+    let step = current_step(pod)?;
+    let waiting = step.state.as_ref()?.waiting.as_ref()?;
+    let text = match waiting.reason.as_deref()? {
+        "ContainerCreating" | "PodInitializing" | STOPPED_REASON => return None,
+        "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" => {
+            format!("cannot get the image {}", step.image)
+        }
+        reason => format!("{reason}: {}", waiting.message.as_deref().unwrap_or("")),
+    };
+    Some(format!("{}: {text}", step_title(step)))
+}
+
 /// Returns what keeps a pod from running, if it is more than time.
 pub(crate) fn problem(pod: &Pod) -> Option<String> {
+    if let Some(text) = failed_hook(pod).or_else(|| step_problem(pod)) {
+        return Some(text);
+    }
+
     let run = if is_backing_off(pod) { previous_run(pod) } else { terminated(pod) };
     let (reason, message) = waiting(pod).unwrap_or_default();
     let unscheduled =
@@ -174,6 +227,12 @@ pub(crate) fn problem(pod: &Pod) -> Option<String> {
 /// Whether a pod runs, but is kept from serving because it has not passed its trial.
 pub(crate) fn is_on_trial(pod: &Pod) -> bool {
     pod.annotation(TRIAL).is_some() && is_running(pod) && !is_ready(pod)
+}
+
+/// Whether the pod passes its trial only if the HEALTHCHECK of its image does, because the pod that it replaces
+/// is healthy.
+pub(crate) fn trial_needs_health(pod: &Pod) -> bool {
+    pod.annotation(TRIAL).is_some_and(|trial| trial.split(',').any(|entry| entry == TRIAL_HEALTHY))
 }
 
 /// Returns a workload's condition of this type, or null.

@@ -32,6 +32,8 @@ use crate::stdx::os::confined::{self, Links, Mounts};
 
 /// A directory that exists in the volume until the copy is complete, so that a broken copy is repeated.
 const INCOMPLETE: &str = ".clusterd-copy-incomplete";
+/// A file in a pod's directory, which says that its volumes get no more files from images.
+const FILLED: &str = "volumes-filled";
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Whether the pod's annotation asks for the image's files in a volume.
@@ -67,6 +69,12 @@ pub(in crate::runtime) async fn fill_empty_volumes(
     Ok(())
 }
 
+/// Ends the filling of a pod's volumes. Otherwise one that is still empty would get the image's owner again,
+/// after a `pre_start` step has given it to the service's user.
+pub(in crate::runtime) async fn mark_as_filled(host: &Host, model: &PodModel) -> io::Result<()> {
+    tokio::fs::write(host.config.pod_dir(model.pod.uid()).join(FILLED), "").await
+}
+
 /// Copies the image's `directory` to `root` on the host, unless that has files. Returns whether it was empty.
 pub(in crate::runtime) async fn fill_if_empty(
     kubelet: &Kubelet,
@@ -75,6 +83,10 @@ pub(in crate::runtime) async fn fill_if_empty(
     directory: &str,
     root: &Path,
 ) -> Result<bool> {
+    if tokio::fs::try_exists(kubelet.config.pod_dir(model.pod.uid()).join(FILLED)).await? {
+        return Ok(false);
+    }
+
     // Each container may have the directory under another path.
     let metadata = tokio::fs::metadata(root).await?;
     let _copying =

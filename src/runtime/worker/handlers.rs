@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::compose_hooks::FAILED_POST_START;
+use super::health::PostStart;
 use super::plan::{self, Health, POD_KEY};
 use super::{
     OperationResult, RETRY, ReadySandbox, StartError, Worker, removed, saved_exits,
@@ -306,6 +308,21 @@ impl Worker {
     }
 
     fn handle_start_result(&mut self, name: &str, result: Result<Container, StartError>) {
+        if self.model.spec().containers.first().is_some_and(|first| first.name == name) {
+            self.checks.post_start = None;
+        }
+        let result = match result {
+            Err(StartError { waiting, container: Some(container), .. })
+                if waiting.reason == FAILED_POST_START =>
+            {
+                let container_id = container.id.clone();
+                let failure = PostStart::Failed { container_id, message: waiting.message };
+                self.checks.post_start = Some(failure);
+                Ok(*container)
+            }
+            other => other,
+        };
+
         match result {
             Ok(container) => {
                 self.waiting.remove(name);

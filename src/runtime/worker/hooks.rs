@@ -33,6 +33,11 @@ type CommandResult = Result<(String, i32), String>;
 /// leak a process every period. On kubelet shutdown it keeps running, like its container.
 pub async fn run_command(host: &Host, container: &str, command: &[String]) -> CommandResult {
     let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
+    run_process(host, container, spec).await
+}
+
+/// Like [`run_command`], for a command that may have its own user and variables.
+pub(super) async fn run_process(host: &Host, container: &str, spec: ExecSpec) -> CommandResult {
     let (caller, result) = oneshot::channel();
     let work = supervise_command(host.shared_engine(), container.to_owned(), spec, caller);
     streaming::spawn_session(host, format!("command in {container}"), work);

@@ -1,4 +1,5 @@
 //! Stops containers. The preStop hook, a sidecar's wait for its turn and the exit share one grace period.
+//! Only the hooks of a Compose service have a time of their own.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,13 +9,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::compose_hooks::{ComposeHooks, Moment};
 use super::ops::try_inspect;
 use super::plan::{FailedProbe, Round};
 use super::probe_types::ProbeKind;
 use super::{OperationResult, Worker, hooks};
 use crate::model::stack::pods::is_ready;
 use crate::object::annotations::STACK_LABEL;
-use crate::object::lifecycle::FAILED_PRE_STOP;
+use crate::object::lifecycle::{FAILED_PRE_STOP, HOOK_TIME_MAX};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{Container, EngineError};
@@ -57,6 +59,8 @@ impl Worker {
         };
 
         let kill = self.kill_operation(unit, id, grace);
+        let kill =
+            KillContainerOperation { hook_time: self.hook_time(kill.grace, because), ..kill };
         let name = name.to_owned();
         self.spawn_operation(&name.clone(), async move {
             let container = kill.run().await;
@@ -76,6 +80,21 @@ impl Worker {
         });
     }
 
+    /// Returns how long Compose's stop hooks may take before a grace period begins.
+    fn hook_time(&self, grace: Duration, because: Option<FailedProbe>) -> Duration {
+        // A host that shuts down has a limited time, of which the container's exit needs its share.
+        let request = self.registration.stop_request();
+        let of_termination = request.termination.and_then(|termination| termination.grace_seconds);
+        if let Some(seconds) = request.suspension_grace.or(of_termination) {
+            let available = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+            return available.saturating_sub(grace).min(HOOK_TIME_MAX);
+        }
+
+        // The hook of an unhealthy container may hang like its check, and a forced deletion is urgent.
+        let is_forced = Some(self.grace) < self.model.spec().termination_grace_period_seconds;
+        if because.is_some() || is_forced { grace } else { HOOK_TIME_MAX }
+    }
+
     fn kill_operation(&self, unit: &PodContainer, id: &str, grace: i64) -> KillContainerOperation {
         KillContainerOperation {
             host: self.kubelet.host.clone(),
@@ -85,6 +104,7 @@ impl Worker {
             grace: Duration::from_secs(u64::try_from(grace).unwrap_or(0)),
             address: self.probe_pod_ip(),
             waiting_sidecars: Some(self.waiting_sidecars.subscribe()),
+            hook_time: HOOK_TIME_MAX,
         }
     }
 }
@@ -110,6 +130,8 @@ pub(super) struct KillContainerOperation {
     pub unit: PodContainer,
     pub id: String,
     pub grace: Duration,
+    /// The time for Compose's stop hooks, which is no part of the grace period.
+    pub hook_time: Duration,
     pub address: Option<IpAddr>,
     /// `None` stops the container regardless of the pod's other containers.
     pub waiting_sidecars: Option<watch::Receiver<BTreeSet<String>>>,
@@ -124,8 +146,14 @@ impl KillContainerOperation {
             tokio::time::sleep(DRAIN_TIME).await;
         }
 
-        let started = Instant::now();
-        self.run_pre_stop_hook().await;
+        let mut started = Instant::now();
+        match ComposeHooks::of(&self.model, &self.unit, Moment::PreStop) {
+            Some(hooks) => {
+                Box::pin(hooks.run_within(self.hook_time, &self.host, &self.id)).await;
+                started = Instant::now();
+            }
+            None => self.run_pre_stop_hook().await,
+        }
 
         match self.stop_in_turn(started).await {
             Ok(()) | Err(EngineError::NotFound(_)) => {}

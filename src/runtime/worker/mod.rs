@@ -37,12 +37,15 @@
 
 mod admit;
 pub(super) mod attempt;
+mod compose_hooks;
 mod event;
 mod grpc_health;
 mod handlers;
+mod health;
 pub mod hooks;
 mod http_exchange;
 pub mod http_get;
+mod image_check;
 mod kill;
 mod one_writer;
 mod ops;
@@ -88,6 +91,7 @@ use self::status::Waiting;
 use super::credentials::PodCredentials;
 use super::engine::Container;
 use super::pod::config_cache;
+use super::pod::joined::Joined;
 use super::pod::model::PodModel;
 use super::stats::operations;
 use super::volumes::Volumes;
@@ -180,6 +184,7 @@ pub struct Worker {
     attempts: BTreeMap<String, Vec<Container>>,
     /// Probe results, by container id.
     health: BTreeMap<String, Health>,
+    checks: health::Checks,
     /// The id of the last instance that was sent a signal, by container name.
     signalled: BTreeMap<String, String>,
     probers: BTreeMap<(String, ProbeKind), DropGuard>,
@@ -260,6 +265,7 @@ impl Worker {
             renew_at: None,
             attempts: BTreeMap::new(),
             health: BTreeMap::new(),
+            checks: health::Checks::default(),
             signalled: BTreeMap::new(),
             probers: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -329,6 +335,7 @@ impl Worker {
                 },
                 outcome = self.resize.wait_for_operation() => self.handle_resize_outcome(outcome),
                 () = self.registration.woken() => {}
+                () = self.checks.changed.notified() => {}
                 () = sleep => {}
             }
 
@@ -508,6 +515,7 @@ impl Worker {
             self.execute_plan_step(step);
         }
 
+        self.sync_image_checks();
         self.sync_probers();
         self.refresh_volumes_if_due(now);
         self.publish_activity(finished);
@@ -528,6 +536,7 @@ impl Worker {
             relist_retry,
             resize_retry,
             task_end,
+            self.time_of_health_change(),
         ];
         times.into_iter().flatten().filter(|time| *time > now).min()
     }
@@ -588,7 +597,11 @@ impl Worker {
     fn probe_pod_ip(&self) -> Option<IpAddr> {
         match self.model.host_network() {
             true => Some(self.kubelet.config.ip),
-            false => self.addresses.first().copied(),
+            false => self
+                .addresses
+                .first()
+                .copied()
+                .or_else(|| Joined::of_sandbox(self.sandbox.as_ref()?).address(&self.kubelet)),
         }
     }
 

@@ -19,6 +19,7 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 const INHERITED: &str = "trusted.clusterd.inherited";
 
 /// The container whose files the next one gets.
+#[derive(Clone)]
 pub(super) struct Heritage {
     stopped: Container,
     /// A container that was created after it, but never started.

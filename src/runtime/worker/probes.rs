@@ -9,7 +9,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::{grpc_health, hooks, http_get, trial};
-use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
 use crate::runtime::volumes::copies::readers::Readers;
@@ -118,7 +117,7 @@ fn until_whole_second(now: Duration, period: Duration) -> Duration {
 }
 
 /// Repeats a probe that could not be run, or that a copy of the pod's volume may have frozen.
-async fn run_with_retries(
+pub(super) async fn run_with_retries(
     host: &Host,
     readers: &Readers,
     probe: &core::Probe,
@@ -151,7 +150,12 @@ fn seconds_or(number: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(given.filter(|number| *number > 0).unwrap_or(default))
 }
 
-fn report_failure(host: &Host, subject: &ProbeTarget, kind: ProbeKind, outcome: &Outcome) {
+pub(super) fn report_failure(
+    host: &Host,
+    subject: &ProbeTarget,
+    kind: ProbeKind,
+    outcome: &Outcome,
+) {
     let title = kind.display_name();
     let message = match outcome {
         Outcome::Success => return,
@@ -235,23 +239,7 @@ pub async fn run_once(
         };
     }
 
-    if subject.model.pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
-        return image_probe(host, subject, timeout).await;
-    }
     Outcome::Error(format!("missing probe handler for {}", subject.unit.name()))
-}
-
-/// Runs the HEALTHCHECK of the container's image. An image without one passes.
-async fn image_probe(host: &Host, subject: &ProbeTarget, timeout: Duration) -> Outcome {
-    let command = match host.engine().inspect(&subject.id).await {
-        Ok(container) => host.engine().image_healthcheck(&container.image_id).await,
-        Err(error) => Err(error),
-    };
-    match command {
-        Ok(command) if command.is_empty() => Outcome::Success,
-        Ok(command) => command_probe(host, &subject.id, &command, timeout).await,
-        Err(error) => Outcome::Error(error.to_string()),
-    }
 }
 
 async fn exec_probe(

@@ -10,7 +10,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::plan::{self, FailedProbe};
 use super::probe_types::{ProbeKind, ProbeTarget};
-use super::{Event, Worker, probes, trial};
+use super::{Event, Worker, image_check, probes, trial};
 use crate::runtime::engine::State;
 use crate::runtime::pod::container_spec;
 
@@ -51,7 +51,8 @@ impl Worker {
                 let key = (container.id.clone(), kind);
                 let Some(probe) = kind.of(unit) else { continue };
                 let has_passed = trial::is_trial(kind, probe) && health.ready;
-                if !due || has_passed || self.probers.contains_key(&key) {
+                let has_own_task = image_check::stands_for(kind, probe);
+                if !due || has_passed || has_own_task || self.probers.contains_key(&key) {
                     continue;
                 }
 

@@ -30,6 +30,7 @@ impl Worker {
         super::trial::record_if_passed(&self.model.pod, &mut status, self.kubelet.clock.now());
         self.record_if_task_ended(&mut status);
         self.record_requests(&mut status);
+        self.record_health(&mut status);
         devices::complete_status(&self.kubelet, &self.model, &mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination
@@ -62,7 +63,7 @@ impl Worker {
         let mut status = status::status(&StatusInputs {
             model: &self.model,
             attempts: &self.attempts,
-            health: &self.health,
+            health: &self.readiness(),
             waiting: &waiting,
             messages: &self.termination_messages,
             sandbox: self.is_set_up(),

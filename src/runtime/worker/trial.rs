@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::probe_types::{ProbeKind, ProbeTarget};
 use super::status::TrueCondition;
 use super::{http_get, probes};
+use crate::model::stack::pods;
 use crate::object::annotations::{TRIAL, trial_duration, trial_ports};
 use crate::reconcile::Object as _;
 use crate::runtime::Host;
@@ -28,6 +29,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// one.
 pub(super) fn is_trial(kind: ProbeKind, probe: &core::Probe) -> bool {
     kind == ProbeKind::Readiness && *probe == core::Probe::default()
+}
+
+/// Whether the pod has a trial, and has not passed it yet.
+pub(super) fn is_pending(pod: &core::Pod) -> bool {
+    pod.annotation(TRIAL).is_some() && !pods::is_true(pod, PASSED)
 }
 
 /// Waits until the container has passed its trial. The caller drops the future if the container ends before

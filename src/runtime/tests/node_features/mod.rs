@@ -1,6 +1,7 @@
 //! Tests of eviction, node shutdown, static pods, device plugins and image checks in the whole kubelet.
 
 mod claims;
+mod compose_hooks;
 mod credentials;
 mod devices;
 mod docker_support;

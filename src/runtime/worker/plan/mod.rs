@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use self::rounds::Exit;
-use crate::model::stack::pods::{is_true, last_interruption};
+use crate::model::stack::pods::{is_pre_start_step, is_true, last_interruption};
 use crate::object::annotations::{ENDED_CONDITION, RESTART, Restart};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
@@ -454,7 +454,12 @@ fn plan_init_containers(state: &PodState<'_>, round: &Round<'_>, plan: &mut Plan
         if unit.kind == ContainerKind::Init {
             let has_succeeded = exit_code(container) == Some(0)
                 && !is_interrupted(state.model, state.attempts, unit.name());
-            if done || has_succeeded {
+            // Compose runs a step once for each container of the service, and not again after a reboot.
+            let is_past = is_pre_start_step(&state.model.pod, unit.name())
+                && state.model.of(ContainerKind::Regular).any(|main| {
+                    state.attempts.contains_key(main.name()) || state.model.was_created(main.name())
+                });
+            if done || has_succeeded || is_past {
                 continue;
             }
             plan_container(state, round, unit, plan);

@@ -1,6 +1,8 @@
 //! A pod worker's operations: setup, container start and teardown. Each is a future that
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
+mod compose;
+
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,6 +12,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::LifecycleHandler;
 use tokio_util::sync::CancellationToken;
 
+use super::compose_hooks::{ComposeHooks, Moment};
+use super::health::PostStart;
 use super::kill::KillContainerOperation;
 use super::own_files::Heritage;
 use super::plan::{self, POD_KEY, Round};
@@ -20,6 +24,7 @@ use super::setup::{
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker, hooks};
 use crate::object::annotations::STACK_LABEL;
+use crate::object::lifecycle::HOOK_TIME_MAX;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
@@ -112,6 +117,9 @@ impl Worker {
         let Some(unit) = self.model.unit(name) else { return };
         let Some(sandbox) = self.sandbox_id.clone() else { return };
         self.busy.insert(name.to_owned());
+        if ComposeHooks::of(&self.model, unit, Moment::PostStart).is_some() {
+            self.checks.post_start = Some(PostStart::Running);
+        }
 
         let target = unit.target.as_ref().and_then(|target| {
             plan::newest(&self.attempts, target).map(|container| container.id.clone())
@@ -182,6 +190,7 @@ impl Worker {
 }
 
 /// The operation that starts one container.
+#[derive(Clone)]
 struct StartContainerOperation {
     kubelet: SharedKubelet,
     model: Arc<PodModel>,
@@ -208,7 +217,7 @@ impl StartContainerOperation {
         self.remove_old_attempts().await;
 
         let (spec, options) = tokio::select! {
-            built = Box::pin(self.build_container_spec()) => built?,
+            built = Box::pin(self.build_spec_with_volumes_of_service()) => built?,
             // The pod is terminating, so the container is no longer needed.
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
@@ -223,6 +232,10 @@ impl StartContainerOperation {
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
         if cgroups::needs_memory_options(&self.kubelet, memory_limit) {
             cgroups::set_container_memory_options(&container, memory_limit).await;
+        }
+
+        if let Some(hooks) = ComposeHooks::of(&self.model, &self.unit, Moment::PostStart) {
+            return Box::pin(self.run_compose_hooks(hooks, &id)).await;
         }
 
         let lifecycle = self.unit.spec.lifecycle.as_ref();
@@ -485,6 +498,7 @@ impl StartContainerOperation {
             grace: Duration::from_secs(u64::try_from(self.model.grace_seconds()).unwrap_or(0)),
             address: self.address,
             waiting_sidecars: None,
+            hook_time: HOOK_TIME_MAX,
         };
 
         let mut failed = self.retryable_start_error("PostStartHookError", &error);
