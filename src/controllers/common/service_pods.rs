@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::pods::{is_ready, is_terminal, on_node};
+use crate::model::stack::one_off::is_one_off;
 use crate::model::{health_checks, host_reachability, service_budget};
 use crate::object::annotations::{FORMER_PORTS, former_ports};
 use crate::object::selector::Selector;
@@ -50,9 +51,11 @@ pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
 }
 
-/// Whether a pod is eligible to be listed as a Service endpoint, regardless of its readiness.
+/// Whether a pod is eligible to be listed as a Service endpoint, regardless of its readiness. The pod of a
+/// stack's one-off command has the labels of its service, but must get none of that service's requests.
 pub fn can_be_endpoint(pod: &CachedPod, include_terminating: bool) -> bool {
     !is_terminal(pod)
+        && !is_one_off(pod)
         && !pod.status.addresses.is_empty()
         && (include_terminating || !pod.is_deleting())
 }
