@@ -446,6 +446,15 @@ groups:
       description: >-
         An ACME order in the namespace {{ $labels.namespace }} fails.
         See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: ScheduledRunFailed
+    expr: max by (namespace) (clusterd_background_job_failing{name="scheduled-runs"}) == 1
+    keep_firing_for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: A scheduled command has failed, or has not run.
+      description: >-
+        The last run of a scheduled service in the namespace {{ $labels.namespace }} has failed or was missed.
+        See why with: clusterd ctl stack ps {{ $labels.namespace }}
   - alert: FloatingAddressHookFailing
     expr: max by (node, target) (clusterd_background_job_failing{name="floating-address-hook"}) == 1
     for: 1m
@@ -460,12 +469,14 @@ groups:
     expr: >-
       max by (node, name) (last_over_time(clusterd_background_job_failing{namespace="",
       name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook|closed-by-upgrade|published-ports"}[10m])) == 1
+      or max by (namespace, name) (last_over_time(clusterd_background_job_failing{name=~"stacks|helm"}[10m])) == 1
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: A background job keeps failing.
       description: >-
-        The job {{ $labels.name }} fails on node {{ $labels.node }}. See why with: clusterd ctl get events -n default
+        The job {{ $labels.name }} fails {{ if $labels.namespace }}in the namespace {{ $labels.namespace }}{{ else }}on node {{ $labels.node }}{{ end }}.
+        See why with: clusterd ctl get events -n {{ if $labels.namespace }}{{ $labels.namespace }}{{ else }}default{{ end }}
   - alert: KubeStateMetricsIncomplete
     expr: max by (kind) (clusterd_state_metrics_omitted_objects{namespace=""}) > 0
     for: 5m

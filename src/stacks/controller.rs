@@ -39,6 +39,7 @@ pub(super) struct StackController {
     /// Of the Stacks that are being deployed, with their UIDs.
     memories: Mutex<HashMap<ObjectKey, (String, Memory)>>,
     jobs: NamespacedJobs,
+    scheduled_runs: NamespacedJobs,
 }
 
 impl StackController {
@@ -56,6 +57,7 @@ impl StackController {
             preparations: Preparations::new(tasks),
             memories: Mutex::default(),
             jobs: NamespacedJobs::new(JobKind::STACKS),
+            scheduled_runs: NamespacedJobs::new(JobKind::SCHEDULED_RUNS),
         }
     }
 
@@ -79,6 +81,27 @@ impl StackController {
             _ => (EventType::Warning, format!("{subject}: {}", rollout.message)),
         };
         pass.event(stack, kind, &format!("{:?}", rollout.outcome), message);
+    }
+
+    /// Records an event for each scheduled run that fails or is missed, and raises the alert until that
+    /// service succeeds again.
+    fn report_runs(&self, stack: &Stack, status: &StackStatus, pass: &Pass) {
+        if status.schedules.is_empty() {
+            return self.scheduled_runs.forget(stack.namespace(), stack.name());
+        }
+
+        let mut is_success = true;
+        for (service, schedule) in &status.schedules {
+            let Some(run) = schedule.failure() else { continue };
+            is_success = false;
+
+            let earlier = stack.status.schedules.get(service);
+            if earlier.and_then(|earlier| earlier.last.as_ref()) != Some(run) {
+                let reason = JobKind::SCHEDULED_RUNS.reason;
+                pass.event(stack, EventType::Warning, reason, format!("{service}: {run}"));
+            }
+        }
+        self.scheduled_runs.record(stack.namespace(), stack.name(), is_success);
     }
 }
 
@@ -130,6 +153,7 @@ impl Controller for StackController {
         let Some(stack) = stored.map(Stack::from_value).transpose().map_err(Status::internal)?
         else {
             self.jobs.forget(&key.namespace, &key.name);
+            self.scheduled_runs.forget(&key.namespace, &key.name);
             return Ok(Action::Await);
         };
         if stack.annotation(RESTORING).is_some() && !stack.is_deleting() {
@@ -161,6 +185,7 @@ impl Controller for StackController {
         }
         let (status, wake_in) = result?;
         self.report(&stack, &status, pass);
+        self.report_runs(&stack, &status, pass);
         Ok(wake_in.map_or(Action::Await, Action::After))
     }
 }

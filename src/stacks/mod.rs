@@ -21,6 +21,7 @@
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
 //! | [`isolation`], [`shared_networks`] | the policies of older stacks, and of networks that stacks share |
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
+//! | [`schedules`] | starts the runs of scheduled services |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
 //! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
@@ -45,6 +46,7 @@ mod plan;
 mod preparations;
 mod prepare;
 mod remove;
+mod schedules;
 mod scope;
 mod shared_networks;
 mod takeover;

@@ -17,7 +17,9 @@ use super::plan::{self, Facts, Step};
 use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
-use super::{collect, conditions, execute, history, isolation, pins, remove, takeover, tasks};
+use super::{
+    collect, conditions, execute, history, isolation, pins, remove, schedules, takeover, tasks,
+};
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Phase, Stack, StackStatus, Stage};
@@ -150,6 +152,7 @@ impl Pass<'_> {
         }
         if history::has_valid_name(self.stack) {
             data::reconcile(scope, &live, status).await?;
+            wake_in = schedules::run(scope, &live, status).await?.into_iter().chain(wake_in).min();
         }
         conditions::summarize(status, &live, scope.context.clock.now());
         Ok(wake_in)

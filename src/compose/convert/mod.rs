@@ -21,6 +21,7 @@ mod placement;
 mod policy;
 mod pre_start;
 mod routes;
+mod schedule;
 mod settings;
 mod storage;
 #[cfg(test)]

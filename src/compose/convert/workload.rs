@@ -130,7 +130,9 @@ impl Converter<'_> {
         let runs_once = restart == Some(Restart::Never) && !is_reached;
 
         let mut metadata = self.metadata("");
-        let spec = if runs_to_completion || (runs_once && mode == "replicated") {
+        let spec = if let Some(spec) = self.scheduled(&mut metadata) {
+            Spec::Deployment(spec)
+        } else if runs_to_completion || (runs_once && mode == "replicated") {
             if mode.starts_with("global") {
                 self.refuse("deploy.mode", "a Job cannot run once on every node; give replicas");
             }

@@ -23,6 +23,8 @@ pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
     ("redirect_from", TEXT_OR_LIST),
     ("shared_with", TEXT_OR_LIST),
     ("strip_path", Flag),
+    ("schedule", Text),
+    ("time_zone", Text),
     ("wait_for_ports", List(&PORT_NUMBER)),
 ]);
 
@@ -46,6 +48,10 @@ pub(crate) struct Extension {
     pub shared_with: Vec<String>,
     /// The port to which routes lead, unless they name one.
     pub port: Option<u16>,
+    /// The cron expression that says when the service runs. It then runs at no other time.
+    pub schedule: Option<String>,
+    /// The time zone of `schedule`. `None` stands for that of the cluster.
+    pub time_zone: Option<String>,
     /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.
     pub wait_for_ports: Option<Vec<u16>>,
 }

@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
-use super::one_off::is_one_off;
+use super::one_off::RUN_BY;
 use crate::model::volume_operations::BACKUP_SCHEDULE;
 use crate::object::annotations::{IMPLIED_CLAIMS, SERVICE_LABEL, STACK_LABEL};
 pub(crate) use crate::object::stack::is_implied_claim as is_implied;
@@ -73,10 +73,10 @@ pub(crate) fn anonymous_name(service: &str) -> String {
     format!("{ANONYMOUS_PREFIX}{}", name_part(service, service))
 }
 
-/// Like [`anonymous_name`], for the service of a pod. Returns `None` for a pod outside stacks, and for a
-/// one-off pod, whose anonymous volumes end with it.
+/// Like [`anonymous_name`], for the service of a pod. Returns `None` for a pod outside stacks, and for the
+/// pod of `stack run`, whose anonymous volumes end with it.
 pub(crate) fn anonymous_name_of(pod: &Pod) -> Option<String> {
-    if pod.label(STACK_LABEL).is_none() || is_one_off(pod) {
+    if pod.label(STACK_LABEL).is_none() || pod.label(RUN_BY).is_some() {
         return None;
     }
     Some(anonymous_name(pod.label(SERVICE_LABEL)?))

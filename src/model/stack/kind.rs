@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::parts::Parts;
+use super::schedule::ScheduleStatus;
 use crate::object::Value;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::stack::{PLURAL, Submission};
@@ -198,6 +199,9 @@ pub(crate) struct StackStatus {
     /// The tasks that have finished, by the label of their service.
     #[serde(skip_serializing_if = "is_default")]
     pub tasks: BTreeMap<String, FinishedTask>,
+    /// The services that run on a schedule, by their labels.
+    #[serde(skip_serializing_if = "is_default")]
+    pub schedules: BTreeMap<String, ScheduleStatus>,
     /// The IDs and digests of the images that nodes must not remove, and the names of the builds.
     #[serde(skip_serializing_if = "is_default")]
     pub kept_images: BTreeSet<String>,

@@ -8,6 +8,7 @@
 //! | [`images`] | the exact images of a pod |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
 //! | [`one_off`] | the pods of `stack run` and of scheduled commands |
+//! | [`schedule`] | services that run on a schedule |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
 pub(crate) mod claims;
@@ -18,6 +19,7 @@ pub(crate) mod node_calls;
 pub(crate) mod one_off;
 pub(crate) mod parts;
 pub(crate) mod pods;
+pub(crate) mod schedule;
 pub(crate) mod system_paths;
 
 use super::finding::shell_word;

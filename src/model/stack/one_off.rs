@@ -2,7 +2,7 @@
 //!
 //! Such a pod keeps the labels of its service, because the NetworkPolicies select by those, also under a CNI
 //! plug-in. It has the label [`ONE_OFF`] too, and whatever looks for the instances of a service leaves it out
-//! for that. It must belong to a Job, or the service's DaemonSet would adopt it.
+//! for that. It must have an owner, or the service's DaemonSet would adopt it.
 
 use k8s_openapi::api::core::v1::{Container, Lifecycle, PodTemplateSpec};
 use serde::Deserialize;

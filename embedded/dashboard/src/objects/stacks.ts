@@ -22,10 +22,19 @@ export interface StackRevision {
   record?: object;
 }
 
+export interface Schedule {
+  next?: string;
+  running?: { time: string };
+  last?: { time: string; result: "Succeeded" | "Failed" | "Missed" | "Stopped"; reason?: string };
+}
+
 export interface Stack extends KubeObject {
   status?: {
     history?: StackRevision[];
     rollbackTo?: number;
+    /** These two have the labels of services. */
+    schedules?: Record<string, Schedule>;
+    stopped?: string[];
     deployment?: { generation: number; stage: string; outcome: Outcome; message: string };
   };
 }

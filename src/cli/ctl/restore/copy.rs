@@ -1,7 +1,7 @@
 //! Adapts objects for a restore into another namespace. The new namespace takes no host name, address, port
 //! or volume of the original, even if the original was deleted, since it may be restored next.
 //!
-//! Its pods have the original's credentials, so they reach nothing outside it, and no CronJob runs.
+//! Its pods have the original's credentials, so they reach nothing outside it, and nothing runs on a schedule.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::fields::{self, group_kind, items_mut, remove_from_spec};
 use super::request::Request;
 use crate::cli::ctl::names::LAST_APPLIED;
-use crate::model::stack::parts;
+use crate::model::stack::{parts, schedule};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::object::{Value, federation, helm, meta, stack};
@@ -75,7 +75,10 @@ pub(super) fn relocate(request: &Request, object: &mut Value) {
             meta::set(object, &["spec", "suspend"], true);
             remove_host_ports(object);
         }
-        _ => remove_host_ports(object),
+        _ => {
+            schedule::suspend(object, "in a restored copy");
+            remove_host_ports(object);
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use crate::api::storage;
 use crate::model::cluster_identity::{Addresses, Record, Sighting};
 use crate::model::floating::{ASSIGNMENTS_ANNOTATION, REPORT_ANNOTATION};
 use crate::model::local_path::DRIVER;
+use crate::model::stack::schedule;
 use crate::model::volume_copies::UNVERIFIED;
 use crate::object::{Value, meta};
 use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
@@ -24,6 +25,9 @@ use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
 const HELD: [&str; 3] = ["metadata", "annotations", "clusterd.io/suspended-until-take-over"];
 /// The name of the CronJobs in the store's keys.
 const CRON_JOBS: &str = "cronjobs.batch";
+const DEPLOYMENTS: &str = "deployments.apps";
+/// Why the scheduled services of stacks are suspended.
+const UNTIL_TAKE_OVER: &str = "until the take-over";
 
 /// Records the cluster's identity, and removes what a restored cluster must not inherit. It does nothing if
 /// it has succeeded since the last restore. Only the leader may call it. `old_names` are the masters' names
@@ -89,6 +93,8 @@ async fn detach_from_original(lookout: &Lookout, record: &mut Record) -> anyhow:
     // Without a running original, this may be a real recovery, in which the jobs must go on.
     if sighting == Sighting::WithLeader {
         edit_all(store, CRON_JOBS, hold_cron_job).await?;
+        edit_all(store, DEPLOYMENTS, |workload| schedule::suspend(workload, UNTIL_TAKE_OVER))
+            .await?;
     }
     tracing::info!(original = ?sighting, addresses = ?record.addresses, "prepared the restored cluster");
     Ok(())
@@ -108,8 +114,9 @@ fn release_cron_job(cron_job: &mut Value) {
     }
 }
 
-/// Resumes the CronJobs that the first start has suspended.
+/// Resumes the CronJobs and the scheduled services that the first start has suspended.
 pub(super) async fn release_cron_jobs(store: &Store) -> anyhow::Result<()> {
+    edit_all(store, DEPLOYMENTS, |workload| schedule::resume(workload, UNTIL_TAKE_OVER)).await?;
     edit_all(store, CRON_JOBS, release_cron_job).await
 }
 

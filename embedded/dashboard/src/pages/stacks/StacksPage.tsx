@@ -5,7 +5,7 @@ import { DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, PVCS, SERVICES } from "@/api/reso
 import type { DaemonSet, Deployment, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { common, kindTitle } from "@/objects/names";
-import { SERVICE_LABEL, STACK_LABEL } from "@/objects/stacks";
+import { SERVICE_LABEL, STACKS, STACK_LABEL, type Stack, stackOf } from "@/objects/stacks";
 import { Link, listPath, useNamespace } from "@/router";
 import type { Verdict } from "@/status";
 import {
@@ -18,6 +18,7 @@ import {
   Empty,
   ObjectLink,
   Page,
+  Status,
   Table,
 } from "@/ui";
 import { useApplications } from "../applications/hooks";
@@ -25,19 +26,30 @@ import { type ApplicationReport, applicationPath, healthOf } from "../applicatio
 import { verdictsOf } from "../diagnosis/model";
 import { groupBy, refOf } from "../shared/pods";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
+import { ScheduleStatus } from "./ScheduleStatus";
 
 const m = defineMessages({
   title: ["Stacks", "应用栈"],
   service: ["Service", "服务"],
   image: ["Image", "镜像"],
   logs: ["Logs", "日志"],
+  stopped: ["Stopped", "已停止"],
   none: ["No stacks", "没有应用栈"],
 });
 
 type Workload = Deployment | DaemonSet | Job;
 type Verdicts = ReadonlyMap<string, Verdict>;
 
-function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
+function serviceStatus(workload: Workload, verdicts: Verdicts, stack: Stack | undefined) {
+  const service = workload.metadata.labels?.[SERVICE_LABEL] ?? "";
+  const schedule = new Map(Object.entries(stack?.status?.schedules ?? {})).get(service);
+
+  if (schedule) return <ScheduleStatus schedule={schedule} />;
+  if (stack?.status?.stopped?.includes(service)) return <Status tone="muted">{m.stopped}</Status>;
+  return <WorkloadStatus workload={workload} verdicts={verdicts} />;
+}
+
+function serviceColumns(verdicts: Verdicts, stack: Stack | undefined): Column<Workload>[] {
   return [
     {
       title: m.service,
@@ -47,7 +59,7 @@ function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
     },
     {
       title: common.status,
-      cell: (workload) => <WorkloadStatus workload={workload} verdicts={verdicts} />,
+      cell: (workload) => serviceStatus(workload, verdicts, stack),
     },
     { title: common.type, cell: ({ kind }) => kind, className: "not-on-phone" },
     {
@@ -72,10 +84,19 @@ function serviceColumns(verdicts: Verdicts): Column<Workload>[] {
   ];
 }
 
-function StackCard({ services, report }: { services: Workload[]; report?: ApplicationReport }) {
+interface CardProps {
+  services: Workload[];
+  stacks: Stack[];
+  report?: ApplicationReport;
+}
+
+function StackCard({ services, stacks, report }: CardProps) {
   const { namespace = "", labels } = services[0]?.metadata ?? {};
   const name = labels?.[STACK_LABEL] ?? "";
   const filter = `${STACK_LABEL}=${name}`;
+  const stack = stacks.find(
+    (one) => one.metadata.namespace === namespace && (stackOf(one) ?? one.metadata.name) === name,
+  );
   const application = report?.applications?.find(
     (one) => one.kind === "stack" && one.namespace === namespace && one.name === name,
   );
@@ -104,7 +125,7 @@ function StackCard({ services, report }: { services: Workload[]; report?: Applic
         label={name}
         rows={services}
         rowKey={({ metadata }) => metadata.uid}
-        columns={serviceColumns(verdictsOf(report))}
+        columns={serviceColumns(verdictsOf(report), stack)}
       />
       <div className="toolbar card-note">
         {[PODS, SERVICES, PVCS].map((resource) => (
@@ -126,6 +147,8 @@ export function StacksPage() {
     useList(JOBS, selection),
   ];
 
+  const objects = useList(STACKS, { namespace }).data ?? [];
+
   const workloads = lists.flatMap((list): Workload[] => list.data ?? []);
   const stacks = groupBy(
     workloads,
@@ -142,7 +165,7 @@ export function StacksPage() {
       <Async state={{ data, error, loading }}>
         {(found) =>
           found.map(([key, services]) => (
-            <StackCard key={key} services={services} report={report} />
+            <StackCard key={key} services={services} stacks={objects} report={report} />
           ))
         }
       </Async>

@@ -56,6 +56,22 @@ async fn an_alert_names_its_site_and_ends_with_its_route_or_namespace() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_failing_jobs_of_a_namespace_raise_an_alert_that_names_it() {
+    for name in ["stacks", "helm", "scheduled-runs"] {
+        let labels = format!(r#"node="a", namespace="n", name="{name}""#);
+        let series = format!("clusterd_background_job_failing{{{labels}}} 1x20");
+        let rules = Fixture::with_options(&[&series], RuleOptions::default());
+        for minute in 1..=17 {
+            rules.at(minute * 60).await;
+        }
+
+        assert!(matches!(&rules.states()[..], [state] if state.ends_with(":firing")), "{name}");
+        let description = rules.alerts()[0]["annotations"]["description"].to_string();
+        assert!(description.contains("in the namespace n"), "{description}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarts_raise_no_alert_and_mute_none() {
     let planned = [
         r#"etcd_server_leader_changes_seen_total{node="a"} 0+1x20"#,
