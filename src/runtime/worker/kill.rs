@@ -20,6 +20,7 @@ use crate::object::lifecycle::{FAILED_PRE_STOP, HOOK_TIME_MAX};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{Container, EngineError};
+use crate::runtime::pod::joined;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 
 /// The time to exit for a container whose grace period was used up before it got the stop signal.
@@ -145,6 +146,8 @@ impl KillContainerOperation {
         if served_stack && !self.grace.is_zero() {
             tokio::time::sleep(DRAIN_TIME).await;
         }
+
+        Box::pin(joined::dismiss_joiners(&self.host, &self.model.pod, &self.id)).await;
 
         let mut started = Instant::now();
         match ComposeHooks::of(&self.model, &self.unit, Moment::PreStop) {
