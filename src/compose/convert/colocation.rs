@@ -4,8 +4,8 @@
 //! a local image is bound to one node. In any other, each pod lists all of the group's PVCs: the first pod
 //! to be scheduled then places them on one node, and the others follow.
 //!
-//! `volumes_from` also connects services, and binds them to one node, because only a node knows whether an
-//! image has volumes. A port on an address of one host draws its service's group to that host.
+//! `volumes_from` and shared namespaces also connect services, and bind them to one node, because they need
+//! not have a PVC. A port on an address of one host draws its service's group to that host.
 
 use std::collections::{BTreeSet, HashMap, HashSet, LinkedList};
 use std::net::IpAddr;
@@ -22,8 +22,8 @@ use super::paths::Paths;
 use super::placement::only_node;
 use super::storage::claim_volume;
 use super::workload::{Draft, Spec};
-use super::{Inputs, label_value, non_empty, short_hash, unique};
-use crate::compose::project::model::Project;
+use super::{Inputs, label_value, namespaces, non_empty, short_hash, unique};
+use crate::compose::project::model::{Project, Service};
 use crate::model::stack::claims::{anonymous_name, host_path_name};
 use crate::model::stack::system_paths::is_system_path;
 use crate::model::storage::SELECTED_NODE;
@@ -41,16 +41,17 @@ struct Member<'a> {
     location: String,
     claims: BTreeSet<String>,
     paths: Vec<PathBuf>,
-    /// The first PVCs for the anonymous volumes that it shares through `volumes_from`, in either direction.
-    shared_anonymous: Vec<String>,
+    /// The services whose volumes or namespaces it uses, and its own if another service uses those. Each has
+    /// the name of its first PVC for anonymous volumes, whether or not that exists.
+    partners: Vec<String>,
     /// The address of one host on which it publishes a port, unless its replicas need several hosts.
     address: Option<IpAddr>,
     ports_location: String,
 }
 
 impl<'a> Member<'a> {
-    /// `lenders` are the services that any `volumes_from` names.
-    fn new(draft: &'a mut Draft, project: &Project, lenders: &HashSet<&String>) -> Self {
+    /// `lenders` are the services whose volumes or namespaces any service uses.
+    fn new(draft: &'a mut Draft, project: &Project, lenders: &HashSet<&str>) -> Self {
         let containers = draft.pod.containers.iter();
         let mounts = containers.flat_map(|container| &container.volume_mounts).flatten();
         let writable = mounts.filter(|mount| mount.read_only != Some(true));
@@ -70,9 +71,8 @@ impl<'a> Member<'a> {
 
         let name = &draft.workload.service;
         let service = &project.services[name];
-        let sharers = service.lenders.iter().map(|lender| &lender.service);
-        let sharers = sharers.chain(lenders.get(name).copied());
-        let shared_anonymous = sharers.map(|name| anonymous_name(&label_value(name))).collect();
+        let partners = lenders_of(project, service).chain(lenders.get(name.as_str()).copied());
+        let partners = partners.map(|name| anonymous_name(&label_value(name))).collect();
 
         let ports = draft.pod.containers.iter().flat_map(|container| &container.ports).flatten();
         let mut addresses = ports.filter_map(|port| port.host_ip.as_ref()?.parse().ok());
@@ -80,7 +80,7 @@ impl<'a> Member<'a> {
 
         let location = project.locate(&["services", name, "volumes"]);
         let ports_location = project.locate(&["services", name, "ports"]);
-        Self { draft, location, claims, paths, shared_anonymous, address, ports_location }
+        Self { draft, location, claims, paths, partners, address, ports_location }
     }
 
     fn is_local(&self) -> bool {
@@ -94,7 +94,7 @@ impl<'a> Member<'a> {
     /// Whether it uses files or devices of whichever node it runs on.
     fn uses_host(&self) -> bool {
         !self.paths.is_empty()
-            || !self.shared_anonymous.is_empty()
+            || !self.partners.is_empty()
             || (self.draft.workload.needs_hardware && !self.is_spread())
     }
 
@@ -117,6 +117,12 @@ impl<'a> Member<'a> {
     }
 }
 
+/// Returns the services whose anonymous volumes or namespaces a service uses.
+fn lenders_of<'a>(project: &'a Project, service: &'a Service) -> impl Iterator<Item = &'a str> {
+    let of_volumes = service.lenders.iter().map(|lender| lender.service.as_str());
+    of_volumes.chain(namespaces::joined(project, service).map(|(_, name)| name))
+}
+
 /// Changes the workloads so that each runs where its data is, or warns.
 pub(super) fn keep_with_data(
     project: &Project,
@@ -128,8 +134,8 @@ pub(super) fn keep_with_data(
     let mut placer = Placer { inputs, cluster, output, shared_entries: 0 };
 
     let movable = drafts.iter_mut().filter(|draft| !matches!(draft.spec, Spec::DaemonSet(_)));
-    let lenders = project.services.values().flat_map(|service| &service.lenders);
-    let lenders = HashSet::from_iter(lenders.map(|lender| &lender.service));
+    let lenders = project.services.values().flat_map(|service| lenders_of(project, service));
+    let lenders = HashSet::from_iter(lenders);
     let mut members = Vec::from_iter(movable.map(|draft| Member::new(draft, project, &lenders)));
     placer.leave_out_unbound_data(&mut members);
 
@@ -150,7 +156,7 @@ fn groups(members: Vec<Member<'_>>) -> impl Iterator<Item = Vec<Member<'_>>> {
     let mut path_users = Paths::default();
 
     for (position, member) in members.into_iter().enumerate() {
-        let claims = member.claims.iter().chain(&member.shared_anonymous);
+        let claims = member.claims.iter().chain(&member.partners);
         let by_claim = claims.filter_map(|name| claim_users.insert(name.clone(), position));
         let by_path = member.paths.iter().flat_map(|path| path_users.insert(path, position));
         let others = by_claim.chain(by_path).filter(|other| *other != position);
@@ -238,7 +244,7 @@ impl Placer<'_> {
 
     /// Returns the nodes that a member cannot leave: those of its volumes, local files and local image.
     fn fixed_nodes(&self, member: &Member<'_>) -> BTreeSet<String> {
-        let names = member.claims.iter().chain(&member.shared_anonymous);
+        let names = member.claims.iter().chain(&member.partners);
         let claims = names.filter_map(|name| self.cluster.claims.get(name));
         let mut nodes = Vec::from_iter(claims.filter_map(|claim| claim.annotation(SELECTED_NODE)));
         if member.is_local() {

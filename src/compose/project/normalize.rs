@@ -2,7 +2,7 @@
 
 use super::error::ValueError;
 use super::extension::EXTENSION;
-use super::schema::{PROJECT, Shape};
+use super::schema::{PROJECT, Shape, is_inherited_by_step};
 use super::source::{Content, Node, Tag, join};
 use super::variables::{Environment, Shared};
 use super::{forms, merge};
@@ -162,6 +162,10 @@ impl Normalizer<'_> {
                     self.unset_if_empty(value, shape, &child);
                 }
                 self.visit(value, shape, &child);
+            } else if is_inherited_by_step(path, key) {
+                let text = "a step of pre_start has this setting of its service: set it there, or \
+                            make the step a service and depend on it";
+                self.errors.push(format!("{}: {text}", value.at.describe(&child)));
             } else if self.errors.len() < ERRORS_MAX {
                 let advice = match closest_name(key, fields.iter().map(|(name, _)| *name)) {
                     Some(name) => format!("did you mean `{name}`?"),

@@ -265,20 +265,29 @@ fn keep_used(root: &mut Node, kind: &str) -> Result<()> {
     let defined = names(root, kind);
     let mut used = BTreeSet::new();
     for (owner, service) in root.entries("services") {
-        let mounts = service.items(kind).iter().enumerate().filter_map(|(index, mount)| {
-            let named = mount.text_of("type").is_none_or(|kind| kind == "volume");
-            Some((mount.text_of("source").filter(|_| named)?, mount, format!("[{index}]")))
-        });
-        let networks =
-            service.entries(kind).map(|(key, node)| (key.clone(), node, format!(".{key}")));
+        let steps = service.items("pre_start").iter().enumerate();
+        let steps = steps.map(|(index, step)| (step, format!("pre_start[{index}].{kind}")));
+        let containers = [(service, kind.to_owned())].into_iter().chain(steps);
 
-        for (name, node, suffix) in mounts.chain(networks) {
+        let mut references = Vec::new();
+        for (container, key) in containers {
+            for (index, mount) in container.items(kind).iter().enumerate() {
+                if mount.text_of("type").is_none_or(|kind| kind == "volume") {
+                    let source = mount.text_of("source");
+                    references.extend(source.map(|name| (name, mount, format!("{key}[{index}]"))));
+                }
+            }
+        }
+        let networks = service.entries(kind);
+        references.extend(networks.map(|(name, node)| (name.clone(), node, join(kind, name))));
+
+        for (name, node, key) in references {
             if !defined.contains(&name) && (kind, name.as_str()) != ("networks", "default") {
                 let mut message = undefined(kind, &name, &defined);
                 if kind == "volumes" {
                     message += &format!(" (a directory of the project is written ./{name})");
                 }
-                return Err(node.error(&format!("services.{owner}.{kind}{suffix}"), &message));
+                return Err(node.error(&format!("services.{owner}.{key}"), &message));
             }
             used.insert(name);
         }

@@ -192,6 +192,13 @@ const SERVICE: Shape = Fields(&[
     (EXTENSION, CLUSTER_SETTINGS),
 ]);
 
+/// Whether an entry of `pre_start` at `path` takes a key from its service. The specification lets an entry
+/// replace nearly every key, but a pod has most settings only once.
+pub(super) fn is_inherited_by_step(path: &str, key: &str) -> bool {
+    let is_step = path.rsplit('.').next().is_some_and(|last| last.starts_with("pre_start["));
+    is_step && matches!(&SERVICE, Fields(fields) if fields.iter().any(|(name, _)| *name == key))
+}
+
 /// The loader's own key for the variables without a value, because a stored document has no nulls.
 pub(super) const UNSET_VARIABLES: &str = "x-unset-variables";
 

@@ -384,6 +384,16 @@ fn a_variable_without_a_value_is_still_unset_in_the_cluster() {
 }
 
 #[test]
+fn a_step_has_its_own_volumes_and_the_other_settings_of_its_service() {
+    let text =
+        "{volumes: {seed: {}}, services: {web: {image: x, pre_start: [{volumes: ['seed:/s']}]}}}";
+    assert!(from_text(text).unwrap().volumes.contains_key("seed"));
+
+    let error = web("pre_start: [{dns: 192.0.2.1}]").unwrap_err().to_string();
+    assert!(error.contains("pre_start[0].dns: a step of pre_start has this setting"), "{error}");
+}
+
+#[test]
 fn expansion_is_bounded() {
     let big = "x".repeat(1 << 20);
     let aliases = format!("x-a: &a {big}\nx-b: [{}]", "*a, ".repeat(70));

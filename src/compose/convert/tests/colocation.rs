@@ -194,3 +194,11 @@ fn a_service_runs_beside_the_one_whose_volumes_it_takes() {
         r#"[{"readOnly":true,"required":true,"service":"app"}]"#
     );
 }
+
+#[test]
+fn services_that_share_a_namespace_run_on_one_node() {
+    let text = "services: {vpn: {image: x}, app: {image: x, network_mode: 'service:vpn',
+        deploy: {placement: {constraints: [node.labels.disk == ssd]}}}}";
+    let manifests = convert_on(two_nodes(), text);
+    assert_eq!(["app", "vpn"].map(|name| node_of(&manifests, name)), [Some("away"); 2]);
+}

@@ -75,12 +75,11 @@ fn impossible_devices_are_named() {
 }
 
 #[test]
-fn a_sysctl_works_or_says_what_allows_it() {
+fn a_sysctl_works_unless_it_is_one_of_the_host() {
     assert_eq!(web("sysctls: [net.ipv4.tcp_syncookies=0]").warnings, [""; 0]);
 
     let manifests = web("sysctls: {net.core.somaxconn: 1024, net.ipv4.ip_forward: 1}");
-    let flag = "--allowed-unsafe-sysctls=net.core.somaxconn,net.ipv4.ip_forward";
-    assert!(matches!(&manifests.warnings[..], [only] if only.ends_with(flag)));
+    assert_eq!(manifests.warnings, [""; 0]);
 
     assert!(error_of("sysctls: [vm.max_map_count=262144]").contains("/etc/sysctl.d"));
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::schema::{PROJECT, Shape};
+use super::schema::{PROJECT, Shape, is_inherited_by_step};
 use super::source::join;
 
 /// The older spellings that are rewritten before a document is checked against `schema`.
@@ -62,7 +62,17 @@ fn specified() -> BTreeSet<&'static str> {
 #[test]
 fn each_key_of_the_specification_takes_effect_warns_or_is_refused() {
     let ours = ours();
-    let unknown = specified().into_iter().filter(|path| !ours.covers(path));
+    let is_refused_in_step = |path: &str| {
+        let key =
+            path.strip_prefix("services.*.pre_start.").and_then(|rest| rest.split('.').next());
+        key.is_some_and(|key| {
+            !ours.covers(&join("services.*.pre_start", key))
+                && is_inherited_by_step("pre_start[0]", key)
+        })
+    };
+
+    let unknown =
+        specified().into_iter().filter(|path| !ours.covers(path) && !is_refused_in_step(path));
     assert_eq!(Vec::from_iter(unknown), REWRITTEN);
 }
 
