@@ -12,6 +12,7 @@ groups:
       max by (namespace, pod, container)
       (max_over_time(kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}[5m])) >= 1
       and on (namespace, pod, container) kube_pod_container_status_restarts_total >= 3
+      unless on (namespace, pod) kube_pod_container_status_waiting_reason{reason="Stopped"}
     labels: {severity: warning}
     annotations:
       summary: A container keeps exiting.
@@ -40,7 +41,9 @@ groups:
         Container {{ $labels.container }} of pod {{ $labels.namespace }}/{{ $labels.pod }} was killed for lack of memory
         in the last 10 minutes. Check its memory limit.
   - alert: KubePodNotReady
-    expr: max by (namespace, pod) (kube_pod_status_phase{phase=~"Pending|Unknown"}) > 0
+    expr: >-
+      max by (namespace, pod) (kube_pod_status_phase{phase=~"Pending|Unknown"}) > 0
+      unless on (namespace, pod) kube_pod_container_status_waiting_reason{reason="Stopped"}
     for: 15m
     labels: {severity: warning}
     annotations:
@@ -52,13 +55,16 @@ groups:
     expr: >-
       max by (namespace, deployment) (kube_deployment_spec_replicas)
       - max by (namespace, deployment) (kube_deployment_status_replicas_available) > 0
+      unless on (namespace, deployment) kube_deployment_stopped
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: A Deployment has lacked replicas for 15 minutes.
       description: Deployment {{ $labels.namespace }}/{{ $labels.deployment }} lacks {{ $value }} of its replicas.
   - alert: KubeDeploymentRolloutStuck
-    expr: max by (namespace, deployment) (kube_deployment_status_condition{condition="Progressing", status="false"}) > 0
+    expr: >-
+      max by (namespace, deployment) (kube_deployment_status_condition{condition="Progressing", status="false"}) > 0
+      unless on (namespace, deployment) kube_deployment_stopped
     for: 1m
     labels: {severity: warning}
     annotations:
@@ -79,13 +85,16 @@ groups:
     expr: >-
       max by (namespace, daemonset) (kube_daemonset_status_desired_number_scheduled)
       - max by (namespace, daemonset) (kube_daemonset_status_number_available) > 0
+      unless on (namespace, daemonset) kube_daemonset_stopped
     for: 15m
     labels: {severity: warning}
     annotations:
       summary: A DaemonSet has lacked pods for 15 minutes.
       description: DaemonSet {{ $labels.namespace }}/{{ $labels.daemonset }} is not available on {{ $value }} of its nodes.
   - alert: KubeJobFailed
-    expr: max by (namespace, job_name) (kube_job_failed{condition="true"}) > 0
+    expr: >-
+      max by (namespace, job_name) (kube_job_failed{condition="true"}) > 0
+      unless on (namespace, job_name) kube_job_stopped
     for: 1m
     labels: {severity: warning}
     annotations:
@@ -109,17 +118,27 @@ groups:
   # The first part has a window shorter than `for`, so that one burst of errors does not fire. It divides by the
   # current traffic, which often drops when a site fails. The second is for a site with few requests, all of which fail.
   # The third keeps a pause in the requests, or a reload, from passing for a recovery.
+  # The errors of a stopped service are no failure, for as long as they are in the window of a part.
   - alert: SiteFailing
     expr: >-
+      (
       sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{name!="", code="5xx"}[2m]))
       / sum by (namespace, kind, name, host) (irate(clusterd_ingress_requests_total[2m])) > 0.1
       or (
       sum by (namespace, kind, name, host) (changes(clusterd_ingress_requests_total{name!="", code="5xx"}[15m])) >= 2
       unless sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{code!="5xx"}[15m])) > 0
+      unless on (namespace, kind, name, host) (
+      clusterd_ingress_route_service and on (namespace, service)
+      (max_over_time(kube_deployment_stopped[16m]) or max_over_time(kube_daemonset_stopped[16m]))
+      )
       ) or (
       sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{code="5xx"}[15m])) > 0
       and sum by (namespace, kind, name, host) (ALERTS{alertname="SiteFailing", alertstate="firing"})
       unless sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{code!="5xx"}[2m])) > 0
+      )
+      ) unless on (namespace, kind, name, host) (
+      clusterd_ingress_route_service and on (namespace, service)
+      (max_over_time(kube_deployment_stopped[2m]) or max_over_time(kube_daemonset_stopped[2m]))
       )
     # Not a multiple of the evaluation interval, or jitter could add an interval.
     for: 2m15s

@@ -233,6 +233,9 @@ pub(crate) struct Report {
     /// The PVCs of which a backup has been restored. The oldest restore comes first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub restores: Vec<RestoredPvc>,
+    /// The stacks that have stopped services, each with those unless they are all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<String>,
 }
 
 /// A [`Report`] with the applications that it is about, for the dashboard.

@@ -12,7 +12,9 @@ use super::path::facts::{GATEWAY, ROUTE_KINDS};
 use super::{sites, workloads};
 use crate::model::finding::{Application, ApplicationKind, Finding, Subject};
 use crate::model::request_path::Table;
-use crate::object::annotations::STACK_LABEL;
+use crate::model::stack::default_namespace;
+use crate::model::stack::schedule::SCHEDULE;
+use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::well_known::label::{APP_INSTANCE, APP_NAME};
 
 const HELM_RELEASE: &str = "meta.helm.sh/release-name";
@@ -190,6 +192,45 @@ fn claims_of<'a>(inventory: &'a Inventory, workload: &'a Item) -> Vec<&'a Item> 
         specs.into_iter().flat_map(|spec| &spec.volumes).filter_map(|volume| volume.claim_name());
     let namespace = &workload.metadata.namespace;
     names.filter_map(|name| inventory.get(Kind::CLAIM, namespace, name).found()).collect()
+}
+
+/// Names the stacks that have stopped services, as in `shop` or `blog (worker)`.
+pub(super) fn stopped_stacks(inventory: &Inventory) -> Vec<String> {
+    #[derive(Default)]
+    struct Services<'a> {
+        stopped: Vec<&'a str>,
+        has_running: bool,
+    }
+
+    let mut stacks = BTreeMap::<_, Services<'_>>::new();
+    let kinds = [Kind::DEPLOYMENT, Kind::DAEMON_SET, Kind::JOB];
+    for workload in kinds.into_iter().flat_map(|kind| inventory.all(kind)) {
+        let labels = &workload.metadata.labels;
+        let Some((stack, service)) = labels.get(STACK_LABEL).zip(labels.get(SERVICE_LABEL)) else {
+            continue;
+        };
+
+        let services = stacks.entry((stack, &workload.metadata.namespace)).or_default();
+        let is_scaled_down = workload.mentions(r#""replicas":0"#)
+            && workload.workload().spec.replicas == Some(0)
+            && workload.annotation(SCHEDULE).is_none();
+        if workload.is_stopped() || is_scaled_down {
+            services.stopped.push(service);
+        } else {
+            services.has_running |= workload.kind != Kind::JOB && !workload.has_done_its_work();
+        }
+    }
+
+    stacks.retain(|_, services| !services.stopped.is_empty());
+    let names = stacks.into_iter().take(APPLICATIONS_MAX).map(|((stack, namespace), services)| {
+        let is_at_home = default_namespace(stack) == *namespace;
+        let name = if is_at_home { stack.clone() } else { format!("{namespace}/{stack}") };
+        match services.has_running {
+            true => format!("{name} ({})", super::path::list(services.stopped)),
+            false => name,
+        }
+    });
+    names.collect()
 }
 
 /// The applications that a report lists.

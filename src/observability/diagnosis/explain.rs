@@ -94,8 +94,12 @@ fn worst_pod<'a>(pods: &[&'a Item], cause: Option<&Finding>) -> Option<&'a Item>
 }
 
 fn pod_steps(inventory: &Inventory, pod: &Item, cause: Option<&Finding>) -> Vec<Step> {
-    if pod.has_done_its_work() {
-        let step = Step::new("Containers", Outcome::Passed, "All have finished successfully.");
+    if pod.has_done_its_work() || pod.is_stopped() {
+        let text = match pod.has_done_its_work() {
+            true => "All have finished successfully.",
+            false => "They have been told to stop.",
+        };
+        let step = Step::new("Containers", Outcome::Passed, text);
         return vec![step.about(pod.subject())];
     }
 

@@ -7,6 +7,7 @@ use super::inventory::views::pods::{ContainerPort, PodStatus, PodVolume};
 use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, Lookup, SETTLE_SECONDS};
 use super::{messages, objects, placement};
 use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command};
+use crate::object::lifecycle::{HEALTHY_CONDITION, Health};
 
 /// How long a start may take without any warning. Pulling a large image is slow.
 const SILENT_START_SECONDS: i64 = 10 * 60;
@@ -33,7 +34,7 @@ pub(super) fn stage(inventory: &Inventory, pod: &Item) -> Option<Stage> {
     } else if pod.status.phase != "Running" || container_failure(inventory, pod).is_some() {
         Some(Stage::Containers)
     } else {
-        (!pod.is_ready()).then_some(Stage::Readiness)
+        (!pod.is_ready() || failed_health_check(pod).is_some()).then_some(Stage::Readiness)
     }
 }
 
@@ -45,7 +46,21 @@ pub(super) fn is_suspect(inventory: &Inventory, pod: &Item) -> bool {
 
     let restart = pod.last_restart();
     let has_restarted = restart.is_some() && inventory.age(restart) <= RECENT_EXIT_SECONDS;
-    !pod.is_ready() || has_restarted || node_failure(inventory, pod).is_some()
+    let is_troubled = !pod.is_ready() || has_restarted || failed_health_check(pod).is_some();
+    (is_troubled || node_failure(inventory, pod).is_some())
+        && !pod.is_stopped()
+        && !pod.is_run_by_hand()
+}
+
+/// Describes a stack's container that Docker would call unhealthy. The check of an image leaves its pod ready.
+fn failed_health_check(pod: &Item) -> Option<Finding> {
+    let condition = pod.condition_with(HEALTHY_CONDITION, "False")?;
+    (condition.reason == Health::Unhealthy.reason()).then(|| {
+        Finding::degraded("Unhealthy", "The container runs, but its health check fails.")
+            .evidence(&condition.message)
+            .advice("Read its log. If the check does not suit the service, set `healthcheck` in the Compose file.")
+            .command(pod.subject().command("logs"))
+    })
 }
 
 /// Returns why a pod does not work. A pod that merely starts or ends has no finding.
@@ -55,6 +70,7 @@ pub(super) fn examine(inventory: &Inventory, pod: &Item) -> Option<Finding> {
         Stage::Scheduling => scheduling_failure(inventory, pod)?,
         Stage::Node => node_failure(inventory, pod)?,
         Stage::Containers | Stage::Readiness => container_failure(inventory, pod)
+            .or_else(|| failed_health_check(pod))
             .or_else(|| setup_failure(inventory, pod))
             .or_else(|| containers::left_running(inventory, pod))
             .or_else(|| delay(inventory, pod))?,

@@ -100,6 +100,7 @@ async fn survey(inquiry: &Inquiry) -> Result<Survey> {
         add_part(&mut report, "risks", risks);
 
         set_accepted_apart(&shared, &mut report);
+        report.stopped = application::stopped_stacks(&shared);
         let firing = firing.map(|alerts| Report {
             findings: alerts::unexplained(&shared, &alerts, &report.findings),
             not_checked: alerts::left_out(&alerts),

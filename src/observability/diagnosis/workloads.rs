@@ -141,6 +141,7 @@ pub(super) fn suspects<'a>(inventory: &Inventory, pods: &[&'a Item]) -> Vec<&'a 
 pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
     let findings = match item.kind {
         _ if item.is_deleting() || item.has_done_its_work() => Vec::new(),
+        _ if item.is_stopped() || item.is_run_by_hand() => Vec::new(),
         Kind::POD if is_outdated(inventory, item) => {
             Vec::from_iter(replica_failure(inventory, item))
         }

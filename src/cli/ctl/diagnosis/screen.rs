@@ -33,6 +33,7 @@ fn headline(report: &Report) -> String {
     for (number, label) in [
         (count(report, Severity::Degraded), "degraded"),
         (count(report, Severity::Risk), "at risk"),
+        (report.stopped.len(), "stopped"),
         (report.omitted, "more beyond the server's limit"),
         (report.accepted.len(), "accepted"),
         (report.not_checked.len(), "not checked"),
@@ -65,6 +66,10 @@ pub(in crate::cli::ctl) fn everything(report: &Report) -> String {
 fn in_full(report: &Report, shown: &[Finding]) -> String {
     let mut text = headline(report) + &sections(shown, &text::in_full);
 
+    if !report.stopped.is_empty() {
+        text += "\nStopped:\n";
+        text.extend(report.stopped.iter().map(|stack| line(2, stack)));
+    }
     if !report.restores.is_empty() {
         text += "\nLast restored:\n";
         text.extend(report.restores.iter().map(|claim| line(2, &describe_restore(claim))));

@@ -18,7 +18,9 @@ use super::cache::Cache;
 use super::kind::Kind;
 use super::views::reader::{read, read_within};
 use crate::model::finding::Subject;
+use crate::model::stack::one_off::RUN_BY;
 use crate::object::annotations::{ENDED_CONDITION, ENDED_REASON};
+use crate::object::lifecycle::STOPPED;
 use crate::object::raw_json::member;
 use crate::object::schema::decode::decoded_size;
 use crate::object::{Value, meta};
@@ -305,6 +307,16 @@ impl Item {
             || self
                 .condition("Progressing")
                 .is_some_and(|condition| condition.reason == ENDED_REASON)
+    }
+
+    /// Whether a pod or a workload has been told to stop.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.mentions(STOPPED) && self.annotation(STOPPED).is_some()
+    }
+
+    /// Whether it is the pod or the Job of `stack run`, whose result is only its user's concern.
+    pub(crate) fn is_run_by_hand(&self) -> bool {
+        self.metadata.labels.contains_key(RUN_BY)
     }
 
     pub(crate) fn is_ready(&self) -> bool {

@@ -96,6 +96,18 @@ fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
     names
 }
 
+/// A stack that has a path of another stack's host name uses that stack's certificate.
+fn has_certificate_elsewhere(inventory: &Inventory, namespace: &str, host: &String) -> bool {
+    let others =
+        inventory.all(INGRESS).iter().filter(|other| other.metadata.namespace != namespace);
+    others.filter(|other| other.mentions(host)).any(|other| {
+        other.route().spec.tls.iter().any(|entry| {
+            let secret = inventory.get(Kind::SECRET, &other.metadata.namespace, &entry.secret_name);
+            entry.hosts.contains(host) && !secret.is_absent()
+        })
+    })
+}
+
 fn without_https(inventory: &Inventory, ingress: &Item) -> Option<Observation> {
     if !ingress.mentions(HTTP_UNTIL_CERTIFICATE)
         || ingress.annotation(HTTP_UNTIL_CERTIFICATE) != Some("true")
@@ -107,7 +119,8 @@ fn without_https(inventory: &Inventory, ingress: &Item) -> Option<Observation> {
     let entries = ingress.route().spec.tls.iter();
     let waiting = entries
         .filter(|entry| inventory.get(Kind::SECRET, namespace, &entry.secret_name).is_absent());
-    let hosts = Vec::from_iter(waiting.flat_map(|entry| &entry.hosts));
+    let mut hosts = Vec::from_iter(waiting.flat_map(|entry| &entry.hosts));
+    hosts.retain(|host| !has_certificate_elsewhere(inventory, namespace, host));
 
     let detail = format!("there is no certificate for {}", list(&hosts));
     (!hosts.is_empty()).then(|| at(ingress, Risk::SiteWithoutHttps, &detail))

@@ -6,6 +6,7 @@ use super::error::QueryError;
 use super::line::{MessageField, ValueTest};
 use super::pattern::Pattern;
 use super::{Condition, EntryCondition, Expression};
+use crate::object::annotations::SERVICE_LABEL;
 use crate::observability::logging::entry::Level;
 use crate::stdx::budget::{Charge, MIB, Resource};
 
@@ -235,6 +236,9 @@ fn field_condition(name: &str, test: ValueTest) -> Parsed {
         of_message(path)
     } else if STREAM_FIELDS.contains(&name.as_str()) || name.starts_with("label.") {
         of_stream(name)
+    } else if name == "service" {
+        let labels = [SERVICE_LABEL, &name].map(|key| of_stream(format!("label.{key}")));
+        Expression::Any(labels.into_iter().chain([of_message(&name)]).collect())
     } else {
         Expression::Any(vec![
             of_stream(format!("label.{name}")),

@@ -56,11 +56,15 @@ pub(super) fn has_scrape_annotation(metadata: &ObjectMeta) -> bool {
     annotation(metadata, "scrape") == "true"
 }
 
-/// Returns the address of a pod, unless it has ended: its address may then belong to another pod.
+/// Returns the address of a pod, unless it has ended: its address may then belong to another pod. A stopped
+/// pod has none either, so that it does not count as a target that is down.
 pub(super) fn scrape_ip(pod: &Pod) -> Option<IpAddr> {
     let status = pod.status.as_ref()?;
     let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    status.pod_ip.as_ref().filter(|_| !has_ended)?.parse().ok()
+    if has_ended || crate::model::stack::pods::should_be_stopped(pod) {
+        return None;
+    }
+    status.pod_ip.as_ref()?.parse().ok()
 }
 
 pub(super) fn service_selects(service: &Service, pod: &impl Object) -> bool {

@@ -5,8 +5,11 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::kind::{Kind, text, unix_seconds};
+use super::workloads::{STOPPED_HELP, add_stopped};
+use crate::model::stack::one_off::RUN_BY;
 use crate::object::schedule::Schedule;
 use crate::object::time_zone;
+use crate::reconcile::Object;
 
 pub(super) static JOBS: Kind<Job> = Kind {
     name: "job",
@@ -43,8 +46,12 @@ pub(super) static JOBS: Kind<Job> = Kind {
             samples.add_status(condition(job, "Complete").map(|it| it.status.as_str()));
         }),
         ("failed", "Whether the Job has failed.", |job, samples| {
-            samples.add_status(condition(job, "Failed").map(|it| it.status.as_str()));
+            // The user of `stack run` has seen its exit code, and needs no alert.
+            if job.label(RUN_BY).is_none() {
+                samples.add_status(condition(job, "Failed").map(|it| it.status.as_str()));
+            }
         }),
+        ("stopped", STOPPED_HELP, |workload, samples| add_stopped(workload, None, samples)),
     ],
 };
 

@@ -5,8 +5,11 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet}
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use super::kind::{Kind, text};
-use crate::object::annotations::ENDED_REASON;
+use super::kind::{Kind, Samples, text};
+use crate::model::stack::schedule::SCHEDULE;
+use crate::object::annotations::{ENDED_REASON, STACK_LABEL};
+use crate::object::lifecycle::STOPPED;
+use crate::reconcile::Object;
 
 const GENERATION: &str = "The generation of the spec.";
 const OBSERVED: &str = "The generation that the controller has seen.";
@@ -16,6 +19,21 @@ const READY: &str = "Number of ready pods.";
 const AVAILABLE: &str = "Number of available pods.";
 const UNAVAILABLE: &str = "Number of desired pods that are not available.";
 const UPDATED: &str = "Number of pods with the newest template.";
+pub(super) const STOPPED_HELP: &str = "1 while it is a stack's service that is meant not to run.";
+
+/// Adds the series that keeps alerts quiet about a stopped service. Its Service has the workload's name.
+pub(super) fn add_stopped(
+    workload: &impl Object,
+    replicas: Option<i32>,
+    samples: &mut Samples<'_>,
+) {
+    let is_scaled_down = replicas == Some(0)
+        && workload.label(STACK_LABEL).is_some()
+        && workload.annotation(SCHEDULE).is_none();
+    if is_scaled_down || workload.annotation(STOPPED).is_some() {
+        samples.add(&[("service", workload.name())], 1);
+    }
+}
 
 /// A stack's task that has done its work wants no pod, so no alert reports that it lacks one.
 fn desired_replicas(deployment: &Deployment) -> Option<i32> {
@@ -46,12 +64,17 @@ pub(super) static DEPLOYMENTS: Kind<Deployment> = Kind {
             it.status.as_ref()?.observed_generation.or(Some(0))
         }),
     ],
-    labelled: &[("status_condition", "The Deployment's conditions.", |it, samples| {
-        for one in it.status.iter().flat_map(|status| status.conditions.iter().flatten()) {
-            let labels = [("condition", one.type_.as_str()), ("reason", text(&one.reason))];
-            samples.add_condition(&labels, &one.status);
-        }
-    })],
+    labelled: &[
+        ("status_condition", "The Deployment's conditions.", |it, samples| {
+            for one in it.status.iter().flat_map(|status| status.conditions.iter().flatten()) {
+                let labels = [("condition", one.type_.as_str()), ("reason", text(&one.reason))];
+                samples.add_condition(&labels, &one.status);
+            }
+        }),
+        ("stopped", STOPPED_HELP, |workload, samples| {
+            add_stopped(workload, workload.spec.as_ref().and_then(|spec| spec.replicas), samples)
+        }),
+    ],
 };
 
 pub(super) static REPLICA_SETS: Kind<ReplicaSet> = Kind {
@@ -126,7 +149,9 @@ pub(super) static DAEMON_SETS: Kind<DaemonSet> = Kind {
             it.status.as_ref()?.observed_generation.or(Some(0))
         }),
     ],
-    labelled: &[],
+    labelled: &[("stopped", STOPPED_HELP, |workload, samples| {
+        add_stopped(workload, None, samples)
+    })],
 };
 
 pub(super) static AUTOSCALERS: Kind<HorizontalPodAutoscaler> = Kind {

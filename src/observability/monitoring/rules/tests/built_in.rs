@@ -95,3 +95,25 @@ async fn the_conntrack_alert_ends_when_the_table_empties() {
     assert!(minutes.contains(&6) && minutes.contains(&9), "{minutes:?}");
     assert!(minutes.iter().all(|minute| (5..=12).contains(minute)), "{minutes:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_service_and_its_site_raise_no_alert() {
+    let route = r#"namespace="n", kind="Ingress", name="a", host="shop.test""#;
+    let errors = format!(r#"clusterd_ingress_requests_total{{{route}, code="5xx"}} 0+9x10 90x10"#);
+    let service = format!(r#"clusterd_ingress_route_service{{{route}, service="web"}} 1x20"#);
+    let stopped = |name: &str| {
+        format!(
+            r#"kube_deployment_stopped{{namespace="n", deployment="{name}", service="{name}"}}"#
+        )
+    };
+
+    let started_again = stopped("web") + " 1x10 stale";
+    assert!(firing_minutes(&[&errors, &service, &started_again]).await.is_empty());
+    assert!(firing_minutes(&[&errors, &service, &(stopped("db") + " 1x20")]).await.contains(&5));
+
+    let wanted = r#"kube_deployment_spec_replicas{namespace="n", deployment="web"} 1x20"#;
+    let ready =
+        r#"kube_deployment_status_replicas_available{namespace="n", deployment="web"} 0x20"#;
+    assert!(firing_minutes(&[wanted, ready]).await.contains(&20));
+    assert!(firing_minutes(&[wanted, ready, &(stopped("web") + " 1x20")]).await.is_empty());
+}
