@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::convert::{External, Workload};
+use super::names::label_value;
 use super::project::forms;
 use super::project::model::{Dependency, Service};
 use super::project::stored::Variables;
@@ -36,6 +37,17 @@ pub(crate) struct Record {
     pub unrouted: BTreeSet<String>,
     /// By the names that the pods have for them.
     pub images: BTreeMap<String, ImageRecord>,
+    /// What the deployment of chosen services has left as it was. A rollback to the revision applies all.
+    pub untouched: Untouched,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Untouched {
+    /// The labels of services, whether or not the record has them.
+    pub services: BTreeSet<String>,
+    /// The record's objects that only those services need, by names such as `service/web`.
+    pub objects: BTreeSet<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -53,6 +65,12 @@ pub(crate) struct ServiceRecord {
     pub pull: Pull,
     /// The key of its image in [`Record::images`]. Admission may give pods another name than the file has.
     pub image: String,
+    /// Its image, if another service has since been deployed with a newer one under the same name.
+    pub own_image: Option<Pin>,
+    /// Whether it has only been prepared for one-off commands, and gets no workload.
+    pub is_dormant: bool,
+    /// Whether the revision's files have changes for it that have not been deployed.
+    pub is_outdated: bool,
 }
 
 /// When a deployment asks the registry for an image.
@@ -105,8 +123,19 @@ impl Record {
         paths.filter(|path| may_hold_data(std::path::Path::new(path))).collect()
     }
 
-    pub(crate) fn pin_of(&self, service: &ServiceRecord) -> Option<&Pin> {
-        self.images.get(&service.image).map(|image| &image.pin)
+    pub(crate) fn pin_of<'a>(&'a self, service: &'a ServiceRecord) -> Option<&'a Pin> {
+        service.own_image.as_ref().or(self.images.get(&service.image).map(|image| &image.pin))
+    }
+
+    /// Whether the deployment of this record applies a service's workload.
+    pub(crate) fn is_applied(&self, name: &str) -> bool {
+        let is_wanted = self.services.get(name).is_some_and(|service| !service.is_dormant);
+        is_wanted && !self.untouched.services.contains(&label_value(name))
+    }
+
+    pub(crate) fn pins(&self) -> impl Iterator<Item = &Pin> {
+        let own = self.services.values().filter_map(|service| service.own_image.as_ref());
+        self.images.values().map(|image| &image.pin).chain(own)
     }
 }
 

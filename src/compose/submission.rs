@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::convert::{Cluster, Inputs, Workload, convert};
@@ -14,11 +14,12 @@ use super::mounted::Files;
 use super::project::model::Project;
 use super::project::public::{self, PrivateParts};
 use super::project::stored::{Source, Variables};
-use super::record::{Pull, Record, ServiceRecord};
+use super::record::{Pull, Record, ServiceRecord, Untouched};
 use super::routes::proxy::{LocalFile, ProxyRoutes};
 use super::routes::{CheckedSites, Routes};
 use crate::model::stack::kind::StackSpec;
 use crate::object::Value;
+use crate::stdx::encoding::text::closest_name;
 
 pub(crate) const DEFAULT_VOLUME_SIZE: &str = "1Gi";
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -61,12 +62,33 @@ pub(crate) fn start_timeout(spec: &StackSpec) -> Duration {
     spec.start_timeout_seconds.map_or(DEFAULT_START_TIMEOUT, Duration::from_secs)
 }
 
+fn unknown_service(project: &Project, name: &str) -> anyhow::Error {
+    match closest_name(name, project.services.keys().map(String::as_str)) {
+        Some(other) => anyhow!("the project has no service {name:?}: did you mean {other}?"),
+        None => anyhow!("the project has no service {name:?}"),
+    }
+}
+
+fn scale(project: &mut Project, name: &str, replicas: u32) -> Result<()> {
+    let Some(service) = project.services.get_mut(name) else {
+        return Err(unknown_service(project, name).context("--scale"));
+    };
+    ensure!(
+        service.deploy.mode.as_deref() != Some("global"),
+        "--scale: {name} runs once on every node; remove its `deploy.mode: global` first"
+    );
+    service.deploy.replicas = Some(replicas);
+    Ok(())
+}
+
 /// A submission that is ready to be converted, once the caller has added what it knows of the cluster.
 pub(crate) struct Draft {
     pub project: Project,
     pub inputs: Inputs,
     /// The names of the volumes in the project's files, even of those that no enabled service mounts.
     pub declared_volumes: BTreeSet<String>,
+    /// The names of the services in the project's files, whatever their profiles.
+    pub declared_services: BTreeSet<String>,
     spec: StackSpec,
     variables: Variables,
 }
@@ -94,6 +116,10 @@ impl Draft {
             ensure!(exists, "spec.builds: the project has no service {service:?}");
         }
 
+        for (name, &replicas) in &spec.scale {
+            scale(&mut project, name, replicas)?;
+        }
+
         let inputs = Inputs {
             stack: stack.to_owned(),
             namespace: namespace.to_owned(),
@@ -109,8 +135,58 @@ impl Draft {
             routes,
             ..Inputs::default()
         };
-        let Source { variables, declared_volumes, .. } = data.source;
-        Ok(Self { project, inputs, declared_volumes, spec: spec.clone(), variables })
+        let Source { variables, declared_volumes, declared_services, .. } = data.source;
+        Ok(Self {
+            project,
+            inputs,
+            declared_volumes,
+            declared_services,
+            spec: spec.clone(),
+            variables,
+        })
+    }
+
+    /// Returns the services that the spec names with their dependencies, or all if it names none.
+    pub(crate) fn chosen_services(&self) -> Result<BTreeSet<String>> {
+        let services = &self.project.services;
+        if self.spec.services.is_empty() {
+            return Ok(services.keys().cloned().collect());
+        }
+
+        let mut chosen = BTreeSet::new();
+        let mut pending = Vec::from_iter(&self.spec.services);
+        while let Some(name) = pending.pop() {
+            let service = services.get(name).ok_or_else(|| unknown_service(&self.project, name))?;
+            if chosen.insert(name.clone()) && !self.spec.no_deps {
+                pending.extend(
+                    service.depends_on.keys().filter(|other| services.contains_key(*other)),
+                );
+            }
+        }
+        Ok(chosen)
+    }
+
+    /// Gives the services that are not `chosen` their earlier builds and scale, so that they convert as
+    /// before. A chosen service may also use such a build.
+    pub(crate) fn inherit(&mut self, earlier: &StackSpec, chosen: &BTreeSet<String>) {
+        if self.spec.builds.is_empty() {
+            self.spec.builds_are_local = earlier.builds_are_local;
+        }
+
+        for (name, service) in &mut self.project.services {
+            if chosen.contains(name) {
+                continue;
+            }
+            if let Some(build) = earlier.builds.get(name).filter(|_build| service.build.is_some()) {
+                self.spec.builds.insert(name.clone(), build.clone());
+            }
+            if let Some(&replicas) = earlier.scale.get(name) {
+                self.spec.scale.insert(name.clone(), replicas);
+                service.deploy.replicas = Some(replicas);
+            }
+        }
+        self.inputs.images.clone_from(&self.spec.builds);
+        self.inputs.is_pushed = !self.spec.builds_are_local;
     }
 
     /// Has the pods get copies of the project's read-only files, even on the node that has those.
@@ -139,6 +215,7 @@ impl Draft {
             sites: manifests.sites,
             unrouted: routes.services_without_port(),
             images: BTreeMap::new(),
+            untouched: Untouched::default(),
         };
         Ok((record, manifests.warnings))
     }

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::objects::{DEPENDS_ON, display_name, image, kind, set_annotation, template_mut};
+use super::objects::{
+    DEPENDS_ON, display_name, image, kind, service_label, set_annotation, template_mut,
+};
+use crate::compose::names::label_value;
 use crate::compose::record::{Record, ServiceRecord};
 use crate::model::stack::images::PINNED_IMAGES;
 use crate::model::stack_variables::{EXPOSED_VARIABLES, PRIVATE_VARIABLES};
@@ -31,8 +34,8 @@ pub(super) fn describe(before: &Record, after: &Record, remarks: &Remarks) -> Ve
         changes.extend(names.into_iter().map(|name| format!("variable {name}")));
     }
 
-    for (name, service) in &after.services {
-        let change = match before.services.get(name) {
+    for (name, service) in after.services.iter().filter(|(name, _)| after.is_applied(name)) {
+        let change = match before.services.get(name).filter(|earlier| !earlier.is_dormant) {
             Some(earlier) => change_of_service([before, after], [earlier, service]),
             None => Some("added".to_owned()),
         };
@@ -43,8 +46,11 @@ pub(super) fn describe(before: &Record, after: &Record, remarks: &Remarks) -> Ve
         });
     }
 
-    let removed = before.services.keys().filter(|name| !after.services.contains_key(*name));
-    changes.extend(removed.map(|name| format!("{name}: no longer in the file")));
+    let removed = before.services.iter().filter(|(name, service)| {
+        let is_untouched = after.untouched.services.contains(&label_value(name));
+        !(after.services.contains_key(*name) || service.is_dormant || is_untouched)
+    });
+    changes.extend(removed.map(|(name, _)| format!("{name}: no longer in the file")));
     changes.extend(changed_objects(before, after).into_iter().map(str::to_owned));
 
     if changes.len() > LISTED_MAX {
@@ -91,11 +97,20 @@ fn essence(workload: &Value) -> Value {
 
 /// A changed secret or config has a new name, and so shows in the workload or route that uses it.
 fn changed_objects(before: &Record, after: &Record) -> BTreeSet<&'static str> {
-    fn by_name(record: &Record) -> BTreeMap<String, &Value> {
-        record.objects.iter().map(|object| (display_name(object), object)).collect()
+    fn by_name<'a>(
+        record: &'a Record,
+        untouched: &BTreeSet<String>,
+    ) -> BTreeMap<String, &'a Value> {
+        let deployed = record.services.values().filter(|service| !service.is_dormant);
+        let labels = BTreeSet::from_iter(deployed.map(|service| service_label(&service.manifest)));
+        let counted = record.objects.iter().filter(|object| {
+            let label = service_label(object);
+            label.is_empty() || (labels.contains(label) && !untouched.contains(label))
+        });
+        counted.map(|object| (display_name(object), object)).collect()
     }
-    let old = by_name(before);
-    let new = by_name(after);
+    let old = by_name(before, &after.untouched.services);
+    let new = by_name(after, &after.untouched.services);
 
     let differing = old.iter().chain(&new).filter(|(name, _)| old.get(*name) != new.get(*name));
     let topics = differing.filter_map(|(name, object)| match kind(object) {

@@ -49,7 +49,7 @@ pub(super) async fn name_kept_images(
             continue;
         };
         record.services.values().for_each(|service| keep_build(&service.image));
-        pins.extend(record.images.into_values().map(|image| image.pin));
+        pins.extend(record.pins().cloned());
     }
     for pod in live.all_pods().filter(|pod| !pod.is_deleting()) {
         keep_build(pods::image(pod));
@@ -188,9 +188,16 @@ async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()>
 }
 
 /// Returns every string in the specs of some objects, among them the names of all that they use.
-fn texts_in(objects: &[Value]) -> BTreeSet<&str> {
-    let mut pending =
-        Vec::from_iter(objects.iter().flat_map(|object| [&object["spec"], &object["data"]]));
+pub(super) fn texts_in<'a>(objects: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+    let mut pending = Vec::new();
+    for object in objects {
+        pending.extend([&object["spec"], &object["data"]]);
+        // Only an annotation names the Secret with the password of a site.
+        if object["kind"] == "Ingress" {
+            pending.push(&object["metadata"]["annotations"]);
+        }
+    }
+
     let mut texts = BTreeSet::new();
     while let Some(value) = pending.pop() {
         match value {

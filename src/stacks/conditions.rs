@@ -8,7 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use super::live::Live;
 use super::objects::service_label;
 use crate::model::stack::kind::{Outcome, Revision, StackStatus};
-use crate::model::stack::pods::Counts;
+use crate::model::stack::operation::{STOPPED_STATE, is_off};
+use crate::model::stack::pods::{self, Counts, Health};
+use crate::object::Value;
 use crate::object::stack::{REMOVAL_FAILED, REMOVING};
 
 pub(super) const FAILED: &str = "Failed";
@@ -18,10 +20,9 @@ pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
     let present = BTreeSet::from_iter(live.workloads().map(service_label));
     let missing = status.expected_services.iter().filter(|label| !present.contains(label.as_str()));
     let all = live.workloads().count() + missing.count();
-    let ready = live
-        .workloads()
-        .filter(|workload| Counts::of(workload).is_ready() || live.has_finished(workload));
-    let ready = ready.count();
+    let (stopped, others): (Vec<_>, Vec<_>) = live.workloads().partition(|own| is_off(own));
+    let ready = others.iter().filter(|workload| is_ready(live, status, workload)).count();
+    status.stopped = stopped.iter().map(|workload| service_label(workload).to_owned()).collect();
     status.services = format!("{ready}/{all}");
     status.revision = status.latest_accepted().map_or(0, |latest| latest.number);
 
@@ -34,16 +35,32 @@ pub(super) fn summarize(status: &mut StackStatus, live: &Live, now: Timestamp) {
     let is_unfinished =
         status.latest_accepted().is_some_and(|accepted| accepted.outcome != Outcome::Succeeded);
 
+    // A stop puts an earlier failure to rest, but a later one must show.
+    let is_stopped = !stopped.is_empty()
+        && others.iter().all(|workload| live.has_finished(workload))
+        && (outcome == Some(Outcome::Succeeded) || status.operation.is_some());
+
     let state = match outcome {
         None => "Empty",
         Some(Outcome::Deploying) => "Deploying",
-        Some(Outcome::Succeeded) if ready == all => "Running",
+        _ if is_stopped => STOPPED_STATE,
+        Some(Outcome::Succeeded) if ready + stopped.len() == all => "Running",
         Some(Outcome::Succeeded) => "Degraded",
         Some(Outcome::Failed | Outcome::Overtaken) => FAILED,
         Some(Outcome::Refused) if is_unfinished => FAILED,
         Some(Outcome::Refused) => "Refused",
     };
     set_state(status, state, &message, now);
+}
+
+fn is_ready(live: &Live, status: &StackStatus, workload: &Value) -> bool {
+    if let Some(schedule) = status.schedules.get(service_label(workload)) {
+        return schedule.failure().is_none();
+    }
+
+    let mut running = live.running_pods(workload).into_iter();
+    let is_unhealthy = running.any(|pod| pods::health(pod) == Some(Health::Unhealthy));
+    (Counts::of(workload).is_ready() && !is_unhealthy) || live.has_finished(workload)
 }
 
 /// Sets the state of a Stack that has been deleted. `failure` says why its objects cannot be removed.
@@ -56,6 +73,8 @@ pub(super) fn summarize_removal(status: &mut StackStatus, failure: Option<&str>,
 
 fn set_state(status: &mut StackStatus, state: &str, message: &str, now: Timestamp) {
     state.clone_into(&mut status.state);
+    let has_succeeded =
+        status.history.last().is_some_and(|last| last.outcome == Outcome::Succeeded);
 
     let condition = |name: &str, is_true: bool| {
         let value = if is_true { "True" } else { "False" };
@@ -73,7 +92,10 @@ fn set_state(status: &mut StackStatus, state: &str, message: &str, now: Timestam
         }
     };
     status.conditions = vec![
-        condition("Deployed", matches!(state, "Running" | "Degraded")),
+        condition(
+            "Deployed",
+            matches!(state, "Running" | "Degraded") || (state == STOPPED_STATE && has_succeeded),
+        ),
         condition("Failed", matches!(state, FAILED | "Refused" | REMOVAL_FAILED)),
         condition("Ready", state == "Running"),
     ];

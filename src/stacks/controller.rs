@@ -125,7 +125,9 @@ impl Controller for StackController {
         let own_queue = queue.clone();
         let enqueue = move |stack: ObjectKey| {
             if let Some(stack) = find_stack(&stacks, &stack) {
-                let is_active = stack.status.is_deploying() || stack.is_deleting();
+                let is_active = stack.status.is_deploying()
+                    || stack.status.is_operating()
+                    || stack.is_deleting();
                 own_queue
                     .add_after(stack.key(), if is_active { BATCH_DELAY } else { IDLE_BATCH_DELAY });
             }
@@ -180,7 +182,8 @@ impl Controller for StackController {
             pass.event(&stack, EventType::Warning, "NotIsolated", message);
         }
 
-        if stage(result.as_ref().map_or(&stack.status, |(status, _)| status)) != Stage::Ended {
+        let status = result.as_ref().map_or(&stack.status, |(status, _)| status);
+        if stage(status) != Stage::Ended || status.is_operating() {
             self.memories.lock().insert(key.clone(), (stack.uid().to_owned(), memory));
         }
         let (status, wake_in) = result?;

@@ -12,9 +12,12 @@ use super::objects::{
 };
 use super::plan::Step;
 use super::scope::Author;
+use super::stop_marks;
 use crate::client::{PatchKind, Propagation};
-use crate::model::stack::kind::Rollout;
+use crate::model::stack::kind::{Rollout, ServiceProgress};
+use crate::model::stack::operation::stop_mark;
 use crate::object::annotations::{ENDED, STACK_LABEL};
+use crate::object::lifecycle::STOPPED;
 use crate::object::quantity::Quantity;
 use crate::object::stack::FIELD_MANAGER;
 use crate::object::well_known::annotation::RESTART_TIME;
@@ -33,14 +36,17 @@ pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) 
             Step::Delete(object) => delete(author, object).await?,
             Step::Deploy { service, manifest } => {
                 let progress = rollout.services.entry(service.clone()).or_default();
-                let runs_anew = progress.is_changed || progress.runs_again;
-                let applied = deploy(author, manifest, runs_anew).await?;
+                let applied = deploy(author, manifest, progress).await?;
 
                 progress.template = template_hash(&applied.object);
                 applied
                     .warnings
                     .iter()
                     .for_each(|warning| add_line(&mut rollout.warnings, warning));
+            }
+            Step::Restart(pod) => {
+                let request = stop_marks::restart_request(&rollout.author, None);
+                stop_marks::resume(&author.scope, pod, Some(&request)).await?;
             }
             Step::FindPorts { .. } => {}
         }
@@ -83,7 +89,7 @@ async fn apply(author: &Author, object: &Value) -> Result<()> {
 async fn deploy(
     author: &Author,
     manifest: &Value,
-    runs_anew: bool,
+    progress: &ServiceProgress,
 ) -> Result<crate::client::Applied> {
     let live = get_own(author, manifest).await?;
     if let Some(live) = live.as_ref().filter(|live| kind(live) != "Job")
@@ -95,6 +101,12 @@ async fn deploy(
     }
 
     let applied = author.apply(manifest, false).await?;
+    if !progress.stays_stopped && stop_mark(&applied.object).is_some() {
+        let patch = json!({"metadata": {"annotations": {STOPPED: null}}});
+        author.patch(manifest, PatchKind::Merge, patch, false).await?;
+    }
+
+    let runs_anew = progress.is_changed || progress.runs_again;
     if runs_anew && !annotation(&applied.object, ENDED).is_empty() {
         // This comes after the new template, or the old one would run again. The mark is emptied, because a
         // ReplicaSet keeps an annotation that its Deployment loses.

@@ -30,6 +30,8 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
     let number = next_number(status);
     let author = status.submitted.clone();
     status.observed_generation = stack.generation();
+    status.operation = None;
+    note_unsettled(status);
     status.halt(
         Outcome::Overtaken,
         &format!("it was overtaken by a later request of {}", author.user),
@@ -52,7 +54,6 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         ..Revision::default()
     });
 
-    let is_attributed = author.generation == stack.generation();
     let generation = stack.generation();
     status.deployment = Some(Rollout {
         generation,
@@ -62,16 +63,35 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         ..Rollout::default()
     });
 
-    if !is_attributed {
+    if let Some(defect) = defect(stack, status) {
+        refuse(stack, status, &defect);
+    }
+}
+
+/// Returns why the controller may carry out no request of a Stack.
+pub(super) fn defect(stack: &Stack, status: &StackStatus) -> Option<String> {
+    if status.submitted.generation != stack.generation() {
         // A master of an earlier release has stored the spec, and the recorded user may be another one.
-        refuse(
-            stack,
-            status,
-            "the cluster does not know who has submitted this; upgrade all masters",
+        return Some(
+            "the cluster does not know who has submitted this; upgrade all masters".into(),
         );
-    } else if !has_valid_name(stack) {
-        let [name, _] = object_names(stack.stack_name());
-        refuse(stack, status, &format!("a Stack with this label must have the name {name}"));
+    }
+
+    let [name, _] = object_names(stack.stack_name());
+    (!has_valid_name(stack)).then(|| format!("a Stack with this label must have the name {name}"))
+}
+
+/// Records which services of the latest deployment have not worked, before the next one takes its place.
+fn note_unsettled(status: &mut StackStatus) {
+    let Some(rollout) = status.deployment.as_ref().filter(|own| own.outcome != Outcome::Succeeded)
+    else {
+        return;
+    };
+
+    let unsettled = rollout.services.iter().filter(|(_, progress)| !progress.is_settled);
+    let own = status.history.iter_mut().find(|revision| revision.number == rollout.revision);
+    if let Some(revision) = own.filter(|revision| revision.outcome != Outcome::Succeeded) {
+        revision.unsettled = unsettled.map(|(name, _)| name.clone()).collect();
     }
 }
 
@@ -95,6 +115,8 @@ pub(super) struct Acceptance {
     pub services: BTreeMap<String, ServiceProgress>,
     /// The labels of the services that it applies.
     pub expected: BTreeSet<String>,
+    /// The labels of all services of its project.
+    pub known: BTreeSet<String>,
     /// The labels of the tasks that count as finished, although it does not run them.
     pub tasks: BTreeSet<String>,
     pub long_tasks: BTreeSet<String>,
@@ -122,6 +144,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     revision.record = Some(record.clone());
     revision.changes = found.changes;
     status.expected_services = found.expected;
+    status.known_services = found.known;
     status.backup_choices = found.backup_choices;
 
     let latest = status.history.iter().rposition(|earlier| earlier.record.is_some());

@@ -14,6 +14,7 @@ use super::objects::{
 use super::scope::Scope;
 use crate::client::ListOptions;
 use crate::model::predicates::is_terminal;
+use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods::{self, Counts};
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::annotation::REVISION;
@@ -28,6 +29,8 @@ pub(super) struct Live {
     sets: BTreeMap<String, Vec<Value>>,
     /// By the labels of their services.
     pods: BTreeMap<String, Vec<Pod>>,
+    /// The pods of one-off commands that have not ended. They are no instances of their services.
+    pub one_offs: Vec<Pod>,
     pub claims: Vec<Value>,
     /// The nodes on which a service waits to be updated.
     pub nodes: BTreeMap<String, Node>,
@@ -45,7 +48,11 @@ impl Live {
             if POD.matches(&object) {
                 let service = service_label(&object).to_owned();
                 let pod = Pod::from_value(object).map_err(Status::internal)?;
-                live.pods.entry(service).or_default().push(pod);
+                if !is_one_off(&pod) {
+                    live.pods.entry(service).or_default().push(pod);
+                } else if !is_terminal(&pod) {
+                    live.one_offs.push(pod);
+                }
             } else if PVC.matches(&object) {
                 live.claims.push(object);
             } else if REPLICA_SET.matches(&object) {
@@ -138,6 +145,12 @@ impl Live {
         self.pods_of(owner).iter().filter(is_owned).filter(|pod| !pod.is_deleting()).collect()
     }
 
+    /// Returns the pods of all of a workload's templates, without those that are being deleted.
+    pub(super) fn pods_of_workload(&self, workload: &Value) -> Vec<&Pod> {
+        let owners = self.sets_of(workload).iter().chain([workload]);
+        owners.flat_map(|owner| self.owned_pods(owner)).collect()
+    }
+
     /// Returns the pods of a workload's present template, or none while that is not known.
     pub(super) fn new_pods(&self, workload: &Value) -> Vec<&Pod> {
         let counts = Counts::of(workload);
@@ -167,7 +180,8 @@ impl Live {
         let counts = Counts::of(workload);
         let current = self.current_pods(workload);
         let has_all = !current.is_empty() && current.len() as i64 >= counts.wanted;
-        counts.has_ended || (has_all && current.into_iter().all(pods::has_completed))
+        let is_done = |pod: &Pod| pods::has_completed(pod) && !pods::is_resuming(pod);
+        counts.has_ended || (has_all && current.into_iter().all(is_done))
     }
 }
 

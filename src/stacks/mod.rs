@@ -1,4 +1,4 @@
-//! Deploys, rolls back and removes Compose stacks. The controller runs on the leader.
+//! Deploys, rolls back, stops and removes Compose stacks. The controller runs on the leader.
 //!
 //! A client only writes a Stack's spec. The controller acts as the user who did so, and the API server
 //! therefore decides what a stack may do. All that a new leader needs is in the Stack's status and in the
@@ -17,6 +17,7 @@
 //! | [`prepare`], [`preparations`] | turn a spec into a record beside the passes, and change nothing |
 //! | [`plan`] | the pure planner: the next steps, and the state of each service |
 //! | [`execute`] | the executor, which takes the steps as the author |
+//! | [`operation`], [`stop_marks`] | stop, start and restart services in place, without a revision |
 //! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
 //! | [`isolation`], [`shared_networks`] | the policies of older stacks, and of networks that stacks share |
@@ -40,6 +41,7 @@ mod left_variables;
 mod live;
 mod nodes;
 mod objects;
+mod operation;
 mod pass;
 mod pins;
 mod plan;
@@ -49,6 +51,7 @@ mod remove;
 mod schedules;
 mod scope;
 mod shared_networks;
+mod stop_marks;
 mod takeover;
 mod tasks;
 #[cfg(test)]

@@ -18,7 +18,8 @@ use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{
-    collect, conditions, execute, history, isolation, pins, remove, schedules, takeover, tasks,
+    collect, conditions, execute, history, isolation, operation, pins, remove, schedules,
+    stop_marks, takeover, tasks,
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
@@ -36,6 +37,8 @@ const POLICY_RETRY: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Memory {
     clocks: Clocks,
+    /// An operation may run while a failed deployment is still followed.
+    operation_clocks: Clocks,
     record: Option<(Parts, Arc<Record>)>,
     preparation: Option<Started>,
     /// Why the latest pass could not isolate services, until the controller has reported that.
@@ -117,16 +120,13 @@ impl Pass<'_> {
                 wake_in = Some(PIN_RETRY);
             }
             tasks::note_finished(scope, &live, status).await?;
+            stop_marks::reconcile(scope, &live).await?;
         }
 
         if is_new {
-            *self.memory = Memory::default();
-            if stage(stored) == Stage::Preparing
-                && stored.history.last().is_some_and(|last| last.restores_data)
-            {
-                data::cancel_restore(scope).await?;
-            }
-            history::begin(self.stack, status);
+            self.begin(&live, status).await?;
+        } else if stored.is_operating() {
+            wake_in = self.operate(&live, status).await?.or(wake_in);
         } else {
             if !stored.is_deploying() && status.history == stored.history {
                 collect::run(scope, self.stack, status).await?;
@@ -156,6 +156,49 @@ impl Pass<'_> {
         }
         conditions::summarize(status, &live, scope.context.clock.now());
         Ok(wake_in)
+    }
+
+    /// Begins the request of a new spec, which overtakes any request in progress.
+    async fn begin(&mut self, live: &Live, status: &mut StackStatus) -> Result<()> {
+        let stored = &self.stack.status;
+        *self.memory = Memory::default();
+        if stage(stored) == Stage::Preparing
+            && stored.history.last().is_some_and(|last| last.restores_data)
+        {
+            data::cancel_restore(&self.scope).await?;
+        }
+
+        match &self.stack.spec.operation {
+            Some(wanted) => {
+                let record = self.latest_record(status).await?;
+                operation::begin(self.stack, wanted, &record, live, status);
+            }
+            None => history::begin(self.stack, status),
+        }
+        Ok(())
+    }
+
+    async fn operate(&mut self, live: &Live, status: &mut StackStatus) -> Result<Option<Duration>> {
+        let record = self.latest_record(status).await?;
+        let Some((wanted, progress)) =
+            self.stack.spec.operation.as_ref().zip(status.operation.as_mut())
+        else {
+            return Ok(None);
+        };
+
+        let clocks = &mut self.memory.operation_clocks;
+        operation::advance(&self.scope, wanted, &record, live, progress, clocks).await
+    }
+
+    /// A stack whose record is lost can still be stopped and started, so it gets an empty one.
+    async fn latest_record(&mut self, status: &StackStatus) -> Result<Arc<Record>> {
+        let Some(parts) = status.latest_accepted().and_then(|latest| latest.record.as_ref()) else {
+            return Ok(Arc::default());
+        };
+        match self.record(parts).await {
+            Err(Error::Refused(_)) => Ok(Arc::default()),
+            record => record,
+        }
     }
 
     async fn deploy(
@@ -199,8 +242,8 @@ impl Pass<'_> {
 
         let record = Arc::new(self.scope.read_record(parts).await?);
         // A failed deployment may be followed for months.
-        self.memory.record =
-            self.stack.status.is_deploying().then(|| (parts.clone(), record.clone()));
+        let is_busy = self.stack.status.is_deploying() || self.stack.status.is_operating();
+        self.memory.record = is_busy.then(|| (parts.clone(), record.clone()));
         Ok(record)
     }
 

@@ -9,12 +9,15 @@ use serde_json::json;
 
 use super::error::{Error, Result};
 use super::live::Live;
-use super::objects::{DATA, NETWORK, ROUTES};
+use super::objects::{DATA, NETWORK, ROUTES, WORKLOADS};
+use super::plan::routes::specificity;
 use super::plan::stopping;
 use super::scope::{Scope, if_found};
 use super::{collect, conditions, execute, history, left_variables};
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
+use crate::model::stack::one_off::ONE_OFF;
+use crate::object::meta;
 use crate::object::stack::FINALIZER;
 use crate::reconcile::Object;
 
@@ -63,17 +66,29 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
         ));
     }
     let author = scope.author(&stack.status.submitted).await?;
-    for route in live.of_kinds(&ROUTES) {
+
+    // A protected path that went first would be served by the open route of its host name.
+    let mut routes = Vec::from_iter(live.of_kinds(&ROUTES));
+    routes.sort_by_cached_key(|route| specificity(route));
+    for route in routes {
         execute::delete(&author, route).await?;
     }
 
+    // The garbage collector would take the Jobs of `stack run` only once the Stack is gone.
+    for job in scope.select(&WORKLOADS, ONE_OFF).await? {
+        let is_own = meta::owners(&job).iter().any(|owner| owner["uid"] == stack.uid());
+        if is_own && !meta::is_deleting(&job) {
+            execute::delete(&author, &job).await?;
+        }
+    }
+
     // The names, policies and secrets stay for the services that are still saving their work.
-    let stopping =
-        stopping::next(&Vec::from_iter(live.workloads()), live, scope.context.clock.now());
+    let now = scope.context.clock.now();
+    let stopping = stopping::next(&Vec::from_iter(live.workloads()), live, now);
     for workload in stopping.due {
         execute::delete(&author, workload).await?;
     }
-    if !stopping.is_done {
+    if !stopping.is_done || live.one_offs.iter().any(|pod| stopping::is_stopping(pod, now)) {
         return Ok(false);
     }
 

@@ -55,6 +55,15 @@ impl Plugin for StackAuthor {
             let text = format!("spec.rollback restores a whole revision, so remove spec.{field}");
             return Err(request.forbidden(text));
         }
+
+        let mut fields = new["spec"].as_object().into_iter().flatten().map(|(name, _)| name);
+        if new["spec"]["operation"].is_object()
+            && let Some(field) =
+                fields.find(|name| !["request", "operation"].contains(&name.as_str()))
+        {
+            return Err(request
+                .forbidden(format!("spec.operation deploys nothing, so remove spec.{field}")));
+        }
         old.map_or(Ok(()), |old| check_change(request, new, old))
     }
 }

@@ -24,12 +24,13 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
 
 /// Removes from a changed spec what was meant for the earlier request alone, and what a patch would keep.
 pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
+    drop_for_operation(new, old);
+
     // `ctl` writes new private data for each of its requests.
     let data = &old["spec"]["privateData"];
     if data.is_object() && new["spec"]["privateData"] == *data {
-        for field in
-            ["variablesOnly", "newVolumes"].into_iter().filter(|field| old["spec"][field] == true)
-        {
+        let single_use = ["variablesOnly", "newVolumes", "forceRecreate", "noStart"];
+        for field in single_use.into_iter().filter(|field| old["spec"][field] == true) {
             meta::remove(new, &["spec", field]);
         }
     }
@@ -44,6 +45,18 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
         if new["spec"]["prune"] == old["spec"]["prune"] {
             meta::remove(new, &["spec", "prune"]);
         }
+    }
+}
+
+/// A patch that adds an operation replaces the earlier request, and so does one that adds anything to it.
+fn drop_for_operation(new: &mut Value, old: &Value) {
+    let Some(spec) = new["spec"].as_object_mut() else { return };
+    let Some(operation) = spec.get("operation") else { return };
+
+    if *operation != old["spec"]["operation"] {
+        spec.retain(|field, value| field == "request" || *value != old["spec"][field]);
+    } else if spec.contains_key("project") || spec.contains_key("rollback") {
+        spec.remove("operation");
     }
 }
 

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::operation::{Operation, OperationProgress};
 use super::parts::Parts;
 use super::schedule::ScheduleStatus;
 use crate::object::Value;
@@ -68,11 +69,11 @@ pub(crate) fn object_names(stack: &str) -> [String; 2] {
     [plain, unique]
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What a user asks for: a project to deploy, or a revision to restore.
+/// What a user asks for: a project to deploy, a revision to restore, or an operation on services.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct StackSpec {
@@ -120,8 +121,28 @@ pub(crate) struct StackSpec {
     /// Whether it changes only variables. Images then stay, and so do the tasks whose settings are the same.
     #[serde(skip_serializing_if = "is_default")]
     pub variables_only: bool,
+    /// The services to deploy, with their dependencies. The others stay as they are. Without any, it is all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub services: Vec<String>,
+    /// Whether to leave the dependencies of `services` alone too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_deps: bool,
+    /// Whether `services` get only what a one-off command needs, and no workload.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prepares_only: bool,
+    /// Whether the services that are new or have changed stay stopped.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_start: bool,
+    /// Whether `services` get new pods even if they have not changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub force_recreate: bool,
+    /// Replaces the `deploy.replicas` of some services.
+    #[serde(skip_serializing_if = "is_default")]
+    pub scale: BTreeMap<String, u32>,
     #[serde(skip_serializing_if = "is_default")]
     pub rollback: Option<Rollback>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub operation: Option<Operation>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -188,6 +209,12 @@ pub(crate) struct StackStatus {
     /// The latest deployment or rollback.
     #[serde(skip_serializing_if = "is_default")]
     pub deployment: Option<Rollout>,
+    /// The latest stop, start or restart, unless a deployment has followed it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub operation: Option<OperationProgress>,
+    /// The labels of the services that have been told to stop, or are scaled to zero.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stopped: BTreeSet<String>,
     /// The revisions, oldest first.
     pub history: Vec<Revision>,
     /// The revision that a plain rollback would restore.
@@ -196,6 +223,9 @@ pub(crate) struct StackStatus {
     /// The labels of the services that the latest revision runs. One whose workload is gone is not ready.
     #[serde(skip_serializing_if = "is_default")]
     pub expected_services: BTreeSet<String>,
+    /// The labels of the services in the latest revision's project, even of those that it has not deployed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub known_services: BTreeSet<String>,
     /// The tasks that have finished, by the label of their service.
     #[serde(skip_serializing_if = "is_default")]
     pub tasks: BTreeMap<String, FinishedTask>,
@@ -244,6 +274,10 @@ impl StackStatus {
         self.deployment.as_ref().is_some_and(|rollout| rollout.outcome == Outcome::Deploying)
     }
 
+    pub(crate) fn is_operating(&self) -> bool {
+        self.operation.as_ref().is_some_and(OperationProgress::is_in_progress)
+    }
+
     /// Ends the deployment in progress, if there is one. The controller takes no further step for it.
     pub(crate) fn halt(&mut self, outcome: Outcome, message: &str) {
         self.conclude(outcome, message);
@@ -272,6 +306,7 @@ impl StackStatus {
     /// Adapts the status from a cluster snapshot to the restored Stack, which has this generation.
     pub(crate) fn restored(mut self, generation: i64) -> Self {
         self.halt(Outcome::Failed, "it was still in progress in the snapshot that was restored");
+        self.operation = None;
         self.observed_generation = generation;
         self.submitted.generation = generation;
         if let Some(rollout) = &mut self.deployment {
@@ -330,6 +365,9 @@ pub(crate) struct Revision {
     /// Those that have ended after so long that they may have been servers. Only Jobs are in both sets.
     #[serde(skip_serializing_if = "is_default")]
     pub long_tasks: BTreeSet<String>,
+    /// The names of the services that had not kept running when the next deployment began.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unsettled: BTreeSet<String>,
 }
 
 impl Revision {
@@ -406,9 +444,12 @@ pub(crate) enum Phase {
     Failed,
     /// The workload will not be applied, because something that it needs has failed.
     Skipped,
+    /// An operation has told its containers to stop.
+    Stopping,
+    Stopped,
 }
 
-/// One service's part in a deployment.
+/// One service's part in a deployment or an operation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ServiceProgress {
@@ -430,6 +471,12 @@ pub(crate) struct ServiceProgress {
     /// Whether its stopped pods are replaced, although their template is the same.
     #[serde(skip_serializing_if = "is_default")]
     pub runs_again: bool,
+    /// Whether its workload is applied with the mark of a stop.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stays_stopped: bool,
+    /// Whether its containers restart in place, because a dependency with `restart: true` gets new pods.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restarts: bool,
     /// The ports of the trial that it gets if another version has begun to serve since the preparation.
     #[serde(skip_serializing_if = "is_default")]
     pub late_trial: Option<String>,

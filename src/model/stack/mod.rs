@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`kind`] | the Stack's spec and status |
+//! | [`operation`] | a request to stop, start or restart services |
 //! | [`parts`] | private data of any size, in Secrets |
 //! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
@@ -17,6 +18,7 @@ pub(crate) mod images;
 pub(crate) mod kind;
 pub(crate) mod node_calls;
 pub(crate) mod one_off;
+pub(crate) mod operation;
 pub(crate) mod parts;
 pub(crate) mod pods;
 pub(crate) mod schedule;

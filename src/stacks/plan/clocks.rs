@@ -22,7 +22,7 @@ impl Clocks {
     }
 
     /// Notes that `thing` is seen, and returns whether it has been seen for `duration`.
-    pub(super) fn has_lasted(&mut self, thing: String, duration: Duration) -> bool {
+    pub(in crate::stacks) fn has_lasted(&mut self, thing: String, duration: Duration) -> bool {
         let since = self.previous.get(&thing).copied().unwrap_or(self.now);
         self.current.insert(thing, since);
 
@@ -33,7 +33,7 @@ impl Clocks {
         left.is_zero()
     }
 
-    pub(super) fn wake_within(&mut self, delay: Duration) {
+    pub(in crate::stacks) fn wake_within(&mut self, delay: Duration) {
         self.wake_in = Some(self.wake_in.map_or(delay, |earlier| earlier.min(delay)));
     }
 

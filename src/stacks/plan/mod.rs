@@ -23,19 +23,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 
 use self::clocks::Clocks;
 pub(super) use self::progress::SETTLE_TIME;
 use super::history::{self, add_line};
-use super::live::Live;
+use super::live::{Live, service_of};
 use super::objects::{
     NETWORK, PVC, ROUTES, WORKLOADS, display_name, is_among, kind, service_label,
 };
 use crate::compose::names::label_value;
-use crate::compose::record::Record;
+use crate::compose::record::{Record, Untouched};
 use crate::compose::submission::start_timeout;
+use crate::model::stack::claims;
 use crate::model::stack::kind::{Outcome, Phase, Rollout, StackStatus, Stage};
+use crate::object::stack::VOLUMES_FROM;
 use crate::object::{Value, meta, time};
+use crate::reconcile::Object;
 
 /// The time in which the nodes learn of a changed endpoint or route.
 const PROPAGATION: Duration = Duration::from_secs(1);
@@ -50,6 +54,8 @@ pub(super) enum Step {
     Deploy { service: String, manifest: Value },
     /// Deletes a live object. A workload stays until its pods are gone.
     Delete(Value),
+    /// Restarts a pod's container in place.
+    Restart(Box<Pod>),
     /// Looks for the ports that routes lack. At the last try, a port that is still unclear is a failure.
     FindPorts { is_last_try: bool },
 }
@@ -122,8 +128,20 @@ pub(super) fn obsolete<'a>(
     let services = BTreeSet::from_iter(names.map(|name| label_value(name)));
 
     let all = live.workloads().chain(live.of_kinds(&NETWORK));
-    let unwanted = all.filter(|object| !wanted.contains(&display_name(object)));
+    let unwanted = all.filter(|object| {
+        // Without its policy, the pod of a one-off command would be open to every other pod.
+        let is_needed = kind(object) == "NetworkPolicy"
+            && !services.contains(service_label(object))
+            && live.one_offs.iter().any(|pod| service_of(pod) == service_label(object));
+        !wanted.contains(&display_name(object)) && !is_untouched(record, object) && !is_needed
+    });
     unwanted.partition(|object| prune || services.contains(service_label(object)))
+}
+
+/// Whether a deployment of chosen services leaves an object as it is.
+fn is_untouched(record: &Record, object: &Value) -> bool {
+    let Untouched { services, objects } = &record.untouched;
+    services.contains(service_label(object)) || objects.contains(&display_name(object))
 }
 
 impl Planner<'_> {
@@ -136,6 +154,16 @@ impl Planner<'_> {
     fn delete(&mut self, object: &Value) {
         add_line(&mut self.rollout.notes, &format!("{} deleted", display_name(object)));
         self.steps.push(Step::Delete(object.clone()));
+    }
+
+    /// A PVC stays while any pod has it, also a pod of another service with `volumes_from`.
+    fn delete_claim(&mut self, claim: &Value) {
+        self.delete(claim);
+        let borrowers = self.facts.live.all_pods().filter(|pod| {
+            pod.annotation(VOLUMES_FROM).is_some()
+                && claims::of_pod(pod).any(|name| name == meta::name(claim))
+        });
+        self.steps.extend(borrowers.map(|pod| Step::Delete(pod.to_value())));
     }
 
     /// Whether the changes of the stage before this one have reached the nodes.
@@ -154,13 +182,14 @@ impl Planner<'_> {
         }
         for claim in &live.claims {
             if self.rollout.renewed_claims.contains(meta::uid(claim)) {
-                self.delete(claim);
+                self.delete_claim(claim);
             }
         }
         let transition = network::Transition::new(record, live, &self.rollout.services);
 
         // A rollback must not make an empty volume in place of one that has been deleted.
         let objects = record.objects.iter().filter(|object| !routes::is_route(object));
+        let objects = objects.filter(|object| !is_untouched(record, object));
         let objects = objects.filter(|object| !(is_rollback && PVC.matches(object)));
         self.steps.extend(objects.filter_map(|object| transition.form_of(object)).map(Step::Apply));
 
@@ -182,7 +211,9 @@ impl Planner<'_> {
             let going = left.iter().filter(|object| going.contains(meta::uid(object)));
             let going = BTreeSet::from_iter(going.map(|workload| service_label(workload)));
 
-            for object in left.iter().filter(|object| !going.contains(service_label(object))) {
+            // The policy alone is what a one-off command leaves of its service.
+            let left = left.iter().filter(|object| kind(object) != "NetworkPolicy");
+            for object in left.filter(|object| !going.contains(service_label(object))) {
                 let warning = format!(
                     "{} is no longer in the file; --prune removes it",
                     service_label(object)
@@ -203,6 +234,9 @@ impl Planner<'_> {
             add_line(&mut self.rollout.notes, &format!("{host} is no longer a site of the stack"));
         }
         self.rollout.waiting_hosts = routes::waiting_hosts(record, live);
+        for awaited in self.rollout.waiting_hosts.values_mut() {
+            awaited.retain(|name| record.is_applied(name));
+        }
         self.apply_routes();
         self.rollout.stage = Stage::Updating;
     }
@@ -210,7 +244,8 @@ impl Planner<'_> {
     fn apply_routes(&mut self) {
         let (wanted, unwanted) =
             routes::present_forms(self.facts.record, self.facts.live, &self.rollout.waiting_hosts);
-        self.steps.extend(wanted.into_iter().map(Step::Apply));
+        let wanted = wanted.into_iter().filter(|route| !is_untouched(self.facts.record, route));
+        self.steps.extend(wanted.map(Step::Apply));
         unwanted.into_iter().for_each(|route| self.delete(route));
     }
 
@@ -272,9 +307,9 @@ impl Planner<'_> {
     fn retire(&mut self) {
         let Facts { record, live, now, .. } = self.facts;
         let (removed, _) = obsolete(record, live, self.rollout.prune);
-        let narrowed = Vec::from_iter(
-            record.objects.iter().filter(|object| network::is_transitional(object, live)),
-        );
+        let narrowed = Vec::from_iter(record.objects.iter().filter(|object| {
+            network::is_transitional(object, live) && !is_untouched(record, object)
+        }));
 
         let wanted = BTreeSet::from_iter(record.objects.iter().map(display_name));
         let routes = live.of_kinds(&ROUTES).filter(|route| !wanted.contains(&display_name(route)));

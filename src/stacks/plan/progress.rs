@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::Pod;
 use super::{Facts, PROPAGATION, Planner, Step};
 use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
-use crate::model::stack::pods::{self, Counts, condition_of, has_condition};
+use crate::model::stack::operation::stop_mark;
+use crate::model::stack::pods::{self, Counts, Health, condition_of, has_condition};
 use crate::object::annotations::{Restart, TRIAL, trial_duration, trial_ports};
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::{Value, meta, time};
@@ -86,6 +87,10 @@ impl Planner<'_> {
             );
         };
 
+        if progress.stays_stopped && stop_mark(workload).is_some() {
+            return self.follow_stopped(workload, progress);
+        }
+
         // Nor does a version become a good one because somebody has taken its pods away.
         let is_off = Counts::of(workload).wanted == 0;
         if is_off && (!progress.pod.is_empty() || progress.phase == Phase::Failed) {
@@ -93,7 +98,18 @@ impl Planner<'_> {
         }
 
         let current = live.current_pods(workload);
-        let state = self.state(service, workload, &current);
+        let mut state = self.state(service, workload, &current);
+        // The workload's numbers still count the pods that have just been deleted or told to restart.
+        let is_pending = |pod: &&Pod| pods::is_resuming(pod) || pods::should_be_stopped(pod);
+        let is_replacing = progress.runs_again
+            && !is_off
+            && !live.pods_of(workload).is_empty()
+            && !current.iter().any(|pod| pods::is_running(pod));
+        let is_early = is_replacing || current.iter().any(is_pending);
+        if is_early && matches!(state.phase, Phase::Ready | Phase::Started) {
+            state = State::new(Phase::Starting, "starting");
+        }
+
         let keeps_running = self.keeps_running(workload, &current);
         progress.is_settled = match state.phase {
             Phase::Ready => keeps_running && !service.workload.runs_to_completion,
@@ -114,6 +130,19 @@ impl Planner<'_> {
         if progress.phase != Phase::Failed || progress.is_settled {
             progress.phase = state.phase;
             progress.message = state.text.chars().take(MESSAGE_LENGTH_MAX).collect();
+        }
+    }
+
+    /// The earlier pods go, or a later start would run both versions.
+    fn follow_stopped(&mut self, workload: &Value, progress: &mut ServiceProgress) {
+        let live = self.facts.live;
+        self.end_earlier_sets(workload);
+
+        progress.is_settled =
+            Counts::of(workload).is_observed && live.running_pods(workload).is_empty();
+        if progress.is_settled {
+            progress.phase = Phase::Stopped;
+            "not started".clone_into(&mut progress.message);
         }
     }
 
@@ -211,9 +240,31 @@ impl Planner<'_> {
             let limit = patience.saturating_add(Duration::from_secs(service.health_seconds));
             let phase = if self.has_run_for(pod, limit) { Phase::Failed } else { Phase::Started };
 
-            let output = self.facts.live.failed_checks.get(pod.uid())?;
-            let output = Some(output.clone()).filter(|output| !output.is_empty());
-            return Some(State::new(phase, "its health check fails").because(output));
+            self.facts.live.failed_checks.get(pod.uid())?;
+            return Some(
+                State::new(phase, "its health check fails").because(self.check_output(pod)),
+            );
+        }
+
+        match pods::health(pod).filter(|_health| pods::trial_needs_health(pod)) {
+            Some(Health::Unhealthy) => {
+                let phase = if patience == Duration::MAX { Phase::Started } else { Phase::Failed };
+                let text = "fails the HEALTHCHECK of its image, which the earlier version passes; if \
+                            the check no longer fits, set `healthcheck: {disable: true}`";
+                return Some(State::new(phase, text).because(self.check_output(pod)));
+            }
+            Some(Health::Starting) => {
+                return Some(State::new(
+                    Phase::Started,
+                    "waiting for the health check of its image",
+                ));
+            }
+            _ if pods::health(pod) == Some(Health::Unhealthy) => {
+                let phase =
+                    if self.has_run_for(pod, patience) { Phase::Failed } else { Phase::Started };
+                return Some(State::new(phase, "is unhealthy").because(self.check_output(pod)));
+            }
+            _ => {}
         }
 
         let ports =
@@ -230,6 +281,10 @@ impl Planner<'_> {
                 State::new(Phase::Started, format!("waiting until it listens on port {ports}"))
             }
         })
+    }
+
+    fn check_output(&self, pod: &Pod) -> Option<String> {
+        self.facts.live.failed_checks.get(pod.uid()).filter(|output| !output.is_empty()).cloned()
     }
 
     /// Whether every container that has not ended has run long enough not to be crashing.
@@ -289,6 +344,9 @@ fn readiness(counts: &Counts, current: &[&Pod]) -> Option<String> {
 
 /// Describes a pod that has failed for good, or that keeps crashing.
 fn crash(workload: &Value, pod: &Pod) -> Option<String> {
+    if let Some(failure) = pods::failed_hook(pod) {
+        return Some(failure);
+    }
     if let Some(code) = pods::exit_code_if_final(pod) {
         return (code != 0).then(|| format!("failed: exited with code {code}"));
     }

@@ -11,6 +11,7 @@ use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
 use crate::model::stack::pods;
 use crate::object::annotations::TRIAL;
+use crate::object::lifecycle::{STOPPED, stopped_value};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::nodes;
@@ -29,7 +30,7 @@ enum Hold {
 fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
     match (phase, dependency.condition.as_str()) {
         (Phase::Failed | Phase::Skipped, _) => Some(!dependency.required),
-        (Phase::Completed, _)
+        (Phase::Completed | Phase::Stopped, _)
         | (Phase::Ready, "service_healthy" | "service_started")
         | (Phase::Started, "service_started") => Some(true),
         _ => None,
@@ -48,7 +49,7 @@ impl Planner<'_> {
             let Some(mut progress) = waiting.cloned() else { continue };
 
             let hold = self
-                .unmet_dependency(service)
+                .unmet_dependency(service, &progress)
                 .or_else(|| self.lack_of_node(service, &progress))
                 .or_else(|| self.make_way(service, &progress, &by_uid));
             match hold {
@@ -65,8 +66,15 @@ impl Planner<'_> {
                     let manifest = self.manifest(service, &progress);
                     self.steps.push(Step::Deploy { service: name.clone(), manifest });
 
+                    if progress.restarts {
+                        let running = live.running_pods(&service.manifest).into_iter();
+                        self.steps.extend(running.map(|pod| Step::Restart(Box::new(pod.clone()))));
+                    }
+
                     progress.phase = Phase::Starting;
-                    "applied".clone_into(&mut progress.message);
+                    let text =
+                        if progress.restarts { "restarted with its dependency" } else { "applied" };
+                    text.clone_into(&mut progress.message);
                 }
             }
             self.rollout.services.insert(name.clone(), progress);
@@ -77,6 +85,11 @@ impl Planner<'_> {
     /// example if the trial of an overtaken deployment has passed meanwhile, or is about to.
     fn manifest(&self, service: &ServiceRecord, progress: &ServiceProgress) -> Value {
         let mut manifest = service.manifest.clone();
+        if progress.stays_stopped {
+            set_annotation(&mut manifest, STOPPED, Some(&stopped_value(None)));
+            return manifest;
+        }
+
         let mut serving = self.facts.live.running_pods(&manifest);
         serving.retain(|pod| pods::is_ready(pod) || pods::is_on_trial(pod));
 
@@ -89,14 +102,21 @@ impl Planner<'_> {
         manifest
     }
 
-    /// A rollback updates all services at the same time.
-    fn unmet_dependency(&self, service: &ServiceRecord) -> Option<Hold> {
-        if self.facts.is_rollback {
+    /// A rollback updates all services at the same time, and a service that stays stopped needs no other.
+    fn unmet_dependency(
+        &self,
+        service: &ServiceRecord,
+        progress: &ServiceProgress,
+    ) -> Option<Hold> {
+        if (self.facts.is_rollback && !progress.restarts) || progress.stays_stopped {
             return None;
         }
 
         let verdicts = service.depends_on.iter().filter_map(|(other, dependency)| {
-            Some((other, is_met(dependency, self.rollout.services.get(other)?.phase)))
+            let phase = self.rollout.services.get(other)?.phase;
+            // While the dependency's new version is on trial, a restart would find the old one again.
+            let is_early = progress.restarts && dependency.restart && phase == Phase::Started;
+            Some((other, is_met(dependency, phase).filter(|_verdict| !is_early)))
         });
         let unmet = verdicts.filter(|(_, verdict)| *verdict != Some(true));
         // A failed dependency comes first.

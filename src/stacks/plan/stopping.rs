@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::model::stack::operation::stop_hook_time;
 use crate::object::{Value, meta};
 use crate::stacks::live::Live;
 use crate::stacks::objects::{DEPENDS_ON, annotation, service_label};
@@ -20,8 +21,9 @@ pub(in crate::stacks) struct Stopping<'a> {
 }
 
 /// Whether a pod has been deleted, and is worth waiting for.
-pub(super) fn is_stopping(pod: &Pod, now: Timestamp) -> bool {
-    pod.metadata.deletion_timestamp.as_ref().is_some_and(|end| now < end.0 + NODE_PATIENCE)
+pub(in crate::stacks) fn is_stopping(pod: &Pod, now: Timestamp) -> bool {
+    let end = pod.metadata.deletion_timestamp.as_ref();
+    end.is_some_and(|end| now < end.0 + stop_hook_time(pod) + NODE_PATIENCE)
 }
 
 /// Returns the next step in stopping these live workloads.

@@ -30,7 +30,7 @@ use crate::stacks::objects::{
     DEPENDS_ON, display_name, kind, restart_mark, service_label, set_annotation, template,
     template_mut,
 };
-use crate::stacks::{pins, tasks};
+use crate::stacks::{pins, stop_marks, tasks};
 
 /// A service's workload as it will be applied, and what that means for its pods.
 pub(super) struct Adapted {
@@ -87,6 +87,7 @@ impl Preparation<'_> {
                     adapted.progress.is_changed = revision.template != *template(current);
                 }
             }
+            None if service.is_dormant => {}
             None => self.check_other_writers(service, outlook, &mut adapted).await?,
         }
 
@@ -264,7 +265,7 @@ impl Preparation<'_> {
         let needs_start = |pod: &&Pod| match pods::exit_code_if_final(pod) {
             Some(0) => adapted.progress.runs_again || (!self.is_rollback() && tasks::was_long(pod)),
             Some(_) => true,
-            None => pods::is_backing_off(pod),
+            None => stop_marks::is_stuck(pod),
         };
         let stopped: BTreeSet<String> = uids(pods.into_iter().filter(needs_start));
         adapted.progress.runs_again |= !stopped.is_empty();

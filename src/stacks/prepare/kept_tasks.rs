@@ -28,7 +28,7 @@ impl Preparation<'_> {
         latest: Option<&Record>,
     ) -> Acceptance {
         let mut found = Acceptance::default();
-        for (name, service) in &record.services {
+        for (name, service) in record.services.iter().filter(|(_, own)| !own.is_dormant) {
             // With `restart: "no"`, a Job may also be a server. Release 0.4.0 did not record which it was.
             let is_task = kind(&service.manifest) == "Job"
                 && (service.workload.runs_to_completion || record.spec.is_none());
@@ -107,6 +107,9 @@ impl Preparation<'_> {
     ) {
         let Some(revision) = self.stack.status.latest_accepted() else { return };
         for (name, service) in &mut record.services {
+            if record.untouched.services.contains(service_label(&service.manifest)) {
+                continue;
+            }
             let same = latest
                 .services
                 .get(name)

@@ -5,6 +5,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`source`] | converts the project, or reads the revision to restore |
+//! | [`selection`] | limits a deployment to the services that it names |
+//! | [`runs`] | which services stay stopped, get new pods, or restart with a dependency |
 //! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
 //! | [`volumes`] | refuses a new volume that would leave the data of a renamed one behind |
 //! | [`directories`] | the same for a bound directory that is missing, and the PVCs that are to start empty |
@@ -25,6 +27,8 @@ mod kept_tasks;
 mod ports;
 mod restore;
 mod room;
+mod runs;
+mod selection;
 pub(super) mod source;
 mod taken_ports;
 pub(super) mod updates;
@@ -80,8 +84,12 @@ pub(super) async fn run(
         Some(_) => preparation.restore(latest.as_ref()).await?,
         None => preparation.render(latest.as_ref()).await?,
     };
-    let names = record.services.keys().filter(|name| !found.services.contains_key(*name));
-    let names = Vec::from_iter(names.cloned());
+    let mut names = Vec::from_iter(record.services.keys().cloned());
+    names.retain(|name| {
+        let is_prepared = stack.spec.rollback.is_none() || record.is_applied(name);
+        let is_untouched = record.untouched.services.contains(&label_value(name));
+        is_prepared && !is_untouched && !found.services.contains_key(name)
+    });
     let mut remarks =
         Remarks { left_alone: found.services.keys().cloned().collect(), ..Remarks::default() };
     preparation.validate(&record, &names, &mut found.warnings).await?;
@@ -95,7 +103,14 @@ pub(super) async fn run(
         pods.insert(name.clone(), admitted);
     }
     preparation.check_ports(&record, &pods, rollout.prune).await?;
-    preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
+    if stack.spec.rollback.is_none() && !stack.spec.variables_only {
+        // So far, the record has only the images of the services that the deployment leaves alone.
+        let kept = std::mem::take(&mut record.images);
+        preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
+        selection::keep_images(&mut record, &kept);
+    } else {
+        preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;
+    }
 
     found.renewed_claims = preparation.check_directories(&record, &pods).await?;
     if let Some(restore) = stack.spec.restore() {
@@ -105,28 +120,15 @@ pub(super) async fn run(
 
     // The pulls may have taken long.
     preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
-    let outlook = preparation.outlook(&record, rollout.prune);
-
-    let mut refusals = Refusals::default();
-    for (name, admitted) in &pods {
-        let adapted = preparation.adapt(&record, &record.services[name], &outlook).await;
-        let Some(mut adapted) = refusals.note(adapted)? else { continue };
-
-        refusals.note(preparation.check_room(&record, name, admitted, &mut adapted).await)?;
-        preparation.renew_claims(&mut adapted, &mut found.renewed_claims);
-        remarks.changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
-        found.warnings.extend(admitted.warning(name));
-        found.services.insert(name.clone(), adapted.progress);
-        record
-            .services
-            .entry(name.clone())
-            .and_modify(|service| service.manifest = adapted.manifest);
-    }
-    refusals.finish()?;
+    remarks.changed_files = preparation.adapt_all(&mut record, &pods, rollout, &mut found).await?;
+    preparation.restart_dependents(&record, &mut found.services);
 
     let images = BTreeSet::from_iter(record.services.values().map(|service| &service.image));
     record.images.retain(|name, _| images.contains(name));
-    found.expected = names.iter().map(|name| label_value(name)).collect();
+    names.retain(|name| record.is_applied(name));
+    found.expected.extend(names.iter().map(|name| label_value(name)));
+    found.known.extend(record.services.keys().map(|name| label_value(name)));
+    found.known.extend(record.untouched.services.iter().cloned());
     describe_changes(stack, latest.as_ref(), &record, remarks, &mut found);
     describe_data(stack, &record, &mut found);
     Ok(Prepared { record, found })
@@ -178,6 +180,36 @@ impl<'a> Preparation<'a> {
             claims: scope.select(&[PVC], "").await?,
             report,
         })
+    }
+
+    /// Adapts the workloads of `pods` to what runs now, and returns the tasks whose files have changed.
+    async fn adapt_all(
+        &self,
+        record: &mut Record,
+        pods: &BTreeMap<String, Admitted>,
+        rollout: &Rollout,
+        found: &mut Acceptance,
+    ) -> Result<BTreeSet<String>> {
+        let outlook = self.outlook(record, rollout.prune);
+        let mut changed_files = BTreeSet::new();
+        let mut refusals = Refusals::default();
+
+        for (name, admitted) in pods {
+            let adapted = self.adapt(record, &record.services[name], &outlook).await;
+            let Some(mut adapted) = refusals.note(adapted)? else { continue };
+
+            self.force_new_pods(name, &mut adapted);
+            refusals.note(self.check_room(record, name, admitted, &mut adapted).await)?;
+            if record.is_applied(name) {
+                self.renew_claims(&mut adapted, &mut found.renewed_claims);
+                self.keep_stopped(&mut adapted);
+                changed_files.extend(adapted.has_changed_files.then(|| name.clone()));
+                found.warnings.extend(admitted.warning(name));
+                found.services.insert(name.clone(), adapted.progress);
+            }
+            record.services.entry(name.clone()).and_modify(|own| own.manifest = adapted.manifest);
+        }
+        refusals.finish().map(|()| changed_files)
     }
 
     fn scope(&self) -> &Scope {

@@ -55,7 +55,9 @@ impl Preparation<'_> {
         let mut taken = self.taken_ports(record, prune, has_pool).await?;
 
         let mut refusals = Refusals::default();
-        for (service, Admitted { pod, .. }) in admitted {
+        for (service, Admitted { pod, .. }) in
+            admitted.iter().filter(|(name, _)| record.is_applied(name))
+        {
             let workload = &record.services[service].workload.object;
             let running = self.live.running_pods(workload);
             // Such a pod listens on the host itself, and may be the program that has the port.

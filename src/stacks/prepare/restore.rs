@@ -96,7 +96,7 @@ impl Preparation<'_> {
     }
 
     pub(super) async fn restore_images(&self, record: &Record) -> Result<()> {
-        let pushed = record.images.values().map(|image| image.pin.pushed.clone());
+        let pushed = record.pins().map(|pin| pin.pushed.clone());
         let images = Vec::from_iter(BTreeSet::from_iter(pushed.filter(|id| !id.is_empty())));
         if images.is_empty() {
             return Ok(());

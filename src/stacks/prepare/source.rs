@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use super::{Preparation, Prepared};
+use k8s_openapi::api::core::v1::Namespace;
+
+use super::{Preparation, Prepared, selection};
 use crate::compose::convert::Cluster;
+use crate::compose::names::label_value;
 use crate::compose::project::apply_docker_defaults;
-use crate::compose::record::Record;
+use crate::compose::record::{Record, Untouched};
 use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
 use crate::compose::submission::Draft;
 use crate::model::default_addresses::DefaultAddresses;
 use crate::model::stack::kind::Revision;
 use crate::model::stack::kind::{Rollout, Stack, StackSpec};
-use crate::object::{Status, Value};
+use crate::object::pod_security::policy::{Level, parse_namespace_labels};
+use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::Acceptance;
@@ -37,20 +41,35 @@ impl Preparation<'_> {
         let mut draft = self.draft(&self.stack.spec, secrets).await?;
         self.find_ports(&mut draft).await;
 
-        let mut warnings = draft.project.warnings.clone();
+        let spec = &self.stack.spec;
+        let mut chosen = BTreeSet::new();
+        if !spec.variables_only {
+            chosen = draft.chosen_services()?;
+            latest
+                .iter()
+                .flat_map(|latest| &latest.spec)
+                .for_each(|own| draft.inherit(own, &chosen));
+        }
+
+        let mut found =
+            Acceptance { warnings: draft.project.warnings.clone(), ..Acceptance::default() };
+        let services = std::mem::take(&mut draft.declared_services);
         let declared = std::mem::take(&mut draft.declared_volumes);
         let names = draft.project.volumes.values().filter_map(|volume| volume.name.clone());
         let names = BTreeSet::from_iter(names);
         let (mut record, more) = self.render_for_namespace(draft).await?;
-        warnings.extend(more);
+        found.warnings.extend(more);
+        if !spec.services.is_empty() {
+            record = self.limit(record, chosen, &services, latest, &mut found).await?;
+        }
         record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         self.check_renamed_volumes(&record, &declared)?;
         self.check_shared_names(&record, &names).await?;
 
-        let notes =
-            if self.nodes.len() > 1 { describe_bound_services(&record) } else { Vec::new() };
-        let mut found = Acceptance { notes, warnings, ..Acceptance::default() };
-        if let Some(latest) = latest.filter(|_record| self.stack.spec.variables_only) {
+        if self.nodes.len() > 1 {
+            found.notes = describe_bound_services(&record);
+        }
+        if let Some(latest) = latest.filter(|_record| spec.variables_only) {
             record.images.clone_from(&latest.images);
             self.keep_unchanged_tasks(&mut record, latest, &mut found);
         }
@@ -94,9 +113,10 @@ impl Preparation<'_> {
         let draft = spawn_blocking(move || Draft::new([&name, &namespace], &spec, data, &services));
         let mut draft = draft.await.map_err(Status::internal)??;
 
-        let pods = self.live.all_pods().map(Object::to_value);
         draft.inputs.secrets = secrets;
         draft.inputs.salt = ids::uid();
+        draft.inputs.is_guarded = self.is_guarded().await?;
+        let pods = self.live.all_pods().map(Object::to_value);
         draft.inputs.cluster = Cluster {
             nodes: self.nodes.iter().map(Object::to_value).collect(),
             claims: self.claims.clone(),
@@ -107,6 +127,14 @@ impl Preparation<'_> {
         let of_docker = DefaultAddresses::of_nodes(&draft.inputs.cluster.nodes);
         apply_docker_defaults(&mut draft.project, of_docker);
         Ok(draft)
+    }
+
+    /// Whether Pod Security limits the pods of the stack's namespace.
+    async fn is_guarded(&self) -> Result<bool> {
+        let namespace = self.scope().get::<Namespace>("", &self.scope().namespace).await?;
+        let namespace = namespace.unwrap_or_default().to_value();
+        let (policy, _) = parse_namespace_labels(meta::labels(&namespace));
+        Ok(policy.enforce.level > Level::Privileged)
     }
 
     /// Gives each route that has no port the port on which its service listens now. Among several ports, none
@@ -132,6 +160,7 @@ impl Preparation<'_> {
         };
         let parts = revision.record.clone().unwrap_or_default();
         let mut record: Record = self.author.read(&parts).await?;
+        record.untouched = Untouched::default();
         record.add_missing_policies();
         record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         if let Some(restore) = restore {
@@ -167,7 +196,7 @@ async fn render(draft: Draft) -> Result<(Record, Vec<String>)> {
 
 /// Returns the open ports of a service that its next run will have too. A service that does not run has none.
 async fn lasting_ports(scope: &Scope, live: &Live, service: &str) -> Option<BTreeSet<u16>> {
-    let label = crate::compose::names::label_value(service);
+    let label = label_value(service);
     let pod = live.all_pods().find(|pod| service_of(pod) == label).map(Object::to_value);
     let running = pod.as_ref().and_then(|pod| live.running_pods(pod).first().copied());
     let Some(pod) = running else { return Some(BTreeSet::new()) };
@@ -189,7 +218,9 @@ pub(in crate::stacks) async fn with_found_ports(
     let secrets = secrets_of(record).collect();
     let mut draft = preparation.draft(&record.spec.clone().unwrap_or_default(), secrets).await?;
 
-    if let Some(UnclearPort { service, open }) = preparation.find_ports(&mut draft).await.first() {
+    let mut unclear = preparation.find_ports(&mut draft).await;
+    unclear.retain(|port| record.is_applied(&port.service));
+    if let Some(UnclearPort { service, open }) = unclear.first() {
         let private = draft.inputs.routes.private_ports.get(service).cloned().unwrap_or_default();
         let cause = match open {
             Some(open) if ports::for_http(&(open - &private)).is_empty() && !is_last_try => {
@@ -214,7 +245,11 @@ pub(in crate::stacks) async fn with_found_ports(
         draft.inputs.routes.found_ports.iter().filter(|(name, _)| record.unrouted.contains(*name));
     rollout.notes.extend(found.map(|(name, port)| format!("{name}: listens on port {port}")));
 
-    let (Record { objects, sites, unrouted, .. }, _) = render(draft).await?;
+    let (mut rendered, _) = render(draft).await?;
+    if record.spec.as_ref().is_some_and(|spec| !spec.services.is_empty()) {
+        rendered = selection::combine_again(rendered, record)?;
+    }
+    let Record { objects, sites, unrouted, .. } = rendered;
     let mut record = Record { objects, sites, unrouted, ..record.clone() };
     record.keep_filters_of_user(&scope.select(&[POLICY], "").await?);
     Ok(Some(record))
@@ -234,7 +269,10 @@ fn describe_bound_services(record: &Record) -> Vec<String> {
                     crate::model::stack::SHARE_IMAGES
                 )
             }
-            (_, node) => format!("{name} runs only on {}, which has its data.", node.as_ref()?),
+            (_, node) => format!(
+                "{name} runs only on {}, which has its data or the address of its ports.",
+                node.as_ref()?
+            ),
         })
     };
     record.services.iter().filter_map(describe).collect()

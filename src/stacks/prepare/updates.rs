@@ -17,8 +17,10 @@ use crate::model::predicates::host_ports;
 use crate::model::request_path::Socket;
 use crate::model::stack::claims;
 use crate::model::stack::data::write_same_files;
-use crate::model::stack::pods::Counts;
-use crate::object::annotations::{PLACEHOLDER_PORT, STARTS_FIRST, TRIAL, TRIAL_PORTS_MAX};
+use crate::model::stack::pods::{self, Counts, Health};
+use crate::object::annotations::{
+    PLACEHOLDER_PORT, STARTS_FIRST, TRIAL, TRIAL_HEALTHY, TRIAL_PORTS_MAX,
+};
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
 use crate::stacks::nodes;
@@ -45,6 +47,13 @@ pub(super) struct Outlook<'a> {
 impl Preparation<'_> {
     pub(super) fn outlook(&self, record: &Record, prune: bool) -> Outlook<'_> {
         let (removed, mut left) = obsolete(record, &self.live, prune);
+        // An untouched workload that the files no longer have may be the former name of a new service.
+        left.extend(self.live.workloads().filter(|workload| {
+            let label = service_label(workload);
+            let project = record.spec.as_ref().and_then(|spec| spec.project.as_ref());
+            record.untouched.services.contains(label)
+                && project.is_some_and(|project| project["services"][label].is_null())
+        }));
         left.retain(|object| {
             is_among(object, &WORKLOADS)
                 && Counts::of(object).wanted > 0
@@ -160,8 +169,7 @@ impl Preparation<'_> {
             Some(given) => given.iter().copied().collect(),
             None => required_ports(&self.port_facts(&name, outlook, &sockets.unwrap_or_default())),
         };
-        let ports =
-            Vec::from_iter(ports.iter().take(TRIAL_PORTS_MAX).map(u16::to_string)).join(",");
+        let ports = self.trial(manifest, &ports);
 
         if !keeps_trial {
             let has_predecessor = match self.live.serves(manifest) {
@@ -177,6 +185,16 @@ impl Preparation<'_> {
         if progress.is_changed && lacks_trial && current.is_some() && !recreates(manifest) {
             progress.late_trial = Some(ports);
         }
+    }
+
+    /// Returns what a new version must do in its trial. It must be healthy if the old one is.
+    fn trial(&self, manifest: &Value, ports: &BTreeSet<u16>) -> String {
+        let mut entries = Vec::from_iter(ports.iter().take(TRIAL_PORTS_MAX).map(u16::to_string));
+        let mut running = self.live.running_pods(manifest).into_iter();
+        if running.any(|pod| pods::health(pod) == Some(Health::Healthy)) {
+            entries.push(TRIAL_HEALTHY.to_owned());
+        }
+        entries.join(",")
     }
 
     fn port_facts(&self, name: &str, outlook: &Outlook<'_>, sockets: &[Socket]) -> PortFacts {

@@ -4,6 +4,7 @@
 //! After every pass it checks that no deployment is recorded as a success unless its version runs, and that a
 //! site that answers keeps answering. `SIM_SEEDS=500` runs more seeds, and `SIM_SEED=n` replays one.
 
+mod daily;
 mod world;
 
 use std::collections::BTreeMap;
@@ -206,31 +207,36 @@ impl Simulation {
 
     async fn run_for(&mut self, seconds: u32, restart_rate: f64) {
         for _ in 0..seconds {
-            self.world.tick().await;
-            self.check_site();
-
-            if self.random.random_bool(restart_rate) {
-                self.memory = Memory::default();
-            }
-            if let Some(stack) = self.stack() {
-                let scope = Scope::new(self.context.clone(), &stack);
-                let mut pass = Pass {
-                    scope,
-                    stack: &stack,
-                    memory: &mut self.memory,
-                    preparations: &self.preparations,
-                };
-                let failure = pass.run().await.err();
-                self.check(
-                    failure.as_ref().is_none_or(|failure| failure.code == 503),
-                    &format!("{failure:?}"),
-                );
-            }
-
+            self.step(restart_rate).await;
             self.check_history().await;
-            self.check_site();
-            tokio::time::sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    /// Lets one second pass, in which the controller has one pass.
+    async fn step(&mut self, restart_rate: f64) {
+        self.world.tick().await;
+        self.check_site();
+
+        if self.random.random_bool(restart_rate) {
+            self.memory = Memory::default();
+        }
+        if let Some(stack) = self.stack() {
+            let scope = Scope::new(self.context.clone(), &stack);
+            let mut pass = Pass {
+                scope,
+                stack: &stack,
+                memory: &mut self.memory,
+                preparations: &self.preparations,
+            };
+            let failure = pass.run().await.err();
+            self.check(
+                failure.as_ref().is_none_or(|failure| failure.code == 503),
+                &format!("{failure:?}"),
+            );
+        }
+
+        self.check_site();
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
     fn check_site(&mut self) {

@@ -17,7 +17,11 @@ use crate::interfaces::node::{NodeBody, full_body};
 use crate::model::shared_images::{PushedImages, SharedImage};
 use crate::model::stack::images::Pin;
 use crate::model::stack::node_calls::{Answer, ImageAction, NODE_SERVICE, Question};
+use crate::model::stack::operation::stop_mark;
 use crate::object::annotations::{FORMER_PORTS, TRIAL, former_ports, trial_ports};
+use crate::object::lifecycle::{
+    Interruption, RESTART_REQUEST, RESTARTED_CONDITION, STOPPED, STOPPED_CONDITION, STOPPED_REASON,
+};
 use crate::object::status::Result;
 use crate::object::well_known::annotation::REVISION;
 use crate::object::well_known::label::POD_TEMPLATE_HASH;
@@ -49,6 +53,10 @@ pub(super) fn is_ready(pod: &Value) -> bool {
     pod["status"]["conditions"][0]["status"] == "True"
 }
 
+fn is_stopped(pod: &Value) -> bool {
+    !annotation(pod, STOPPED).is_empty()
+}
+
 fn is_owned_by(object: &Value, owner: &Value) -> bool {
     meta::owners(object).iter().any(|reference| reference["uid"] == meta::uid(owner))
 }
@@ -67,6 +75,8 @@ pub(super) struct World {
     pub clock: SharedClock,
     /// For how many seconds each pod's container has been started, by the pod's UID.
     ages: BTreeMap<String, u64>,
+    /// The containers that have started and that have been stopped on request, as in `start web v1`.
+    pub events: Vec<String>,
 }
 
 impl World {
@@ -75,7 +85,7 @@ impl World {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         server.put(&crate::object::Gvr::new("", "v1", "nodes"), node);
-        Self { server, clock, ages: BTreeMap::new() }
+        Self { server, clock, ages: BTreeMap::new(), events: Vec::new() }
     }
 
     pub(super) fn all(&self, kind: Kind) -> Vec<Value> {
@@ -98,8 +108,9 @@ impl World {
 
     /// Lets one second pass.
     pub(super) async fn tick(&mut self) {
+        let sets = self.all(REPLICA_SET);
         for pod in self.all(POD) {
-            match meta::is_deleting(&pod) {
+            match meta::is_deleting(&pod) || !sets.iter().any(|set| is_owned_by(&pod, set)) {
                 true => self.delete(POD, &pod).await,
                 false => self.run_container(pod),
             }
@@ -114,8 +125,22 @@ impl World {
     }
 
     fn run_container(&mut self, mut pod: Value) {
+        if is_stopped(&pod) {
+            return self.stop_container(pod);
+        }
+
+        // A request for a restart is answered at once.
+        let request = pod["metadata"]["annotations"][RESTART_REQUEST].as_str().map(str::to_owned);
+        let answer = json!(Interruption { request, ..Interruption::default() }).to_string();
+        if pod["status"]["conditions"][1]["message"] != answer {
+            self.ages.remove(meta::uid(&pod));
+        }
+
         let age = self.ages.entry(meta::uid(&pod).to_owned()).or_default();
         *age += 1;
+        if *age == 1 {
+            self.events.push(format!("start {} {}", service_label(&pod), program(&pod).version));
+        }
         let Program { crashes, port, .. } = program(&pod);
         let restarts = if crashes { *age / (2 * CRASH_SECONDS) } else { 0 };
         let runs = !crashes || *age % (2 * CRASH_SECONDS) < CRASH_SECONDS;
@@ -135,9 +160,23 @@ impl World {
         };
         let last = if crashes { json!({"terminated": {"exitCode": 1}}) } else { json!({}) };
         pod["status"] = json!({"phase": "Running",
-            "conditions": [{"type": "Ready", "status": if is_ready { "True" } else { "False" }}],
+            "conditions": [{"type": "Ready", "status": if is_ready { "True" } else { "False" }},
+                {"type": RESTARTED_CONDITION, "status": "True", "message": answer}],
             "containerStatuses": [{"name": "main", "state": state, "lastState": last, "started": runs,
                 "ready": is_ready, "restartCount": restarts}]});
+        self.server.put(&POD.gvr(), pod);
+    }
+
+    fn stop_container(&mut self, mut pod: Value) {
+        if self.ages.remove(meta::uid(&pod)).is_some() {
+            self.events.push(format!("stop {}", service_label(&pod)));
+        }
+
+        let interruption = json!(Interruption::default()).to_string();
+        pod["status"] = json!({"phase": "Running",
+            "conditions": [{"type": "Ready", "status": "False"},
+                {"type": STOPPED_CONDITION, "status": "True", "message": interruption}],
+            "containerStatuses": [{"name": "main", "state": {"waiting": {"reason": STOPPED_REASON}}}]});
         self.server.put(&POD.gvr(), pod);
     }
 
@@ -191,13 +230,14 @@ impl World {
                     template(&set)["spec"].clone(),
                 );
                 pod["spec"]["nodeName"] = NODE.into();
+                if let Some(mark) = stop_mark(&deployment) {
+                    pod["metadata"]["annotations"][STOPPED] = mark.into();
+                }
                 self.server.put(&POD.gvr(), pod);
             }
-            for pod in self
-                .owned(POD, &set)
-                .iter()
-                .filter(|pod| !is_current && (is_taking_over || !is_ready(pod)))
-            {
+            for pod in self.owned(POD, &set).iter().filter(|pod| {
+                !is_current && (is_taking_over || !(is_ready(pod) || is_stopped(pod)))
+            }) {
                 self.delete(POD, pod).await;
             }
 

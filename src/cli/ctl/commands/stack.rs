@@ -7,8 +7,10 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::cli::ctl::stack::control::{Restart, Start, Stop};
 use crate::cli::ctl::stack::deploy::{Deploy, RollBack};
 use crate::cli::ctl::stack::export::Export;
+use crate::cli::ctl::stack::listing::Ps;
 use crate::cli::ctl::stack::logs::LogOptions;
 use crate::cli::ctl::stack::name::{self, Operands};
 use crate::cli::ctl::stack::objects::{self, parse_name};
@@ -73,7 +75,13 @@ struct Config {
 #[derive(Debug, Subcommand)]
 enum OnStack {
     /// List the pods of a stack
-    Ps(Named<NoFlags>),
+    Ps(ForServices<Ps>),
+    /// Stop a stack's services, and keep their containers
+    Stop(ForServices<Stop>),
+    /// Start the stopped services of a stack, and their dependencies
+    Start(ForServices<Start>),
+    /// Restart the containers of a stack's services in place
+    Restart(ForServices<Restart>),
     /// Print the logs of a stack's services
     Logs(ForServices<LogOptions>),
     /// List or change the variables of a stack; a change is deployed
@@ -162,7 +170,11 @@ async fn print_config(command: Named<Config>, global: &GlobalFlags) -> Result<()
 impl OnStack {
     fn words(&mut self) -> Result<Words> {
         Ok(match self {
-            Self::Ps(command) | Self::History(command) => command.words(),
+            Self::History(command) => command.words(),
+            Self::Ps(command) => command.words(Operands::ServicesToRead),
+            Self::Stop(command) => command.words(Operands::Services),
+            Self::Start(command) => command.words(Operands::Services),
+            Self::Restart(command) => command.words(Operands::Services),
             Self::Logs(command) => command.words(Operands::ServicesToRead),
             Self::Env(command) => {
                 if command.flags.variable.is_none() {
@@ -196,7 +208,10 @@ impl OnStack {
         let services = &chosen.operands;
 
         match self {
-            Self::Ps(_) => listing::print_pods(stack).await,
+            Self::Ps(command) => command.flags.run(stack, services).await,
+            Self::Stop(command) => command.flags.run(stack, services).await,
+            Self::Start(command) => command.flags.run(stack, services).await,
+            Self::Restart(command) => command.flags.run(stack, services).await,
             Self::Logs(command) => command.flags.print(stack, services).await,
             Self::Env(command) => command.flags.run(stack).await,
             Self::History(_) => listing::print_history(stack).await,

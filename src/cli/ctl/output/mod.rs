@@ -9,6 +9,7 @@ pub(super) mod go_template;
 pub(super) mod kyaml;
 
 use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -22,9 +23,19 @@ use crate::object::{Value, meta};
 const PADDING: usize = 3;
 const COLUMN_WIDTH_MIN: usize = 6;
 
+static IS_OUTPUT_RESERVED: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`print`] write to standard error from now on, because standard output is for a program's data.
+pub(crate) fn reserve_standard_output() {
+    IS_OUTPUT_RESERVED.store(true, Ordering::Relaxed);
+}
+
 /// Writes text for people to standard output, without control characters, and flushes it. It does not panic
 /// on a broken pipe.
 pub fn print(text: &str) -> anyhow::Result<()> {
+    if IS_OUTPUT_RESERVED.load(Ordering::Relaxed) {
+        return Ok(std::io::stderr().write_all(escape(text).as_bytes())?);
+    }
     bytes(escape(text).as_bytes())
 }
 

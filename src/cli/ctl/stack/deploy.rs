@@ -12,18 +12,20 @@ use super::follow::{self, Waiting, Warnings};
 use super::import::project::Leftovers;
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of};
 use super::project::{ProjectFlags, Submission, report_refused_routes};
-use super::{build, definitions, local_node, sites, variables};
+use super::{build, control, definitions, local_node, sites, variables};
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::compose::names::image_name;
 use crate::compose::project::model::Project;
+use crate::compose::project::{Options, load as load_project};
 use crate::compose::record::Record;
 use crate::compose::submission::Draft;
 use crate::model::stack::SHARE_IMAGES;
 use crate::model::stack::kind::{Rollback, Stack as StackObject, StackSpec};
 use crate::model::stack::parts::PartsError;
 use crate::object::{Value, meta};
+use crate::reconcile::Object;
 
 /// How long a deployment waits for the sizes of its data.
 const MEASURING_PATIENCE: Duration = Duration::from_secs(2);
@@ -35,9 +37,35 @@ pub(crate) struct Deploy {
     /// The services to deploy, or none for all.
     #[arg(skip)]
     pub services: Vec<String>,
-    /// Remove the services that are no longer in the files
+    #[command(flatten)]
+    options: DeployOptions,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+#[derive(Args, Debug, Default)]
+struct DeployOptions {
+    /// Do not deploy the dependencies of the named services
+    #[arg(long)]
+    no_deps: bool,
+    /// Create or update the services, but do not start them
+    #[arg(long)]
+    no_start: bool,
+    /// Give the services new containers, even if nothing has changed
+    #[arg(long)]
+    force_recreate: bool,
+    /// Run this many containers of a service, whatever the files say (repeatable)
+    #[arg(long, value_name = "SERVICE=NUMBER")]
+    scale: Vec<Scale>,
+    /// Whether the named services get only what a one-off command needs.
+    #[arg(skip)]
+    prepares_only: bool,
+    /// Remove the services that are no longer in the files, or whose profile is not enabled
     #[arg(long)]
     prune: bool,
+    /// Remove the services that are no longer in the files
+    #[arg(long, conflicts_with = "prune")]
+    remove_orphans: bool,
     /// Let new volumes start empty, although Docker or the stack has data that seems to be theirs
     #[arg(long)]
     new_volumes: bool,
@@ -57,8 +85,53 @@ pub(crate) struct Deploy {
     /// Build nothing: the nodes have the images, or can pull them
     #[arg(long)]
     no_build: bool,
-    #[command(flatten)]
-    waiting: Waiting,
+    /// Build the images, which is the default
+    #[arg(long = "build", conflicts_with = "no_build")]
+    _build: bool,
+}
+
+/// A value of `--scale`.
+#[derive(Clone, Debug)]
+struct Scale {
+    service: String,
+    replicas: u32,
+}
+
+impl std::str::FromStr for Scale {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parts = text.split_once('=');
+        let parsed = parts.and_then(|(name, number)| Some((name, number.parse().ok()?)));
+        let (service, replicas) = parsed.context("give a service and a number, as in web=3")?;
+        Ok(Self { service: service.to_owned(), replicas })
+    }
+}
+
+/// Deploys what a one-off command of a service needs, but not the service itself, and returns its workload.
+/// From here on, text for people goes to standard error.
+pub(super) async fn prepare_for_run(
+    global: &GlobalFlags,
+    project: ProjectFlags,
+    service: &str,
+    no_deps: bool,
+) -> Result<Value> {
+    output::reserve_standard_output();
+    let options = DeployOptions { no_deps, prepares_only: true, ..DeployOptions::default() };
+    let deploy = Deploy {
+        project,
+        services: vec![service.to_owned()],
+        options,
+        waiting: Waiting::default(),
+    };
+    let deployed = deploy.deploy(global).await?;
+
+    let parts = deployed.status.latest_accepted().and_then(|latest| latest.record.as_ref());
+    let parts = parts.context("the stack has no revision")?;
+    let session = Session::open(global)?;
+    let mut record: Record = parts.read(&session.http, deployed.namespace()).await?;
+    let prepared = record.services.remove(service);
+    Ok(prepared.with_context(|| format!("the stack has no service {service:?}"))?.manifest)
 }
 
 /// The images that one deployment has built.
@@ -73,7 +146,10 @@ struct Builds {
 
 impl Deploy {
     pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<()> {
-        ensure!(self.services.is_empty(), "cannot deploy only some services; leave them out");
+        self.deploy(global).await.map(drop)
+    }
+
+    async fn deploy(&self, global: &GlobalFlags) -> Result<StackObject> {
         let name = &self.project.name;
         let namespace = &namespace_of(global, name);
         let session = &Session::open(global)?;
@@ -85,6 +161,7 @@ impl Deploy {
         let (project, mut submission) = self.load(stack, basis.as_ref(), disk, warnings).await?;
         // Convert before building, so that an unsupported key is reported at once.
         let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
+        let chosen = draft.chosen_services()?;
         let (record, _) = draft.render()?;
         let leftovers = self.find_leftovers(stack, basis.as_ref(), &project, &record).await?;
 
@@ -95,14 +172,17 @@ impl Deploy {
         let stack = &Stack { session: newer.as_ref().unwrap_or(session), name, namespace };
 
         stack.create_namespace().await?;
-        let builds = self.build(stack, &project, &submission.spec).await?;
+        let builds = self.build(stack, &project, &chosen, &submission.spec).await?;
         if let Some(leftovers) = &leftovers {
             leftovers.import(stack, submission.spec.local_node.clone()).await?;
         }
 
         let submitted = loop {
             // Another deployment may have changed the stored variables during the build.
-            let latest = stack.find_or_create().await?;
+            let mut latest = stack.find_or_create().await?;
+            if self.options.prepares_only {
+                latest = control::wait_until_idle(stack, latest).await?;
+            }
             if variables::stored_in(Some(&latest)) != variables::stored_in(basis.as_ref()) {
                 (_, submission) = self.load(stack, Some(&latest), disk, warnings).await?;
             }
@@ -121,15 +201,17 @@ impl Deploy {
         super::name::remember_folder(stack, &submitted, &self.project).await;
         let deployed = follow::run(stack, &submitted, &self.waiting, warnings).await;
         builds.remove_earlier(stack, &submitted).await;
-        if deployed.is_ok() && !self.waiting.detach {
-            sites::print(stack, &record.sites).await?;
-        }
-        if let Some(deployed) = deployed.as_ref().ok().filter(|_stack| !self.waiting.detach) {
+        if let Ok(deployed) = &deployed
+            && !(self.waiting.is_detached() || self.options.prepares_only)
+        {
+            let mut started = record.sites;
+            started.retain(|site| chosen.contains(&site.service) && !self.options.no_start);
+            sites::print(stack, &started).await?;
             print_data(stack, deployed).await?;
         }
         report_refused_routes(&draft.inputs.routes);
         leftovers.iter().for_each(|leftovers| notice!("{}", leftovers.way_back(stack)));
-        deployed.map(drop)
+        deployed
     }
 
     /// Returns what `--import` takes over. Without that flag, fails if Docker has data of the project.
@@ -141,7 +223,7 @@ impl Deploy {
         record: &Record,
     ) -> Result<Option<Leftovers>> {
         let is_on_node = record.spec.as_ref().is_some_and(|spec| spec.local_node.is_some());
-        if self.import {
+        if self.options.import {
             ensure!(
                 is_on_node,
                 "--import needs the project's Docker, so run it on the node that has that"
@@ -149,7 +231,7 @@ impl Deploy {
             return Leftovers::for_import(stack, project, record).await.map(Some);
         }
 
-        if is_on_node && !self.new_volumes {
+        if is_on_node && !self.options.new_volumes {
             let is_first = object.is_none_or(|object| object.status.latest_accepted().is_none());
             Leftovers::check_none(stack, project, record, is_first).await?;
         }
@@ -163,8 +245,10 @@ impl Deploy {
         disk: &LocalDisk,
         warnings: &mut Warnings,
     ) -> Result<(Project, Submission)> {
+        let options = Options { services: self.services.clone(), ..self.project.options()? };
         let (mut project, source) =
-            variables::load(stack, object, |stored| self.project.load(disk, stored)).await?;
+            variables::load(stack, object, |stored| load_project(&options, disk, stored)).await?;
+        let has_disabled_services = source.declared_services.len() > project.services.len();
         let deployed = routes_and_services(stack, object).await?;
         let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
 
@@ -178,10 +262,12 @@ impl Deploy {
             spec.local_node = local_node::find(&nodes);
         }
 
-        spec.prune = self.prune;
-        spec.new_volumes = self.new_volumes;
-        spec.renew_anonymous_volumes = self.renew_anon_volumes;
-        spec.pull.clone_from(&self.pull);
+        spec.services.clone_from(&self.services);
+        if self.options.remove_orphans && has_disabled_services && spec.services.is_empty() {
+            // A deployment of named services prunes none that the files still have.
+            spec.services.extend(project.services.keys().cloned());
+        }
+        self.options.add_to(spec);
         Ok((project, submission))
     }
 
@@ -189,19 +275,21 @@ impl Deploy {
         &self,
         stack: &Stack<'_>,
         project: &Project,
+        chosen: &BTreeSet<String>,
         spec: &StackSpec,
     ) -> Result<Builds> {
-        let services = project.services.iter();
+        let services = project.services.iter().filter(|(name, _)| chosen.contains(*name));
         let wanted = Vec::from_iter(
             services.filter_map(|(name, service)| Some((name, service, service.build.as_ref()?))),
         );
-        if self.no_build || wanted.is_empty() {
+        if self.options.no_build || wanted.is_empty() {
             return Ok(Builds::default());
         }
 
         let images = Images { session: stack.session, namespace: stack.namespace };
-        let shares_images = !self.push && may_push(&images).await?;
-        let mut builds = Builds { are_local: !self.push && !shares_images, ..Builds::default() };
+        let shares_images = !self.options.push && may_push(&images).await?;
+        let mut builds =
+            Builds { are_local: !self.options.push && !shares_images, ..Builds::default() };
         ensure!(
             !builds.are_local || spec.local_node.is_some(),
             "this machine is not a node, so the cluster cannot run the images that it builds. {SHARE_IMAGES}"
@@ -209,7 +297,7 @@ impl Deploy {
         for &(name, service, _) in &wanted {
             let location = project.locate(&["services", name, "build"]);
             ensure!(
-                !self.push || service.image.is_some(),
+                !self.options.push || service.image.is_some(),
                 "{location}: --push needs a name such as `image: registry.example/{name}`"
             );
         }
@@ -222,7 +310,7 @@ impl Deploy {
             let built = build::build(&image, service, definition, platform.as_deref()).await;
             let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
 
-            if self.push {
+            if self.options.push {
                 build::push(&image).await?;
                 build::push(&built).await?;
             } else if shares_images {
@@ -231,6 +319,20 @@ impl Deploy {
             builds.names.insert(name.clone(), built);
         }
         Ok(builds)
+    }
+}
+
+impl DeployOptions {
+    fn add_to(&self, spec: &mut StackSpec) {
+        spec.no_deps = self.no_deps;
+        spec.no_start = self.no_start;
+        spec.force_recreate = self.force_recreate;
+        spec.scale = self.scale.iter().map(|own| (own.service.clone(), own.replicas)).collect();
+        spec.prepares_only = self.prepares_only;
+        spec.prune = self.prune || self.remove_orphans;
+        spec.new_volumes = self.new_volumes;
+        spec.renew_anonymous_volumes = self.renew_anon_volumes;
+        spec.pull.clone_from(&self.pull);
     }
 }
 
@@ -266,7 +368,14 @@ async fn routes_and_services(
             record => return Ok(record.context("cannot read the stack's sites")?.objects),
         }
     }
-    Ok([stack.routes().await?, stack.list(&["services"]).await?].concat())
+
+    let mut objects = [stack.routes().await?, stack.list(&["services"]).await?].concat();
+    if latest.is_none()
+        && let Some(parts) = variables::left_behind(stack).await?
+    {
+        objects.extend(sites::left_behind(stack, &parts).await?);
+    }
+    Ok(objects)
 }
 
 impl Builds {

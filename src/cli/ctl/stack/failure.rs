@@ -14,6 +14,7 @@ use crate::compose::names::label_value;
 use crate::compose::routes::ports;
 use crate::model::finding;
 use crate::model::stack::kind::ServiceProgress;
+use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods;
 use crate::object::annotations::{TRIAL, trial_ports};
 use crate::object::time;
@@ -51,12 +52,18 @@ impl LastLog {
 async fn read_log(stack: &Stack<'_>, name: &str) -> Option<String> {
     let target = Target::object(&Pod::gvr(), stack.namespace, name);
     let pod = Pod::from_value(stack.session.get(&target).await.ok()?).ok()?;
-    pods::container(&pod)?.container_id.as_ref()?;
+    let container = pods::current_step(&pod).or(pods::container(&pod))?;
+    container.container_id.as_ref()?;
 
     // A container that has just been restarted has not yet logged why it crashes.
     let previous =
         if pods::is_running(&pod) && pods::previous_run(&pod).is_some() { "true" } else { "" };
-    let query = [("tailLines", LOG_LINES), ("limitBytes", LOG_BYTES_MAX), ("previous", previous)];
+    let query = [
+        ("container", container.name.as_str()),
+        ("tailLines", LOG_LINES),
+        ("limitBytes", LOG_BYTES_MAX),
+        ("previous", previous),
+    ];
     let path = with_query(object_path(&target.sub("log")).ok()?, &query);
 
     let bytes = diagnosis::get(stack.session, &path).await.ok()?;
@@ -119,7 +126,8 @@ async fn closed_ports(stack: &Stack<'_>, pod: &Pod) -> Option<String> {
 fn what_serves(service: &str, progress: &ServiceProgress, all_pods: &[Pod]) -> String {
     let own_label = label_value(service);
     let own = all_pods.iter().filter(|pod| pod.label(SERVICE_LABEL) == Some(&own_label));
-    let ready = Vec::from_iter(own.filter(|pod| pods::is_ready(pod) && !pod.is_deleting()));
+    let ready = own.filter(|pod| pods::is_ready(pod) && !pod.is_deleting() && !is_one_off(*pod));
+    let ready = Vec::from_iter(ready);
     let created = |pod: &Pod| {
         pod.metadata.creation_timestamp.as_ref().map(|created| time::seconds(created.0))
     };

@@ -28,10 +28,29 @@ const REPORTED_PORTS_MAX: usize = 20;
 pub(crate) struct Waiting {
     /// Return once all services are applied; the cluster finishes the deployment
     #[arg(long, short)]
-    pub detach: bool,
+    detach: bool,
+    /// Wait until the services run, even with --detach; this is the default
+    #[arg(long)]
+    wait: bool,
     /// Maximum time to wait for the services; 0 waits forever
     #[arg(long, default_value = "15m", value_parser = duration::parse_flag)]
     timeout: Duration,
+    /// Like --timeout, in seconds
+    #[arg(long, value_name = "SECONDS", conflicts_with = "timeout")]
+    wait_timeout: Option<u64>,
+}
+
+impl Default for Waiting {
+    /// Waits for as long as the deployment takes.
+    fn default() -> Self {
+        Self { detach: false, wait: true, timeout: Duration::ZERO, wait_timeout: None }
+    }
+}
+
+impl Waiting {
+    pub(super) fn is_detached(&self) -> bool {
+        self.detach && !self.wait
+    }
 }
 
 /// Prints each warning once, whether the client or the cluster has found it.
@@ -70,29 +89,36 @@ pub(super) async fn run(
         shown: Rollout::default(),
         logs: BTreeMap::new(),
     };
-    let limit = if waiting.timeout.is_zero() { Duration::MAX } else { waiting.timeout };
+    let timeout = waiting.wait_timeout.map_or(waiting.timeout, Duration::from_secs);
+    let limit = if timeout.is_zero() { Duration::MAX } else { timeout };
 
-    let problem =
-        match tokio::time::timeout(limit, follower.follow(submitted, waiting.detach)).await {
-            Err(_) => {
-                let unsettled = follower.names(|progress| !progress.is_settled);
-                let awaited = if unsettled.is_empty() { "the deployment" } else { &unsettled };
-                format!("timed out waiting for {awaited}, which the cluster goes on with")
+    let problem = match tokio::time::timeout(
+        limit,
+        follower.follow(submitted, waiting.is_detached()),
+    )
+    .await
+    {
+        Err(_) => {
+            let unsettled = follower.names(|progress| !progress.is_settled);
+            let awaited = if unsettled.is_empty() { "the deployment" } else { &unsettled };
+            format!("timed out waiting for {awaited}, which the cluster goes on with")
+        }
+        Ok(Err(error)) => return Err(error),
+        Ok(Ok(())) => match (follower.shown.outcome, follower.names(has_failed)) {
+            (Outcome::Failed, _) => follower.shown.message.clone(),
+            (Outcome::Refused | Outcome::Overtaken, _) => bail!("{}", follower.shown.message),
+            (_, failed) if !failed.is_empty() => format!("failed to deploy {failed}"),
+            _ if waiting.is_detached() || submitted.spec.prepares_only => {
+                return Ok(follower.latest);
             }
-            Ok(Err(error)) => return Err(error),
-            Ok(Ok(())) => match (follower.shown.outcome, follower.names(has_failed)) {
-                (Outcome::Failed, _) => follower.shown.message.clone(),
-                (Outcome::Refused | Outcome::Overtaken, _) => bail!("{}", follower.shown.message),
-                (_, failed) if !failed.is_empty() => format!("failed to deploy {failed}"),
-                _ if waiting.detach => return Ok(follower.latest),
-                _ => {
-                    let services = stack.list(&["services"]).await?;
-                    report_ports(&services)?;
-                    report_closed_ports(stack, &services).await;
-                    return Ok(follower.latest);
-                }
-            },
-        };
+            _ => {
+                let services = stack.list(&["services"]).await?;
+                report_ports(&services)?;
+                report_closed_ports(stack, &services).await;
+                return Ok(follower.latest);
+            }
+        },
+    };
 
     follower.describe_failures().await?;
     bail!("{problem}; see `ctl stack ps {}` and `ctl events -n {}`", stack.name, stack.namespace)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
+use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::objects::{self, Stack, WORKLOADS, decode, empty_if_unreadable, explicit_namespace};
@@ -10,11 +11,16 @@ use super::{SERVICE_LABEL, STACK_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::compose::names::label_value;
 use crate::model::stack::command;
-use crate::model::stack::kind::{Revision, Stack as StackObject};
-use crate::model::stack::pods::{self, Counts};
-use crate::object::meta;
+use crate::model::stack::kind::{Revision, Stack as StackObject, StackStatus};
+use crate::model::stack::one_off::{RUN_BY, is_one_off};
+use crate::model::stack::operation::is_off;
+use crate::model::stack::pods::{self, Counts, Health};
+use crate::object::{Value, meta};
 use crate::reconcile::Object;
+
+const STACKS: &str = "stacks.stack.clusterd.io";
 
 pub(super) fn print_table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Result<()> {
     let header = header.iter().map(|title| (*title).to_owned()).collect();
@@ -45,10 +51,14 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     let pods: Vec<Pod> = empty_if_unreadable(
         objects::list(session, &["pods"], namespace, STACK_LABEL).await.and_then(decode),
     );
-    let completed = pods.iter().filter(|pod| pods::exit_code_if_final(pod) == Some(0));
-    let completed = BTreeSet::from_iter(
-        completed.map(|pod| (pod.namespace(), pod.label(STACK_LABEL), pod.label(SERVICE_LABEL))),
-    );
+    let services_where = |select: fn(&Pod) -> bool| {
+        let selected = pods.iter().filter(|pod| select(pod) && !is_one_off(*pod));
+        BTreeSet::from_iter(
+            selected.map(|pod| (pod.namespace(), pod.label(STACK_LABEL), pod.label(SERVICE_LABEL))),
+        )
+    };
+    let completed = services_where(|pod| pods::exit_code_if_final(pod) == Some(0));
+    let unhealthy = services_where(|pod| pods::health(pod) == Some(Health::Unhealthy));
 
     let mut stacks = BTreeMap::<_, Summary>::new();
     for workload in &workloads {
@@ -57,18 +67,24 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
         let counts = Counts::of(workload);
 
         let summary = stacks.entry((name, meta::namespace(workload))).or_default();
-        if counts.is_ready() || counts.has_ended || completed.contains(&service) {
+        let serves = counts.is_ready() && !unhealthy.contains(&service);
+        if !is_off(workload) && (serves || counts.has_ended || completed.contains(&service)) {
             summary.ready.insert(label(workload, SERVICE_LABEL));
         }
         summary.all.insert(label(workload, SERVICE_LABEL));
     }
 
-    let objects = objects::list(session, &["stacks.stack.clusterd.io"], namespace, "").await;
+    let objects = objects::list(session, &[STACKS], namespace, "").await;
     let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
     for object in &objects {
         let summary = stacks.entry((object.stack_name(), object.namespace())).or_default();
         summary.state = Some(&object.status.state);
         summary.all.extend(object.status.expected_services.iter().map(String::as_str));
+
+        let schedules = &object.status.schedules;
+        summary
+            .ready
+            .retain(|label| schedules.get(*label).is_none_or(|own| own.failure().is_none()));
     }
 
     let rows = stacks.into_iter().map(|((name, namespace), Summary { ready, all, state })| {
@@ -79,30 +95,131 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE"], rows)
 }
 
-pub(crate) async fn print_pods(stack: &Stack<'_>) -> Result<()> {
-    let Stack { name, namespace, .. } = stack;
-    let pods = stack.pods().await?;
-    ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
+#[derive(Args, Debug)]
+pub(crate) struct Ps {
+    /// With --quiet or --services, also list what does not run; the table always has that
+    #[arg(long, short)]
+    all: bool,
+    /// Print only the names of the pods
+    #[arg(long, short, conflicts_with = "only_services")]
+    quiet: bool,
+    /// Print only the names of the services
+    #[arg(long = "services")]
+    only_services: bool,
+}
 
-    let rows = pods.iter().map(|pod| {
-        let service = pod.label(SERVICE_LABEL).unwrap_or("");
-        let node = Some(pods::node(pod)).filter(|node| !node.is_empty()).unwrap_or("<none>");
-        let restarts = pods::restart_count(pod).to_string();
-        [pod.name(), service, pods::image(pod), node, &restarts, &describe_pod(pod)]
-            .map(str::to_owned)
-            .into()
+fn service_of(pod: &Pod) -> &str {
+    pod.label(SERVICE_LABEL).unwrap_or("")
+}
+
+/// One line of `stack ps`.
+struct Row<'a> {
+    /// A service that is scheduled or scaled to zero has no pod.
+    pod: Option<&'a Pod>,
+    service: &'a str,
+    image: &'a str,
+    status: String,
+}
+
+impl Row<'_> {
+    fn is_up(&self) -> bool {
+        self.pod.is_some_and(|pod| {
+            !is_one_off(pod) && (pods::is_running(pod) || pods::is_backing_off(pod))
+        })
+    }
+
+    fn cells(self) -> Vec<String> {
+        let name = self.pod.map_or("<none>", Object::name);
+        let node = self.pod.map(pods::node).filter(|node| !node.is_empty()).unwrap_or("<none>");
+        let restarts = self.pod.map_or(0, pods::restart_count).to_string();
+        [name, self.service, self.image, node, &restarts, &self.status].map(str::to_owned).into()
+    }
+}
+
+fn rows<'a>(pods: &'a [Pod], workloads: &'a [Value], status: &StackStatus) -> Vec<Row<'a>> {
+    // The runs of a scheduled service share one row.
+    let own = pods.iter().filter(|pod| {
+        pod.label(RUN_BY).is_some() || !status.schedules.contains_key(service_of(pod))
     });
-    print_table(&["NAME", "SERVICE", "IMAGE", "NODE", "RESTARTS", "STATUS"], rows)
+    let mut rows = Vec::from_iter(own.map(|pod| Row {
+        pod: Some(pod),
+        service: service_of(pod),
+        image: pods::image(pod),
+        status: describe_pod(pod),
+    }));
+
+    let with_pods =
+        BTreeSet::from_iter(pods.iter().filter(|pod| !is_one_off(*pod)).map(service_of));
+    for workload in workloads {
+        let service = label(workload, SERVICE_LABEL);
+        let status = match status.schedules.get(service) {
+            Some(schedule) => schedule.to_string(),
+            None if is_off(workload) && !with_pods.contains(service) => "Stopped".to_owned(),
+            None => continue,
+        };
+        let image = workload["spec"]["template"]["spec"]["containers"][0]["image"].as_str();
+        rows.push(Row { pod: None, service, image: image.unwrap_or(""), status });
+    }
+    rows
+}
+
+impl Ps {
+    pub(crate) async fn run(&self, stack: &Stack<'_>, services: &[String]) -> Result<()> {
+        let Stack { session, name, namespace } = stack;
+        let (pods, workloads, objects) = tokio::join!(
+            stack.pods(),
+            stack.list(&WORKLOADS),
+            objects::list(session, &[STACKS], namespace, "")
+        );
+        let pods = pods?;
+        let workloads = empty_if_unreadable(workloads);
+        let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
+        let object = objects.into_iter().find(|object| object.stack_name() == *name);
+        let status = object.unwrap_or_default().status;
+
+        let mut rows = rows(&pods, &workloads, &status);
+        ensure!(!rows.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
+
+        let wanted = BTreeSet::from_iter(services.iter().map(|service| label_value(service)));
+        for service in &wanted {
+            let is_known = status.known_services.contains(service)
+                || rows.iter().any(|row| row.service == service);
+            ensure!(is_known, "the stack {name:?} has no service {service:?}");
+        }
+        rows.retain(|row| wanted.is_empty() || wanted.contains(row.service));
+
+        if !(self.quiet || self.only_services) {
+            let header = ["NAME", "SERVICE", "IMAGE", "NODE", "RESTARTS", "STATUS"];
+            return print_table(&header, rows.into_iter().map(Row::cells));
+        }
+
+        let listed = rows.iter().filter(|row| self.all || row.is_up());
+        let names = listed.filter_map(|row| match self.quiet {
+            true => row.pod.map(Object::name),
+            false => Some(row.service),
+        });
+        let lines = BTreeSet::from_iter(names).into_iter().map(|name| format!("{name}\n"));
+        output::print(&String::from_iter(lines))
+    }
 }
 
 fn describe_pod(pod: &Pod) -> String {
-    match (pods::phase(pod), pods::problem(pod)) {
+    let state = match (pods::phase(pod), pods::problem(pod), pods::health(pod)) {
         _ if pod.is_deleting() => "Terminating".to_owned(),
-        (_, Some(problem)) => format!("Not running: {problem}"),
+        _ if pods::is_stopped(pod) => "Stopped".to_owned(),
+        _ if pods::should_be_stopped(pod) && pods::node(pod).is_empty() => "Stopped".to_owned(),
+        _ if pods::should_be_stopped(pod) => "Stopping".to_owned(),
+        (_, Some(problem), _) => format!("Not running: {problem}"),
         _ if pods::has_completed(pod) => "Completed".to_owned(),
-        ("Running", _) if pods::is_ready(pod) => "Running".to_owned(),
+        (_, _, Some(Health::Unhealthy)) => "Running (unhealthy)".to_owned(),
+        ("Running", _, health) if pods::is_ready(pod) => match health {
+            Some(Health::Healthy) => "Running (healthy)".to_owned(),
+            Some(_) => "Running (health: starting)".to_owned(),
+            None => "Running".to_owned(),
+        },
         _ => "Starting".to_owned(),
-    }
+    };
+    if is_one_off(pod) { format!("One-off: {state}") } else { state }
 }
 
 pub(crate) async fn print_history(stack: &Stack<'_>) -> Result<()> {

@@ -11,6 +11,7 @@
 //! | `build` | builds images with the local Docker, and removes its old builds |
 //! | `deploy` | `stack deploy` and `stack rollback` |
 //! | `control` | `stack stop`, `start` and `restart` |
+//! | `hooks` | names the stop hooks that have failed |
 //! | `request` | finds, writes and watches the Stack object |
 //! | `follow`, `failure` | print a deployment's progress, and describe a service that has failed |
 //! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
@@ -30,6 +31,7 @@ pub(super) mod export;
 mod failure;
 mod files;
 mod follow;
+mod hooks;
 pub(super) mod import;
 pub(super) mod listing;
 mod local_node;

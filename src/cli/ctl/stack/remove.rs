@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 
-use super::kind;
+use super::hooks::StopHooks;
 use super::objects::{POLL_INTERVAL, Stack, WORKLOADS};
+use super::{kind, sites};
 use crate::cli::ctl::output;
 use crate::client::{Client, DeleteOptions};
 use crate::model::stack::kind::Stack as StackObject;
@@ -45,15 +46,14 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
         "there is no stack {name:?} in the namespace {namespace}"
     );
 
-    let only = |uid: &str| DeleteOptions { uid: Some(uid.to_owned()), ..DeleteOptions::default() };
+    let hooks = StopHooks::watch(stack).await;
     if let Some(object) = &object {
         session.http.delete(&object.target(), &only(object.uid())).await?;
     }
-    if with_volumes {
-        // A PVC stays until its pods are gone.
-        for claim in &claims {
-            session.http.delete(&stack.target(claim).await?, &only(meta::uid(claim))).await?;
-        }
+    // As in Compose, the data stays if a hook fails, because that may have been its last dump.
+    let awaits_hooks = hooks.exist() && !wait.is_zero();
+    if with_volumes && !awaits_hooks {
+        delete_claims(stack, &claims).await?;
     }
 
     if !wait.is_zero() {
@@ -63,10 +63,32 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
         })??;
     }
     output::print(&describe(&others, if wait.is_zero() { "is being deleted" } else { "deleted" }))?;
-    output::print(&describe(
-        &claims,
-        if with_volumes { "deleted" } else { "kept; --volumes deletes it" },
-    ))
+
+    let hook_result = hooks.check(stack).await;
+    let deletes_data = with_volumes && !(awaits_hooks && hook_result.is_err());
+    if deletes_data && awaits_hooks {
+        delete_claims(stack, &claims).await?;
+    }
+    let fate = match deletes_data {
+        true => "deleted",
+        false if with_volumes => "kept, because a hook failed; run the command again to delete it",
+        false => "kept; --volumes deletes it",
+    };
+    output::print(&describe(&claims, fate))?;
+    output::print(&sites::describe_removed(&others, !claims.is_empty() && !deletes_data))?;
+    hook_result
+}
+
+fn only(uid: &str) -> DeleteOptions {
+    DeleteOptions { uid: Some(uid.to_owned()), ..DeleteOptions::default() }
+}
+
+/// A PVC stays until its pods are gone.
+async fn delete_claims(stack: &Stack<'_>, claims: &[Value]) -> Result<()> {
+    for claim in claims {
+        stack.session.http.delete(&stack.target(claim).await?, &only(meta::uid(claim))).await?;
+    }
+    Ok(())
 }
 
 async fn wait_until_gone(stack: &Stack<'_>, object: Option<&StackObject>) -> Result<()> {

@@ -34,7 +34,7 @@ pub(super) fn stored_in(stack: Option<&StackObject>) -> Option<&Parts> {
 }
 
 /// Returns the private data that a removed stack of this name has left with its PVCs.
-async fn left_behind(stack: &Stack<'_>) -> Result<Option<Parts>> {
+pub(super) async fn left_behind(stack: &Stack<'_>) -> Result<Option<Parts>> {
     let selector = format!("{LEFT_BY}={}", stack.name);
     let secrets = objects::list(stack.session, &["secrets"], stack.namespace, &selector).await?;
 
@@ -299,7 +299,9 @@ fn names(source: &Source) -> BTreeSet<&str> {
 fn has_no_pending_request(stack: &StackObject) -> bool {
     let is_preparing =
         stack.status.deployment.as_ref().is_some_and(|rollout| rollout.stage == Stage::Preparing);
-    stack.status.observed_generation == stack.generation() && !is_preparing
+    stack.status.observed_generation == stack.generation()
+        && !is_preparing
+        && !stack.status.is_operating()
 }
 
 pub(super) async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result<PrivateData> {
@@ -330,6 +332,8 @@ async fn edited(
         pull: None,
         new_volumes: false,
         renew_anonymous_volumes: false,
+        no_start: false,
+        force_recreate: false,
         variables_only: true,
         ..old_spec
     };

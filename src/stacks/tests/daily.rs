@@ -1,0 +1,175 @@
+//! Deployments of chosen services, and stops, starts and restarts, with failed writes and controller restarts.
+
+use serde_json::json;
+
+use super::{SETTLE_SECONDS, Simulation};
+use crate::model::stack::kind::{Outcome, Rollback, StackSpec, StackStatus};
+use crate::model::stack::operation::{Action, Operation, OperationOutcome};
+use crate::object::Value;
+use crate::stacks::objects::{DEPLOYMENT, SERVICE, service_label};
+use crate::stdx::tasks::Tasks;
+
+const NO_EVENTS: [&str; 0] = [];
+
+/// Returns a project in which `web` depends on `db`, and `worker` restarts with `db`. The version `bad` crashes.
+fn project([db, web, worker]: [&str; 3]) -> StackSpec {
+    let service = |version: &str, dependencies: Value| {
+        let command = [if version == "bad" { "crash" } else { "serve" }, "80", version];
+        json!({"image": "app:1", "command": command, "restart": "always", "depends_on": dependencies})
+    };
+    let with_restart = json!({"db": {"condition": "service_started", "restart": true}});
+    let services = json!({"db": service(db, json!([])), "web": service(web, json!(["db"])),
+        "worker": service(worker, with_restart)});
+    StackSpec { project: Some(json!({"services": services})), ..StackSpec::default() }
+}
+
+fn names(services: &[&str]) -> Vec<String> {
+    services.iter().map(|&name| name.to_owned()).collect()
+}
+
+fn only(services: &[&str], versions: [&str; 3]) -> StackSpec {
+    StackSpec { services: names(services), ..project(versions) }
+}
+
+fn rollback(to: Option<u32>) -> StackSpec {
+    StackSpec { rollback: Some(Rollback { to, restore: None }), ..StackSpec::default() }
+}
+
+impl Simulation {
+    fn with_failures(tasks: &Tasks) -> Self {
+        let simulation = Self::new(1, tasks);
+        *simulation.failure_rate.lock() = 0.05;
+        simulation
+    }
+
+    fn status(&self) -> StackStatus {
+        self.stack().unwrap().status
+    }
+
+    /// Carries out a request, and returns what has happened to the containers meanwhile.
+    async fn submit(&mut self, spec: StackSpec) -> Vec<String> {
+        self.request(json!(spec).to_string(), |stack| stack.spec = spec);
+        for _ in 0..2 * SETTLE_SECONDS {
+            self.step(0.01).await;
+        }
+        std::mem::take(&mut self.world.events)
+    }
+
+    async fn operate(&mut self, action: Action, services: &[&str]) -> Vec<String> {
+        let operation = Operation { action, services: names(services), ..Operation::default() };
+        let events =
+            self.submit(StackSpec { operation: Some(operation), ..StackSpec::default() }).await;
+
+        let progress = self.status().operation.unwrap();
+        assert_eq!(progress.outcome, OperationOutcome::Succeeded, "{progress:?}");
+        events
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deployment_of_chosen_services_leaves_the_others_as_they_are() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+
+    assert_eq!(stack.submit(only(&["db"], ["1", "1", "1"])).await, ["start db 1"]);
+    assert_eq!(stack.status().services, "1/1");
+    assert_eq!(stack.submit(only(&["web"], ["1", "1", "1"])).await, ["start web 1"]);
+
+    let alone = StackSpec { no_deps: true, prune: true, ..only(&["web"], ["2", "2", "2"]) };
+    assert_eq!(stack.submit(alone).await, ["start web 2"]);
+    assert_eq!(stack.status().history[2].changes, ["web: settings"]);
+    assert_eq!(stack.world.all(DEPLOYMENT).len(), 2);
+
+    // Revision 3 has the database that ran then, and not that of its files.
+    assert_eq!(stack.submit(only(&["db"], ["3", "3", "3"])).await, ["start db 3"]);
+    assert_eq!(stack.submit(rollback(None)).await, ["start db 1"]);
+
+    let again = StackSpec { force_recreate: true, ..only(&["web"], ["1", "2", "1"]) };
+    assert_eq!(stack.submit(again).await, ["start web 2"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_has_failed_is_in_no_later_success() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+    stack.submit(project(["1", "bad", "2"])).await;
+    assert_eq!(stack.status().state, "Failed");
+
+    stack.submit(only(&["db"], ["3", "bad", "2"])).await;
+    stack.submit(project(["3", "4", "4"])).await;
+    let mut events = stack.submit(rollback(Some(3))).await;
+    events.sort_unstable();
+    assert_eq!(events, ["start web 1", "start worker 2"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn preparing_a_one_off_command_starts_only_its_dependencies() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+    stack.submit(only(&["db"], ["1", "1", "1"])).await;
+
+    let prepare = StackSpec { prepares_only: true, ..only(&["web"], ["1", "1", "1"]) };
+    assert_eq!(stack.submit(prepare).await, NO_EVENTS);
+    assert_eq!(stack.status().history.len(), 1);
+    assert!(stack.world.all(SERVICE).iter().all(|service| service_label(service) == "db"));
+    assert_eq!(stack.submit(rollback(Some(1))).await, NO_EVENTS);
+    assert_eq!(stack.operate(Action::Start, &[]).await, NO_EVENTS);
+
+    let create = StackSpec { no_start: true, ..only(&["web"], ["1", "1", "1"]) };
+    assert_eq!(stack.submit(create).await, NO_EVENTS);
+    assert_eq!(stack.operate(Action::Start, &[]).await, ["start web 1"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn services_stop_and_start_in_the_order_of_their_dependencies() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+
+    let events = stack.operate(Action::Stop, &[]).await;
+    assert!(events.len() == 3 && events[2] == "stop db", "{events:?}");
+    assert_eq!([stack.status().state, stack.status().services], ["Stopped", "0/3"]);
+
+    assert_eq!(stack.operate(Action::Start, &["web"]).await, ["start db 1", "start web 1"]);
+    assert_eq!([stack.status().state, stack.status().services], ["Running", "2/3"]);
+    assert_eq!(stack.operate(Action::Start, &[]).await, ["start worker 1"]);
+
+    assert_eq!(stack.operate(Action::Restart, &["db"]).await, ["start db 1", "start worker 1"]);
+    assert_eq!(stack.operate(Action::Stop, &["db"]).await, ["stop db"]);
+    assert_eq!(stack.status().history.len(), 1);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_deployment_starts_a_stopped_service_and_never_its_old_version() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+    stack.operate(Action::Stop, &["web"]).await;
+
+    let variables = StackSpec { variables_only: true, ..project(["1", "2", "1"]) };
+    assert_eq!(stack.submit(variables).await, NO_EVENTS);
+    assert_eq!(stack.status().history[1].outcome, Outcome::Succeeded);
+    assert_eq!(stack.operate(Action::Start, &[]).await, ["start web 2"]);
+
+    stack.operate(Action::Stop, &["web"]).await;
+    assert_eq!(stack.submit(rollback(None)).await, NO_EVENTS);
+    assert_eq!(stack.submit(project(["1", "3", "1"])).await, ["start web 3"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dependent_restarts_after_its_dependency_has_been_updated() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::with_failures(&tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+
+    assert_eq!(stack.submit(project(["2", "1", "1"])).await, ["start db 2", "start worker 1"]);
+    assert_eq!(stack.submit(project(["2", "1", "1"])).await, NO_EVENTS);
+    assert_eq!(stack.submit(project(["bad", "1", "1"])).await, ["start db bad"]);
+    tasks.shutdown().await;
+}
