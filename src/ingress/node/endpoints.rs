@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::NodeContext;
-use super::slices::{serving_endpoints, usable_addresses};
+use super::slices::{port_endpoints, usable_addresses};
 use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
 use crate::model::health_checks::HostHealth;
 use crate::model::network_policy::MANAGED_BY_LABEL;
-use crate::object::annotations::ALL_PORTS;
+use crate::object::annotations::{ALL_PORTS, STACK_LABEL};
 use crate::object::well_known::ENDPOINT_SLICE_CONTROLLER;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::informer::{IndexBy, Subscription};
@@ -175,8 +175,12 @@ impl EndpointResolver {
 
                 let slices = self.slices_of(&ObjectName::new(service.namespace(), service.name()));
                 let port_name = port.name.as_deref().unwrap_or_default();
-                let serving = serving_endpoints(&slices, port_name, ip.family());
-                endpoints.extend(serving.iter().map(|endpoint| match is_listed {
+                let mut reached = port_endpoints(&slices, port_name, ip.family());
+                // The Service of a stack also leads to pods that are not ready.
+                if service.label(STACK_LABEL).is_none() {
+                    reached.retain(|endpoint| endpoint.is_serving);
+                }
+                endpoints.extend(reached.iter().map(|endpoint| match is_listed {
                     true => endpoint.address,
                     false => SocketAddr::new(endpoint.address.ip(), address.port()),
                 }));

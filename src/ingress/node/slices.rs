@@ -9,47 +9,60 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use crate::ingress::addresses::is_node_local;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily as _};
 
-/// An endpoint that is ready, or that is terminating and still serves.
-pub(super) struct ServingEndpoint<'a> {
+/// An endpoint of one port.
+pub(super) struct PortEndpoint<'a> {
     pub address: SocketAddr,
     is_ready: bool,
+    /// Whether it is ready, or is terminating and still serves.
+    pub is_serving: bool,
     /// The name of the pod.
     target: Option<&'a str>,
 }
 
-impl<'a> ServingEndpoint<'a> {
+impl<'a> PortEndpoint<'a> {
     fn new(endpoint: &'a Endpoint, port: u16) -> Option<Self> {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let conditions = endpoint.conditions.clone().unwrap_or_default();
         let is_ready = conditions.ready != Some(false);
         let is_draining = conditions.terminating == Some(true) && conditions.serving != Some(false);
 
-        (is_ready || is_draining).then(|| Self {
+        Some(Self {
             address: SocketAddr::new(ip.to_canonical(), port),
             is_ready,
+            is_serving: is_ready || is_draining,
             target: endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref()),
         })
     }
 }
 
-/// Lists the serving endpoints of a port in one family.
-pub(super) fn serving_endpoints<'a>(
+fn serving_endpoints<'a>(
     slices: &'a [Arc<EndpointSlice>],
     port_name: &str,
     family: Family,
-) -> Vec<ServingEndpoint<'a>> {
-    let mut serving = Vec::new();
+) -> Vec<PortEndpoint<'a>> {
+    let mut endpoints = port_endpoints(slices, port_name, family);
+    endpoints.retain(|endpoint| endpoint.is_serving);
+    endpoints
+}
+
+/// Lists the endpoints of a port in one family.
+pub(super) fn port_endpoints<'a>(
+    slices: &'a [Arc<EndpointSlice>],
+    port_name: &str,
+    family: Family,
+) -> Vec<PortEndpoint<'a>> {
+    let mut found = Vec::new();
     for slice in slices.iter().filter(|slice| slice.address_type == family.name()) {
         let mut ports = slice.ports.iter().flatten();
         let port = ports.find(|port| port.name.as_deref().unwrap_or_default() == port_name);
         let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
 
         let endpoints = slice.endpoints.iter().flatten();
-        serving.extend(endpoints.filter_map(|endpoint| ServingEndpoint::new(endpoint, port)));
+        found.extend(endpoints.filter_map(|endpoint| PortEndpoint::new(endpoint, port)));
     }
 
-    serving.retain(|endpoint| endpoint.address.family() == family);
-    serving
+    found.retain(|endpoint| endpoint.address.family() == family);
+    found
 }
 
 /// Returns the ready endpoints of a port or, if there are none, the terminating ones that still serve.

@@ -107,6 +107,7 @@ fn check_workload(facts: &Facts, workload: &Item, trace: &mut Trace) {
         .any(|pod| !pod.has_done_its_work() && !pod.is_ready());
     let (outcome, detail) = match findings.first() {
         Some(failure) => (Outcome::Failed, failure.summary.clone()),
+        None if workload.is_stopped() => (Outcome::NotChecked, "Stopped.".to_owned()),
         None if is_starting => {
             (Outcome::NotChecked, "Not ready yet, and too early to tell.".to_owned())
         }

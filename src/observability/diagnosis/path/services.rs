@@ -11,6 +11,7 @@ use super::{policies, remarks, sockets, wording};
 use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::health_checks::Check;
 use crate::model::request_path::Backend;
+use crate::model::stack::one_off::ONE_OFF;
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::observability::diagnosis::inventory::views::common::{NumberOrName, Strings};
@@ -254,6 +255,7 @@ pub(super) fn selected_pods<'a>(facts: &'a Facts, service: &Item) -> Vec<&'a Ite
 
     let mut pods = facts.inventory.pods_with_labels(&service.metadata.namespace, selector);
     pods.retain(|pod| !["Succeeded", "Failed"].contains(&pod.status.phase.as_str()));
+    pods.retain(|pod| !pod.is_stopped() && !pod.metadata.labels.contains_key(ONE_OFF));
     pods.sort_unstable_by_key(|pod| pod.metadata.creation_timestamp);
     pods
 }
@@ -310,6 +312,8 @@ fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     let finding = if let Some(failure) = workload.condition_with("ReplicaFailure", "True") {
         Finding::broken("NoEndpoints", format!("The {subject} cannot create its pods."))
             .evidence(&failure.message)
+    } else if workload.is_stopped() {
+        return trace.skip(PODS_STEP, "The service has been stopped; `ctl stack start` starts it.");
     } else if facts.purpose != Purpose::Why || workload.has_done_its_work() {
         return;
     } else if let Some(detail) = workloads::stopped_by_autoscaler(&facts.inventory, workload) {
