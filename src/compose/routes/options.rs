@@ -33,6 +33,8 @@ pub(crate) struct SiteOptions {
     strips_path: bool,
     /// The namespaces that may add paths to the host names.
     pub shared_with: Vec<String>,
+    /// The container's ports that every client reaches without the ingress.
+    open_ports: BTreeSet<u16>,
 }
 
 /// Some requests of a site, and what is done with them.
@@ -92,7 +94,8 @@ impl SiteOptions {
             ensure!(entries.len() <= ENTRIES_MAX, "{}: at most {ENTRIES_MAX} entries", locate(key));
         }
 
-        let mut options = Self { strips_path: given.strip_path, ..Self::default() };
+        let open_ports = open_ports(project, name);
+        let mut options = Self { strips_path: given.strip_path, open_ports, ..Self::default() };
         for entry in &given.password {
             options.add_password(entry).with_context(|| locate("password"))?;
         }
@@ -127,6 +130,18 @@ impl SiteOptions {
 
     fn protected_paths(&self) -> BTreeSet<&str> {
         self.passwords.keys().chain(self.allowed.keys()).map(String::as_str).collect()
+    }
+
+    /// Returns a published port through which clients would get around the access control of a site on `port`.
+    /// While that port is not known, it may be any of them.
+    pub(crate) fn bypass(&self, port: Option<u16>) -> Option<u16> {
+        if self.protected_paths().is_empty() {
+            return None;
+        }
+        match port {
+            Some(port) => self.open_ports.get(&port).copied(),
+            None => ports::for_http(&self.open_ports).first().copied(),
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -248,12 +263,10 @@ impl Routes {
             );
         }
 
-        if !protected.is_empty()
-            && let Some(port) = port_beside_sites(service)
-        {
+        if !protected.is_empty() && service.network_mode.as_deref() == Some("host") {
             self.warnings.push(format!(
-                "{location}: `password` and `allow` do not cover the published port {port}; if it \
-                 serves the site too, remove it from `ports`"
+                "{location}: with `network_mode: host`, only the host's firewall keeps clients from \
+                 getting around `password` and `allow`"
             ));
         }
         Ok(())
@@ -285,13 +298,24 @@ impl Routes {
     }
 }
 
-/// Returns a port of the host at which every client reaches the service without the ingress.
-fn port_beside_sites(service: &Service) -> Option<&str> {
-    let of_ingress = [HTTP_PORT, HTTPS_PORT].map(|port| port.to_string());
-    let open = service.ports.iter().filter(|port| {
-        port.protocol == "tcp" && ports::is_any_address(port.host_ip.as_deref().unwrap_or_default())
-    });
+/// Returns the ports of a service's network namespace that the file publishes to all clients.
+fn open_ports(project: &Project, name: &str) -> BTreeSet<u16> {
+    let joined = |service: &&Service| {
+        project.services.get(service.network_mode.as_deref()?.strip_prefix("service:")?)
+    };
+    let of_ingress = [HTTP_PORT, HTTPS_PORT].map(|port| Some(port.to_string()));
 
-    let mut published = open.filter_map(|port| port.published.as_ref());
-    published.find(|port| !of_ingress.contains(port)).map(String::as_str)
+    let mut open = BTreeSet::new();
+    let chain = std::iter::successors(project.services.get(name), joined);
+    for (index, service) in chain.take(project.services.len()).enumerate() {
+        for port in service.ports.iter().filter(|port| port.protocol == "tcp") {
+            // A service with a site leaves these two ports to the ingress.
+            let is_left =
+                index == 0 && port.host_ip.is_none() && of_ingress.contains(&port.published);
+            if !is_left && ports::is_any_address(port.host_ip.as_deref().unwrap_or_default()) {
+                open.insert(port.target);
+            }
+        }
+    }
+    open
 }

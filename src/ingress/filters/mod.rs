@@ -88,6 +88,8 @@ pub(crate) enum FilterRule {
     ResponseHeaders(HeaderModifier),
     Redirect(Redirect),
     Rewrite(UrlRewrite),
+    /// Removes this start of the path.
+    StripPath(Arc<str>),
     Cors(Cors),
     /// Answers every request with this status.
     Respond(StatusCode),
@@ -267,6 +269,9 @@ impl ExchangeState {
             FilterRule::ResponseHeaders(_) => {}
             FilterRule::Redirect(redirect) => return Err(redirect.respond(request, info)),
             FilterRule::Rewrite(rewrite) => rewrite.apply(request).map_err(error_response)?,
+            FilterRule::StripPath(prefix) => {
+                rewrite::strip_path(request, prefix).map_err(error_response)?;
+            }
             FilterRule::Cors(cors) => {
                 self.cors_headers = cors.response_headers(request);
                 if cors.answers(request) {

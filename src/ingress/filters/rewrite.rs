@@ -84,6 +84,22 @@ pub(super) fn set_target(request: &mut Parts, target: &str) -> Result<(), Status
     Ok(())
 }
 
+/// Removes `prefix` from the start of the request's path, in upper or lower case.
+///
+/// A route may also match another spelling, such as `/tool%2Fx/admin`. That is refused, because what would be
+/// left of it is not the path whose access control the request has passed.
+pub(super) fn strip_path(request: &mut Parts, prefix: &str) -> Result<(), StatusCode> {
+    match request.uri.path().split_at_checked(prefix.len()) {
+        Some((start, rest))
+            if start.eq_ignore_ascii_case(prefix) && (rest.is_empty() || rest.starts_with('/')) =>
+        {
+            let target = append_query(with_leading_slash(rest.to_owned()), &request.uri);
+            set_target(request, &target)
+        }
+        _ => Err(StatusCode::BAD_REQUEST),
+    }
+}
+
 pub(super) fn check_hostname(hostname: &str) -> Result<(), FilterError> {
     match Authority::try_from(hostname) {
         Ok(authority) if authority.host() == hostname => Ok(()),

@@ -30,6 +30,14 @@ pub(super) fn convert(inputs: &Inputs, secrets: &Secrets<'_>, output: &mut Outpu
     for (site, backend) in &routes.sites {
         let service = &backend.service;
         let options = &routes.options[service];
+        if let Some(port) = options.bypass(backend.port) {
+            let text = format!(
+                "its port {port} is in `ports`, where clients get around `password` and `allow`; move \
+                 it to `expose`, publish it only on 127.0.0.1, or name the site's own `port`"
+            );
+            output.refuse(service, &text);
+        }
+
         let users = users
             .entry(service)
             .or_insert_with(|| add_users(inputs, secrets, service, options, output));

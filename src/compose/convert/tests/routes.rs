@@ -113,6 +113,25 @@ fn access_control_that_would_not_apply_is_refused() {
 }
 
 #[test]
+fn a_published_port_may_not_get_around_a_password() {
+    for (ports, is_allowed) in
+        [("'8080:80'", false), ("'80'", false), ("'80:80', '22:22', '127.0.0.1:81:80'", true)]
+    {
+        let text = format!(
+            "services: {{web: {{image: web, ports: [{ports}],
+                x-clusterd: {{hosts: shop.test, password: 'ada:{{SHA}}x'}}}}}}"
+        );
+        let mut project = from_text(&text).unwrap();
+        let routes = Routes::submitted(&mut project, &[], None, Default::default(), &[]).unwrap();
+        assert_eq!(
+            convert(&project, &Inputs { routes, ..inputs() }).is_ok(),
+            is_allowed,
+            "{ports}"
+        );
+    }
+}
+
+#[test]
 fn a_service_with_a_site_leaves_the_ports_of_the_ingress_alone() {
     let text = "services: {web: {image: web, ports: ['80:80', '443:443', '8080:80'],
         x-clusterd: {hosts: [shop.test]}}}";

@@ -9,11 +9,11 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use super::backend::parse_cookie_attribute;
 use super::error::AnnotationError;
 use super::reader::{Reader, parse_bool, parse_number, split_list};
+use crate::ingress::filters::FilterRule;
 use crate::ingress::filters::cors::{self, Cors, CorsDialect, OriginPattern};
 use crate::ingress::filters::response_rewrite::ResponseRewrite;
 use crate::ingress::filters::rewrite::Target;
 use crate::ingress::filters::variables::Template;
-use crate::ingress::filters::{FilterRule, PathModifier, UrlRewrite};
 use crate::object::ingress::STRIP_PATH_ANNOTATION;
 use crate::object::names;
 
@@ -75,10 +75,9 @@ pub(super) fn read_app_root(reader: &mut Reader<'_>) -> Option<Target> {
     })
 }
 
-/// The rule that removes as many elements from the start of a path as the annotation has.
 pub(super) fn read_stripped_path(annotations: &BTreeMap<String, String>) -> Option<FilterRule> {
-    let modifier = PathModifier::prefix(annotations.get(STRIP_PATH_ANNOTATION)?, "/");
-    UrlRewrite::new(None, Some(modifier)).ok().map(FilterRule::Rewrite)
+    let prefix = annotations.get(STRIP_PATH_ANNOTATION)?;
+    Some(FilterRule::StripPath(prefix.trim_end_matches('/').into()))
 }
 
 pub(super) fn read_server_aliases(reader: &mut Reader<'_>) -> Vec<String> {

@@ -131,3 +131,12 @@ async fn cors_allows_only_the_listed_origins() {
         assert_eq!(site.send("OPTIONS /", &[("origin", origin)]).await.is_err(), is_allowed);
     }
 }
+
+#[tokio::test]
+async fn a_stripped_path_leaves_only_what_follows_it() {
+    let site = Site::new("/tool", &[("clusterd.io/strip-path", "/tool")]);
+    for (asked, expected) in [("/tool", "/"), ("/tool?a", "/?a"), ("/Tool/a%2Fb?c", "/a%2Fb?c")] {
+        assert_eq!(site.forward(&format!("GET {asked}"), &[]).await.request.uri, expected);
+    }
+    assert_eq!(site.answer("GET /tool%2Fx/admin", &[]).await.status(), 400);
+}
