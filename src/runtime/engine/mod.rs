@@ -500,6 +500,10 @@ pub(crate) trait ContainerEngine: Send + Sync {
     async fn start(&self, id: &str) -> Result<()>;
     /// Sends the stop signal, then SIGKILL after the grace period. Returns once the container has exited.
     async fn stop(&self, id: &str, grace: Duration) -> Result<()>;
+    /// Ends a container without its stop signal, on which it could still act.
+    async fn kill(&self, id: &str) -> Result<()> {
+        self.stop(id, Duration::ZERO).await
+    }
     /// Removes a container, killing it if it is running.
     async fn remove(&self, id: &str) -> Result<()>;
     /// Updates the resource limits of a running container. A `cpu_quota` of 0 removes the quota. Docker

@@ -35,6 +35,8 @@ pub(in crate::runtime) const JOINED_LABEL: &str = "io.clusterd.joined";
 /// Where containers have their shared memory. No volume can have this name, so among a pod's volumes it stands
 /// for the owner's volume at that path.
 pub(in crate::runtime) const SHARED_MEMORY: &str = "/dev/shm";
+/// The reason of the event, and of the state of a container, while a pod waits for an owner.
+pub(in crate::runtime) const WAITING_REASON: &str = "WaitingForService";
 /// The files in a pod's directory that belong to its network.
 const NETWORK_FILES: [&str; 2] = ["etc-hosts", "resolv.conf"];
 /// How long a pod that is asked to leave may take beyond its grace period.
@@ -138,7 +140,7 @@ impl Joined {
                         "Waiting until {} {state} on this node, to join its namespaces",
                         join.service
                     );
-                    host.pod_event(model, EventType::Normal, "WaitingForService", message);
+                    host.pod_event(model, EventType::Normal, WAITING_REASON, message);
                 }
                 retry.sleep().await;
                 continue 'search;
@@ -292,7 +294,7 @@ async fn dismiss(host: &Host, sandbox: &Container) -> engine::Result<()> {
     let patience = Duration::from_secs(grace.unwrap_or(0)).saturating_add(LEAVING_TIME);
     let emptied = tokio::time::timeout(patience, async {
         let mut retry = Retry::new(POLLING);
-        while host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?.iter().any(is_running) {
+        while !containers_in(host, sandbox).await?.is_empty() {
             retry.sleep().await;
         }
         Ok(())
@@ -300,16 +302,20 @@ async fn dismiss(host: &Host, sandbox: &Container) -> engine::Result<()> {
 
     match emptied.await {
         Ok(result) => result,
-        Err(_) => kill_containers(host, sandbox).await,
+        Err(_) => kill_all(host, &containers_in(host, sandbox).await?).await,
     }
 }
 
-async fn kill_containers(host: &Host, sandbox: &Container) -> engine::Result<()> {
-    let containers = host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?;
-    let running = containers.iter().filter(|container| is_running(container));
+/// Returns the running containers of a sandbox.
+async fn containers_in(host: &Host, sandbox: &Container) -> engine::Result<Vec<Container>> {
+    let mut containers = host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?;
+    containers.retain(is_running);
+    Ok(containers)
+}
 
-    let stops = running.map(|container| host.engine().stop(&container.id, Duration::ZERO));
-    futures::future::join_all(stops).await.into_iter().collect()
+async fn kill_all(host: &Host, containers: &[Container]) -> engine::Result<()> {
+    let kills = containers.iter().map(|container| host.engine().kill(&container.id));
+    futures::future::join_all(kills).await.into_iter().collect()
 }
 
 /// Stops the sandboxes whose owner's container has ended. After a failure, the next relist tries again.
@@ -336,8 +342,10 @@ async fn stop_if_stranded(kubelet: &Kubelet, sandbox: &Container) -> engine::Res
         }
 
         // Without its VPN, a network that is still connected would send the pod's traffic in the clear.
-        let (stopped, killed) = tokio::join!(stop_sandbox, kill_containers(kubelet, sandbox));
-        return stopped.and(killed);
+        // The containers come first, because the worker sends them the stop signal once the sandbox is gone.
+        let containers = containers_in(kubelet, sandbox).await?;
+        let (killed, stopped) = tokio::join!(kill_all(kubelet, &containers), stop_sandbox);
+        return killed.and(stopped);
     }
     Ok(())
 }

@@ -296,6 +296,17 @@ impl ContainerEngine for DockerEngine {
         request.finish(result)
     }
 
+    async fn kill(&self, id: &str) -> Result<()> {
+        let options = query::KillContainerOptionsBuilder::default().signal("SIGKILL").build();
+        let killed = self.client().await?.kill_container(id, Some(options)).await;
+
+        match killed.map_err(convert::to_engine_error) {
+            // The container has already stopped.
+            Err(EngineError::Conflict(_)) => Ok(()),
+            other => other,
+        }
+    }
+
     async fn remove(&self, id: &str) -> Result<()> {
         let client = self.client().await?;
 
