@@ -215,6 +215,8 @@ async fn docker(arguments: &[String], environment: &Pairs) -> Result<()> {
     // An attestation holds the time of the build, and would give an unchanged image a new ID.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdin(Stdio::null());
     command.envs(environment);
+    // The classic builder prints its progress there, which would mix with the output of `stack run`.
+    command.stdout(std::io::stderr());
 
     let status = command.status().await.context(
         "cannot run docker: install it, or build the images elsewhere and pass --no-build",
