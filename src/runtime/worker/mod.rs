@@ -46,6 +46,7 @@ pub mod hooks;
 mod http_exchange;
 pub mod http_get;
 mod image_check;
+mod joining;
 mod kill;
 mod one_writer;
 mod ops;

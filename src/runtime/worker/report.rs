@@ -57,6 +57,7 @@ impl Worker {
         };
         let mut waiting = self.waiting.clone();
         restart_all::add_waiting_reasons(&self.model, &self.attempts, &round, &mut waiting);
+        self.add_waits_for_owners(&mut waiting);
         self.add_requested_waits(&mut waiting);
 
         let now = self.kubelet.clock.now();

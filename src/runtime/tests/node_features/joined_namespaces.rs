@@ -52,6 +52,8 @@ async fn a_pod_runs_only_while_the_container_runs_whose_network_it_has() {
     sleep_seconds(60).await;
     assert_eq!(fixture.engine.stop_seconds(&app), [30]);
     assert_eq!(fixture.network_of("app"), None);
+    let pod = fixture.wait_for_pod("app", |pod| pod_phase(pod) == "Running").await;
+    assert_eq!(first_container_status(&pod)["state"]["waiting"]["reason"], "WaitingForService");
     host.tasks.shutdown().await;
 }
 

@@ -85,6 +85,7 @@ enum TeardownError {
 impl Worker {
     pub(super) fn start_pod_setup(&mut self, attempt: u32) {
         self.busy.insert(POD_KEY.to_owned());
+        self.forget_backoff_if_joining();
         if attempt > 0 && self.sandbox.is_some() {
             let message = "Pod sandbox changed, it will be killed and re-created.".to_owned();
             self.kubelet.pod_event(&self.model, EventType::Normal, "SandboxChanged", message);
