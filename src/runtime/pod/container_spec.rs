@@ -22,6 +22,7 @@ use crate::reconcile::Object;
 use crate::runtime::engine::{
     ContainerSpec, Image, Mount, Namespace, Propagation, Resources, Security,
 };
+use crate::runtime::volumes::stack::tmpfs;
 use crate::runtime::volumes::state::Manager;
 use crate::runtime::volumes::{Volumes, host};
 use crate::runtime::{Host, labels};
@@ -56,6 +57,8 @@ pub(in crate::runtime) enum SpecError {
     SubPath(#[from] host::HostError),
     #[error(transparent)]
     MountPoint(#[from] MountPointError),
+    #[error("cannot empty a tmpfs: {0}")]
+    Tmpfs(#[source] std::io::Error),
     #[error("cannot create {}: {source}", path.display())]
     TerminationFile { path: PathBuf, source: std::io::Error },
 }
@@ -237,6 +240,10 @@ fn build_container_mounts(
     inputs: &ContainerInputs<'_>,
     variables: &BTreeMap<String, String>,
 ) -> Result<Vec<Mount>, SpecError> {
+    if inputs.attempt > 0 {
+        tmpfs::empty(model, unit, inputs.volumes).map_err(SpecError::Tmpfs)?;
+    }
+
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let mut mounts = Vec::new();
     for (position, mount) in unit.spec.volume_mounts.iter().flatten().enumerate() {

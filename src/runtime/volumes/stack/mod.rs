@@ -7,9 +7,11 @@
 //! | [`anonymous`] | anonymous volumes and an image's `VOLUME`s, and which replica has which |
 //! | `borrowed` | the anonymous volumes of other services, for `volumes_from` |
 //! | [`rescue`] | takes the data of containers from earlier releases into their PVCs |
+//! | [`tmpfs`] | empties the mounts in memory, whose files must not last |
 
 pub(in crate::runtime) mod anonymous;
 mod borrowed;
 pub(in crate::runtime) mod host_paths;
 mod implied;
 pub(in crate::runtime) mod rescue;
+pub(in crate::runtime) mod tmpfs;
