@@ -3,7 +3,7 @@
 use super::file::{Entry, Form};
 use super::k3s;
 use super::merge::{Merged, RoleFlags, Settings};
-use crate::stdx::encoding::text::closest_name;
+use crate::stdx::encoding::text::{closest_name, key_hint};
 
 /// Adds the keys of the configuration files to `given`, which takes precedence.
 pub(crate) fn merge_keys(given: Settings, entries: &[Entry], role: &RoleFlags) -> Merged {
@@ -28,6 +28,9 @@ pub(crate) fn merge_keys(given: Settings, entries: &[Entry], role: &RoleFlags) -
 fn describe_unknown_key(entry: &Entry, role: &RoleFlags) -> String {
     // A line such as `token=SECRET: x` makes a secret part of the key.
     let key = entry.key.split('=').next().unwrap_or_default();
+    if let Some(hint) = key_hint(key) {
+        return format!("unknown key {:?}{hint}", key.trim_start());
+    }
 
     let known = role.own.names().chain(k3s::keys()).filter(|name| *name != "config");
     let advice = match closest_name(key, known) {

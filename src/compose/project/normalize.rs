@@ -7,7 +7,7 @@ use super::source::{Content, Node, Tag, join};
 use super::variables::{Environment, Shared};
 use super::{forms, merge};
 use crate::stdx::encoding::duration;
-use crate::stdx::encoding::text::closest_name;
+use crate::stdx::encoding::text::{closest_name, key_hint};
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -155,6 +155,10 @@ impl Normalizer<'_> {
         map.retain(|key, _| !key.starts_with("x-") || fields.iter().any(|(name, _)| name == key));
 
         for (key, value) in map {
+            if self.errors.len() >= ERRORS_MAX {
+                break;
+            }
+
             let child = join(path, key);
             if let Some((_, shape)) = fields.iter().find(|(name, _)| name == key) {
                 // The content of a config may well be empty.
@@ -162,11 +166,13 @@ impl Normalizer<'_> {
                     self.unset_if_empty(value, shape, &child);
                 }
                 self.visit(value, shape, &child);
+            } else if let Some(hint) = key_hint(key) {
+                self.errors.push(format!("{}{hint}", value.at.describe("")));
             } else if is_inherited_by_step(path, key) {
                 let text = "a step of pre_start has this setting of its service: set it there, or \
                             make the step a service and depend on it";
                 self.errors.push(format!("{}: {text}", value.at.describe(&child)));
-            } else if self.errors.len() < ERRORS_MAX {
+            } else {
                 let advice = match closest_name(key, fields.iter().map(|(name, _)| *name)) {
                     Some(name) => format!("did you mean `{name}`?"),
                     None if path.is_empty() => "services belong under `services`".to_owned(),

@@ -330,6 +330,7 @@ fn errors_name_the_file_the_line_and_the_key() {
         assert!(error.starts_with(&format!("compose.yaml:{expected}")), "{error}");
     }
     assert!(from_text("services:\n\tweb: {}").unwrap_err().to_string().ends_with("not tabs"));
+    assert!(from_text("services:\n\u{a0}web: {}").unwrap_err().to_string().contains("U+00A0"));
     assert!(web("user:\u{a0}a\ntty: true").unwrap_err().to_string().contains("U+00A0"));
     let error = web("volumes: ['$MEDIA:/media']").unwrap_err().to_string();
     assert!(error.ends_with("the variable MEDIA is not set, so it is empty"), "{error}");

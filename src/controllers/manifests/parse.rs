@@ -102,7 +102,8 @@ fn parse(file: &str, text: &str) -> Result<Vec<Manifest>, ParseError> {
         let stream = serde_json::Deserializer::from_str(text).into_iter::<Value>();
         stream.collect::<Result<Vec<_>, _>>()?
     } else {
-        decode::yaml_documents(text.as_bytes()).map_err(|reason| ParseError::Yaml { reason })?
+        decode::yaml_manifests(text.as_bytes())
+            .map_err(|error| ParseError::Yaml { reason: error.to_string() })?
     };
 
     let lines = Some(document_lines(text)).filter(|lines| lines.len() == documents.len());

@@ -55,6 +55,12 @@ pub(crate) fn syntax_hint(text: &str, error: &serde_yaml::Error) -> &'static str
     near.find_map(pasting_hint).unwrap_or_default()
 }
 
+/// Like [`pasting_hint`], for a key. A line that is indented with non-breaking spaces is valid YAML, and has
+/// them in its key.
+pub(crate) fn key_hint(key: &str) -> Option<&'static str> {
+    if key.starts_with('\u{a0}') { pasting_hint(key) } else { None }
+}
+
 /// Names what a line has kept from the web page or chat from which it was copied, after a colon.
 pub(crate) fn pasting_hint(line: &str) -> Option<&'static str> {
     if line.chars().take_while(|letter| letter.is_whitespace()).any(|letter| letter == '\t') {

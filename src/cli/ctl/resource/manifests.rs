@@ -154,7 +154,7 @@ fn parse_documents(body: &[u8]) -> anyhow::Result<Vec<Value>> {
         return Ok(documents?);
     }
 
-    decode::yaml_documents(body).map_err(anyhow::Error::msg)
+    decode::yaml_manifests(body).map_err(|error| anyhow::anyhow!("{error}"))
 }
 
 #[cfg(test)]
@@ -168,6 +168,17 @@ mod tests {
         append_parsed_objects("x", text, &mut objects).unwrap();
         let kinds: Vec<_> = objects.iter().map(|(_, object)| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
+    }
+
+    #[test]
+    fn what_was_pasted_from_a_page_is_named() {
+        for (text, hint) in [
+            ("```yaml\nkind: A\n```", "Markdown fence"),
+            ("kind: A\nmetadata:\n\u{a0}\u{a0}name: a", "U+00A0"),
+            ("kind:\u{a0}A\nspec: {}", "U+00A0"),
+        ] {
+            assert!(parse(text.as_bytes()).unwrap_err().to_string().contains(hint), "{text}");
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use self::scan::Node;
 use self::weight::Weight;
 use super::{Root, Schemas, Type};
 use crate::object::{GroupVersion, Gvk, Status, Value};
+use crate::stdx::encoding::text::key_hint;
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
 /// Maximum nesting depth when reading a stored object.
@@ -58,6 +59,8 @@ enum Error {
     TypeMetaNotAString { key: &'static str, found: &'static str },
     #[error("unexpected GroupVersion string: {0}")]
     GroupVersion(String),
+    #[error("the key {key:?} is not indented{hint}")]
+    Pasted { key: String, hint: &'static str },
 }
 
 /// The `apiVersion` and `kind` of a body, each "" if absent.
@@ -124,6 +127,19 @@ fn check_weight(node: &Node, is_built_in: bool) -> Result<(), Status> {
 /// Decodes all non-empty documents of a YAML stream, such as a manifest file, without a schema.
 pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     decode_yaml_documents(body).map_err(|error| error.to_string())
+}
+
+/// Like [`yaml_documents`], but refuses a line that is indented with non-breaking spaces, as in a manifest
+/// from a web page.
+pub(crate) fn yaml_manifests(body: &[u8]) -> Result<Vec<Value>, impl std::fmt::Display + use<>> {
+    let documents = decode_yaml_documents(body)?;
+
+    for key in documents.iter().filter_map(Value::as_object).flat_map(|fields| fields.keys()) {
+        if let Some(hint) = key_hint(key) {
+            return Err(Error::Pasted { key: key.trim_start().to_owned(), hint });
+        }
+    }
+    Ok(documents)
 }
 
 /// Like [`yaml_documents`], but refuses duplicate keys.
