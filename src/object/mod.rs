@@ -25,6 +25,7 @@ pub(crate) mod cel;
 pub(crate) mod changes;
 mod compat;
 pub(crate) mod compose_hooks;
+pub(crate) mod container_commands;
 pub(crate) mod container_settings;
 pub(crate) mod csi_migration;
 pub(crate) mod csr;

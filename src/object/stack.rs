@@ -55,6 +55,10 @@ pub(crate) struct Submission {
 
 /// The parameter of a pod's log with which it begins with the container's runs before its last restart.
 pub(crate) const ALL_RUNS: &str = "allRuns";
+/// With [`ALL_RUNS`], the ID of a run. The log begins with the next one.
+pub(crate) const AFTER_RUN: &str = "afterRun";
+/// The ID of the run with which a pod's log ends, even if the container has been restarted since.
+pub(crate) const LAST_RUN: &str = "lastRun";
 
 /// On a pod: a JSON list of [`VolumesFrom`]. If two services have a volume at one path, the first wins.
 pub(crate) const VOLUMES_FROM: &str = "stack.clusterd.io/volumes-from";

@@ -5,6 +5,7 @@
 //! serves.
 
 pub mod binding;
+mod commands;
 mod connect;
 pub mod eviction;
 pub(crate) mod proxy;

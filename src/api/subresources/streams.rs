@@ -11,6 +11,7 @@ use http::{Request as HttpRequest, Uri};
 use http_body_util::BodyExt as _;
 use tokio_util::sync::CancellationToken;
 
+use super::commands;
 use crate::api::authorize::authorize;
 use crate::api::body::{self, Body, Reply};
 use crate::api::context::Attributes;
@@ -18,6 +19,8 @@ use crate::api::handlers::{Request, get};
 use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
+use crate::object::container_commands::NODE_PATH;
+use crate::object::stack::{AFTER_RUN, ALL_RUNS, LAST_RUN};
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::encoding::percent;
@@ -25,6 +28,8 @@ use crate::stdx::encoding::percent;
 /// Serves GET and POST of `log`, `exec`, `attach` and `portforward`.
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let subresource = call.attributes.subresource.as_str();
+    // Admission may replace the query with one that has only the parameters of Kubernetes.
+    let options = commands::Options::of(&request.parts.headers, &request.query);
     if subresource != "log" {
         admit_stream(call, request).await?;
     }
@@ -54,7 +59,15 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         }
         _ => {
             let container = resolve_container_name(&pod, query.get("container"))?;
-            format!("/{subresource}/{namespace}/{name}/{container}?{}", kubelet_stream_query(query))
+            let streams = kubelet_stream_query(query);
+            let path = format!("/{subresource}/{namespace}/{name}/{container}?{streams}");
+            match options {
+                Some(options) => {
+                    options.check(call, &pod, &container).await?;
+                    format!("/{NODE_PATH}{path}&{}", options.to_query())
+                }
+                None => path,
+            }
         }
     };
 
@@ -162,14 +175,16 @@ fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
     Err(Status::bad_request(text))
 }
 
-const LOG_PARAMETERS: [&str; 9] = [
+const LOG_PARAMETERS: [&str; 11] = [
     "follow",
     "previous",
     "timestamps",
     "sinceSeconds",
     "sinceTime",
     "tailLines",
-    crate::object::stack::ALL_RUNS,
+    ALL_RUNS,
+    AFTER_RUN,
+    LAST_RUN,
     "limitBytes",
     "stream",
 ];

@@ -11,6 +11,8 @@ use crate::object::Value;
 use crate::object::annotations::{
     IMAGE_HEALTHCHECK, IMPLIED_CLAIMS, RESTART, SERVICE_LABEL, STARTS_FIRST, TRIAL,
 };
+use crate::object::compose_hooks::HOOKS;
+use crate::object::lifecycle::{HEALTH_TIMES, ONCE_PER_SERVICE};
 use crate::reconcile::Object;
 
 /// The label of a one-off pod and of its Job. Its value is the label of the service.
@@ -18,10 +20,14 @@ pub(crate) const ONE_OFF: &str = "stack.clusterd.io/one-off";
 /// The label of the Job and the pod of `stack run`. Their result is for the user who has run the command, so
 /// a failure is no problem of the stack.
 pub(crate) const RUN_BY: &str = "stack.clusterd.io/run-by";
+/// Starts the name of the Secret with the private values of `stack run`, which belongs to its Job.
+pub(crate) const SECRET_PREFIX: &str = "run.";
+/// Starts the name of each volume that `stack run` adds. A path that it binds is not the stack's data.
+pub(crate) const EXTRA_VOLUME_PREFIX: &str = "one-off-mount-";
 
 /// The annotations that make a pod an instance of its service.
-const INSTANCE_ANNOTATIONS: [&str; 5] =
-    [RESTART, TRIAL, IMAGE_HEALTHCHECK, STARTS_FIRST, IMPLIED_CLAIMS];
+const INSTANCE_ANNOTATIONS: [&str; 7] =
+    [RESTART, TRIAL, STARTS_FIRST, IMPLIED_CLAIMS, HOOKS, HEALTH_TIMES, ONCE_PER_SERVICE];
 /// The labels that the API server adds to the template of a Job, with or without this prefix.
 const JOB_LABELS: [&str; 2] = ["controller-uid", "job-name"];
 const JOB_LABEL_PREFIX: &str = "batch.kubernetes.io/";
@@ -68,9 +74,10 @@ pub(crate) fn template(workload: &Value, command: &Command) -> serde_json::Resul
     labels.retain(|key, _| !JOB_LABELS.contains(&key.trim_start_matches(JOB_LABEL_PREFIX)));
     let service = labels.get(SERVICE_LABEL).cloned().unwrap_or_default();
     labels.insert(ONE_OFF.to_owned(), service);
-    if let Some(annotations) = &mut metadata.annotations {
-        annotations.retain(|key, _| !INSTANCE_ANNOTATIONS.contains(&key.as_str()));
-    }
+
+    let annotations = metadata.annotations.get_or_insert_default();
+    annotations.retain(|key, _| !INSTANCE_ANNOTATIONS.contains(&key.as_str()));
+    annotations.insert(IMAGE_HEALTHCHECK.to_owned(), "false".to_owned());
 
     let pod = template.spec.get_or_insert_default();
     pod.restart_policy = Some("Never".to_owned());
@@ -121,7 +128,7 @@ mod tests {
             "metadata": {
                 "labels": {STACK_LABEL: "shop", SERVICE_LABEL: "db", "job-name": "db",
                     "batch.kubernetes.io/controller-uid": "1"},
-                "annotations": {PINNED_IMAGES: "{}", TRIAL: "80", RESTART: "on-failure"},
+                "annotations": {PINNED_IMAGES: "{}", TRIAL: "80", RESTART: "on-failure", HOOKS: "{}"},
             },
             "spec": {"hostname": "db", "volumes": volumes, "containers": [{
                 "name": "db", "image": "postgres", "env": env, "tty": true,
@@ -134,7 +141,7 @@ mod tests {
         let expected = json!({
             "metadata": {
                 "labels": {STACK_LABEL: "shop", SERVICE_LABEL: "db", ONE_OFF: "db"},
-                "annotations": {PINNED_IMAGES: "{}"},
+                "annotations": {PINNED_IMAGES: "{}", IMAGE_HEALTHCHECK: "false"},
             },
             "spec": {"restartPolicy": "Never", "volumes": volumes, "containers": [{
                 "name": "db", "image": "postgres", "env": env,

@@ -27,6 +27,7 @@ use crate::object::lifecycle::HealthTimes;
 
 pub(crate) use super::compat::engine::EngineHandle;
 pub use super::compat::engine::{Engine, SharedEngine};
+pub(crate) use crate::object::container_commands::PathKind;
 pub(crate) use limitation::Limitation;
 pub(crate) use tuning::Tuning;
 
@@ -417,16 +418,6 @@ pub struct ExecSpec {
     pub working_dir: String,
     /// Grants all capabilities.
     pub privileged: bool,
-}
-
-/// What a container has at a path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PathKind {
-    Missing,
-    File,
-    Directory,
-    /// A symbolic link, with the absolute path to which it leads in the end.
-    Link(String),
 }
 
 /// A process's output, as a stream of chunks.

@@ -24,6 +24,7 @@ use crate::runtime::node::resources::allocatable_with_options;
 use crate::runtime::options::KubeletOptions;
 use crate::runtime::pod::env::DownwardNodeInfo;
 use crate::runtime::pod::shims::{NodeShim, ShimGrouping};
+use crate::runtime::server::streaming::first_attach::FirstAttaches;
 use crate::runtime::shutdown::ShutdownState;
 use crate::runtime::static_pods::StaticPods;
 use crate::runtime::stats::ephemeral_cache::EphemeralUsageCache;
@@ -99,6 +100,7 @@ pub(in crate::runtime) struct Kubelet {
     /// The ids of the containers that have ended while the engine did not answer.
     pub ended_containers: Mutex<BTreeSet<String>>,
     pub node_shim: NodeShim,
+    pub first_attaches: FirstAttaches,
     pub credentials: NodeCredentials,
     pub ephemeral_usage: Arc<EphemeralUsageCache>,
     /// Each appends the metrics of another component of the node to `/metrics`.
@@ -142,6 +144,7 @@ impl Kubelet {
             engine_in_doubt: Notify::new(),
             ended_containers: Mutex::default(),
             node_shim: NodeShim::default(),
+            first_attaches: FirstAttaches::default(),
             credentials: NodeCredentials::default(),
             ephemeral_usage: managers.ephemeral_usage,
             other_metrics: Mutex::default(),

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::Query;
 use crate::interfaces::node::NodeBody;
-use crate::object::stack::ALL_RUNS;
+use crate::object::stack::{AFTER_RUN, ALL_RUNS, LAST_RUN};
 use crate::object::status::{Result, Status};
 use crate::object::time;
 use crate::reconcile::Object;
@@ -137,7 +137,7 @@ fn container_id<'a>(
         });
     };
 
-    Ok(id.trim_start_matches("docker://").to_owned())
+    Ok(engine_id(&id).to_owned())
 }
 
 /// Streams a container's log. With `follow`, the stream ends when the container exits.
@@ -148,7 +148,7 @@ pub async fn stream(
     query: &Query,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>> {
     let request = LogRequest::parse(host, query)?;
-    let id = match container_id(pod, container, request.previous) {
+    let mut id = match container_id(pod, container, request.previous) {
         Ok(id) => id,
         Err(error) => {
             // The status may lag behind the engine.
@@ -161,6 +161,17 @@ pub async fn stream(
         }
     };
 
+    let mut runs = Vec::new();
+    let last_run = query.get(LAST_RUN).map(engine_id);
+    if query.is_set(ALL_RUNS) || last_run.is_some_and(|run| run != id) {
+        let started = host.started_containers(pod, container).await.map_err(Status::internal)?;
+        runs.extend(started.into_iter().map(|run| run.id));
+        // A client must get only the runs of this container, whatever ID it sends.
+        if let Some(run) = runs.iter().find(|run| Some(run.as_str()) == last_run) {
+            id.clone_from(run);
+        }
+    }
+
     let output = host.engine().logs(&id, &request.query).await.map_err(|error| match error {
         EngineError::NotFound(_) => Status::bad_request(format!(
             "unable to retrieve container logs for docker://{id}: container {container:?} in pod \
@@ -172,7 +183,8 @@ pub async fn stream(
 
     let output = match query.is_set(ALL_RUNS) {
         true => {
-            earlier_runs(host, pod, container, &id, &request.query).await?.chain(output).boxed()
+            let runs = runs_between(&runs, query.get(AFTER_RUN).map(engine_id), &id);
+            earlier_runs(host, runs, &id, &request.query).await?.chain(output).boxed()
         }
         false => output,
     };
@@ -195,23 +207,30 @@ pub async fn stream(
     Ok(bounded.map(|chunk| chunk.map(|(bytes, _)| bytes)).boxed())
 }
 
+fn engine_id(container_id: &str) -> &str {
+    container_id.trim_start_matches("docker://")
+}
+
+/// Returns the runs after one and before another. If the first is not among them, none is left out for it.
+fn runs_between<'a>(runs: &'a [String], after: Option<&str>, before: &str) -> &'a [String] {
+    let position = |id: &str| runs.iter().position(|run| run == id);
+    let start = after.and_then(position).map_or(0, |index| index + 1);
+    runs.get(start..position(before).unwrap_or(0)).unwrap_or_default()
+}
+
 /// Returns the output of the runs before the container `id`, or as much of it as the query's tail lacks.
 async fn earlier_runs(
     host: &Host,
-    pod: &core::Pod,
-    container: &str,
+    runs: &[String],
     id: &str,
     query: &LogQuery,
 ) -> Result<OutputStream> {
-    let mut runs = host.started_containers(pod, container).await.map_err(Status::internal)?;
-    runs.truncate(runs.iter().position(|run| run.id == id).unwrap_or(0));
-
     let mut query = LogQuery { follow: false, ..query.clone() };
-    let mut later = id.to_owned();
+    let mut later = id;
     let mut outputs = Vec::new();
-    for run in runs.into_iter().rev() {
+    for run in runs.iter().rev() {
         if let Some(wanted) = query.tail {
-            let output = host.engine().logs(&later, &query).await.map_err(Status::internal)?;
+            let output = host.engine().logs(later, &query).await.map_err(Status::internal)?;
             query.tail = Some(wanted.saturating_sub(count_lines(output).await));
         }
         if query.tail == Some(0) {
@@ -219,9 +238,9 @@ async fn earlier_runs(
         }
 
         // Somebody may have pruned the container.
-        let Ok(output) = host.engine().logs(&run.id, &query).await else { break };
+        let Ok(output) = host.engine().logs(run, &query).await else { break };
         outputs.push(output);
-        later = run.id;
+        later = run;
     }
     Ok(futures::stream::iter(outputs.into_iter().rev()).flatten().boxed())
 }
@@ -247,6 +266,15 @@ pub fn response(stream: BoxStream<'static, std::io::Result<Bytes>>) -> Response<
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_followed_log_goes_on_with_each_run_that_it_has_missed() {
+        let runs = ["a", "b", "c", "d"].map(str::to_owned);
+        assert_eq!(runs_between(&runs, None, "c"), ["a", "b"]);
+        assert_eq!(runs_between(&runs, Some("a"), "d"), ["b", "c"]);
+        assert_eq!(runs_between(&runs, Some("removed"), "b"), ["a"]);
+        assert!(runs_between(&runs, Some("d"), "c").is_empty());
+    }
 
     #[test]
     fn the_container_id_is_selected_by_state() {

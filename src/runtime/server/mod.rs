@@ -25,11 +25,12 @@ use serde_json::json;
 use tracing::Instrument;
 
 use self::streaming::upgrade::{self, Upgrade};
-use self::streaming::{Verb, websocket};
+use self::streaming::{Verb, commands, websocket};
 use super::pod::model::PodModel;
 use super::stats::{self, kubelet};
 use super::{SharedHost, SharedKubelet, pod_span};
 use crate::interfaces::node::{NodeBody, NodeStreams, full_body};
+use crate::object::container_commands::NODE_PATH;
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::encoding::percent;
@@ -101,6 +102,12 @@ pub(super) async fn route(
             streaming::remote_command(host, request, &pod, container, &query, Verb::Attach)
                 .instrument(span)
                 .await
+        }
+        [NODE_PATH, verb @ ("exec" | "attach"), namespace, pod, container] => {
+            let span = pod_span(namespace, pod);
+            let pod = find_pod(host, namespace, pod)?;
+            let verb = if *verb == "exec" { Verb::Exec } else { Verb::Attach };
+            commands::serve(kubelet, request, &pod, container, &query, verb).instrument(span).await
         }
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
             let span = pod_span(namespace, pod);

@@ -8,7 +8,9 @@ use clap::{Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::control::{Restart, Start, Stop};
+use crate::cli::ctl::stack::cp::Cp;
 use crate::cli::ctl::stack::deploy::{Deploy, RollBack};
+use crate::cli::ctl::stack::exec::Exec;
 use crate::cli::ctl::stack::export::Export;
 use crate::cli::ctl::stack::listing::Ps;
 use crate::cli::ctl::stack::logs::LogOptions;
@@ -16,6 +18,7 @@ use crate::cli::ctl::stack::name::{self, Operands};
 use crate::cli::ctl::stack::objects::{self, parse_name};
 use crate::cli::ctl::stack::project::ProjectFlags;
 use crate::cli::ctl::stack::restore::Restore;
+use crate::cli::ctl::stack::run::Run;
 use crate::cli::ctl::stack::variables::Env;
 use crate::cli::ctl::stack::{listing, remove};
 use crate::stdx::encoding::duration;
@@ -55,6 +58,10 @@ enum Action {
     Deploy(ForServices<Deploy>),
     /// Print the manifests of a stack; with its name, no cluster is contacted
     Config(Named<Config>),
+    /// Run a command once, in a new container with the settings of a service
+    Run(Box<Run>),
+    /// Run a command in a running container of a service
+    Exec(Exec),
     /// List the stacks of all namespaces, or of the one given with --namespace
     #[command(visible_alias = "list")]
     Ls,
@@ -84,6 +91,8 @@ enum OnStack {
     Restart(ForServices<Restart>),
     /// Print the logs of a stack's services
     Logs(ForServices<LogOptions>),
+    /// Copy files between this machine and the containers of a service
+    Cp(Cp),
     /// List or change the variables of a stack; a change is deployed
     Env(Named<Env>),
     /// List a stack's revisions: who submitted each, what it changed, and how it ended
@@ -140,6 +149,8 @@ impl Stack {
         match self.action {
             Action::Deploy(command) => Box::pin(deploy(command, global)).await?,
             Action::Config(command) => print_config(command, global).await?,
+            Action::Run(command) => return Box::pin(command.run(global)).await,
+            Action::Exec(command) => return Box::pin(command.run(global)).await,
             Action::Ls => listing::print_stacks(global).await?,
             Action::OnStack(action) => Box::pin(action.run(global)).await?,
         }
@@ -176,6 +187,7 @@ impl OnStack {
             Self::Start(command) => command.words(Operands::Services),
             Self::Restart(command) => command.words(Operands::Services),
             Self::Logs(command) => command.words(Operands::ServicesToRead),
+            Self::Cp(command) => Words { all: command.name().to_vec(), operands: Operands::None },
             Self::Env(command) => {
                 if command.flags.variable.is_none() {
                     command.flags.variable = command.take_operand();
@@ -201,6 +213,11 @@ impl OnStack {
     }
 
     async fn run(mut self, global: &GlobalFlags) -> Result<()> {
+        let global = &match &mut self {
+            Self::Logs(command) => command.flags.read_short_flag(global).await?,
+            _ => global.clone(),
+        };
+
         let Words { all, operands } = self.words()?;
         let session = &Session::open(global)?;
         let chosen = name::choose(global, session, &all, operands).await?;
@@ -213,6 +230,7 @@ impl OnStack {
             Self::Start(command) => command.flags.run(stack, services).await,
             Self::Restart(command) => command.flags.run(stack, services).await,
             Self::Logs(command) => command.flags.print(stack, services).await,
+            Self::Cp(command) => Box::pin(command.run(stack)).await,
             Self::Env(command) => command.flags.run(stack).await,
             Self::History(_) => listing::print_history(stack).await,
             Self::Rollback(command) => command.flags.run(stack).await,

@@ -21,7 +21,17 @@ pub(crate) async fn print_stream(
     session: &Session,
     stream: &ContainerLogSource,
 ) -> anyhow::Result<()> {
-    let request = Request::builder().uri(&stream.path).body(Full::<Bytes>::default())?;
+    let mut print = |lines: &[u8]| output::bytes(&prefix_each_line(&stream.prefix, lines));
+    read_lines(session, &stream.path, &mut print).await
+}
+
+/// Passes a log to `take` in whole lines. Only the last line may lack its newline.
+pub(crate) async fn read_lines(
+    session: &Session,
+    path: &str,
+    take: &mut (dyn FnMut(&[u8]) -> anyhow::Result<()> + Send),
+) -> anyhow::Result<()> {
+    let request = Request::builder().uri(path).body(Full::<Bytes>::default())?;
     let response = session.http.send(request).await?;
     if !response.status().is_success() {
         let code = response.status().as_u16();
@@ -40,11 +50,11 @@ pub(crate) async fn print_stream(
         // Print only complete lines, so that concurrent streams do not interleave within a line.
         let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
         let lines: Vec<u8> = buffer.drain(..=end).collect();
-        output::bytes(&prefix_each_line(&stream.prefix, &lines))?;
+        take(&lines)?;
     }
 
     if !buffer.is_empty() {
-        output::bytes(&prefix_each_line(&stream.prefix, &buffer))?;
+        take(&buffer)?;
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use crate::model::confinement_rules::LIMITS_NAME;
 use crate::model::saved_namespace::SavedNamespace;
 use crate::model::stack::claims::is_host_path;
 use crate::model::stack::kind::RESTORING;
+use crate::model::stack::one_off::SECRET_PREFIX;
 use crate::model::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER};
 use crate::model::volume_operations::{CREATED_BY, IMPORTING, RESTORE_FROM};
 use crate::object::well_known::{annotation, label, secret_type};
@@ -216,7 +217,15 @@ pub(super) fn comes_back(object: &Value, saved: &SavedNamespace) -> bool {
         }
         ("certificates.k8s.io", "PodCertificateRequest") => false,
         ("apps", "ReplicaSet") | ("discovery.k8s.io", "EndpointSlice") => controller.is_none(),
-        ("batch", "Job") => controller != Some(("batch", "CronJob")),
+        // A stack's one-off command would run again.
+        ("batch", "Job") => {
+            !matches!(controller, Some(("batch", "CronJob") | (stack::GROUP, "Stack")))
+        }
+        ("", "Secret")
+            if name.starts_with(SECRET_PREFIX) && controller == Some(("batch", "Job")) =>
+        {
+            false
+        }
         ("", "ConfigMap") => name != "kube-root-ca.crt",
         // `outside` decides about the files at a path of a host.
         ("", "PersistentVolumeClaim") if is_host_path(name) => false,

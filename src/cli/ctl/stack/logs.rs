@@ -1,24 +1,32 @@
-//! Prints the logs of a stack's pods. A pod whose log cannot be read does not hide those of the others.
+//! Prints the logs of a stack's containers. A log that cannot be read does not hide the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::objects::Stack;
-use super::{SERVICE_LABEL, items, label};
-use crate::cli::ctl::output::notice;
-use crate::cli::ctl::resource::logs::{ContainerLogSource, print_stream};
+use super::SERVICE_LABEL;
+use super::containers::instance;
+use super::objects::{self, Stack, decode, empty_if_unreadable};
+use crate::cli::ctl::output::{self, notice};
+use crate::cli::ctl::past_time::parse_time;
+use crate::cli::ctl::resource::logs::read_lines;
+use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::http::{object_path, with_query};
-use crate::object::stack::ALL_RUNS;
-use crate::object::{Status, Value, meta};
-use crate::stdx::encoding::duration;
+use crate::compose::names::label_value;
+use crate::model::stack::command;
+use crate::model::stack::one_off::RUN_BY;
+use crate::object::Status;
+use crate::object::stack::{AFTER_RUN, ALL_RUNS, LAST_RUN};
+use crate::reconcile::Object;
 
 /// How often `--follow` looks for new containers.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FOLLOWED_MAX: usize = 90;
 
 #[derive(Args, Debug)]
@@ -27,45 +35,144 @@ pub(crate) struct LogOptions {
     #[arg(long, short)]
     follow: bool,
     /// Number of most recent lines to print for each container [default: all]
-    #[arg(long, value_name = "LINES")]
-    tail: Option<u64>,
-    /// Print only lines newer than this duration, such as 5s or 2h
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
-    since: Option<Duration>,
+    #[arg(long, value_name = "LINES", value_parser = parse_tail, allow_negative_numbers = true)]
+    tail: Option<Tail>,
+    /// With a number or `all`, the same as --tail; otherwise the same as --namespace
+    #[arg(short = 'n', value_name = "LINES|NAMESPACE")]
+    lines_or_namespace: Vec<String>,
+    /// Namespace of the stack
+    // This replaces the flag that all commands have, whose -n is taken here.
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<String>,
+    /// Print only lines newer than this time, such as 5s, 2h or 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<Timestamp>,
+    /// Print only lines older than this time
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<Timestamp>,
     /// Prefix each line with its timestamp
     #[arg(long, short)]
     timestamps: bool,
+    /// Leave out the container's name before each line
+    #[arg(long)]
+    no_log_prefix: bool,
+    /// Use no colours, as always
+    #[arg(long)]
+    no_color: bool,
+    /// Print only the log of this container of one service, counted from the oldest
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    index: Option<u32>,
 }
 
-/// The log of one run of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tail {
+    All,
+    Lines(u64),
+}
+
+/// The log of one container of a pod, over all its runs.
 struct Log {
-    container_id: String,
-    source: ContainerLogSource,
+    /// The pod's UID and the container's name.
+    key: String,
+    container: String,
+    /// The ID of the latest run.
+    run: String,
+    has_earlier_runs: bool,
+    path: String,
+    prefix: String,
+}
+
+/// Which part of a log to print.
+#[derive(Clone, Copy)]
+enum Part<'a> {
+    /// What `--tail` selects.
+    Tail,
+    /// All of a container that has appeared since the command began.
+    Whole,
+    /// The runs after this one.
+    After(&'a str),
+}
+
+fn parse_tail(text: &str) -> Result<Tail> {
+    if text == "all" {
+        return Ok(Tail::All);
+    }
+    let lines: i64 = text.parse().context("give a number, or `all`")?;
+    Ok(lines.try_into().map_or(Tail::All, Tail::Lines))
+}
+
+fn is_of_service(pod: &Pod, service: &str) -> bool {
+    pod.label(SERVICE_LABEL) == Some(&label_value(service))
+}
+
+/// A container that waits, as a stopped one does, may name its last run only in its last state.
+fn latest_run(status: &ContainerStatus) -> Option<&String> {
+    let last = || status.last_state.as_ref()?.terminated.as_ref()?.container_id.as_ref();
+    status.container_id.as_ref().or_else(last)
 }
 
 impl LogOptions {
+    /// Gives each value of `-n` its meaning, and returns the flags with the namespace.
+    pub(crate) async fn read_short_flag(&mut self, global: &GlobalFlags) -> Result<GlobalFlags> {
+        let mut flags = global.clone();
+        for value in std::mem::take(&mut self.lines_or_namespace) {
+            let Ok(tail) = parse_tail(&value) else {
+                flags.namespace = Some(value);
+                continue;
+            };
+
+            // A namespace can have a name such as 2026.
+            let session = &Session::open(global)?;
+            let stacks = objects::list(session, &["stacks.stack.clusterd.io"], &value, "").await;
+            match empty_if_unreadable(stacks).is_empty() || flags.namespace.is_some() {
+                true => self.tail = Some(tail),
+                false => flags.namespace = Some(value),
+            }
+        }
+        Ok(flags)
+    }
+
     pub(crate) async fn print(&self, stack: &Stack<'_>, services: &[String]) -> Result<()> {
         let Stack { name, namespace, .. } = stack;
-        let pods = stack.list(&["pods"]).await?;
+        let ps = command("ps", name, namespace);
+        ensure!(self.index.is_none() || services.len() == 1, "--index needs exactly one service");
+
+        let mut pods = pods_with_logs(stack).await?;
         ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
         for service in services {
-            let has_pods = pods.iter().any(|pod| label(pod, SERVICE_LABEL) == service);
-            ensure!(has_pods, "the service {service:?} has no pods; see `ctl stack ps {name}`");
+            let has_pods = pods.iter().any(|pod| is_of_service(pod, service));
+            ensure!(has_pods, "the service {service:?} has no pods; see `{ps}`");
         }
+        self.select(&mut pods, services)?;
 
-        let logs = self.logs_of(stack, services, &pods, true).await?;
+        let logs = self.logs_of(&pods)?;
         if logs.is_empty() {
-            notice!("No container has started yet; see `ctl stack ps {name}`.");
+            notice!("No container has started yet; see `{ps}`.");
         }
-        if self.follow {
+        if self.follows() {
             return self.follow(stack, services, logs).await;
         }
 
         let mut is_complete = true;
         for log in logs {
-            is_complete &= print_or_warn(stack, log).await?;
+            is_complete &= self.print_or_warn(stack, &log, &self.path(&log, Part::Tail)).await?;
         }
         ensure!(is_complete, "some logs could not be read");
+        Ok(())
+    }
+
+    fn follows(&self) -> bool {
+        self.follow && self.until.is_none_or(|until| Timestamp::now() < until)
+    }
+
+    /// Keeps the pods that the command asks for.
+    fn select(&self, pods: &mut Vec<Pod>, services: &[String]) -> Result<()> {
+        if !services.is_empty() {
+            pods.retain(|pod| services.iter().any(|service| is_of_service(pod, service)));
+        }
+        if let (Some(_), [service]) = (self.index, services) {
+            *pods = vec![instance(pods, service, self.index)?.clone()];
+        }
         Ok(())
     }
 
@@ -76,80 +183,175 @@ impl LogOptions {
         mut logs: Vec<Log>,
     ) -> Result<()> {
         let mut streams = FuturesUnordered::new();
-        let mut known = BTreeSet::new();
+        let mut streaming = BTreeSet::new();
+        // The last run that has been asked for, by the key of its log.
+        let mut last_runs = BTreeMap::<String, String>::new();
+        let mut first_part = Part::Tail;
 
-        loop {
+        while self.follows() {
+            let present = BTreeSet::from_iter(logs.iter().map(|log| &log.key));
+            last_runs.retain(|key, _| present.contains(key));
+
+            // A run waits for the end of the one before it, so that their lines stay in order.
+            logs.retain(|log| {
+                !streaming.contains(&log.key) && last_runs.get(&log.key) != Some(&log.run)
+            });
+            for log in logs {
+                let earlier = last_runs.insert(log.key.clone(), log.run.clone());
+                let path = self.path(&log, earlier.as_deref().map_or(first_part, Part::After));
+                streaming.insert(log.key.clone());
+                streams.push(async move {
+                    self.print_or_warn(stack, &log, &path).await.map(|_| log.key)
+                });
+            }
             ensure!(
-                logs.len() <= FOLLOWED_MAX,
+                streams.len() <= FOLLOWED_MAX,
                 "cannot follow more than {FOLLOWED_MAX} containers: name fewer services"
             );
-            let current = logs.iter().map(|log| log.container_id.clone()).collect();
-            logs.retain(|log| !known.contains(&log.container_id));
-            known = current;
-            for log in logs {
-                streams.push(print_or_warn(stack, log));
-            }
+            first_part = Part::Whole;
 
             // The streams are read meanwhile, or their unread data could block the connection.
             let mut next_pods = Box::pin(async {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                stack.list(&["pods"]).await
+                pods_with_logs(stack).await
             });
-            let pods = loop {
+            let mut pods = loop {
                 tokio::select! {
                     pods = &mut next_pods => break pods?,
-                    Some(printed) = streams.next() => { printed?; }
+                    Some(key) = streams.next() => drop(streaming.remove(&key?)),
                 }
             };
-            logs = self.logs_of(stack, services, &pods, false).await?;
+
+            // The container of --index is missing for a moment while it is replaced.
+            logs = match self.select(&mut pods, services) {
+                Ok(()) => self.logs_of(&pods)?,
+                Err(_) => Vec::new(),
+            };
         }
+        Ok(())
     }
 
-    /// Returns the logs of the selected services' containers that have started.
-    async fn logs_of(
-        &self,
-        stack: &Stack<'_>,
-        services: &[String],
-        pods: &[Value],
-        with_past: bool,
-    ) -> Result<Vec<Log>> {
-        let tail =
-            self.tail.filter(|_| with_past).map(|lines| lines.to_string()).unwrap_or_default();
-        let since = self.since.map(|since| since.as_secs().max(1).to_string()).unwrap_or_default();
-
+    /// Returns the logs of the containers that have started, with those of `pre_start` steps.
+    fn logs_of(&self, pods: &[Pod]) -> Result<Vec<Log>> {
         let mut logs = Vec::new();
         for pod in pods {
-            let is_named = services.iter().any(|it| it == label(pod, SERVICE_LABEL));
-            if !is_named && !services.is_empty() {
-                continue;
-            }
+            let Some(status) = &pod.status else { continue };
+            let all = [&status.init_container_statuses, &status.container_statuses];
 
-            let path = object_path(&stack.target(pod).await?.sub("log"))?;
-            for status in items(&pod["status"]["containerStatuses"]) {
-                let Some(id) = status["containerID"].as_str() else { continue };
-                let query = [
-                    ("container", meta::text(status, &["name"])),
-                    ("follow", if self.follow { "true" } else { "" }),
-                    ("timestamps", if self.timestamps { "true" } else { "" }),
-                    ("tailLines", &tail),
-                    (ALL_RUNS, if with_past && status["restartCount"] != 0 { "true" } else { "" }),
-                    ("sinceSeconds", &since),
-                ];
-
-                let prefix = format!("{} | ", meta::name(pod));
-                let source = ContainerLogSource { path: with_query(path.clone(), &query), prefix };
-                logs.push(Log { container_id: id.to_owned(), source });
+            for container in all.into_iter().flatten().flatten() {
+                let Some(run) = latest_run(container) else { continue };
+                logs.push(Log {
+                    key: format!("{}/{}", pod.uid(), container.name),
+                    container: container.name.clone(),
+                    run: run.clone(),
+                    has_earlier_runs: container.restart_count > 0,
+                    path: object_path(&pod.target().sub("log"))?,
+                    prefix: if self.no_log_prefix {
+                        String::new()
+                    } else {
+                        format!("{} | ", pod.name())
+                    },
+                });
             }
         }
         Ok(logs)
     }
+
+    fn path(&self, log: &Log, part: Part<'_>) -> String {
+        let flag = |is_set: bool| if is_set { "true" } else { "" };
+        let tail = match (part, self.tail) {
+            (Part::Tail, Some(Tail::Lines(lines))) => lines.to_string(),
+            _ => String::new(),
+        };
+        let since = self.since.map(|since| since.to_string()).unwrap_or_default();
+
+        let query = [
+            ("container", log.container.as_str()),
+            ("follow", flag(self.follows())),
+            ("timestamps", flag(self.timestamps || self.until.is_some())),
+            ("tailLines", &tail),
+            ("sinceTime", &since),
+            (ALL_RUNS, flag(log.has_earlier_runs)),
+            (AFTER_RUN, if let Part::After(run) = part { run } else { "" }),
+            (LAST_RUN, if self.follow { &log.run } else { "" }),
+        ];
+        with_query(log.path.clone(), &query)
+    }
+
+    /// Returns whether the server gave the log. Other errors, such as a closed output, end the command.
+    async fn print_or_warn(&self, stack: &Stack<'_>, log: &Log, path: &str) -> Result<bool> {
+        let mut print = |lines: &[u8]| output::bytes(&self.format(&log.prefix, lines));
+        let Err(error) = read_lines(stack.session, path, &mut print).await else { return Ok(true) };
+
+        let status = error.downcast::<Status>()?;
+        notice!("Warning: {}{}", log.prefix, status.message);
+        Ok(false)
+    }
+
+    fn format(&self, prefix: &str, lines: &[u8]) -> Vec<u8> {
+        let mut text = Vec::with_capacity(lines.len());
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            let line = line.strip_suffix(b"\n").unwrap_or(line);
+            let stamp = &line[..memchr::memchr(b' ', line).map_or(0, |space| space + 1)];
+            let time = || str::from_utf8(stamp).ok()?.trim_end().parse::<Timestamp>().ok();
+            if self.until.is_some_and(|until| time().is_some_and(|time| time > until)) {
+                continue;
+            }
+
+            text.extend_from_slice(prefix.as_bytes());
+            let mut rest = line;
+            if self.until.is_some() && !self.timestamps && !stamp.is_empty() {
+                // Docker repeats the timestamp before each 16 KiB of a long line.
+                while let Some(start) = memchr::memmem::find(rest, stamp) {
+                    text.extend_from_slice(&rest[..start]);
+                    rest = &rest[start + stamp.len()..];
+                }
+            }
+            text.extend_from_slice(rest);
+            text.push(b'\n');
+        }
+        text
+    }
 }
 
-/// Returns whether the server gave the log. Other errors, such as a closed output, end the command.
-async fn print_or_warn(stack: &Stack<'_>, log: Log) -> Result<bool> {
-    let Err(error) = print_stream(stack.session, &log.source).await else { return Ok(true) };
+/// Lists the pods of the services and of their scheduled commands, the oldest of each service first. The
+/// output of `stack run` is for its own user.
+async fn pods_with_logs(stack: &Stack<'_>) -> Result<Vec<Pod>> {
+    let selector = format!("{},!{RUN_BY}", stack.selector());
+    let listed = objects::list(stack.session, &["pods"], stack.namespace, &selector).await?;
 
-    let status = error.downcast::<Status>()?;
-    notice!("Warning: {}{}", log.source.prefix, status.message);
-    Ok(false)
+    let mut pods: Vec<Pod> = decode(listed)?;
+    pods.sort_unstable_by(|first, second| {
+        let [first, second] = [first, second].map(|pod| {
+            let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+            (pod.label(SERVICE_LABEL), created, pod.name())
+        });
+        first.cmp(&second)
+    });
+    Ok(pods)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::ctl::stack::process::parse_later_flags;
+
+    fn formatted(flags: &[&str], log: &str) -> String {
+        let flags = Vec::from_iter(flags.iter().map(|flag| (*flag).to_owned()));
+        let options: LogOptions = parse_later_flags("logs", &flags);
+        String::from_utf8(options.format("web | ", log.as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn each_line_gets_a_prefix_and_an_end() {
+        assert_eq!(formatted(&[], "one\n\ntwo"), "web | one\nweb | \nweb | two\n");
+    }
+
+    #[test]
+    fn until_leaves_out_later_lines_and_the_timestamps_that_it_needs() {
+        let early = "2026-01-31T11:00:00.000000001Z";
+        let log = format!("{early} a long{early}  line\n2026-01-31T13:00:00.000000000Z late\n");
+        assert_eq!(formatted(&["--until", "2026-01-31T12:00:00Z"], &log), "web | a long line\n");
+        assert!(formatted(&["-t", "--until", "2026-01-31T12:00:00Z"], &log).contains(early));
+    }
 }

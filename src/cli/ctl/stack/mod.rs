@@ -16,6 +16,8 @@
 //! | `follow`, `failure` | print a deployment's progress, and describe a service that has failed |
 //! | `sites`, `definitions` | check the sites, and install the kinds that `--proxy-routes` needs |
 //! | `listing`, `logs`, `remove` | `stack ls`, `ps` and `history`; `stack logs`; `stack rm` |
+//! | `run`, `exec`, `cp` | `stack run`, `stack exec` and `stack cp` |
+//! | `containers`, `process` | find a service's containers, and connect a command's streams |
 //! | `objects` | lists the objects of a stack |
 //! | `import` | copies a Docker volume into a PVC, and moves a whole project in |
 //! | `coverage` | lists a stack's data, with its size and whether it is backed up |
@@ -23,10 +25,13 @@
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
+mod containers;
 pub(super) mod control;
 pub(crate) mod coverage;
+pub(super) mod cp;
 mod definitions;
 pub(super) mod deploy;
+pub(super) mod exec;
 pub(super) mod export;
 mod failure;
 mod files;
@@ -38,10 +43,12 @@ mod local_node;
 pub(super) mod logs;
 pub(super) mod name;
 pub(super) mod objects;
+mod process;
 pub(super) mod project;
 pub(super) mod remove;
 mod request;
 pub(super) mod restore;
+pub(super) mod run;
 mod sites;
 pub(super) mod variables;
 

@@ -113,9 +113,18 @@ fn project_folder(options: &Options) -> Option<PathBuf> {
     project::directory(options, &RegularFiles::default()).ok()
 }
 
+fn digest_of_project(flags: &ProjectFlags) -> Option<String> {
+    digest(&project_folder(&flags.options().ok()?)?)
+}
+
+/// Whether a stack was last deployed from the folder of these files.
+pub(super) fn is_of_project(object: &StackObject, flags: &ProjectFlags) -> bool {
+    digest_of_project(flags).is_some_and(|folder| object.annotation(FOLDER) == Some(&folder))
+}
+
 /// Notes on a Stack that it has been deployed from the folder of these files.
 pub(super) async fn remember_folder(stack: &Stack<'_>, object: &StackObject, flags: &ProjectFlags) {
-    let folder = flags.options().ok().and_then(|options| digest(&project_folder(&options)?));
+    let folder = digest_of_project(flags);
     if object.annotation(FOLDER) == folder.as_deref() {
         return;
     }
@@ -163,7 +172,7 @@ pub(crate) async fn choose_for_project(
     }
 
     let options = flags.options()?;
-    let folders = Vec::from_iter(project_folder(&options).and_then(|folder| digest(&folder)));
+    let folders = Vec::from_iter(digest_of_project(flags));
     let mut stacks = known_stacks(global, &Session::open(global)?, &folders).await?;
 
     // The files may have a service that has not been deployed yet.
@@ -204,11 +213,9 @@ async fn known_stacks(
     };
 
     let known = listed.iter().map(|stack| {
-        let declared =
-            stack.spec.project.iter().flat_map(|project| project["services"].as_object());
-        let declared = declared.flat_map(|services| services.keys());
-        let deployed = stack.status.deployment.iter().flat_map(|rollout| rollout.services.keys());
-        let services = declared.chain(deployed).chain(&stack.status.expected_services);
+        let status = &stack.status;
+        let deployed = status.deployment.iter().flat_map(|rollout| rollout.services.keys());
+        let services = deployed.chain(&status.known_services).chain(&status.expected_services);
 
         Known {
             name: stack.stack_name().to_owned(),

@@ -27,7 +27,7 @@ use crate::stdx::encoding::duration;
 use crate::stdx::os::selinux;
 
 /// The flags that determine the manifests.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct ProjectFlags {
     /// The name of the stack, which the command finds out before it loads the project.
     #[arg(skip)]

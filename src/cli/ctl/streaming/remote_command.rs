@@ -24,7 +24,7 @@ use crate::client::http::{escape, object_path, status_from_response};
 use crate::object::status::Status;
 use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
 
-const PROTOCOL: &str = "v5.channel.k8s.io";
+pub const PROTOCOL: &str = "v5.channel.k8s.io";
 /// Maximum size of one stdin message.
 const INPUT_BYTES: usize = 32 * 1024;
 /// Maximum size of an error response body.
@@ -65,6 +65,21 @@ pub struct StreamOptions {
     pub tty: bool,
 }
 
+impl StreamOptions {
+    /// Returns the parameters of a request for these streams.
+    pub fn parameters<'a>(
+        self,
+        container: &'a str,
+        command: &'a [String],
+    ) -> Vec<(&'static str, &'a str)> {
+        let mut query = vec![("container", container), ("stdout", "true")];
+        query.extend(self.stdin.then_some(("stdin", "true")));
+        query.push(if self.tty { ("tty", "true") } else { ("stderr", "true") });
+        query.extend(command.iter().map(|arg| ("command", arg.as_str())));
+        query
+    }
+}
+
 /// Opens an `exec` session if `command` is given, and otherwise an `attach` session.
 pub async fn connect(
     session: &Session,
@@ -77,25 +92,26 @@ pub async fn connect(
     let verb = if command.is_some() { "exec" } else { "attach" };
     let target = session.target(kind, &pod.metadata.namespace, &pod.metadata.name).sub(verb);
 
-    let mut query = vec![("container", container), ("stdout", "true")];
-    query.extend(options.stdin.then_some(("stdin", "true")));
-    query.push(if options.tty { ("tty", "true") } else { ("stderr", "true") });
-    query.extend(command.into_iter().flatten().map(|arg| ("command", arg.as_str())));
-
+    let query = options.parameters(container, command.unwrap_or_default());
     let query: Vec<String> =
         query.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
-    open_websocket(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
+    let head = Request::builder().uri(format!("{}?{}", object_path(&target)?, query.join("&")));
+    open_websocket(session, head, PROTOCOL).await
 }
 
-async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket> {
+/// Sends a request that offers only this subprotocol, and returns the upgraded connection.
+pub async fn open_websocket(
+    session: &Session,
+    head: http::request::Builder,
+    protocol: &str,
+) -> anyhow::Result<Socket> {
     let key = generate_key();
-    let request = Request::builder()
-        .uri(path)
+    let request = head
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_KEY, &key)
-        .header(header::SEC_WEBSOCKET_PROTOCOL, PROTOCOL)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, protocol)
         .body(Full::<Bytes>::default())?;
     let response = session.http.send(request).await?;
     let response = ensure_upgraded(response).await?;
@@ -105,8 +121,8 @@ async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket>
     };
     anyhow::ensure!(
         header_value(header::SEC_WEBSOCKET_ACCEPT) == derive_accept_key(key.as_bytes())
-            && header_value(header::SEC_WEBSOCKET_PROTOCOL) == PROTOCOL,
-        "the server does not support the {PROTOCOL} protocol"
+            && header_value(header::SEC_WEBSOCKET_PROTOCOL) == protocol,
+        "the server does not support the {protocol} protocol"
     );
 
     let upgraded = hyper::upgrade::on(response).await.context("upgrading the connection")?;

@@ -4,7 +4,11 @@
 //! [`session::Client`], which [`session`] connects to a process. [`forward`] forwards connections to a
 //! pod's ports. Each session is one task, which releases all its resources when the client disconnects or
 //! the process exits.
+//!
+//! `commands` and `first_attach` serve what a stack's `exec`, `run` and `cp` need beyond that.
 
+pub(super) mod commands;
+pub(in crate::runtime) mod first_attach;
 pub mod forward;
 pub mod netns;
 pub mod remote;

@@ -162,7 +162,21 @@ impl SessionOutcome {
 
 /// Runs a session until the process's output ends, or the client has left and its input is delivered.
 pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, mut client: Client) {
-    let end = match start(host, process, options).await {
+    let started = start(host, process, options).await;
+    if let Some(outcome) = relay(host, process, options, started, &mut client).await {
+        report(&mut client, &outcome).await;
+    }
+}
+
+/// Like [`run`], for a process that the caller has started. Returns `None` if the client has left.
+pub(super) async fn relay(
+    host: &SharedHost,
+    process: &Process,
+    options: StreamOptions,
+    started: Result<Session, EngineError>,
+    client: &mut Client,
+) -> Option<SessionOutcome> {
+    Some(match started {
         Ok(session) => {
             let id = session.id.clone();
             let mut streams = ProcessStreams::new(host, process, options, session);
@@ -175,12 +189,12 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, m
                 std::future::pending().await
             };
             let copied = tokio::select! {
-                copied = copy_streams(&mut streams, options, &mut client) => copied,
+                copied = copy_streams(&mut streams, options, client) => copied,
                 never = resize => never,
             };
 
             match copied {
-                Err(CopyError::ClientDisconnected) => return,
+                Err(CopyError::ClientDisconnected) => return None,
                 Err(CopyError::Engine(error)) => engine_error_outcome(process, &error),
                 Ok(()) => {
                     streams.exec = None;
@@ -189,9 +203,12 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, m
             }
         }
         Err(error) => engine_error_outcome(process, &error),
-    };
+    })
+}
 
-    if let Some(result) = end.result(client.version) {
+/// Sends the outcome, which ends the session.
+pub(super) async fn report(client: &mut Client, outcome: &SessionOutcome) {
+    if let Some(result) = outcome.result(client.version) {
         client.outputs.send(Channel::Result, result.into()).await.ok();
     }
 }

@@ -58,6 +58,8 @@ const PROTOCOLS: [Protocol; 5] = [
 ];
 
 impl Protocol {
+    pub(super) const NEWEST: Self = PROTOCOLS[0];
+
     /// Selects the preferred subprotocol among those the client offers, up to a maximum version. With no
     /// offer, it selects version 1.
     pub fn choose(offered: &[String], version: u8) -> Option<Self> {

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 
 use super::implied::StackPod;
 use crate::model::stack::claims::host_path_name;
+use crate::model::stack::one_off::{EXTRA_VOLUME_PREFIX, is_one_off};
 use crate::model::stack::system_paths::may_hold_data;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Kubelet;
@@ -44,6 +45,9 @@ pub(super) async fn protect(kubelet: &Kubelet, model: &PodModel) -> Result<Optio
         let Some(path) = volume.host_path.as_ref().map(|source| Path::new(&source.path)) else {
             continue;
         };
+        if is_one_off(&*model.pod) && volume.name.starts_with(EXTRA_VOLUME_PREFIX) {
+            continue;
+        }
         let name = format!("{IMPLIED_PREFIX}{}", volume.name);
 
         if may_hold_data(path) && pod.remount(&name).await?.is_none() {

@@ -39,6 +39,7 @@ use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::pod::{start_error, user};
+use crate::runtime::server::streaming::first_attach::awaits_client;
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{anonymous, host_paths, rescue};
 use crate::runtime::volumes::{self, Volumes};
@@ -309,6 +310,8 @@ impl StartContainerOperation {
         own.extend(of_volumes.map_err(|error| self.create_error(error))?);
 
         let mut options = self.placement.container_options(kubelet, model, own);
+        // Viewers can read a log, and the output may be a database's dump.
+        options.discards_output |= awaits_client(&model.pod, unit.name());
         let of_plugins = devices::prepare_container(kubelet, model, unit).await;
         of_plugins.map_err(|error| self.create_error(error))?.apply(&mut spec, &mut options);
 
@@ -409,6 +412,11 @@ impl StartContainerOperation {
         {
             self.record_failure(&format!("{error:#}"));
         }
+
+        let Self { kubelet, model, unit, .. } = self;
+        let attached = kubelet.first_attaches.connect(kubelet, model, unit, &id).await;
+        attached
+            .map_err(|error| self.retryable_start_error("ContainerCreating", &error.to_string()))?;
         let cgroup = self.limit_huge_pages(&id).await;
 
         // A start in a frozen cgroup fails, which would count as an exit.
