@@ -307,6 +307,23 @@ fn a_failed_run_counts_until_a_later_one_succeeds() {
 }
 
 #[test]
+fn a_failed_run_of_a_scheduled_service_counts_until_a_later_one_ends() {
+    let service = object("Deployment", "report", json!({"spec": {"replicas": 0}}));
+    let exit = json!({"exitCode": 1, "startedAt": ago(70), "finishedAt": ago(60)});
+    let mut failed = owned_by(&service, pod(json!({"state": {"terminated": exit}})));
+    failed["spec"]["restartPolicy"] = json!("Never");
+    failed["status"]["phase"] = json!("Failed");
+
+    let fields = json!({"status": {"phase": "Succeeded"}});
+    let mut later = owned_by(&service, object("Pod", "later", fields));
+    later["metadata"]["creationTimestamp"] = json!(ago(10));
+    let items = [service, failed, later];
+
+    assert_eq!(findings(&items[..2]).len(), 1);
+    assert_eq!(reasons(&items), "");
+}
+
+#[test]
 fn what_the_caller_cannot_see_is_not_called_missing() {
     let fields = json!({"spec": {"storageClassName": "fast"}, "status": {"phase": "Pending"}});
     let items = [object("PersistentVolumeClaim", "data", fields)];

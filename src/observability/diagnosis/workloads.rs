@@ -142,6 +142,7 @@ pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
     let findings = match item.kind {
         _ if item.is_deleting() || item.has_done_its_work() => Vec::new(),
         _ if item.is_stopped() || item.is_run_by_hand() => Vec::new(),
+        Kind::POD if is_past_run(inventory, item) => Vec::new(),
         Kind::POD if is_outdated(inventory, item) => {
             Vec::from_iter(replica_failure(inventory, item))
         }
@@ -151,6 +152,23 @@ pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
         _ => replica_failures(inventory, item),
     };
     merge(findings).into_iter().map(|it| it.about(item.subject())).collect()
+}
+
+/// Whether a pod is a run of a stack's scheduled service that no longer counts, because a later run has ended
+/// or the service is stopped.
+fn is_past_run(inventory: &Inventory, pod: &Item) -> bool {
+    let Some(reference) = pod.controller().filter(|owner| owner.kind == Kind::DEPLOYMENT.name)
+    else {
+        return false;
+    };
+    let owner = inventory.get(Kind::DEPLOYMENT, &pod.metadata.namespace, &reference.name);
+    let Some(owner) = owner.found() else { return false };
+
+    let is_later_result = |run: &&Item| {
+        ["Succeeded", "Failed"].contains(&run.status.phase.as_str())
+            && run.metadata.creation_timestamp > pod.metadata.creation_timestamp
+    };
+    owner.is_stopped() || inventory.children(Kind::POD, owner).iter().any(is_later_result)
 }
 
 /// Joins the findings that differ only in their pods.

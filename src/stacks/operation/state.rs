@@ -8,7 +8,8 @@ use super::choice::STARTED;
 use crate::model::predicates::is_terminal;
 use crate::model::stack::operation::stop_hook_time;
 use crate::model::stack::pods::{self, Counts, Health, has_condition};
-use crate::object::Value;
+use crate::object::{Value, meta};
+use crate::reconcile::Object;
 use crate::stacks::live::Live;
 use crate::stacks::objects::pod_of;
 use crate::stacks::stop_marks::has_ended;
@@ -33,8 +34,14 @@ pub(super) fn startable_pods<'a>(live: &'a Live, workload: &Value) -> Vec<&'a Po
     found
 }
 
-/// Whether none of a service's containers runs, including those of pods that are being deleted.
+/// Whether none of a service's containers runs, including those of scheduled runs and of pods that are being
+/// deleted.
 pub(super) fn has_stopped(live: &Live, workload: &Value) -> bool {
+    let mut owners = live.one_offs.iter().filter_map(Object::controller);
+    if owners.any(|owner| owner.uid == meta::uid(workload)) {
+        return false;
+    }
+
     live.pods_of(workload).iter().all(|pod| {
         let is_unscheduled = pods::should_be_stopped(pod) && pods::node(pod).is_empty();
         pods::is_stopped(pod) || has_ended(pod) || is_unscheduled

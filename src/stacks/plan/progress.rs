@@ -10,6 +10,7 @@ use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
 use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods::{self, Counts, Health, condition_of, has_condition};
+use crate::model::stack::schedule::is_scheduled;
 use crate::object::annotations::{Restart, TRIAL, trial_duration, trial_ports};
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::{Value, meta, time};
@@ -180,6 +181,9 @@ impl Planner<'_> {
             current.iter().find_map(|pod| crash(workload, pod)).filter(|_text| !rolls_back)
         {
             return State::new(Phase::Failed, text);
+        }
+        if is_scheduled(workload) && counts.is_ready() {
+            return State::new(Phase::Ready, "scheduled");
         }
         if let Some(text) = readiness(&counts, current) {
             return State::new(Phase::Ready, text);
