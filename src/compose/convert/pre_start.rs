@@ -13,6 +13,7 @@ use super::output::Manifest;
 use super::{Converter, annotate, non_empty, unique};
 use crate::compose::project::hooks::Step;
 use crate::compose::project::model::{Mount, Pairs};
+use crate::model::stack_variables::WORD_PREFIX;
 use crate::object::annotations::USER_PREFIX;
 use crate::object::lifecycle::{ONCE_PER_SERVICE, PRE_START_PREFIX};
 
@@ -113,8 +114,15 @@ impl Converter<'_> {
     fn set_step_process(&mut self, index: usize, step: &Step, container: &mut Container) {
         let Texts { entrypoint, command, variables } = self.texts_of(index, step);
 
+        // Of the service's private words, a step may need only those of the command line.
+        let is_of_other_command = |name: &str| {
+            let key = name.strip_prefix(WORD_PREFIX);
+            key.is_some_and(|key| !key.starts_with("COMMAND") && !key.starts_with("ENTRYPOINT"))
+        };
         let mut all = container.env.take().unwrap_or_default();
-        all.retain(|inherited| !step.environment.contains_key(&inherited.name));
+        all.retain(|inherited| {
+            !step.environment.contains_key(&inherited.name) && !is_of_other_command(&inherited.name)
+        });
         all.extend(variables);
         container.env = non_empty(all);
 

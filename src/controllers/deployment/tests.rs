@@ -266,3 +266,23 @@ fn a_task_that_has_ended_is_no_stuck_rollout() {
     task.metadata.annotations = None;
     assert_eq!(reason(&task, &status).0, "ReplicaSetUpdated");
 }
+
+#[test]
+fn a_stopped_deployment_stops_all_its_sets_and_misses_no_deadline() {
+    use crate::object::lifecycle::STOPPED;
+
+    let mut web = deployment(1, "one", json!({}));
+    let running = test_replica_set(&web, 1, 0, 1);
+    web.metadata.annotations = Some([(STOPPED.to_owned(), "true".to_owned())].into());
+    let stopped = sets::stopped_like(&web, &running);
+    assert_eq!(stopped.annotation(STOPPED), Some("true"));
+
+    let sets = [&stopped];
+    let status = progress::rollout_status(&web, &Default::default(), &sets, Some(&stopped), now());
+    let later = now() + std::time::Duration::from_secs(86_400);
+    let status = progress::rollout_status(&web, &status, &sets, Some(&stopped), later);
+    assert_eq!(progress::find(&status, "Progressing").unwrap().status, "True");
+
+    web.metadata.annotations = None;
+    assert_eq!(sets::stopped_like(&web, &stopped).annotation(STOPPED), None);
+}

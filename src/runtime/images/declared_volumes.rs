@@ -28,9 +28,6 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::tree;
 use crate::stdx::ids;
 
-/// The directory among a pod's subpaths that has the mount points. No volume's name has a tilde.
-pub(in crate::runtime) const MOUNT_POINTS: &str = "~declared";
-
 /// Adds a mount for each `VOLUME` of the container's image that lies below the mount of a PVC.
 pub(in crate::runtime) async fn mount_from_claims(
     kubelet: &Kubelet,
@@ -52,8 +49,9 @@ pub(in crate::runtime) async fn mount_from_claims(
     let mut has_data = false;
     let pod_dir = kubelet.config.pod_dir(model.pod.uid());
     for (number, directory) in hidden.into_iter().enumerate() {
-        let parent = pod_dir.join("volume-subpaths").join(MOUNT_POINTS).join(unit.name());
-        let source = parent.join(number.to_string());
+        // No volume's name has a tilde.
+        let source =
+            pod_dir.join("volume-subpaths/~declared").join(unit.name()).join(number.to_string());
         let mount = Mount {
             source: source.display().to_string(),
             target: directory.target.clone(),

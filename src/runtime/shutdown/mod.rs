@@ -20,6 +20,7 @@ use super::pod::preemption::is_critical;
 use super::worker::Termination;
 use super::{Host, Kubelet, static_pods};
 use crate::model::stack::claims;
+use crate::model::stack::pods::is_stopped;
 use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
 
@@ -125,11 +126,13 @@ async fn stop_pod_group(
 }
 
 /// Whether a pod stays on this node through a shutdown. A pod that runs to completion is always failed,
-/// because its exit code after SIGTERM could be mistaken for success.
+/// because its exit code after SIGTERM could be mistaken for success. A pod that is stopped on
+/// request stays, because it has its container's files, and its exit counts for nothing.
 fn restarts_after_boot(model: &PodModel, has_other_node: bool) -> bool {
     let can_move = model.pod.controller().is_some_and(|owner| owner.kind != "DaemonSet")
         && !is_stack_pod_with_data(model);
     static_pods::is_static(&model.pod)
+        || is_stopped(&model.pod)
         || (model.restart_policy() == "Always" && !(can_move && has_other_node))
 }
 

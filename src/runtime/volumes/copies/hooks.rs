@@ -14,6 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::call::Call;
 use super::{live, store};
+use crate::model::stack::pods::is_stopped;
 use crate::object::backup_hooks::{
     HOOK_CONTAINER, HOOK_TIMEOUT, POST_HOOK, PRE_HOOK, parse_command,
 };
@@ -96,6 +97,10 @@ async fn prepare_pod(
     model: &PodModel,
     running: &[Container],
 ) -> Result<()> {
+    if is_stopped(&model.pod) {
+        return Ok(());
+    }
+
     let uid = model.pod.uid();
     let name = hook_container(kubelet, model, handles)?;
     let container = running.iter().find(|it| it.labels.get(labels::CONTAINER) == Some(&name));

@@ -6,9 +6,8 @@ use super::StartContainerOperation;
 use crate::model::stack::pods::is_pre_start_step;
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, ContainerOptions, ContainerSpec, Mount};
-use crate::runtime::images::{declared_volumes, populate};
+use crate::runtime::images::populate;
 use crate::runtime::pod::model::ContainerKind;
-use crate::runtime::volumes::stack::anonymous;
 use crate::runtime::worker::StartError;
 use crate::runtime::worker::compose_hooks::{ComposeHooks, FAILED_POST_START};
 
@@ -35,14 +34,15 @@ impl StartContainerOperation {
         Ok((spec, options))
     }
 
-    /// Gives a step the service's anonymous volumes, which the pod's spec does not name.
+    /// Gives a step the service's anonymous volumes and those of `volumes_from`, which the pod's spec
+    /// does not name.
     fn share_anonymous_volumes(&self, of_service: Vec<Mount>, step: &mut ContainerSpec) {
         let root = self.kubelet.config.pod_dir(self.model.pod.uid()).join("volume-subpaths");
-        let parents =
-            [anonymous::VOLUME, declared_volumes::MOUNT_POINTS].map(|name| root.join(name));
 
+        // No volume's name has a tilde, so the node starts the names of its own mount points with one.
+        let prefix = format!("{}/~", root.display());
         for mount in of_service {
-            if !parents.iter().any(|parent| Path::new(&mount.source).starts_with(parent)) {
+            if !mount.source.starts_with(&prefix) {
                 continue;
             }
 
