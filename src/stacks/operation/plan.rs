@@ -13,7 +13,9 @@ use super::state::{self, COMPLETED, HEALTHY, Verdict};
 use crate::compose::names::label_value;
 use crate::compose::submission::start_timeout;
 use crate::model::stack::kind::{Phase, ServiceProgress, StackSpec};
-use crate::model::stack::operation::{Action, Operation, OperationOutcome, OperationProgress};
+use crate::model::stack::operation::{
+    Action, Operation, OperationOutcome, OperationProgress, is_off,
+};
 use crate::model::stack::pods;
 use crate::model::stack::schedule::is_scheduled;
 use crate::object::annotations::ENDED;
@@ -247,13 +249,17 @@ impl<'a, 'c> Planner<'a, 'c> {
         let replicas = (workload["spec"]["replicas"] == 0 && !is_scheduled(workload))
             .then(|| in_file.unwrap_or(1));
         let runs_again = !is_left && !annotation(workload, ENDED).is_empty();
+        progress.is_changed =
+            is_off(workload) || runs_again || !(resumed.is_empty() && restarted.is_empty());
         self.steps.push(Step::Start(Start { workload, runs_again, replicas, resumed, restarted }));
 
-        match is_left {
-            true => set(progress, Phase::Completed, "has completed; name it to run it again"),
-            false => {
-                set(progress, Phase::Starting, if is_restart { "restarting" } else { "starting" })
-            }
+        if is_left {
+            let text = "has completed; name it to run it again";
+            set(progress, Phase::Completed, if self.operation.only_deps { "" } else { text });
+        } else if progress.is_changed {
+            set(progress, Phase::Starting, if is_restart { "restarting" } else { "starting" });
+        } else {
+            set(progress, Phase::Starting, "");
         }
     }
 
@@ -270,6 +276,7 @@ impl<'a, 'c> Planner<'a, 'c> {
             Some(job) => self.steps.push(Step::Delete(job)),
             None => {
                 self.steps.push(Step::Create(&service.manifest));
+                progress.is_changed = true;
                 set(progress, Phase::Starting, "starting");
             }
         }
@@ -279,6 +286,7 @@ impl<'a, 'c> Planner<'a, 'c> {
         let is_task =
             self.services.recorded.get(label).is_some_and(|own| own.workload.runs_to_completion);
         let (condition, phase, text) = match self.operation.wait {
+            false if !progress.is_changed => (STARTED, Phase::Started, ""),
             false if self.operation.action == Action::Restart => {
                 (STARTED, Phase::Started, "restarted")
             }

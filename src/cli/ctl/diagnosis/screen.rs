@@ -122,8 +122,13 @@ fn in_brief(report: &Report, shown: &[Finding], columns: usize) -> String {
         restores = cut(&line(0, &format!("Last restored: {restores}")), columns);
     }
 
+    let stopped = match report.stopped.is_empty() {
+        true => String::new(),
+        false => cut(&line(0, &format!("Stopped: {}", report.stopped.join("; "))), columns),
+    };
+
     format!(
-        "{}{restores}{findings}\nAdd --all for {rest}the evidence and advice.\n",
+        "{}{stopped}{restores}{findings}\nAdd --all for {rest}the evidence and advice.\n",
         headline(report)
     )
 }

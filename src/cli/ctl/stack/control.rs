@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::hooks::StopHooks;
-use super::objects::Stack;
+use super::objects::{Stack, WORKLOADS};
+use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, notice};
+use crate::compose::names::label_value;
 use crate::model::stack::command;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec};
 use crate::model::stack::operation::{Action, Operation, OperationOutcome, OperationProgress};
@@ -138,26 +140,49 @@ pub(super) async fn wait_until_idle(stack: &Stack<'_>, object: StackObject) -> R
     idle.with_context(|| format!("the stack's latest request has not ended; see `{history}`"))
 }
 
+/// For a request that may overtake another one, but should let a healthy one end.
+pub(super) async fn wait_briefly(stack: &Stack<'_>, object: StackObject) -> Result<StackObject> {
+    match idle_within(stack, object, STOP_PATIENCE).await? {
+        Some(idle) => Ok(idle),
+        None => {
+            notice!("Warning: that request has not ended, and this one overtakes it");
+            stack.find_with_history().await
+        }
+    }
+}
+
 /// Submits an operation once the request before it has ended, because it would overtake that.
 async fn submit(stack: &Stack<'_>, wanted: Operation) -> Result<StackObject> {
-    let is_stop = wanted.action == Action::Stop;
-    let spec = StackSpec { operation: Some(wanted), ..StackSpec::default() };
+    let spec = StackSpec { operation: Some(wanted.clone()), ..StackSpec::default() };
 
     loop {
         let found = stack.find_with_history().await?;
-        let latest = if !is_stop {
-            wait_until_idle(stack, found).await?
-        } else if let Some(idle) = idle_within(stack, found, STOP_PATIENCE).await? {
-            idle
-        } else {
-            notice!("Warning: that request has not ended, and the stop overtakes it");
-            stack.find_with_history().await?
+        if wanted.action == Action::Stop && !is_idle(&found) {
+            check_names(stack, &found, &wanted.services).await?;
+        }
+        let latest = match wanted.action {
+            Action::Stop => wait_briefly(stack, found).await?,
+            Action::Start | Action::Restart => wait_until_idle(stack, found).await?,
         };
 
         if let Some(submitted) = stack.submit(&latest, spec.clone(), None).await? {
             return Ok(submitted);
         }
     }
+}
+
+/// The cluster checks the names too, but a mistyped one must not cost a deployment in progress.
+async fn check_names(stack: &Stack<'_>, object: &StackObject, services: &[String]) -> Result<()> {
+    let workloads = stack.list(&WORKLOADS).await?;
+    let project = object.spec.project.as_ref();
+    for name in services {
+        let wanted = label_value(name);
+        let is_known = object.status.known_services.contains(&wanted)
+            || project.is_some_and(|project| !project["services"][name].is_null())
+            || workloads.iter().any(|workload| label(workload, SERVICE_LABEL) == wanted);
+        ensure!(is_known, "the stack has no service {name:?}");
+    }
+    Ok(())
 }
 
 async fn follow(stack: &Stack<'_>, submitted: &StackObject) -> Result<()> {

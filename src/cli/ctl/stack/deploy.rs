@@ -179,10 +179,7 @@ impl Deploy {
 
         let submitted = loop {
             // Another deployment may have changed the stored variables during the build.
-            let mut latest = stack.find_or_create().await?;
-            if self.options.prepares_only {
-                latest = control::wait_until_idle(stack, latest).await?;
-            }
+            let latest = self.await_turn(stack, &chosen).await?;
             if variables::stored_in(Some(&latest)) != variables::stored_in(basis.as_ref()) {
                 (_, submission) = self.load(stack, Some(&latest), disk, warnings).await?;
             }
@@ -212,6 +209,26 @@ impl Deploy {
         report_refused_routes(&draft.inputs.routes);
         leftovers.iter().for_each(|leftovers| notice!("{}", leftovers.way_back(stack)));
         deployed
+    }
+
+    /// Returns the Stack. A deployment of chosen services would abandon the others of a request in progress.
+    async fn await_turn(
+        &self,
+        stack: &Stack<'_>,
+        chosen: &BTreeSet<String>,
+    ) -> Result<StackObject> {
+        let latest = stack.find_or_create().await?;
+        if self.options.prepares_only {
+            return control::wait_until_idle(stack, latest).await;
+        }
+
+        let mut unsettled = latest.status.deployment.iter().flat_map(|rollout| &rollout.services);
+        let abandons_others = latest.status.is_operating()
+            || unsettled.any(|(name, own)| !own.is_settled && !chosen.contains(name));
+        match abandons_others && !self.services.is_empty() {
+            true => control::wait_briefly(stack, latest).await,
+            false => Ok(latest),
+        }
     }
 
     /// Returns what `--import` takes over. Without that flag, fails if Docker has data of the project.

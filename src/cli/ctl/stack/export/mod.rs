@@ -68,8 +68,9 @@ impl Export {
         let data = variables::read_data(stack, &object).await?;
         let parts = object.status.latest_accepted().and_then(|latest| latest.record.clone());
         let record: Record = parts.unwrap_or_default().read(&session.http, namespace).await?;
-        let draft =
+        let mut draft =
             Draft::new([name, namespace], &record.spec.clone().unwrap_or_default(), data, &[])?;
+        keep_deployed(&mut draft, &record)?;
 
         let nodes = objects::list(session, &["nodes"], "", "").await?;
         let node = self.local_node.clone().or_else(|| local_node::find(&nodes));
@@ -114,6 +115,31 @@ impl Export {
         }
         Ok(())
     }
+}
+
+/// Leaves out the services that a deployment of chosen services has not deployed.
+fn keep_deployed(draft: &mut Draft, record: &Record) -> Result<()> {
+    let project = &mut draft.project;
+    let is_deployed = |name: &str| record.services.get(name).is_some_and(|own| !own.is_dormant);
+
+    for (name, service) in project.services.iter().filter(|(name, _)| is_deployed(name)) {
+        ensure!(
+            !record.services[name].is_outdated,
+            "the stack's files have changes for {name} that have not been deployed; deploy {name} first"
+        );
+        let mut others =
+            service.depends_on.keys().filter(|other| project.services.contains_key(*other));
+        if let Some(other) = others.find(|other| !is_deployed(other)) {
+            bail!("{name} depends on {other}, which has not been deployed; deploy {other} first");
+        }
+    }
+
+    for name in project.services.keys().filter(|name| !is_deployed(name)) {
+        notice!("Warning: {name} has not been deployed, and is left out");
+        meta::remove(&mut project.document, &["services", name]);
+    }
+    project.services.retain(|name, _| is_deployed(name));
+    Ok(())
 }
 
 impl Source<'_> {
