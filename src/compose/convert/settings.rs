@@ -273,6 +273,21 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_tmpfs_has_dockers_restrictions_unless_the_file_lifts_them() {
+        for (keys, expected) in [
+            ("tmpfs: /a", &["noexec", "nosuid", "nodev"][..]),
+            ("volumes: [{type: tmpfs, target: /a}]", &["noexec", "nosuid", "nodev"]),
+            ("tmpfs: '/a:exec,suid'", &["nodev"]),
+        ] {
+            let manifests = web(keys);
+            let path = ["metadata", "annotations", "clusterd.io/mount-flags"];
+            let entries = meta::text(template(&manifests, "web"), &path).split(',');
+            let flags = entries.filter_map(|entry| entry.split('=').nth(1));
+            assert_eq!(Vec::from_iter(flags), expected, "{keys}");
+        }
+    }
+
+    #[test]
     fn a_quota_becomes_the_limit_of_the_container() {
         let manifests = web("cpu_quota: 25000, cpu_period: 50000");
         let container = &template(&manifests, "web")["spec"]["containers"][0];

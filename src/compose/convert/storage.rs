@@ -34,6 +34,8 @@ const BOUND_FILES: &str = "stack.clusterd.io/bound-files";
 /// The mount options that forbid something besides writing. A node applies them to a tmpfs.
 const RESTRICTIONS: [&str; 3] = ["noexec", "nosuid", "nodev"];
 
+/// The options that Docker gives to a tmpfs, unless it is a named volume. A later `exec` undoes `noexec`.
+const TMPFS_DEFAULTS: &str = "noexec,nosuid,nodev";
 /// The mode that a node gives to a tmpfs.
 const TMPFS_MODE: u32 = 0o1777;
 
@@ -154,6 +156,7 @@ impl Converter<'_> {
                 "tmpfs" => {
                     let size = mount.tmpfs.size.filter(|size| *size > 0).map(quantity);
                     let name = self.mount(tmpfs(size), mount_at(&mount.target, mount.read_only));
+                    self.apply_tmpfs_options(&key, &name, TMPFS_DEFAULTS);
                     self.set_tmpfs_access(
                         &name,
                         TmpfsAccess { mode: mount.tmpfs.mode, ..TmpfsAccess::default() },
@@ -168,7 +171,7 @@ impl Converter<'_> {
             let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
             let mount = mount_at(target, has_flag(options, "ro", "rw"));
             let name = self.mount(tmpfs(size_option(options)), mount);
-            self.apply_tmpfs_options("tmpfs", &name, options);
+            self.apply_tmpfs_options("tmpfs", &name, &format!("{TMPFS_DEFAULTS},{options}"));
         }
 
         // As in Docker, the owner of a joined IPC namespace decides the size.

@@ -12,8 +12,8 @@ use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::volumes::Volumes;
 use crate::stdx::tasks::blocking::run_in_place;
 
-/// Empties the tmpfs mounts of a service's container that starts again. A named volume keeps its files, even
-/// if it is in memory.
+/// Empties the tmpfs mounts of a service's container that starts again. A named volume in memory keeps
+/// its files if the node has filled it from the image.
 pub(in crate::runtime) fn empty(
     model: &PodModel,
     unit: &PodContainer,
