@@ -58,7 +58,13 @@ pub(crate) fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
     container(pod)?.state.as_ref()?.terminated.as_ref()
 }
 
+/// Returns the container's run before this one, unless a stop or restart has ended that on request.
 pub(crate) fn previous_run(pod: &Pod) -> Option<&ContainerStateTerminated> {
+    let was_requested =
+        last_interruption(pod).is_some() && is_running(pod) && restart_count(pod) == 0;
+    if was_requested || interruption(pod).is_some() {
+        return None;
+    }
     container(pod)?.last_state.as_ref()?.terminated.as_ref()
 }
 

@@ -212,7 +212,12 @@ fn describe_changes(shown: &OperationProgress, progress: &OperationProgress) -> 
         let earlier = shown.services.get(*name).map_or("", |earlier| &earlier.message);
         !service.message.is_empty() && service.message != earlier
     });
-    let lines = changed.map(|(name, service)| line(0, &format!("{name}: {}", service.message)));
+    // What has ended is the cause of what begins.
+    let (ended, begun): (Vec<_>, Vec<_>) = changed.partition(|(_, service)| service.is_settled);
+    let lines = ended
+        .into_iter()
+        .chain(begun)
+        .map(|(name, service)| line(0, &format!("{name}: {}", service.message)));
 
     let mut text = String::from_iter(lines);
     if progress.is_in_progress()
