@@ -14,6 +14,7 @@ use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Port, Protocol, ROUTES_COMPONENT, Rule,
 };
 use crate::model::policy_components::Components;
+use crate::object::annotations::STACK_LABEL;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::observability::diagnosis::inventory::views::network::ServicePort;
 use crate::observability::diagnosis::inventory::{Item, Kind};
@@ -228,7 +229,11 @@ pub(super) fn check_dns(facts: &Facts, pods: &[&Item], trace: &mut Trace) {
         pods.into_iter().filter(|pod| seen.insert((&pod.metadata.namespace, &pod.metadata.labels)))
     {
         let Some(isolation) = Isolation::of(facts, pod, Direction::Egress) else { continue };
-        if ["None", "Default"].contains(&pod.spec.dns_policy.as_str())
+        // A stack's service without a network of its own is cut off by design.
+        let has_no_network =
+            isolation.rules.is_empty() && pod.metadata.labels.contains_key(STACK_LABEL);
+        if has_no_network
+            || ["None", "Default"].contains(&pod.spec.dns_policy.as_str())
             || isolation.rules.iter().any(|rule| facts.dns_protocols(rule).contains(&Protocol::Udp))
         {
             continue;
