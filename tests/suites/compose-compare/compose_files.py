@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares how clusterd and Docker Compose read Compose projects.
 
     scripts/compose-compare CLUSTERD DIRECTORY
