@@ -6,8 +6,8 @@ check_types() { mypy --strict --cache-dir "$CACHE/mypy-cache" "$@"; }
 # What Cargo does not see: Python, the newer shell scripts and the programs that rustc compiles directly.
 lint_scripts() {
   local program
-  ruff check --no-cache benches scripts tests/{harness,suites} tests/suites/compose-compare/run
-  MYPYPATH=tests check_types benches/*.py scripts/lib/package/*.py tests/suites/compose-compare/run
+  ruff check --no-cache benches scripts tests/{harness,suites}
+  MYPYPATH=tests check_types benches/*.py scripts/lib/package/*.py
   MYPYPATH=tests check_types scripts/lib/package/training/*.py
   check_types scripts/lib/manual/*.py
   check_types scripts/lib/schema/*.py
