@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::Worker;
-use super::plan::{self, Sandbox};
+use super::plan;
 use super::status::Waiting;
 use crate::model::stack::pods::is_true;
 use crate::object::annotations::ENDED_CONDITION;
+use crate::runtime::labels;
 use crate::runtime::pod::joined::WAITING_REASON;
 use crate::runtime::pod::model::ContainerKind;
 use crate::runtime::pod::settings;
@@ -19,18 +20,23 @@ impl Worker {
         }
     }
 
-    /// Shows the containers that have exited as waiting, until the pod has joined its owners again.
+    /// Shows the containers that have exited in an earlier sandbox as waiting, until they run again.
     pub(super) fn add_waits_for_owners(&self, waiting: &mut BTreeMap<String, Waiting>) {
-        if !matches!(self.sandbox_state(), Sandbox::None { .. })
-            || self.has_ended_for_good()
-            || is_true(&self.model.pod, ENDED_CONDITION)
-        {
+        let Some(join) = settings::of(&self.model.pod).joins.into_values().next() else { return };
+        if self.has_ended_for_good() || is_true(&self.model.pod, ENDED_CONDITION) {
             return;
         }
-        let Some(join) = settings::of(&self.model.pod).joins.into_values().next() else { return };
 
+        let sandbox = self.sandbox.as_ref().filter(|sandbox| plan::is_running(Some(sandbox)));
         for unit in self.model.of(ContainerKind::Regular) {
-            if plan::exit_code(plan::newest(&self.attempts, unit.name())).is_some() {
+            let Some(last) = plan::newest(&self.attempts, unit.name()) else { continue };
+            let is_current = last.labels.get(labels::SANDBOX_ID) == sandbox.map(|one| &one.id);
+            if is_current || plan::exit_code(Some(last)).is_none() {
+                continue;
+            }
+
+            // Once the pod has joined again, an error of the start tells more.
+            if sandbox.is_none() || !waiting.contains_key(unit.name()) {
                 let message = format!("it starts again after {}", join.service);
                 let reason = WAITING_REASON.to_owned();
                 waiting.insert(unit.name().to_owned(), Waiting { reason, message });
