@@ -90,11 +90,17 @@ pub(crate) fn load(
     load_with_edits(options, disk, stored, Edits::new())
 }
 
-/// Returns the directory of a project, without reading its Compose files.
-pub(crate) fn directory(options: &Options, disk: &dyn Disk) -> Result<PathBuf> {
+/// Where a project is.
+pub(crate) struct Location {
+    pub directory: PathBuf,
+    pub files: Vec<PathBuf>,
+}
+
+/// Finds a project, without reading its Compose files.
+pub(crate) fn locate(options: &Options, disk: &dyn Disk) -> Result<Location> {
     let mut reader = Reader::new(disk, options.working_directory.clone());
-    find_files(options, &mut reader)?;
-    Ok(reader.project_directory)
+    let (files, _) = find_files(options, &mut reader)?;
+    Ok(Location { directory: reader.project_directory, files })
 }
 
 /// Loads a project again from what its stack has stored, with some variables changed.
@@ -130,6 +136,14 @@ pub(crate) fn follow_formulas(stored: &Variables, changes: Edits) -> Result<Vari
 
     followed.set_formulas(&[shared.formulas, shared.stored.formulas].concat());
     Ok(followed)
+}
+
+/// Splits a command line into words, as for a service's `command`.
+pub(crate) fn split_command(line: &str) -> Result<Vec<String>> {
+    match forms::words(line)? {
+        (words, None) => Ok(words),
+        (_, Some(operator)) => anyhow::bail!("no shell runs it, so put {operator} in quotes"),
+    }
 }
 
 /// Reads an environment file. A relative `path` starts at `directory`.

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -29,6 +29,8 @@ use crate::stdx::ids;
 
 /// On a Stack: the digest of the machine and the folder from which it was last deployed.
 const FOLDER: &str = "stack.clusterd.io/folder";
+/// On a Stack: the digest of the paths of the Compose files of that deployment.
+const FILES: &str = "stack.clusterd.io/compose-files";
 
 /// What a command takes after the stack's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +74,8 @@ struct Known {
     namespace: String,
     services: BTreeSet<String>,
     is_of_folder: bool,
+    /// Whether it was last deployed from the Compose files that the command loads.
+    has_same_files: bool,
 }
 
 /// The words of one command, and what they may refer to.
@@ -98,38 +102,53 @@ impl Disk for RegularFiles {
     }
 }
 
-/// Returns the value of [`FOLDER`]. Viewers can read it, so it does not show the path.
-fn digest(folder: &Path) -> Option<String> {
+/// Identifies paths of this machine. Viewers can read the result, so it does not show them.
+fn digest(paths: &[PathBuf]) -> String {
     let machine = text::read("/etc/machine-id").ok().filter(|id| !id.trim().is_empty());
-    let machine = machine.unwrap_or_else(local_node::hostname);
-    let folder = folder.canonicalize().ok()?;
+    let mut hash = Sha256::new_with_prefix(machine.unwrap_or_else(local_node::hostname).trim());
 
-    let identity = [machine.trim().as_bytes(), folder.as_os_str().as_bytes()].join(&0);
-    Some(ids::hex(&Sha256::digest(identity)[..16]))
+    for path in paths {
+        hash.update([0]);
+        hash.update(path.canonicalize().as_ref().unwrap_or(path).as_os_str().as_bytes());
+    }
+    ids::hex(&hash.finalize()[..16])
 }
 
-/// Returns `None` if there is no project.
-fn project_folder(options: &Options) -> Option<PathBuf> {
-    project::directory(options, &RegularFiles::default()).ok()
+/// The values of [`FOLDER`] and [`FILES`] for a project.
+struct Origin {
+    folder: String,
+    files: String,
 }
 
-fn digest_of_project(flags: &ProjectFlags) -> Option<String> {
-    digest(&project_folder(&flags.options().ok()?)?)
+impl Origin {
+    /// Returns `None` if there is no project.
+    fn of(options: &Options) -> Option<Self> {
+        let location = project::locate(options, &RegularFiles::default()).ok()?;
+        Some(Self { folder: digest(&[location.directory]), files: digest(&location.files) })
+    }
+
+    fn is_that_of(&self, stack: &StackObject) -> bool {
+        stack.annotation(FOLDER) == Some(&self.folder)
+            && stack.annotation(FILES) == Some(&self.files)
+    }
 }
 
-/// Whether a stack was last deployed from the folder of these files.
+/// Whether a stack was last deployed from these files.
 pub(super) fn is_of_project(object: &StackObject, flags: &ProjectFlags) -> bool {
-    digest_of_project(flags).is_some_and(|folder| object.annotation(FOLDER) == Some(&folder))
+    let origin = flags.options().ok().and_then(|options| Origin::of(&options));
+    origin.is_some_and(|origin| origin.is_that_of(object))
 }
 
-/// Notes on a Stack that it has been deployed from the folder of these files.
+/// Notes on a Stack that it has been deployed from these files.
 pub(super) async fn remember_folder(stack: &Stack<'_>, object: &StackObject, flags: &ProjectFlags) {
-    let folder = digest_of_project(flags);
-    if object.annotation(FOLDER) == folder.as_deref() {
+    let origin = flags.options().ok().and_then(|options| Origin::of(&options));
+    if origin.as_ref().is_some_and(|origin| origin.is_that_of(object)) {
         return;
     }
 
-    let patch = json!({"metadata": {"uid": object.uid(), "annotations": {FOLDER: folder}}});
+    let (folder, files) = origin.map(|origin| (origin.folder, origin.files)).unzip();
+    let annotations = json!({FOLDER: folder, FILES: files});
+    let patch = json!({"metadata": {"uid": object.uid(), "annotations": annotations}});
     let options = WriteOptions::default();
     let patched =
         stack.session.http.patch(&object.target(), PatchKind::Merge, patch, &options).await;
@@ -151,12 +170,7 @@ pub(crate) async fn choose(
         return named(name, &namespace_of(global, name), rest);
     }
 
-    // A project whose files have other names than the default is found only in its own folder.
-    let options = local_options()?;
-    let folders = [project_folder(&options), Some(options.working_directory)];
-    let folders = Vec::from_iter(folders.iter().flatten().filter_map(|folder| digest(folder)));
-
-    let stacks = known_stacks(global, session, &folders).await?;
+    let stacks = known_stacks(global, session, &folders_of(local_options()?), None).await?;
     read(global, words, operands, &stacks)
 }
 
@@ -172,11 +186,13 @@ pub(crate) async fn choose_for_project(
     }
 
     let options = flags.options()?;
-    let folders = Vec::from_iter(digest_of_project(flags));
-    let mut stacks = known_stacks(global, &Session::open(global)?, &folders).await?;
+    let origin = Origin::of(&options);
+    let session = &Session::open(global)?;
+    let mut stacks =
+        known_stacks(global, session, &folders_of(options.clone()), origin.as_ref()).await?;
 
-    // The files may have a service that has not been deployed yet.
-    for stack in stacks.iter_mut().filter(|stack| stack.is_of_folder && !words.is_empty()) {
+    // The stack's own files may have a service that has not been deployed yet.
+    for stack in stacks.iter_mut().filter(|stack| stack.has_same_files && !words.is_empty()) {
         let options =
             Options { name: stack.name.clone(), profiles: vec!["*".to_owned()], ..options.clone() };
         match project::load(&options, &RegularFiles::default(), &Variables::default()) {
@@ -184,7 +200,42 @@ pub(crate) async fn choose_for_project(
             Err(_) => tracing::debug!("failed to load the project without its stored variables"),
         }
     }
-    read(global, words, operands, &stacks)
+
+    if operands == Operands::Command {
+        return read(global, words, operands, &stacks);
+    }
+    prefer_same_files(&mut stacks);
+    let chosen = read(global, words, operands, &stacks)?;
+    check_files(&chosen, words, &stacks)?;
+    Ok(chosen)
+}
+
+/// Returns the digests that count as the present folder. A project whose files have other names than the
+/// default is found only in its own folder.
+fn folders_of(options: Options) -> Vec<String> {
+    let of_project = Origin::of(&options).map(|origin| origin.folder);
+    let is_elsewhere = !options.files.is_empty() || options.project_directory.is_some();
+    let present = (!is_elsewhere).then(|| digest(&[options.working_directory]));
+    of_project.into_iter().chain(present).collect()
+}
+
+/// Tells the stacks of one folder apart by their files, if any has those of the command.
+fn prefer_same_files(stacks: &mut [Known]) {
+    if stacks.iter().any(|stack| stack.has_same_files) {
+        stacks.iter_mut().for_each(|stack| stack.is_of_folder = stack.has_same_files);
+    }
+}
+
+/// Fails if a stack that the user has not named would get other files than it has.
+fn check_files(chosen: &Chosen, words: &[String], stacks: &[Known]) -> Result<()> {
+    let is_named = chosen.operands.len() < words.len();
+    ensure!(
+        is_named || stacks.iter().any(|stack| stack.has_same_files),
+        "this folder's stack {0:?} was deployed from other Compose files; to give it these, write \
+         its name first",
+        chosen.name
+    );
+    Ok(())
 }
 
 fn read(
@@ -202,6 +253,7 @@ async fn known_stacks(
     global: &GlobalFlags,
     session: &Session,
     folders: &[String],
+    origin: Option<&Origin>,
 ) -> Result<Vec<Known>> {
     let mut listed = list_stacks(session, explicit_namespace(global).unwrap_or("")).await;
     if listed.as_ref().is_err_and(objects::is_forbidden) {
@@ -221,6 +273,7 @@ async fn known_stacks(
             name: stack.stack_name().to_owned(),
             namespace: stack.namespace().to_owned(),
             services: services.cloned().collect(),
+            has_same_files: origin.is_some_and(|origin| origin.is_that_of(stack)),
             is_of_folder: folders.iter().any(|folder| stack.annotation(FOLDER) == Some(folder)),
         }
     });
@@ -331,7 +384,13 @@ mod tests {
 
     fn stack(name: &str, services: &str, is_of_folder: bool) -> Known {
         let services = services.split(' ').map(str::to_owned).collect();
-        Known { name: name.to_owned(), namespace: name.to_owned(), services, is_of_folder }
+        Known {
+            name: name.to_owned(),
+            namespace: name.to_owned(),
+            services,
+            is_of_folder,
+            has_same_files: false,
+        }
     }
 
     /// Returns `STACK: OPERANDS`, or `refused`.
@@ -387,7 +446,21 @@ mod tests {
         let [first, second] = ["a/shop", "b/shop"].map(|path| root.path().join(path));
         [&first, &second].into_iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
 
-        assert_ne!(digest(&first), digest(&second));
-        assert_eq!(digest(&first), digest(&second.join("../../a/shop")));
+        let first = digest(&[first]);
+        assert_eq!(first, digest(&[second.join("../../a/shop")]));
+        assert_ne!(first, digest(&[second]));
+    }
+
+    #[test]
+    fn a_stack_gets_other_files_only_by_its_name() {
+        let mut stacks = [stack("shop", "web", true), stack("tool", "tool", true)];
+        let words = ["web".to_owned()];
+        let chosen = named("shop", "shop", &words).unwrap();
+        assert!(check_files(&chosen, &words, &stacks).is_err());
+
+        stacks[0].has_same_files = true;
+        prefer_same_files(&mut stacks);
+        assert_eq!(reading(&stacks, Project, "web"), "shop: web");
+        assert!(check_files(&chosen, &words, &stacks).is_ok());
     }
 }
