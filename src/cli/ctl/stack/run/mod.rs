@@ -5,14 +5,17 @@
 
 mod job;
 mod mounts;
+mod ports;
 mod watch;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ArgAction, Args};
+use k8s_openapi::api::core::v1::PodSpec;
 use serde_json::json;
 
 use self::job::{Description, Ending};
 use self::mounts::ExtraMount;
+use self::ports::Published;
 use super::SERVICE_LABEL;
 use super::control::start_dependencies;
 use super::deploy::prepare_for_run;
@@ -22,6 +25,7 @@ use super::process::{ProcessFlags, parse_later_flags, service_and_command};
 use super::project::ProjectFlags;
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::compose::names::{label_value, object_name};
+use crate::compose::project::split_command;
 use crate::compose::record::Record;
 use crate::model::stack::kind::Stack as StackObject;
 use crate::object::{Value, meta, names};
@@ -47,12 +51,18 @@ pub(crate) struct Run {
     /// Mount a path of this machine, a volume of the stack, or an empty volume (repeatable)
     #[arg(long, short = 'v', value_name = "[SOURCE:]TARGET[:ro]")]
     volume: Vec<ExtraMount>,
-    #[arg(long, short, hide = true)]
-    publish: Vec<String>,
-    #[arg(long, short = 'P', hide = true)]
+    /// Publish a port on 127.0.0.1 (repeatable)
+    #[arg(long, short, value_name = "HOST-PORT:CONTAINER-PORT[/udp]")]
+    publish: Vec<Published>,
+    /// Publish the ports of the service's file; the service must not have been deployed
+    #[arg(long, short = 'P')]
     service_ports: bool,
     #[arg(long, hide = true)]
     use_aliases: bool,
+    #[arg(long, hide = true)]
+    build: bool,
+    #[arg(long, hide = true)]
+    remove_orphans: bool,
     /// Log API requests
     // This replaces the flag that all commands have, whose -v is taken here.
     #[arg(long, action = ArgAction::Count)]
@@ -62,11 +72,6 @@ pub(crate) struct Run {
     words: Vec<String>,
     #[command(flatten, next_help_heading = "For a service that has not been deployed")]
     project: ProjectFlags,
-}
-
-fn split_command(line: &str) -> Result<Vec<String>> {
-    ensure!(!line.contains(['"', '\'', '\\']), "give words without quotes");
-    Ok(line.split_whitespace().map(str::to_owned).collect())
 }
 
 fn parse_job_name(name: &str) -> Result<String> {
@@ -84,7 +89,7 @@ impl Run {
             name::choose_for_project(global, &self.words, Operands::Command, &self.project).await?;
         self.merge(parse_later_flags("run", &chosen.operands))?;
         self.project.name.clone_from(&chosen.name);
-        self.refuse_ports(&chosen.namespace)?;
+        self.refuse_flags()?;
 
         let (service, words) = service_and_command(&self.words)?;
         let streams = self.process.streams()?;
@@ -112,7 +117,7 @@ impl Run {
             ending: if self.rm { Ending::Removed } else { Ending::Kept },
         };
         let mut template = description.template(&workload)?;
-        mounts::add(stack, &self.volume, &mut template).await?;
+        self.extend(stack, &object, &workload, template.spec.get_or_insert_default()).await?;
 
         let job = description.create(stack, &object, template).await?;
         match description.streams {
@@ -136,22 +141,46 @@ impl Run {
         self.publish.extend(later.publish);
         self.service_ports |= later.service_ports;
         self.use_aliases |= later.use_aliases;
+        self.build |= later.build;
+        self.remove_orphans |= later.remove_orphans;
         self.words = later.words;
         Ok(())
     }
 
-    fn refuse_ports(&self, namespace: &str) -> Result<()> {
+    /// Says what to do in place of the flags of Compose that have no meaning here.
+    fn refuse_flags(&self) -> Result<()> {
         ensure!(
             !self.use_aliases,
             "--use-aliases: a service's names lead only to its own containers"
         );
         ensure!(
-            self.publish.is_empty() && !self.service_ports,
-            "a one-off command cannot publish a port, because only a deployment checks that the port \
-             is free and opens it. Give the command --name NAME, and then run `clusterd ctl \
-             port-forward -n {namespace} job/NAME PORT`"
+            !self.build,
+            "--build: a deployed service keeps its image, so run `stack deploy SERVICE` first; any other \
+             service is built without this flag"
         );
+        ensure!(!self.remove_orphans, "--remove-orphans: run `stack deploy --prune` instead");
         Ok(())
+    }
+
+    /// Adds the mounts and the ports of the flags to the command's pod.
+    async fn extend(
+        &self,
+        stack: &Stack<'_>,
+        object: &StackObject,
+        workload: &Value,
+        pod: &mut PodSpec,
+    ) -> Result<()> {
+        let mut wanted = Vec::from_iter(self.publish.iter().map(|port| port.0.clone()));
+        if self.service_ports {
+            let record = latest_record(stack, object).await;
+            wanted.extend(ports::of_service(
+                workload,
+                &record.context("cannot read the service's ports")?,
+            )?);
+        }
+
+        ports::publish(stack, workload, wanted, pod).await?;
+        mounts::add(stack, &self.volume, pod).await
     }
 
     /// Starts what the service needs, and returns its workload.

@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::{
-    EmptyDirVolumeSource, HostPathVolumeSource, PersistentVolumeClaimVolumeSource, PodSpec,
-    PodTemplateSpec, Volume, VolumeMount,
+    EmptyDirVolumeSource, HostPathVolumeSource, PersistentVolumeClaimVolumeSource, PodSpec, Volume,
+    VolumeMount,
 };
 use serde_json::json;
 
@@ -57,19 +57,18 @@ impl FromStr for ExtraMount {
 }
 
 /// Adds mounts to a pod. One replaces the service's own mount at the same path.
-pub(super) async fn add(
-    stack: &Stack<'_>,
-    mounts: &[ExtraMount],
-    template: &mut PodTemplateSpec,
-) -> Result<()> {
-    let pod = template.spec.get_or_insert_default();
+pub(super) async fn add(stack: &Stack<'_>, mounts: &[ExtraMount], pod: &mut PodSpec) -> Result<()> {
     for (index, mount) in mounts.iter().enumerate() {
         let mut volume =
             Volume { name: format!("{EXTRA_VOLUME_PREFIX}{index}"), ..Volume::default() };
         match &mount.source {
             Source::Empty => volume.empty_dir = Some(EmptyDirVolumeSource::default()),
             Source::Path(path) => {
-                keep_on_node(pod, &this_node(stack).await?)?;
+                let node = this_node(stack).await.context(
+                    "--volume: this machine is not a node, so no container can mount its files; pass \
+                     them through standard input",
+                )?;
+                keep_on_node(pod, &node)?;
                 volume.host_path = Some(HostPathVolumeSource { path: path.clone(), type_: None });
             }
             Source::Volume(name) => {
@@ -107,16 +106,12 @@ impl ExtraMount {
     }
 }
 
-async fn this_node(stack: &Stack<'_>) -> Result<String> {
-    let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
-    local_node::find(&nodes).context(
-        "--volume: this machine is not a node, so no container can mount its files; pass them through \
-         standard input",
-    )
+pub(super) async fn this_node(stack: &Stack<'_>) -> Option<String> {
+    local_node::find(&empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await))
 }
 
 /// Adds to the pod's own demands that it runs on one node.
-fn keep_on_node(pod: &mut PodSpec, node: &str) -> Result<()> {
+pub(super) fn keep_on_node(pod: &mut PodSpec, node: &str) -> Result<()> {
     let only_node = json!({"key": "metadata.name", "operator": "In", "values": [node]});
     let affinity = pod.affinity.get_or_insert_default().node_affinity.get_or_insert_default();
     let required =
