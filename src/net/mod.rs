@@ -170,14 +170,8 @@ impl Network {
         docker_settings::start_reports(&config, informers, tasks);
         let repairs = Repairs::start(&config, tasks, clock.clone());
         conntrack_table::start(config.conntrack, repairs.clone(), tasks);
-        health_checks::start(
-            &config,
-            &pods,
-            repairs.clone(),
-            subnet_tx.subscribe(),
-            informers,
-            tasks,
-        );
+        let subnets = subnet_tx.subscribe();
+        health_checks::start(&config, &pods, repairs.clone(), subnets, informers, tasks);
         rehearsal::start(&config, informers, tasks).await?;
 
         let families = config.stacks.families();

@@ -132,7 +132,7 @@ impl SiteOptions {
         self.passwords.keys().chain(self.allowed.keys()).map(String::as_str).collect()
     }
 
-    /// Returns a published port through which clients would get around the access control of a site on `port`.
+    /// Returns a published port through which clients would bypass the access control of a site on `port`.
     /// While that port is not known, it may be any of them.
     pub(crate) fn bypass(&self, port: Option<u16>) -> Option<u16> {
         if self.protected_paths().is_empty() {

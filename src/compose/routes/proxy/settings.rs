@@ -2,8 +2,8 @@
 //!
 //! Traefik takes the same settings as labels, flags, variables, YAML and TOML, and ignores the case of keys.
 //!
-//! Reading a value marks it as used, also in the settings that it was copied from. Whatever stays unmarked gets a
-//! warning, so nothing is dropped in silence.
+//! Reading a value marks it as used, also in the settings that it was copied from. Whatever stays unmarked
+//! gets a warning, so nothing is dropped in silence.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +85,7 @@ impl Settings {
         self.0.iter().filter(|(_, entry)| entry.is_used.get()).map(|(key, _)| key.as_str())
     }
 
-    /// Returns the unused keys, in lower case and as they were written. The heading of a section is no setting.
+    /// Returns the unused keys, in lower case and as they were written. A section's heading is no setting.
     pub(super) fn unused(&self) -> impl Iterator<Item = (&str, &str)> {
         let unused = self.0.iter().filter(|(key, entry)| {
             !entry.is_used.get() && (!entry.value.is_empty() || self.below(key).is_empty())

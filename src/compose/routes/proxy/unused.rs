@@ -1,7 +1,7 @@
 //! Names the settings of a proxy that the conversion has not used.
 //!
-//! [`Settings`] notes each key that is read, so a setting that no code knows is named too. The table here only
-//! adds advice. No warning has a value, because values may be private.
+//! [`Settings`] notes each key that is read, so a setting that no code knows is named too. The table here
+//! only adds advice. No warning has a value, because values may be private.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,8 +29,8 @@ const ADVICE: [(&str, &str); 15] = [
     ("vhost.d", "`x-clusterd` has keys for redirects, passwords and allow lists"),
 ];
 
-/// Returns the warnings about the unused keys of `sources`, one for each piece of advice. A key counts as used
-/// if it is used in any source, because several services may repeat a label.
+/// Returns the warnings about the unused keys of `sources`, one for each piece of advice. A key counts as
+/// used if it is used in any source, because several services may repeat a label.
 pub(super) fn describe(proxy: &str, sources: &[&Settings]) -> Vec<String> {
     let used = BTreeSet::from_iter(sources.iter().flat_map(|source| source.used_keys()));
     let unused = sources.iter().flat_map(|source| source.unused());
