@@ -150,7 +150,10 @@ impl Output {
         for (key, value) in labels {
             if !names::validate_qualified_name(key).is_empty() || key.contains("stack.clusterd.io/")
             {
-                self.warn(location, &format!("{key:?} is not a valid key, and is left out"));
+                // Traefik does not read the labels of pods, and the routes say so once for all of them.
+                if !key.starts_with("traefik.") {
+                    self.warn(location, &format!("{key:?} is not a valid key, and is left out"));
+                }
             } else if names::validate_label_value(value).is_empty()
                 && !key.starts_with("clusterd.io/")
             {

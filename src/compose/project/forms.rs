@@ -138,8 +138,12 @@ pub(super) fn ports(text: &str) -> Result<Value, FormError> {
     Ok(targets.clone().map(entry).collect())
 }
 
-/// `PORT[-PORT][/PROTOCOL]`, to a list of single ports.
+/// `PORT[-PORT][/PROTOCOL]`, to a list of single ports. An unset variable leaves none.
 pub(super) fn expose(text: &str) -> Result<Value, FormError> {
+    if text.is_empty() {
+        return Ok(json!([]));
+    }
+
     let (range, protocol) = split_protocol(text)?;
     let suffix = if protocol == "tcp" { String::new() } else { format!("/{protocol}") };
     Ok(port_range(range)?.map(|port| format!("{port}{suffix}")).collect())

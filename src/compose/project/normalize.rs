@@ -475,6 +475,12 @@ pub(super) fn oom_score(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
 }
 
 pub(super) fn ulimit(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    // An unset variable has left one of the two empty, and the limit is then not set.
+    if node.map_mut().is_some_and(|map| map.values().any(Node::is_null)) {
+        node.content = Content::Null;
+        return Ok(());
+    }
+
     for key in ["soft", "hard"] {
         let found = required(node, key)?;
         if found.starts_with('-') && found != "-1" {
@@ -518,6 +524,16 @@ pub(super) fn secret(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
 
 pub(super) fn config(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     file_mount(node, "/")
+}
+
+/// Docker makes a plain volume if `type`, `o` and `device` are empty, as unset variables leave them.
+pub(super) fn volume_options(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    for value in node.map_mut().into_iter().flat_map(BTreeMap::values_mut) {
+        if value.text().is_some_and(|text| text.is_empty()) {
+            value.content = Content::Null;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {

@@ -397,7 +397,7 @@ const NETWORK_DEFINITION: Shape = Fields(&[
 
 const VOLUME: Shape = Fields(&[
     ("driver", Text),
-    ("driver_opts", Pairs),
+    ("driver_opts", Then(&Pairs, normalize::volume_options)),
     ("external", Flag),
     ("labels", Pairs),
     ("name", Text),

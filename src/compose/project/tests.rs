@@ -430,6 +430,14 @@ fn a_key_with_an_empty_value_is_not_set() {
         }
     }
 
+    assert_eq!(
+        web_key("ulimits: {nofile: '', core: -1}"),
+        json!({"core": {"soft": -1, "hard": -1}})
+    );
+    assert_eq!(web_key("expose: ['', 80]"), json!(["80"]));
+    let text =
+        "{services: {web: {image: x, volumes: ['v:/v']}}, volumes: {v: {driver_opts: {o: ''}}}}";
+    assert_eq!(from_text(text).unwrap().volumes["v"].driver_opts, Pairs::new());
     assert_eq!(web_key("deploy: {mode: '', endpoint_mode: ''}"), json!({}));
     assert_eq!(web_key("ports: [{target: 80, host_ip: '', protocol: ''}]"), web_key("ports: [80]"));
     assert_eq!(web_key("command: ''"), json!([]));

@@ -459,7 +459,7 @@ fn protective_mount_options_take_effect_or_are_refused() {
     let name = mount["name"].as_str().unwrap();
     assert_eq!(
         pod_annotations(&manifests)["clusterd.io/mount-flags"],
-        format!("{name}=noexec,{name}=nosuid")
+        format!("{name}=noexec,{name}=nosuid,{name}=nodev")
     );
     assert!(mount["readOnly"] == true && manifests.warnings.is_empty());
 }
