@@ -518,6 +518,10 @@ pub(crate) trait ContainerEngine: Send + Sync {
     /// Signals an exec, if it is still running, that its client has disconnected: SIGHUP with a TTY,
     /// otherwise SIGPIPE.
     async fn exec_unread(&self, exec: &str, tty: bool) -> Result<()>;
+    /// Returns the host's PID of an exec, or `None` if it is not running or the engine does not tell.
+    async fn exec_pid(&self, _exec: &str) -> Result<Option<i64>> {
+        Ok(None)
+    }
     /// Kills an exec and its child processes, if it is still running.
     async fn exec_kill(&self, exec: &str) -> Result<()>;
     /// Attaches to a container's main process. `tty` must match the container's configuration.

@@ -411,6 +411,12 @@ impl ContainerEngine for DockerEngine {
         self.signal_exec_process_group(exec, if tty { Signal::HUP } else { Signal::PIPE }).await
     }
 
+    async fn exec_pid(&self, exec: &str) -> Result<Option<i64>> {
+        let found =
+            self.client().await?.inspect_exec(exec).await.map_err(convert::to_engine_error)?;
+        Ok(if found.running == Some(true) { found.pid } else { None })
+    }
+
     async fn exec_kill(&self, exec: &str) -> Result<()> {
         self.signal_exec_process_group(exec, Signal::KILL).await
     }

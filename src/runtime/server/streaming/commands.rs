@@ -22,7 +22,7 @@ use crate::runtime::engine::{EngineError, ExecSpec, Output, Session, State};
 use crate::runtime::{Host, SharedHost, SharedKubelet};
 
 /// How long a detached command is watched for a failure to start, which Docker reports only as its exit.
-const START_PATIENCE: Duration = Duration::from_millis(250);
+const START_PATIENCE: Duration = Duration::from_secs(1);
 /// The exit codes of a program that cannot be executed, and of one that is missing.
 const START_FAILURES: [i32; 2] = [126, 127];
 

@@ -11,6 +11,7 @@ pub(super) mod commands;
 pub(in crate::runtime) mod first_attach;
 pub mod forward;
 pub mod netns;
+mod read_ahead;
 pub mod remote;
 pub mod session;
 pub mod upgrade;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{BoxFuture, maybe_done};
+use futures::future::{BoxFuture, maybe_done, try_join};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
@@ -17,6 +17,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::read_ahead::{self, Watched};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{EngineError, EngineHandle, ExecSpec, Output, OutputStream, Session};
 use crate::stdx::net::relay::DRAIN_TIMEOUT;
@@ -188,8 +189,9 @@ pub(super) async fn relay(
                 }
                 std::future::pending().await
             };
+            let watched = Watched { host, process, id: &id };
             let copied = tokio::select! {
-                copied = copy_streams(&mut streams, options, client) => copied,
+                copied = copy_streams(&mut streams, &watched, options, client) => copied,
                 never = resize => never,
             };
 
@@ -217,6 +219,7 @@ pub(super) async fn report(client: &mut Client, outcome: &SessionOutcome) {
 /// still reaches the process.
 async fn copy_streams(
     streams: &mut ProcessStreams,
+    watched: &Watched<'_>,
     options: StreamOptions,
     client: &mut Client,
 ) -> Result<(), CopyError> {
@@ -225,7 +228,10 @@ async fn copy_streams(
     let send_failed = CancellationToken::new();
 
     let outputs = client.outputs.as_mut();
-    let copying_output = copy_output(&mut streams.output, options, outputs, &send_failed);
+    let (sender, queued) = read_ahead::queue();
+    let reading_output = watched.pump(&mut streams.output, sender).map(Ok);
+    let copying_output =
+        try_join(reading_output, copy_output(queued, options, outputs, &send_failed));
     let copying_input = copy_input(&mut client.stdin, options, &mut streams.input);
 
     let serving_client = async {
@@ -246,7 +252,7 @@ async fn copy_streams(
     };
 
     tokio::select! {
-        copied = copying_output => Ok(copied?),
+        copied = copying_output => Ok(copied.map(drop)?),
         () = serving_client => Err(CopyError::ClientDisconnected),
     }
 }
@@ -280,7 +286,7 @@ impl ProcessStreams {
     fn new(host: &SharedHost, process: &Process, options: StreamOptions, session: Session) -> Self {
         let Session { id, output, input } = session;
         let exec = matches!(process, Process::New { .. }).then_some(id);
-        Self { host: host.clone(), exec, tty: options.tty, output, input }
+        Self { host: host.clone(), exec, tty: options.tty, output: output.fuse().boxed(), input }
     }
 }
 
@@ -366,7 +372,7 @@ enum CopyError {
 /// Copies the process's output to the client. Output that cannot be sent is discarded, because a process
 /// that is blocked on its output would not read the rest of its input.
 async fn copy_output(
-    output: &mut OutputStream,
+    mut output: OutputStream,
     options: StreamOptions,
     outputs: &mut dyn Outputs,
     send_failed: &CancellationToken,
