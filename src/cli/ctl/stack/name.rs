@@ -308,6 +308,14 @@ impl Reading<'_> {
 
         let is_name = match namesake {
             Some(stack) if is_service => self.is_name(stack, rest)?,
+            None if !is_service && self.operands == Operands::Command => {
+                let has_own = self.stacks.iter().any(|stack| stack.is_of_folder);
+                ensure!(
+                    !has_own,
+                    "{first:?} is neither a service of this folder's stack nor a stack"
+                );
+                true
+            }
             _ => !is_service,
         };
         if is_name { named(first, self.named_namespace, rest) } else { self.of_folder() }
@@ -410,6 +418,7 @@ mod tests {
         assert_eq!(reading(&one, Services, "db web"), "shop: db web");
         assert_eq!(reading(&one, Services, "blog web"), "blog: web");
         assert_eq!(reading(&one, Project, "new"), "new: ");
+        assert_eq!(reading(&one, Command, "wbe true"), "refused");
         assert_eq!(reading(&one[1..], Services, ""), "refused");
 
         let two = [stack("shop", "web", true), stack("test", "web", true)];
