@@ -1,8 +1,9 @@
 //! Lets every switch of every command take `=true` and `=false`, as in kubectl and k3s.
 //!
 //! The line is rewritten before it is parsed. If the parser saw `--all=false`, the switch would count as
-//! given, and would exclude or satisfy other flags. The values of other flags and all that follows `--` stay
-//! as they are, and so does a value that is not a boolean, which the parser then refuses.
+//! given, and would exclude or satisfy other flags. The values of other flags, all that follows `--` and the
+//! words of a command to run stay as they are. So does a value that is not a boolean, which the parser then
+//! refuses.
 
 use std::ffi::OsString;
 
@@ -26,6 +27,7 @@ impl Line {
         let mut line = Self::default();
         let mut command = root;
         let mut flags: Vec<&Arg> = root.get_arguments().collect();
+        let mut operands = root.get_positionals();
 
         let mut rest = arguments.iter().cloned();
         line.words.extend(rest.next().map(Word::Verbatim));
@@ -38,6 +40,7 @@ impl Line {
                 line.words.extend(rest.by_ref().map(Word::Verbatim));
             } else if let Some(subcommand) = command.find_subcommand(text) {
                 command = subcommand;
+                operands = command.get_positionals();
                 flags.retain(|flag| flag.is_global_set());
                 flags.splice(..0, command.get_arguments());
                 line.keep(text);
@@ -47,7 +50,13 @@ impl Line {
                     line.words.extend(rest.next().map(Word::Verbatim));
                 }
             } else {
+                let operand = if text.starts_with('-') { None } else { operands.next() };
                 line.words.push(Word::Verbatim(argument));
+
+                // In `stack exec db psql -d shop`, `-d` is not ours.
+                if operand.is_some_and(Arg::is_trailing_var_arg_set) {
+                    line.words.extend(rest.by_ref().map(Word::Verbatim));
+                }
             }
         }
         line
@@ -226,6 +235,8 @@ mod tests {
         };
 
         check("exec -it=false a -- x --stdin=false", "exec --stdin a -- x --stdin=false");
+        check("stack exec -d db psql -d shop -v", "stack exec --detach db psql -d shop -v");
+        check("stack run -uroot -d db a -dv --rm=0", "stack run -uroot --detach db a -dv --rm=0");
         check("-n logs get -A --all-namespaces=false", "-n logs get");
         check("get --v=6 -vv", "get --verbose --verbose --verbose");
         for same in ["get -lw=true", "get -l --watch=true", "get -w= -w=x", "delete --wait=false"] {
