@@ -8,6 +8,7 @@ use serde_json::json;
 use super::normalize;
 use super::schema::Shape::{self, *};
 use super::schema::TEXT_OR_LIST;
+use super::source::Node;
 
 /// The key of a service for the settings that Compose does not have.
 pub(super) const EXTENSION: &str = "x-clusterd";
@@ -54,4 +55,25 @@ pub(crate) struct Extension {
     pub time_zone: Option<String>,
     /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.
     pub wait_for_ports: Option<Vec<u16>>,
+}
+
+/// Takes the ports, sites and replicas out of the `base` that `service` extends, if `service` has a schedule.
+pub(super) fn narrow_base(base: &mut Node, service: &Node) {
+    if service.get(EXTENSION).and_then(|settings| settings.text_of("schedule")).is_none() {
+        return;
+    }
+
+    base.take("ports");
+    base.take("scale");
+    if let Some(deploy) = base.get_mut("deploy") {
+        deploy.take("replicas");
+        deploy.take("mode");
+    }
+
+    if let Some(settings) = base.get_mut(EXTENSION).and_then(Node::map_mut) {
+        settings.retain(|key, _| ["backup", "time_zone"].contains(&key.as_str()));
+    }
+    if let Some(labels) = base.get_mut("labels").and_then(Node::map_mut) {
+        labels.retain(|key, _| !key.starts_with("traefik."));
+    }
 }

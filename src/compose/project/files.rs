@@ -1,5 +1,6 @@
 //! Finds and reads the files of a project, and follows `extends` and `include`.
 
+use super::extension;
 use super::merge::{merge, settle};
 use super::model::Pairs;
 use super::normalize::{self, Scope, clean};
@@ -328,6 +329,7 @@ impl<'a> Reader<'a> {
         let mut base = base.clone();
         chain.push((file, name));
         self.extend(&mut base, chain, bases, scope)?;
+        extension::narrow_base(&mut base, service);
 
         base.at = service.at.clone();
         base.tag = service.tag;

@@ -286,6 +286,27 @@ services:
 }
 
 #[test]
+fn a_scheduled_service_inherits_no_ports_or_sites() {
+    let project = from_text(
+        "services:
+  web:
+    image: shop
+    ports: ['80:80']
+    labels: {traefik.enable: 'true', team: a}
+    deploy: {replicas: 2}
+    x-clusterd: {hosts: shop.example.com, password: 'ann:x'}
+  nightly: {extends: web, x-clusterd: {schedule: '@daily'}}",
+    );
+
+    let project = project.unwrap();
+    let nightly = &project.services["nightly"];
+    assert!(nightly.ports.is_empty() && nightly.deploy.replicas.is_none());
+    assert!(nightly.extension.hosts.is_empty() && nightly.extension.password.is_empty());
+    assert_eq!(nightly.labels, pairs(&[("team", "a")]));
+    assert_eq!(project.services["web"].extension.hosts, ["shop.example.com"]);
+}
+
+#[test]
 fn profiles_select_services_and_what_they_use() {
     let compose = b"services:
   web: {image: a, depends_on: {debug: {condition: service_started, required: false}}}
