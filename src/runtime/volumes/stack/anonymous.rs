@@ -50,10 +50,16 @@ pub(in crate::runtime) async fn add_mounts(
     unit: &PodContainer,
     spec: &mut ContainerSpec,
 ) -> Result<()> {
-    let Some(pod) = StackPod::new(kubelet, model).filter(|_| is_main(model, unit)) else {
+    let Some(pod) = StackPod::new(kubelet, model) else { return Ok(()) };
+
+    // The pod of `stack run` has no PVC of its own, but must see the volumes that it takes from others.
+    if model.spec().containers.first().is_some_and(|first| first.name == unit.name()) {
+        super::borrowed::add_mounts(pod, unit, spec).await?;
+    }
+    if !is_main(model, unit) {
         return Ok(());
-    };
-    super::borrowed::add_mounts(pod, unit, spec).await?;
+    }
+
     let targets = targets(pod, unit, spec).await?;
     if targets.is_empty() {
         return Ok(());

@@ -114,6 +114,7 @@ async fn find_instance(pod: StackPod<'_>, service: &str) -> Result<Instance> {
         other.label(STACK_LABEL) == Some(stack)
             && other.label(SERVICE_LABEL) == Some(service)
             && other.controller().is_some()
+            && claims::anonymous_name_of(other).is_some()
             && !other.is_deleting()
     });
     found.sort_by_cached_key(|other| other.metadata.creation_timestamp.clone());
