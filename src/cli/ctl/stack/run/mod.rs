@@ -101,12 +101,17 @@ impl Run {
         let stack = &Stack { session, name: &chosen.name, namespace: &chosen.namespace };
         let workload = self.prepare(&chosen.flags(global), stack, service).await?;
         let object = stack.find_with_history().await?;
+        let declared = declared_service(stack, &object, service).await;
 
+        // A pod does not tell an empty entry point from one without a command.
+        let has_empty_entrypoint = declared
+            .as_ref()
+            .is_some_and(|own| [json!([]), json!("")].contains(&own["entrypoint"]));
         let suffixed = || format!("{}-run-{}", object_name(service), ids::suffix(5));
         let description = Description {
             name: self.job_name.clone().unwrap_or_else(suffixed),
             entrypoint: match entrypoint {
-                None if has_empty_entrypoint(stack, &object, service).await => Some(Vec::new()),
+                None if has_empty_entrypoint => Some(Vec::new()),
                 given => given,
             },
             arguments: words,
@@ -117,7 +122,8 @@ impl Run {
             ending: if self.rm { Ending::Removed } else { Ending::Kept },
         };
         let mut template = description.template(&workload)?;
-        self.extend(stack, &object, &workload, template.spec.get_or_insert_default()).await?;
+        self.extend(stack, declared.as_ref(), &workload, template.spec.get_or_insert_default())
+            .await?;
 
         let job = description.create(stack, &object, template).await?;
         match description.streams {
@@ -166,17 +172,14 @@ impl Run {
     async fn extend(
         &self,
         stack: &Stack<'_>,
-        object: &StackObject,
+        declared: Option<&Value>,
         workload: &Value,
         pod: &mut PodSpec,
     ) -> Result<()> {
         let mut wanted = Vec::from_iter(self.publish.iter().map(|port| port.0.clone()));
         if self.service_ports {
-            let record = latest_record(stack, object).await;
-            wanted.extend(ports::of_service(
-                workload,
-                &record.context("cannot read the service's ports")?,
-            )?);
+            let declared = declared.context("--service-ports: cannot read the service's file")?;
+            wanted.extend(ports::of_service(workload, &declared["ports"])?);
         }
 
         ports::publish(stack, workload, wanted, pod).await?;
@@ -233,14 +236,12 @@ async fn latest_record(stack: &Stack<'_>, object: &StackObject) -> Option<Record
     record.inspect_err(|error| tracing::debug!(%error, "failed to read the revision")).ok()
 }
 
-/// Whether the service's file clears the image's entry point, which its pod does not tell.
-async fn has_empty_entrypoint(stack: &Stack<'_>, object: &StackObject, service: &str) -> bool {
+/// Returns a service as its file has it, without the private values.
+async fn declared_service(stack: &Stack<'_>, object: &StackObject, service: &str) -> Option<Value> {
     // After a rollback or a stop, only the revision has the project.
     let project = match &object.spec.project {
-        Some(project) => Some(project.clone()),
-        None => latest_record(stack, object).await.and_then(|record| record.spec?.project),
+        Some(project) => project.clone(),
+        None => latest_record(stack, object).await?.spec?.project?,
     };
-    project.is_some_and(|project| {
-        [json!([]), json!("")].contains(&project["services"][service]["entrypoint"])
-    })
+    project["services"].get(service).cloned()
 }

@@ -13,9 +13,9 @@ use serde::Deserialize;
 
 use super::mounts::{keep_on_node, this_node};
 use crate::cli::ctl::output::notice;
+use crate::cli::ctl::stack::items;
 use crate::cli::ctl::stack::objects::{self, Stack, empty_if_unreadable};
-use crate::cli::ctl::stack::{SERVICE_LABEL, items, label};
-use crate::compose::record::Record;
+use crate::compose::project::model::Port;
 use crate::object::container_settings::{CONTAINER_SETTINGS, ContainerSettings, SharedNamespace};
 use crate::object::{Value, meta};
 
@@ -59,27 +59,28 @@ fn is_load_balancer(object: &Value) -> bool {
     object["kind"] == "Service" && object["spec"]["type"] == "LoadBalancer"
 }
 
-/// Returns the ports that the file of a workload's service publishes under a fixed number.
-pub(super) fn of_service(workload: &Value, record: &Record) -> Result<Vec<ContainerPort>> {
+/// Returns the ports that a service publishes. `declared` is its `ports` in the Stack's project.
+///
+/// The workload has those that are limited to one address, also by a default of Docker. The others belong to a
+/// Service, which does not exist until the service is deployed.
+pub(super) fn of_service(workload: &Value, declared: &Value) -> Result<Vec<ContainerPort>> {
     let own = &workload["spec"]["template"]["spec"]["containers"][0]["ports"];
     let mut ports = Option::<Vec<ContainerPort>>::deserialize(own)?.unwrap_or_default();
 
-    let service = label(workload, SERVICE_LABEL);
-    for object in record.objects.iter().filter(|object| label(object, SERVICE_LABEL) == service) {
-        ensure!(
-            object["spec"]["type"] != "NodePort",
-            "--service-ports: a port of the file has no fixed number; publish it with --publish"
-        );
-        if !is_load_balancer(object) {
-            continue;
-        }
+    for port in Option::<Vec<Port>>::deserialize(declared)?.unwrap_or_default() {
+        let number = port.published.as_deref().and_then(|number| number.parse::<i32>().ok());
+        let number = number.context(
+            "--service-ports: a port of the file has no fixed number; publish it with --publish",
+        )?;
 
-        for port in items(&object["spec"]["ports"]) {
+        let protocol = Some(port.protocol.to_uppercase());
+        if !ports.iter().any(|own| own.host_port == Some(number) && own.protocol == protocol) {
             ports.push(ContainerPort {
-                container_port: i32::deserialize(&port["targetPort"])?,
-                host_port: Some(i32::deserialize(&port["port"])?),
-                protocol: port["protocol"].as_str().map(str::to_owned),
-                ..ContainerPort::default()
+                container_port: port.target.into(),
+                host_port: Some(number),
+                host_ip: port.host_ip,
+                protocol,
+                name: None,
             });
         }
     }
@@ -176,19 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_of_a_service_are_its_host_ports_and_those_of_its_load_balancer() {
-        let of = |service: &str| json!({"labels": {SERVICE_LABEL: service}});
-        let private = json!({"containerPort": 81, "hostPort": 8081, "hostIP": "127.0.0.1"});
-        let workload = json!({"metadata": of("web"),
-            "spec": {"template": {"spec": {"containers": [{"ports": [private]}]}}}});
-        let balancer = |service: &str| {
-            let ports = json!([{"port": 8080, "targetPort": 80, "protocol": "TCP"}]);
-            json!({"kind": "Service", "metadata": of(service),
-                "spec": {"type": "LoadBalancer", "ports": ports}})
-        };
+    fn a_port_of_the_file_keeps_the_address_that_the_workload_has_for_it() {
+        let private = json!({"containerPort": 81, "hostPort": 8081, "hostIP": "127.0.0.1", "protocol": "TCP"});
+        let workload =
+            json!({"spec": {"template": {"spec": {"containers": [{"ports": [private]}]}}}});
+        let declared = json!([
+            {"target": 81, "published": "8081", "protocol": "tcp", "mode": "ingress"},
+            {"target": 80, "published": "8080", "protocol": "tcp", "mode": "ingress"},
+        ]);
 
-        let record = Record { objects: vec![balancer("web"), balancer("db")], ..Record::default() };
         let public = json!({"containerPort": 80, "hostPort": 8080, "protocol": "TCP"});
-        assert_eq!(json!(of_service(&workload, &record).unwrap()), json!([private, public]));
+        assert_eq!(json!(of_service(&workload, &declared).unwrap()), json!([private, public]));
     }
 }
