@@ -262,12 +262,13 @@ impl Converter<'_> {
         self.is_exclusive |= named.is_some() && !is_read_only;
 
         let is_ours = named.is_some_and(|(_, volume)| !volume.external);
+        let has_several_nodes = self.inputs.cluster.nodes.len() > 1;
         let deploy = &self.service.deploy;
         if is_claim && is_ours && deploy.mode.as_deref() == Some("global") {
             let text = "a volume is on one node, and a global service on all; use a bind mount \
                         with an absolute path";
             self.refuse(key, text);
-        } else if is_claim && is_ours && deploy.replicas > Some(1) {
+        } else if is_claim && is_ours && deploy.replicas > Some(1) && has_several_nodes {
             self.warn(key, "all replicas share this volume, and run on its node");
         }
 
