@@ -14,6 +14,7 @@ use crate::compose::names::label_value;
 use crate::model::stack::command;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec};
 use crate::model::stack::operation::{Action, Operation, OperationOutcome, OperationProgress};
+use crate::reconcile::Object;
 
 /// How long a stop waits for an earlier request. That is enough for a deployment whose services all run.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
@@ -60,8 +61,27 @@ fn operation(action: Action, services: &[String]) -> Operation {
 impl Stop {
     pub(crate) async fn run(&self, stack: &Stack<'_>, services: &[String]) -> Result<()> {
         let timeout_seconds = self.grace.timeout;
-        interrupt(stack, Operation { timeout_seconds, ..operation(Action::Stop, services) }).await
+        let wanted = Operation { timeout_seconds, ..operation(Action::Stop, services) };
+        interrupt(stack, wanted).await?;
+        name_running_commands(stack, services).await
     }
+}
+
+/// As in Compose, a stop leaves the commands of `stack run` alone. Those may still write to the volumes.
+async fn name_running_commands(stack: &Stack<'_>, services: &[String]) -> Result<()> {
+    let stopped = Vec::from_iter(services.iter().map(|service| label_value(service)));
+    for pod in stack.running_commands().await? {
+        let service = pod.label(SERVICE_LABEL).unwrap_or("");
+        if stopped.is_empty() || stopped.iter().any(|name| name == service) {
+            notice!(
+                "A command of `stack run` in {service} is still running. To end it, run `clusterd \
+                 ctl delete job -n {} {}`.",
+                stack.namespace,
+                pod.label("job-name").unwrap_or("")
+            );
+        }
+    }
+    Ok(())
 }
 
 impl Start {

@@ -14,7 +14,7 @@ use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::compose::names::label_value;
 use crate::model::stack::command;
 use crate::model::stack::kind::{Revision, Stack as StackObject, StackStatus};
-use crate::model::stack::one_off::{RUN_BY, is_one_off};
+use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::operation::is_off;
 use crate::model::stack::pods::{self, Counts, Health};
 use crate::object::{Value, meta};
@@ -137,11 +137,7 @@ impl Row<'_> {
 }
 
 fn rows<'a>(pods: &'a [Pod], workloads: &'a [Value], status: &StackStatus) -> Vec<Row<'a>> {
-    // The runs of a scheduled service share one row.
-    let own = pods.iter().filter(|pod| {
-        pod.label(RUN_BY).is_some() || !status.schedules.contains_key(service_of(pod))
-    });
-    let mut rows = Vec::from_iter(own.map(|pod| Row {
+    let mut rows = Vec::from_iter(pods.iter().map(|pod| Row {
         pod: Some(pod),
         service: service_of(pod),
         image: pods::image(pod),
@@ -166,12 +162,15 @@ fn rows<'a>(pods: &'a [Pod], workloads: &'a [Value], status: &StackStatus) -> Ve
 impl Ps {
     pub(crate) async fn run(&self, stack: &Stack<'_>, services: &[String]) -> Result<()> {
         let Stack { session, name, namespace } = stack;
-        let (pods, workloads, objects) = tokio::join!(
+        let (pods, commands, workloads, objects) = tokio::join!(
             stack.pods(),
+            stack.running_commands(),
             stack.list(&WORKLOADS),
             objects::list(session, &[STACKS], namespace, "")
         );
-        let pods = pods?;
+        let mut pods = pods?;
+        pods.extend(commands?);
+
         let workloads = empty_if_unreadable(workloads);
         let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
         let object = objects.into_iter().find(|object| object.stack_name() == *name);

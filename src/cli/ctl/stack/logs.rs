@@ -10,9 +10,9 @@ use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::SERVICE_LABEL;
 use super::containers::instance;
-use super::objects::{self, Stack, decode, empty_if_unreadable};
+use super::objects::{self, Stack, WORKLOADS, decode, empty_if_unreadable};
+use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::past_time::parse_time;
 use crate::cli::ctl::resource::logs::read_lines;
@@ -138,10 +138,18 @@ impl LogOptions {
         ensure!(self.index.is_none() || services.len() == 1, "--index needs exactly one service");
 
         let mut pods = pods_with_logs(stack).await?;
-        ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
-        for service in services {
-            let has_pods = pods.iter().any(|pod| is_of_service(pod, service));
-            ensure!(has_pods, "the service {service:?} has no pods; see `{ps}`");
+        let has_pods = |service: &String| pods.iter().any(|pod| is_of_service(pod, service));
+        if pods.is_empty() || !services.iter().all(has_pods) {
+            // A scheduled service has no pod before its first run.
+            let workloads = empty_if_unreadable(stack.list(&WORKLOADS).await);
+            let exists = !(pods.is_empty() && workloads.is_empty());
+            ensure!(exists, "the stack {name:?} has no pods in the namespace {namespace}");
+
+            for service in services.iter().filter(|service| !has_pods(service)) {
+                let wanted = label_value(service);
+                let exists = workloads.iter().any(|own| label(own, SERVICE_LABEL) == wanted);
+                ensure!(exists, "the service {service:?} has no pods; see `{ps}`");
+            }
         }
         self.select(&mut pods, services)?;
 

@@ -10,7 +10,8 @@ use super::STACK_LABEL;
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::{Client, ListOptions, Target, WriteOptions};
 use crate::model::stack::default_namespace;
-use crate::model::stack::one_off::ONE_OFF;
+use crate::model::stack::one_off::{ONE_OFF, RUN_BY};
+use crate::model::stack::pods::phase;
 use crate::object::stack::FIELD_MANAGER;
 use crate::object::status::Status;
 use crate::object::{Value, meta, names};
@@ -82,6 +83,15 @@ impl Stack<'_> {
     pub(super) async fn pods(&self) -> Result<Vec<Pod>> {
         let selector = format!("{},!{ONE_OFF}", self.selector());
         decode(list(self.session, &["pods"], self.namespace, &selector).await?)
+    }
+
+    /// Lists the pods of `stack run` that have not ended.
+    pub(super) async fn running_commands(&self) -> Result<Vec<Pod>> {
+        let selector = format!("{},{RUN_BY}", self.selector());
+        let mut pods: Vec<Pod> =
+            decode(list(self.session, &["pods"], self.namespace, &selector).await?)?;
+        pods.retain(|pod| !pod.is_deleting() && matches!(phase(pod), "Pending" | "Running"));
+        Ok(pods)
     }
 
     /// Lists the stack's Ingresses, IngressRoutes and Middlewares. A user who may not read a kind has none of
