@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::{Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::control::{Restart, Start, Stop};
@@ -119,6 +119,13 @@ struct Remove {
     /// Maximum time to wait for the pods to end; 0 does not wait
     #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
     timeout: Duration,
+    /// Refused, because it deletes data in Compose, and logs API requests in the other commands
+    #[arg(short = 'v', hide = true)]
+    is_ambiguous: bool,
+    /// Log API requests
+    // This replaces the flag that all commands have, whose -v is taken here.
+    #[arg(long, action = ArgAction::Count)]
+    verbose: u8,
 }
 
 /// The words of a command that are no flags, and what they may be.
@@ -208,7 +215,13 @@ impl OnStack {
             }
             Self::Rollback(command) => command.words(),
             Self::Restore(command) => command.words(),
-            Self::Rm(command) => Words { operands: Operands::Project, ..command.words() },
+            Self::Rm(command) => {
+                ensure!(
+                    !command.flags.is_ambiguous,
+                    "in place of -v, write --volumes to delete the stack's data, or --verbose"
+                );
+                Words { operands: Operands::Project, ..command.words() }
+            }
         })
     }
 

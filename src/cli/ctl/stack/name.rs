@@ -76,6 +76,8 @@ struct Known {
     is_of_folder: bool,
     /// Whether it was last deployed from the Compose files that the command loads.
     has_same_files: bool,
+    /// Whether those files give a service write access to a path of the host.
+    writes_to_host: bool,
 }
 
 /// The words of one command, and what they may refer to.
@@ -196,7 +198,11 @@ pub(crate) async fn choose_for_project(
         let options =
             Options { name: stack.name.clone(), profiles: vec!["*".to_owned()], ..options.clone() };
         match project::load(&options, &RegularFiles::default(), &Variables::default()) {
-            Ok((project, _)) => stack.services.extend(project.services.into_keys()),
+            Ok((project, _)) => {
+                let mut mounts = project.services.values().flat_map(|service| &service.volumes);
+                stack.writes_to_host = mounts.any(|mount| mount.kind == "bind" && !mount.read_only);
+                stack.services.extend(project.services.into_keys());
+            }
             Err(_) => tracing::debug!("failed to load the project without its stored variables"),
         }
     }
@@ -207,6 +213,9 @@ pub(crate) async fn choose_for_project(
     prefer_same_files(&mut stacks);
     let chosen = read(global, words, operands, &stacks)?;
     check_files(&chosen, words, &stacks)?;
+    if operands == Operands::Project && options.files.is_empty() {
+        check_second_copy(&chosen, &stacks)?;
+    }
     Ok(chosen)
 }
 
@@ -236,6 +245,32 @@ fn check_files(chosen: &Chosen, words: &[String], stacks: &[Known]) -> Result<()
         chosen.name
     );
     Ok(())
+}
+
+/// Fails if a new stack from the files of another may be a mistyped service, or would write to the other's
+/// data.
+fn check_second_copy(chosen: &Chosen, stacks: &[Known]) -> Result<()> {
+    let Chosen { name, namespace, .. } = chosen;
+    let Some(own) = stacks.iter().find(|stack| stack.has_same_files) else { return Ok(()) };
+    if stacks.iter().any(|stack| stack.name == *name && stack.namespace == *namespace) {
+        return Ok(());
+    }
+
+    let sorted = |word: &str| BTreeSet::from_iter(word.chars());
+    let services = || own.services.iter().map(String::as_str);
+    let similar = text::closest_name(name, services())
+        .or_else(|| services().find(|service| sorted(service) == sorted(name)));
+
+    let risk = match similar {
+        _ if own.writes_to_host => "Both would write to the same bind mounts".to_owned(),
+        Some(service) => format!("Its name is close to that of the service {service}"),
+        None => return Ok(()),
+    };
+    bail!(
+        "this folder's stack {} has no service {name:?}, so that would be a second stack. {risk}. \
+         If you want it, name its Compose file with -c",
+        own.name
+    )
 }
 
 fn read(
@@ -274,6 +309,7 @@ async fn known_stacks(
             namespace: stack.namespace().to_owned(),
             services: services.cloned().collect(),
             has_same_files: origin.is_some_and(|origin| origin.is_that_of(stack)),
+            writes_to_host: false,
             is_of_folder: folders.iter().any(|folder| stack.annotation(FOLDER) == Some(folder)),
         }
     });
@@ -398,6 +434,7 @@ mod tests {
             services,
             is_of_folder,
             has_same_files: false,
+            writes_to_host: false,
         }
     }
 
@@ -458,6 +495,22 @@ mod tests {
         let first = digest(&[first]);
         assert_eq!(first, digest(&[second.join("../../a/shop")]));
         assert_ne!(first, digest(&[second]));
+    }
+
+    #[test]
+    fn a_mistyped_service_starts_no_second_copy() {
+        let mut stacks = [stack("shop", "worker db", true), stack("test", "db", false)];
+        stacks[0].has_same_files = true;
+        let is_allowed = |name, stacks: &[Known]| {
+            check_second_copy(&named(name, name, &[]).unwrap(), stacks).is_ok()
+        };
+
+        assert!(!is_allowed("bd", &stacks) && !is_allowed("woker", &stacks));
+        assert!(is_allowed("staging", &stacks));
+
+        stacks[0].writes_to_host = true;
+        assert!(!is_allowed("staging", &stacks));
+        assert!(is_allowed("shop", &stacks) && is_allowed("test", &stacks));
     }
 
     #[test]
