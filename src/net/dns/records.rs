@@ -292,7 +292,9 @@ pub(super) mod tests {
             Arc::make_mut(&mut state.service).metadata.labels =
                 Some([(crate::object::annotations::STACK_LABEL.into(), "shop".into())].into());
             let owner = name("web.default.svc.cluster.local").unwrap();
-            of_service(&state, "cluster.local").remove(&owner).unwrap()
+            let mut records = of_service(&state, "cluster.local").remove(&owner).unwrap();
+            records.retain(|record| matches!(record, RecordData::Address(_)));
+            records
         };
         let only = |address: [u8; 4]| BTreeSet::from([RecordData::Address(address.into())]);
         let healthy = json!({"addresses": ["10.42.0.2"]});

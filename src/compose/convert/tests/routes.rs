@@ -115,7 +115,7 @@ fn access_control_that_would_not_apply_is_refused() {
 #[test]
 fn a_published_port_may_not_get_around_a_password() {
     for (ports, is_allowed) in
-        [("'8080:80'", false), ("'80'", false), ("'80:80', '22:22', '127.0.0.1:81:80'", true)]
+        [("'8080:80'", false), ("'80'", false), ("'80:80', '2222:22', '127.0.0.1:81:80'", true)]
     {
         let text = format!(
             "services: {{web: {{image: web, ports: [{ports}],
