@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use k8s_openapi::api::apps::v1::DeploymentSpec;
+use k8s_openapi::api::apps::v1::{DeploymentSpec, DeploymentStrategy, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{Converter, annotate, selector};
 use crate::model::stack::schedule::{SCHEDULE, TIME_ZONE};
@@ -38,8 +39,22 @@ impl Converter<'_> {
             annotate(metadata, TIME_ZONE, zone);
         }
 
-        let selector = selector(self.labels());
-        Some(DeploymentSpec { selector, replicas: Some(0), ..DeploymentSpec::default() })
+        // A strategy that the API server has filled in would stay when the service loses its schedule.
+        let rolling_update = RollingUpdateDeployment {
+            max_surge: Some(IntOrString::Int(1)),
+            max_unavailable: Some(IntOrString::Int(0)),
+        };
+        let strategy = DeploymentStrategy {
+            type_: Some("RollingUpdate".to_owned()),
+            rolling_update: Some(rolling_update),
+        };
+
+        Some(DeploymentSpec {
+            selector: selector(self.labels()),
+            replicas: Some(0),
+            strategy: Some(strategy),
+            ..DeploymentSpec::default()
+        })
     }
 
     fn check_schedule(&mut self, text: &str) {
