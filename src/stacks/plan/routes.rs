@@ -5,6 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::json;
+
 use crate::compose::names::object_name;
 use crate::compose::record::Record;
 use crate::compose::routes::MAIN_INGRESS_SUFFIX;
@@ -72,6 +74,34 @@ pub(in crate::stacks) fn by_service<'a>(
         all.entry(backend.service.clone()).or_default().push(backend);
     }
     all
+}
+
+/// Returns the rules that lead to a Service, each with its access control and other options, as text.
+pub(in crate::stacks) fn rules_of(objects: &[Value], service: &str) -> BTreeSet<String> {
+    let middlewares = Vec::from_iter(objects.iter().filter(|object| kind(object) == "Middleware"));
+    let mut found = BTreeSet::new();
+
+    for route in objects.iter().filter(|object| is_route(object)) {
+        let mut options = route["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+        options.retain(|key, _| key.starts_with("nginx.ingress.kubernetes.io/"));
+
+        for rule in items(&route["spec"]["rules"]) {
+            let paths = items(&rule["http"]["paths"]).iter();
+            let own = paths.filter(|path| path["backend"]["service"]["name"] == service);
+            found.extend(own.map(|path| json!([rule["host"], path, options]).to_string()));
+        }
+
+        // Middlewares may name each other, so a rule that has any depends on all.
+        for rule in items(&route["spec"]["routes"]) {
+            if items(&rule["services"]).iter().any(|backend| backend["name"] == service) {
+                found.insert(rule.to_string());
+                if !items(&rule["middlewares"]).is_empty() {
+                    found.extend(middlewares.iter().map(|object| object["spec"].to_string()));
+                }
+            }
+        }
+    }
+    found
 }
 
 /// Whether a host name that has a route now gets another backend.

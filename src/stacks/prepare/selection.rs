@@ -14,7 +14,7 @@ use crate::stacks::collect::texts_in;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::{Acceptance, last_success_before};
 use crate::stacks::objects::{ROUTES, SERVICE, display_name, is_among, items, kind, service_label};
-use crate::stacks::plan::routes::by_service;
+use crate::stacks::plan::routes::{by_service, rules_of};
 
 impl Preparation<'_> {
     /// Returns the record of a deployment that applies only the `chosen` services of `rendered`.
@@ -207,6 +207,7 @@ fn combine(
     for (name, service) in record.services.iter_mut().filter(|(name, _)| !chosen.contains(*name)) {
         let new = rendered.services.get(name);
         service.is_outdated = service.own_image.is_some()
+            || (!service.is_dormant && has_other_routes(service, &rendered, deployed))
             || new.is_some_and(|new| new.workload.object != service.workload.object);
         if has_new_routes && !service.is_dormant {
             check_routes(name, service, &rendered, deployed)?;
@@ -231,7 +232,13 @@ pub(super) fn combine_again(mut rendered: Record, record: &Record) -> Result<Rec
     combine(rendered, record, &chosen, untouched)
 }
 
-/// Fails if the new routes would take a site from a service that the deployment leaves alone.
+fn has_other_routes(service: &ServiceRecord, rendered: &Record, deployed: &Record) -> bool {
+    let name = meta::name(&service.manifest);
+    rules_of(&rendered.objects, name) != rules_of(&deployed.objects, name)
+}
+
+/// Fails if the new routes would change the sites of a service that the deployment leaves alone. Its old
+/// version may need the password that the new one does without.
 fn check_routes(
     name: &str,
     service: &ServiceRecord,
@@ -250,7 +257,8 @@ fn check_routes(
     let has_ports = new.iter().all(|backend| ports.iter().any(|port| port["port"] == backend.port));
 
     let is_routable = rendered.services.contains_key(name) && !rendered.unrouted.contains(name);
-    if has_ports && (old.is_empty() || is_routable) {
+    let is_same = !has_other_routes(service, rendered, deployed);
+    if is_same && has_ports && (old.is_empty() || is_routable) {
         return Ok(());
     }
     Err(Error::Refused(format!(

@@ -90,6 +90,27 @@ async fn a_deployment_of_chosen_services_leaves_the_others_as_they_are() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_service_that_is_left_alone_keeps_its_access_control() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    let with_sites = |services: &[&str], allow: &[&str]| {
+        let mut spec = only(services, ["1", "1", "1"]);
+        let all = &mut spec.project.as_mut().unwrap()["services"];
+        all["web"]["x-clusterd"] = json!({"hosts": ["a.test"], "port": 80, "allow": allow});
+        all["worker"]["x-clusterd"] = json!({"hosts": ["b.test"], "port": 80});
+        spec
+    };
+
+    stack.submit(with_sites(&[], &["10.0.0.0/8"])).await;
+    stack.submit(with_sites(&["worker"], &["10.0.0.0/8"])).await;
+    assert!(!json!(stack.status()).to_string().contains("name web too"));
+
+    stack.submit(with_sites(&["worker"], &[])).await;
+    assert!(json!(stack.status()).to_string().contains("name web too"));
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_version_that_has_failed_is_in_no_later_success() {
     let tasks = Tasks::new();
     let mut stack = Simulation::with_failures(&tasks);
