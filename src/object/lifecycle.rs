@@ -40,6 +40,8 @@ pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
 pub(crate) const ONCE_PER_SERVICE: &str = "clusterd.io/once-per-service";
 /// The condition of a pod whose container runs although one of its `post_start` hooks has failed.
 pub(crate) const POST_START_FAILED_CONDITION: &str = "clusterd.io/PostStartFailed";
+/// The condition of a one-off pod whose command was told to stop, so that its exit code 0 proves nothing.
+pub(crate) const INTERRUPTED_CONDITION: &str = "clusterd.io/Interrupted";
 /// The reason of the event about a failed stop hook.
 pub(crate) const FAILED_PRE_STOP: &str = "FailedPreStopHook";
 /// How long all stop hooks of a stack's container may take together. Its grace period starts after them.

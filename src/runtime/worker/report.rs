@@ -29,6 +29,7 @@ impl Worker {
         self.add_resize_status(&mut status);
         super::trial::record_if_passed(&self.model.pod, &mut status, self.kubelet.clock.now());
         self.record_if_task_ended(&mut status);
+        self.record_if_command_interrupted(&mut status);
         self.record_requests(&mut status);
         self.record_health(&mut status);
         devices::complete_status(&self.kubelet, &self.model, &mut status);

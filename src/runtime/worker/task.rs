@@ -12,9 +12,11 @@ use k8s_openapi::api::core::v1 as core;
 use super::Worker;
 use super::plan::{self, Sandbox};
 use super::status::TrueCondition;
+use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods::restart_policy;
 use crate::object::annotations::{ENDED_CONDITION, Restart};
-use crate::runtime::engine::State;
+use crate::object::lifecycle::INTERRUPTED_CONDITION;
+use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::ContainerKind;
 
@@ -46,6 +48,36 @@ impl Worker {
             last_exit = last_exit.max(Some(finished_at));
         }
         Some(last_exit? + PROOF)
+    }
+
+    /// Records that Docker has sent the command of a one-off pod a signal. If this process missed that, as at a
+    /// reboot, the sandbox has ended first. Otherwise the node ends that only after the command.
+    pub(super) fn record_if_command_interrupted(&self, status: &mut core::PodStatus) {
+        if !is_one_off(&*self.model.pod) {
+            return;
+        }
+
+        let end_of = |container: &Container| match container.state {
+            State::Exited { finished_at, .. } => Some(finished_at),
+            _ => None,
+        };
+        let sandbox_end = self.sandbox.as_ref().and_then(end_of);
+
+        let mut commands = self.model.of(ContainerKind::Regular);
+        let has_outlived_sandbox = commands.any(|unit| {
+            let end = plan::newest(&self.attempts, unit.name()).and_then(end_of);
+            sandbox_end.is_some() && sandbox_end <= end
+        });
+
+        if has_outlived_sandbox || !self.signalled.is_empty() {
+            TrueCondition {
+                kind: INTERRUPTED_CONDITION,
+                reason: "",
+                message: "",
+                generation: None,
+            }
+            .set_in(status, self.kubelet.clock.now());
+        }
     }
 
     pub(super) fn record_if_task_ended(&self, status: &mut core::PodStatus) {

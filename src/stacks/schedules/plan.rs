@@ -10,6 +10,7 @@ use crate::model::predicates::is_terminal;
 use crate::model::stack::kind::Revision;
 use crate::model::stack::pods;
 use crate::model::stack::schedule::{Run, RunResult, ScheduleStatus, Started};
+use crate::object::lifecycle::INTERRUPTED_CONDITION;
 use crate::object::schedule::Schedule;
 use crate::object::time_zone;
 use crate::reconcile::Object;
@@ -105,6 +106,9 @@ fn follow_run<'a>(facts: &Facts<'a>, status: &mut ScheduleStatus, plan: &mut Pla
         // A program that exits with 0 when it is told to stop has not done its work.
         _ if pod.is_deleting() && !facts.is_stopped => {
             end_run(status, RunResult::Failed, "its pod was deleted before it had ended");
+        }
+        ("Succeeded", _) if pods::is_true(pod, INTERRUPTED_CONDITION) => {
+            end_run(status, RunResult::Failed, "its container was stopped before it had ended");
         }
         ("Succeeded", _) => end_run(status, RunResult::Succeeded, ""),
         ("Failed", problem) => end_run(status, RunResult::Failed, &problem.unwrap_or_default()),
@@ -234,6 +238,20 @@ mod tests {
         assert!(!service.starts_at("03T02:01:00"));
         assert_eq!(service.failure(), None);
         assert_eq!(service.status.next, Some(at("04T02:00:00")));
+    }
+
+    #[test]
+    fn an_interrupted_run_fails_whatever_its_exit_code() {
+        let mut service = Service::nightly();
+        assert!(service.starts_at("02T02:00:00"));
+
+        service.exit(0);
+        let conditions = json!([{"type": INTERRUPTED_CONDITION, "status": "True"}]);
+        let status = service.pods[0].status.as_mut().unwrap();
+        status.conditions = serde_json::from_value(conditions).unwrap();
+
+        assert!(!service.starts_at("02T02:01:00"));
+        assert!(service.failure().unwrap().ends_with("was stopped before it had ended"));
     }
 
     #[test]
