@@ -246,8 +246,12 @@ impl<'a, 'c> Planner<'a, 'c> {
         resumed.retain(|pod| pods::should_be_stopped(pod));
 
         let in_file = recorded.get(label).and_then(|own| own.manifest["spec"]["replicas"].as_i64());
+        // A service that the request names starts even if its last deployment has scaled it to zero.
+        let least =
+            i64::from(self.operation.services.iter().any(|name| label_value(name) == label));
         let replicas = (workload["spec"]["replicas"] == 0 && !is_scheduled(workload))
-            .then(|| in_file.unwrap_or(1));
+            .then(|| in_file.unwrap_or(1).max(least));
+
         let runs_again = !is_left && !annotation(workload, ENDED).is_empty();
         progress.is_changed =
             is_off(workload) || runs_again || !(resumed.is_empty() && restarted.is_empty());
