@@ -10,6 +10,7 @@ use super::inventory::views::pods::{
 use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
 use super::messages;
 use crate::model::finding::{ContainerLog, Finding, ctl_command, shell_word};
+use crate::object::lifecycle::{Interruption, RESTARTED_CONDITION};
 use crate::object::time;
 
 /// How long an exit is reported. A crash loop would otherwise vanish during each attempt.
@@ -169,6 +170,15 @@ impl Container<'_> {
             .advice(r#"Make each argument an item of the list, or use ["sh", "-c", "..."]."#)
     }
 
+    /// Returns the restarts since the last stop or restart on request, which are those after a crash.
+    fn restarts(&self) -> i64 {
+        let request = self.pod.condition(RESTARTED_CONDITION).and_then(|condition| {
+            serde_json::from_slice::<Interruption>(condition.message.as_bytes()).ok()
+        });
+        let requested = request.map_or(0, |request| request.next_run(&self.status.name));
+        self.status.restart_count.saturating_sub(requested.into()).max(0)
+    }
+
     fn exit(&self) -> Option<Finding> {
         let exit = self.status.last_exit()?;
         let is_running = self.started_at().is_some();
@@ -190,7 +200,7 @@ impl Container<'_> {
         };
 
         let code = exit.exit_code;
-        let restarts = self.status.restart_count;
+        let restarts = self.restarts();
         let facts = format!("Exit code {code} after {}s; restarts: {restarts}.", run_seconds(exit));
         Some(self.with_log(finding.evidence(facts), self.status.state.terminated.is_none()))
     }
@@ -283,8 +293,8 @@ impl Container<'_> {
 
     fn own_exit(&self, exit: &Exit) -> Option<Finding> {
         // One exit after a long run, as at a reboot, is repaired by the restart.
-        let is_looping = self.status.restart_count >= CRASH_LOOP_RESTARTS
-            && run_seconds(exit) < 2 * RECENT_EXIT_SECONDS;
+        let is_looping =
+            self.restarts() >= CRASH_LOOP_RESTARTS && run_seconds(exit) < 2 * RECENT_EXIT_SECONDS;
         let is_backing_off = self.status.state.waiting.reason == "CrashLoopBackOff";
         if !is_looping && !is_backing_off && self.pod.pod().spec.restart_policy != "Never" {
             return None;
