@@ -89,7 +89,7 @@ pub(super) fn plan<'a>(facts: &Facts<'a>, status: &mut ScheduleStatus) -> Plan<'
 }
 
 fn outdated(all: &[Pod]) -> Vec<&Pod> {
-    let mut finished = Vec::from_iter(all.iter().filter(|pod| is_terminal(*pod)));
+    let mut finished = Vec::from_iter(all.iter().filter(|pod| is_terminal(pod)));
     finished.sort_stable_by_key(|pod| std::cmp::Reverse(pod.name().to_owned()));
     finished.into_iter().skip(FINISHED_PODS_MAX).filter(|pod| !pod.is_deleting()).collect()
 }

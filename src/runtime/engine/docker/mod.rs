@@ -374,7 +374,6 @@ impl ContainerEngine for DockerEngine {
             env: Some(private_command::resolve_variables(&client, id, &spec.env).await?),
             working_dir: Some(spec.working_dir.clone()),
             privileged: Some(spec.privileged),
-            ..CreateExecOptions::default()
         };
         let created = client.create_exec(id, config).await.map_err(convert::to_engine_error)?;
 
