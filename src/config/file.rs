@@ -159,8 +159,10 @@ fn parse_keys(text: &str) -> Result<Vec<(String, Node)>, SyntaxError> {
         other => Ok(other),
     });
 
-    let invalid =
-        |error| SyntaxError::Yaml { hint: syntax_hint(text, &error), error: error.into() };
+    let invalid = |error: serde_yaml::Error| {
+        let hint = syntax_hint(text, error.location().map(|place| place.line()));
+        SyntaxError::Yaml { hint, error: error.into() }
+    };
     let keys = match parsed.map_err(invalid)? {
         Node::Null => Vec::new(),
         Node::Map(keys) => keys,

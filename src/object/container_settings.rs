@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -190,6 +191,12 @@ fn require(is_valid: bool, key: &'static str, expected: &'static str) -> Result<
 }
 
 impl ContainerSettings {
+    /// Returns a pod's settings. Its node has rejected it if they cannot be parsed.
+    pub(crate) fn of(pod: &Pod) -> Self {
+        let text = pod.metadata.annotations.as_ref().and_then(|all| all.get(CONTAINER_SETTINGS));
+        text.and_then(|text| Self::parse(text).ok()).unwrap_or_default()
+    }
+
     /// Parses and validates the value of [`CONTAINER_SETTINGS`].
     pub(crate) fn parse(text: &str) -> Result<Self, SettingsError> {
         if text.len() > ANNOTATION_BYTES_MAX {

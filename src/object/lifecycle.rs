@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// On a pod: its containers are stopped, and do not start until the annotation is removed. The value is `true`,
-/// or the seconds that replace the grace period. On a workload: its new pods get the annotation.
+/// On a pod: its containers are stopped, and do not start until the annotation is removed. The value is
+/// `true`, or the seconds that replace the grace period. On a workload: its new pods get the annotation.
 pub(crate) const STOPPED: &str = "clusterd.io/stopped";
 /// On a pod: a [`RestartRequest`]. The containers are stopped and started once for each value, also if they
 /// have ended.
@@ -30,13 +30,14 @@ pub(crate) const HEALTHY_CONDITION: &str = "clusterd.io/Healthy";
 /// On a pod: the [`HealthTimes`] that the Compose file gives, as JSON.
 pub(crate) const HEALTH_TIMES: &str = "clusterd.io/healthcheck-times";
 
-/// How long a container may take to start, besides the retries of its check, unless the Compose file gives it a
-/// longer `start_period`. That is also how long a deployment waits by default.
+/// How long a container may take to start, besides the retries of its check, unless the Compose file gives it
+/// a longer `start_period`. That is also how long a deployment waits by default.
 pub(crate) const START_PERIOD_ASSUMED: Duration = Duration::from_secs(120);
 
 /// Starts the names of the init containers that are the `pre_start` steps of a stack's service.
 pub(crate) const PRE_START_PREFIX: &str = "pre-start-";
-/// On the pod template of a ReplicaSet: the init containers, separated by commas, that only its first pod runs.
+/// On the pod template of a ReplicaSet: the init containers, separated by commas, that only its first pod
+/// runs.
 pub(crate) const ONCE_PER_SERVICE: &str = "clusterd.io/once-per-service";
 /// The condition of a pod whose container runs although one of its `post_start` hooks has failed.
 pub(crate) const POST_START_FAILED_CONDITION: &str = "clusterd.io/PostStartFailed";

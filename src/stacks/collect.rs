@@ -11,7 +11,7 @@ use super::left_variables;
 use super::live::Live;
 use super::objects::{
     DATA, OTHER_WORKLOADS, POD, REVISIONS, ROUTES, SECRET, WORKLOADS, annotation, display_name,
-    items, template,
+    items, template, texts_in,
 };
 use super::scope::{Author, Scope, if_found};
 use super::takeover::HISTORY_TYPE;
@@ -185,29 +185,6 @@ async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()>
         author.delete(data, Propagation::Background).await?;
     }
     Ok(())
-}
-
-/// Returns every string in the specs of some objects, among them the names of all that they use.
-pub(super) fn texts_in<'a>(objects: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
-    let mut pending = Vec::new();
-    for object in objects {
-        pending.extend([&object["spec"], &object["data"]]);
-        // Only an annotation names the Secret with the password of a site.
-        if object["kind"] == "Ingress" {
-            pending.push(&object["metadata"]["annotations"]);
-        }
-    }
-
-    let mut texts = BTreeSet::new();
-    while let Some(value) = pending.pop() {
-        match value {
-            Value::String(text) => drop(texts.insert(text.as_str())),
-            Value::Array(items) => pending.extend(items),
-            Value::Object(fields) => pending.extend(fields.values()),
-            _ => {}
-        }
-    }
-    texts
 }
 
 /// Removes the pushed builds of the stack that `status.kept_images` lacks, and that nothing else uses.

@@ -1,5 +1,7 @@
 //! The kinds that a stack can have, and the fields of their objects that several modules use.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use serde::Deserialize;
 
@@ -148,4 +150,27 @@ pub(super) fn recreates(workload: &Value) -> bool {
 pub(super) fn stops_first(workload: &Value) -> bool {
     let has_no_surge = |field: &str| workload["spec"][field]["rollingUpdate"]["maxSurge"] == 0;
     recreates(workload) || has_no_surge("strategy") || has_no_surge("updateStrategy")
+}
+
+/// Returns every string in the specs of some objects, among them the names of all that they use.
+pub(super) fn texts_in<'a>(objects: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+    let mut pending = Vec::new();
+    for object in objects {
+        pending.extend([&object["spec"], &object["data"]]);
+        // Only an annotation names the Secret with the password of a site.
+        if object["kind"] == "Ingress" {
+            pending.push(&object["metadata"]["annotations"]);
+        }
+    }
+
+    let mut texts = BTreeSet::new();
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::String(text) => drop(texts.insert(text.as_str())),
+            Value::Array(items) => pending.extend(items),
+            Value::Object(fields) => pending.extend(fields.values()),
+            _ => {}
+        }
+    }
+    texts
 }

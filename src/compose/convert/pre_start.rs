@@ -149,7 +149,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Puts the step's texts into a Secret if one of them is private. The service's container does not get it.
+    /// Puts the step's texts into a Secret if one of them is private. The service's container does not get
+    /// it.
     fn texts_of(&mut self, index: usize, step: &Step) -> Texts {
         let entrypoint = step.entrypoint.as_deref().unwrap_or_default();
         let command = step.command.as_deref().unwrap_or_default();

@@ -306,7 +306,7 @@ pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>
     for document in serde_yaml::Deserializer::from_str(text) {
         let node = Seed { source: &source, line: 1 }.deserialize(document).map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
-            let hint = syntax_hint(text, &error);
+            let hint = syntax_hint(text, error.location().map(|place| place.line()));
             anyhow!("{file}:{line}: {error}{hint}")
         })?;
         if !node.is_null() {

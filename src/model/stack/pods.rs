@@ -235,8 +235,8 @@ pub(crate) fn is_on_trial(pod: &Pod) -> bool {
     pod.annotation(TRIAL).is_some() && is_running(pod) && !is_ready(pod)
 }
 
-/// Whether the pod passes its trial only if the HEALTHCHECK of its image does, because the pod that it replaces
-/// is healthy.
+/// Whether the pod passes its trial only if the HEALTHCHECK of its image does, because the pod that it
+/// replaces is healthy.
 pub(crate) fn trial_needs_health(pod: &Pod) -> bool {
     pod.annotation(TRIAL).is_some_and(|trial| trial.split(',').any(|entry| entry == TRIAL_HEALTHY))
 }

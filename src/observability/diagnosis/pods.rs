@@ -52,7 +52,8 @@ pub(super) fn is_suspect(inventory: &Inventory, pod: &Item) -> bool {
         && !pod.is_run_by_hand()
 }
 
-/// Describes a stack's container that Docker would call unhealthy. The check of an image leaves its pod ready.
+/// Describes a stack's container that Docker would call unhealthy. The check of an image leaves its pod
+/// ready.
 fn failed_health_check(pod: &Item) -> Option<Finding> {
     let condition = pod.condition_with(HEALTHY_CONDITION, "False")?;
     (condition.reason == Health::Unhealthy.reason()).then(|| {

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::predicates::{Amounts, pod_limits, pod_requests};
+use crate::object::container_settings::ContainerSettings;
 use crate::runtime::Machine;
 use crate::runtime::pod::model::{ContainerKind, PodModel};
 use crate::runtime::pod::resources::{
     CPU_PERIOD, CPU_SHARES_MIN, ContainerResources, ENGINE_MEMORY_MIN, millicores_to_cpu_quota,
     millicores_to_cpu_shares,
 };
-use crate::runtime::pod::settings;
 
 /// The kernel's highest PID limit.
 pub(in crate::runtime) const PIDS_MAX: i64 = 4 * 1024 * 1024;
@@ -69,7 +69,7 @@ impl CgroupLimits {
 
         Self {
             cpu_request: pod_requests(&model.pod).get("cpu").copied().unwrap_or(0),
-            least_cpu_weight: settings::of(&model.pod).cpu_weight.map(i64::from),
+            least_cpu_weight: ContainerSettings::of(&model.pod).cpu_weight.map(i64::from),
             cpu_quota: limit("cpu", |one| one.cpu_limit).map(millicores_to_cpu_quota),
             memory: limit("memory", |one| one.memory_limit).map(|sum| sum.saturating_add(headroom)),
             pids: pod_max_pids.filter(|limit| *limit > 0),

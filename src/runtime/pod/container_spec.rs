@@ -16,7 +16,8 @@ use super::nested_mounts::{
 };
 use super::security::{NonRootError, ProfileError};
 use super::sysctls::{self, Holder};
-use super::{etc_files, resources, security, settings};
+use super::{etc_files, resources, security};
+use crate::object::container_settings::ContainerSettings;
 use crate::object::pod_support::{self, Effect};
 use crate::reconcile::Object;
 use crate::runtime::engine::{
@@ -211,7 +212,7 @@ fn environment(
     unit: &PodContainer,
     variables: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let mut unset = settings::of(&model.pod).unset_variables;
+    let mut unset = ContainerSettings::of(&model.pod).unset_variables;
     unset.retain(|name| unit.kind != ContainerKind::Ephemeral && !variables.contains_key(name));
 
     variables.iter().map(|(name, value)| format!("{name}={value}")).chain(unset).collect()

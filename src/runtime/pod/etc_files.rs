@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::PodModel;
-use super::settings;
 use crate::object::annotations::STACK_LABEL;
+use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::{DualStack, HasFamily};
 
@@ -93,7 +93,7 @@ pub(in crate::runtime) fn host_gateway_lines(
     addresses: &[IpAddr],
     node_ips: DualStack<IpAddr>,
 ) -> String {
-    let names = settings::of(&model.pod).host_gateway.join("\t");
+    let names = ContainerSettings::of(&model.pod).host_gateway.join("\t");
     if names.is_empty() {
         return String::new();
     }

@@ -1,9 +1,9 @@
 //! Runs the pod of a stack's service in the network, IPC or PID namespace of another service, the owner.
 //!
 //! The pod's sandbox joins the owner's running container, and the pod's containers join that sandbox as
-//! usual. A sandbox that joins a network never gets one of its own, so nothing can fall back to that. When the
-//! owner's container ends, [`stop_stranded`] stops the sandbox. The pod's worker then sets the pod up again, as
-//! after the loss of any sandbox, and waits for the owner's next container.
+//! usual. A sandbox that joins a network never gets one of its own, so nothing can fall back to that. When
+//! the owner's container ends, [`stop_stranded`] stops the sandbox. The pod's worker then sets the pod up
+//! again, as after the loss of any sandbox, and waits for the owner's next container.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,10 +17,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::model::PodModel;
-use super::settings;
 use crate::model::stack::{one_off, pods};
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
-use crate::object::container_settings::{Join, SharedNamespace};
+use crate::object::container_settings::{ContainerSettings, Join, SharedNamespace};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{self, Container, ContainerSpec, EngineError, Namespace, State};
 use crate::runtime::volumes::copies::restore_test;
@@ -32,8 +31,8 @@ use crate::stdx::tasks::retry::Retry;
 
 /// On a sandbox: its [`Joined`], as JSON.
 pub(in crate::runtime) const JOINED_LABEL: &str = "io.clusterd.joined";
-/// Where containers have their shared memory. No volume can have this name, so among a pod's volumes it stands
-/// for the owner's volume at that path.
+/// Where containers have their shared memory. No volume can have this name, so among a pod's volumes it
+/// stands for the owner's volume at that path.
 pub(in crate::runtime) const SHARED_MEMORY: &str = "/dev/shm";
 /// The reason of the event, and of the state of a container, while a pod waits for an owner.
 pub(in crate::runtime) const WAITING_REASON: &str = "WaitingForService";
@@ -60,7 +59,11 @@ struct Owner {
 
 /// The pod of a restore test is a copy that must reach nothing of the running stack.
 fn wanted(model: &PodModel) -> BTreeMap<SharedNamespace, Join> {
-    if restore_test::is_check(model) { BTreeMap::new() } else { settings::of(&model.pod).joins }
+    if restore_test::is_check(model) {
+        BTreeMap::new()
+    } else {
+        ContainerSettings::of(&model.pod).joins
+    }
 }
 
 /// Whether a pod uses the network of another, and so has no address.
@@ -71,7 +74,8 @@ pub(in crate::runtime) fn joins_network(model: &PodModel) -> bool {
 /// Whether a pod may join a namespace of `owner`.
 ///
 /// The owner must offer it, because otherwise the right to create pods would include a way into running ones.
-/// A namespace of the host is never passed on, since Pod Security has examined only the joining pod's own spec.
+/// A namespace of the host is never passed on, since Pod Security has examined only the joining pod's own
+/// spec.
 fn may_join(pod: &Pod, kind: SharedNamespace, join: &Join, owner: &Pod) -> bool {
     let Some(spec) = &owner.spec else { return false };
     let is_of_host = match kind {
@@ -85,7 +89,7 @@ fn may_join(pod: &Pod, kind: SharedNamespace, join: &Join, owner: &Pod) -> bool 
         && owner.label(SERVICE_LABEL) == Some(join.service.as_str())
         && !one_off::is_one_off(owner)
         && is_of_host != Some(true)
-        && settings::of(owner).shares.contains(&kind)
+        && ContainerSettings::of(owner).shares.contains(&kind)
 }
 
 fn is_running(container: &Container) -> bool {
@@ -247,11 +251,11 @@ pub(in crate::runtime) fn may_be_joined(
 ) -> bool {
     let label = |name: &str| of_container.get(name).map_or("", String::as_str);
     match host.pods.get(label(labels::POD_NAMESPACE), label(labels::POD_NAME)) {
-        Some(pod) => !settings::of(&pod).shares.is_empty(),
+        Some(pod) => !ContainerSettings::of(&pod).shares.is_empty(),
         // A pod that was deleted by force has left the API before its container ends.
         None => {
             let others = host.pods.list(label(labels::POD_NAMESPACE));
-            others.iter().any(|pod| !settings::of(pod).joins.is_empty())
+            others.iter().any(|pod| !ContainerSettings::of(pod).joins.is_empty())
         }
     }
 }
@@ -270,7 +274,7 @@ async fn joining_sandboxes(host: &Host) -> Vec<Container> {
 
 /// Before a container is stopped or restarted on request, lets the pods in its namespaces stop gracefully.
 pub(in crate::runtime) async fn dismiss_joiners(host: &Host, owner: &Pod, container_id: &str) {
-    if pods::interruption(owner).is_none() || settings::of(owner).shares.is_empty() {
+    if pods::interruption(owner).is_none() || ContainerSettings::of(owner).shares.is_empty() {
         return;
     }
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::interfaces::node::{IpPortMapping, PodRef};
 use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK, TRIAL};
+use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
 
 const RESTART_ALL: &str = "RestartAllContainers";
@@ -129,7 +130,7 @@ impl PodModel {
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
         let mut mappings = Vec::from_iter(ports.filter_map(port_mapping));
 
-        let targets = super::settings::of(&self.pod).port_targets;
+        let targets = ContainerSettings::of(&self.pod).port_targets;
         for mapping in &mut mappings {
             mapping.pod_port = targets.get(&mapping.pod_port).copied().unwrap_or(mapping.pod_port);
         }

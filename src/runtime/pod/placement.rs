@@ -12,7 +12,7 @@ use super::model::PodModel;
 use super::settings::{self, Ceiling};
 use super::shims::ShimGrouping;
 use crate::client::Target;
-use crate::object::container_settings::OPEN_FILES_DEFAULT;
+use crate::object::container_settings::{ContainerSettings, OPEN_FILES_DEFAULT};
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
@@ -163,7 +163,8 @@ impl Placement {
         let ceiling = Ceiling { may_raise_limits, open_files: *OPEN_FILES_MAX };
         // Without an explicit PID limit, a container gets systemd's low default `TasksMax`.
         let default_pids = (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX);
-        let own_pids = settings::of(&model.pod).pids_limit.map(|limit| limit.min(PIDS_MAX));
+        let own_pids =
+            ContainerSettings::of(&model.pod).pids_limit.map(|limit| limit.min(PIDS_MAX));
 
         ContainerOptions {
             devices,

@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use serde::{Deserialize, Serialize};
 
 use super::model::{ContainerKind, PodContainer, PodModel};
-use super::settings;
 use crate::model::predicates;
+use crate::object::container_settings::ContainerSettings;
 use crate::object::quantity::Quantity;
 use crate::runtime::Machine;
 use crate::runtime::engine::Resources;
@@ -130,7 +130,7 @@ pub fn container_cgroup_settings(
 ) -> Resources {
     let ContainerResources { cpu_request, cpu_limit, memory_limit, .. } =
         ContainerResources::new(model, unit);
-    let settings = settings::of(&model.pod);
+    let settings = ContainerSettings::of(&model.pod);
     let score = settings.oom_score_adj.map(i64::from);
 
     // The kernel's least quota must not be more than the limit allows in a short period.

@@ -6,8 +6,8 @@
 use k8s_openapi::api::core::v1 as core;
 
 use super::model::{PodContainer, PodModel};
-use super::settings;
 use crate::object::annotations::USER_PREFIX;
+use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
 use crate::runtime::engine::{EngineInfo, Image, Security};
 
@@ -125,7 +125,7 @@ pub(in crate::runtime) fn resolve_identity(
     }
     // A container with another image, such as a debugger, may lack the names.
     if model.spec().containers.iter().any(|regular| regular.image == unit.spec.image) {
-        groups.extend(settings::of(&model.pod).group_add);
+        groups.extend(ContainerSettings::of(&model.pod).group_add);
     }
 
     Ok(Identity { user, groups })

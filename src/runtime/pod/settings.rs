@@ -1,4 +1,4 @@
-//! Reads a pod's [`ContainerSettings`], and turns those that the engine enforces into its options.
+//! Checks a pod's [`ContainerSettings`], and turns those that the engine enforces into its options.
 
 use k8s_openapi::api::core::v1::Pod;
 use rustix::process::{Resource, getrlimit};
@@ -9,12 +9,6 @@ use crate::object::container_settings::{CONTAINER_SETTINGS, ContainerSettings, U
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Host;
 use crate::runtime::engine::Tuning;
-
-/// Returns the settings of a pod that has passed [`check`].
-pub(in crate::runtime) fn of(pod: &Pod) -> ContainerSettings {
-    let text = pod.annotation(CONTAINER_SETTINGS);
-    text.and_then(|text| ContainerSettings::parse(text).ok()).unwrap_or_default()
-}
 
 /// Rejects a pod with settings that this node does not understand, such as those of a later release.
 pub(in crate::runtime) fn check(pod: &Pod) -> Result<(), Rejection> {
@@ -64,7 +58,7 @@ fn lowered(limit: Ulimit, highest: i64) -> Ulimit {
 
 /// A ulimit that the kernel would refuse is lowered with an event, because the container could not start.
 pub(super) fn tuning(host: &Host, model: &PodModel, ceiling: Ceiling) -> Tuning {
-    let mut settings = of(&model.pod);
+    let mut settings = ContainerSettings::of(&model.pod);
     for (name, limit) in &mut settings.ulimits {
         let Some(highest) = ceiling.of(name) else { continue };
         let possible = lowered(*limit, highest);

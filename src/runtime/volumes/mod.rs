@@ -48,8 +48,8 @@ use self::host::HostError;
 use super::cgroups::CgroupLimits;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
-use super::pod::settings;
 use crate::object::annotations::{MOUNT_FLAGS, NO_CREATE};
+use crate::object::container_settings::ContainerSettings;
 use crate::object::csi_migration::Plugin;
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
@@ -240,7 +240,7 @@ fn apply_tmpfs_options(
     volume: &str,
     is_new: bool,
 ) -> Result<(), HostError> {
-    if let Some(access) = settings::of(&model.pod).tmpfs.get(volume)
+    if let Some(access) = ContainerSettings::of(&model.pod).tmpfs.get(volume)
         && is_new
     {
         memory::set_access(path, *access)?;

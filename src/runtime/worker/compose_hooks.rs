@@ -19,7 +19,8 @@ use crate::runtime::engine::ExecSpec;
 use crate::runtime::hook_output::HookError;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 
-/// The reason of a `StartError` after which the container runs on, because only one of these hooks has failed.
+/// The reason of a `StartError` after which the container runs on, because only one of these hooks has
+/// failed.
 pub(super) const FAILED_POST_START: &str = "FailedPostStartHook";
 
 #[derive(Clone, Copy, PartialEq, Eq)]

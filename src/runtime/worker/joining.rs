@@ -7,22 +7,24 @@ use super::plan;
 use super::status::Waiting;
 use crate::model::stack::pods::is_true;
 use crate::object::annotations::ENDED_CONDITION;
+use crate::object::container_settings::ContainerSettings;
 use crate::runtime::labels;
 use crate::runtime::pod::joined::WAITING_REASON;
 use crate::runtime::pod::model::ContainerKind;
-use crate::runtime::pod::settings;
 
 impl Worker {
     /// Lets the containers start at once in a new sandbox. The owner's own backoff limits how often that is.
     pub(super) fn forget_backoff_if_joining(&mut self) {
-        if !settings::of(&self.model.pod).joins.is_empty() {
+        if !ContainerSettings::of(&self.model.pod).joins.is_empty() {
             self.restarts.clear();
         }
     }
 
     /// Shows the containers that have exited in an earlier sandbox as waiting, until they run again.
     pub(super) fn add_waits_for_owners(&self, waiting: &mut BTreeMap<String, Waiting>) {
-        let Some(join) = settings::of(&self.model.pod).joins.into_values().next() else { return };
+        let Some(join) = ContainerSettings::of(&self.model.pod).joins.into_values().next() else {
+            return;
+        };
         if self.has_ended_for_good() || is_true(&self.model.pod, ENDED_CONDITION) {
             return;
         }

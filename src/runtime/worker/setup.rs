@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RETRY, ReadySandbox, one_writer, plan};
 use crate::client::{Target, WriteOptions};
-use crate::object::container_settings::SharedNamespace;
+use crate::object::container_settings::{ContainerSettings, SharedNamespace};
 use crate::object::rehearsal::RUN_UNCONFINED;
 use crate::object::{Gvr, Status, meta, time};
 use crate::reconcile::{EventType, Object};
@@ -27,7 +27,7 @@ use crate::runtime::pod::etc_files::{self, Resolver};
 use crate::runtime::pod::joined::{self, Joined, SHARED_MEMORY};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
-use crate::runtime::pod::{config_cache, container_spec, settings};
+use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{host_paths, rescue};
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
@@ -422,10 +422,10 @@ pub(super) async fn remove_container_attempt(
     Ok(())
 }
 
-/// Whether `/etc/hosts` and `/etc/resolv.conf` belong to a shared network that is in use. A VPN may have written
-/// its own name server there.
+/// Whether `/etc/hosts` and `/etc/resolv.conf` belong to a shared network that is in use. A VPN may have
+/// written its own name server there.
 async fn keeps_network_files(host: &Host, model: &PodModel, is_adopted: bool) -> bool {
-    let is_owner = settings::of(&model.pod).shares.contains(&SharedNamespace::Network);
+    let is_owner = ContainerSettings::of(&model.pod).shares.contains(&SharedNamespace::Network);
     let last_written = host.config.pod_dir(model.pod.uid()).join("resolv.conf");
 
     joined::joins_network(model)

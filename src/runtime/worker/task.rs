@@ -50,8 +50,8 @@ impl Worker {
         Some(last_exit? + PROOF)
     }
 
-    /// Records that Docker has sent the command of a one-off pod a signal. If this process missed that, as at a
-    /// reboot, the sandbox has ended first. Otherwise the node ends that only after the command.
+    /// Records that Docker has sent the command of a one-off pod a signal. If this process missed that, as at
+    /// a reboot, the sandbox has ended first. Otherwise the node ends that only after the command.
     pub(super) fn record_if_command_interrupted(&self, status: &mut core::PodStatus) {
         if !is_one_off(&*self.model.pod) {
             return;

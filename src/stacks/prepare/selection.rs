@@ -10,10 +10,11 @@ use crate::compose::convert::External;
 use crate::compose::names::label_value;
 use crate::compose::record::{ImageRecord, Record, ServiceRecord, Untouched};
 use crate::object::{Value, meta};
-use crate::stacks::collect::texts_in;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::{Acceptance, last_success_before};
-use crate::stacks::objects::{ROUTES, SERVICE, display_name, is_among, items, kind, service_label};
+use crate::stacks::objects::{
+    ROUTES, SERVICE, display_name, is_among, items, kind, service_label, texts_in,
+};
 use crate::stacks::plan::routes::{by_service, rules_of};
 
 impl Preparation<'_> {
@@ -182,7 +183,8 @@ fn combine(
     let mut record = Record::default();
     copy_services(&rendered, &labels, &mut record);
 
-    // The sites are the stack's, and one object has them all. They change only if the deployment is about them.
+    // The sites are the stack's, and one object has them all. They change only if the deployment is about
+    // them.
     let flags =
         |record: &Record| record.spec.as_ref().map_or(Vec::new(), |spec| spec.sites.clone());
     let is_applied = |name: &String| {

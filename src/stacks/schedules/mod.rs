@@ -1,7 +1,8 @@
 //! Starts the runs of the services that have a schedule, and keeps their results in the Stack's status.
 //!
 //! The controller creates these pods as itself, like the controller of any workload. So the runs go on after
-//! the access of a revision's author has ended. Whoever can write the Deployment can have its pods run anyway.
+//! the access of a revision's author has ended. Whoever can write the Deployment can have its pods run
+//! anyway.
 
 mod plan;
 

@@ -1,4 +1,4 @@
-//! Deployments of chosen services, and stops, starts and restarts, with failed writes and controller restarts.
+//! Partial deployments, stops, starts and restarts, with failed writes and restarts of the controller.
 
 use serde_json::json;
 
@@ -11,7 +11,8 @@ use crate::stdx::tasks::Tasks;
 
 const NO_EVENTS: [&str; 0] = [];
 
-/// Returns a project in which `web` depends on `db`, and `worker` restarts with `db`. The version `bad` crashes.
+/// Returns a project in which `web` depends on `db`, and `worker` restarts with `db`. The version `bad`
+/// crashes.
 fn project([db, web, worker]: [&str; 3]) -> StackSpec {
     let service = |version: &str, dependencies: Value| {
         let command = [if version == "bad" { "crash" } else { "serve" }, "80", version];

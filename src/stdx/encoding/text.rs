@@ -49,8 +49,8 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Names a cause of an error in YAML that is hard to see, after a colon, or returns nothing. The parser may
 /// stop a line after the cause.
-pub(crate) fn syntax_hint(text: &str, error: &serde_yaml::Error) -> &'static str {
-    let line = error.location().map_or(1, |location| location.line());
+pub(crate) fn syntax_hint(text: &str, error_line: Option<usize>) -> &'static str {
+    let line = error_line.unwrap_or(1);
     let mut near = text.lines().take(line).skip(line.saturating_sub(2));
     near.find_map(pasting_hint).unwrap_or_default()
 }

@@ -90,8 +90,10 @@ fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 fn parse(text: &str) -> anyhow::Result<Settings> {
-    let settings: Option<Settings> = serde_yaml::from_str(text)
-        .map_err(|error| anyhow::anyhow!("invalid YAML{}", text::syntax_hint(text, &error)))?;
+    let settings: Option<Settings> = serde_yaml::from_str(text).map_err(|error| {
+        let hint = text::syntax_hint(text, error.location().map(|place| place.line()));
+        anyhow::anyhow!("invalid YAML{hint}")
+    })?;
     Ok(settings.unwrap_or_default())
 }
 

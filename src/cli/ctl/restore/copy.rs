@@ -1,7 +1,8 @@
 //! Adapts objects for a restore into another namespace. The new namespace takes no host name, address, port
 //! or volume of the original, even if the original was deleted, since it may be restored next.
 //!
-//! Its pods have the original's credentials, so they reach nothing outside it, and nothing runs on a schedule.
+//! Its pods have the original's credentials, so they reach nothing outside it, and nothing runs on a
+//! schedule.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;

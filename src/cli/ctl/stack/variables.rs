@@ -326,17 +326,7 @@ async fn edited(
         .context("the stack has no revision")?
         .read(&stack.session.http, stack.namespace)
         .await?;
-    let old_spec = record.spec.unwrap_or_default();
-    let old_spec = StackSpec {
-        prune: false,
-        pull: None,
-        new_volumes: false,
-        renew_anonymous_volumes: false,
-        no_start: false,
-        force_recreate: false,
-        variables_only: true,
-        ..old_spec
-    };
+    let old_spec = for_variables(record.spec.unwrap_or_default());
 
     let reload = |edits: &Edits| {
         let (mut project, source) = project::reload(&old.source, edits.clone())?;
@@ -392,6 +382,20 @@ async fn edited(
     data.proxy_files = old.proxy_files;
     Draft::new([stack.name, stack.namespace], &spec, data.clone(), &[])?.render()?;
     Ok((spec, data))
+}
+
+/// Returns a spec without the flags that were meant for one deployment.
+fn for_variables(spec: StackSpec) -> StackSpec {
+    StackSpec {
+        prune: false,
+        pull: None,
+        new_volumes: false,
+        renew_anonymous_volumes: false,
+        no_start: false,
+        force_recreate: false,
+        variables_only: true,
+        ..spec
+    }
 }
 
 /// The cluster has only the files that the project mounted when it was deployed.

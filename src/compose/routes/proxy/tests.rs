@@ -280,7 +280,8 @@ fn every_setting_of_traefik_is_applied_or_named() {
                  --entrypoints.web.http.redirections.entrypoint.to=websecure";
     let labels = format!(
         "{RULE}, traefik.enable: 'true', traefik.http.routers.shop.tls.certresolver: le,
-         traefik.http.routers.shop.middlewares: 'zip,safe', traefik.http.middlewares.zip.compress: 'true',
+         traefik.http.routers.shop.middlewares: 'zip,safe',
+         traefik.http.middlewares.zip.compress: 'true',
          traefik.http.middlewares.safe.headers.stsSeconds: '9'"
     );
     assert_eq!(with_flags(usual, &labels).warnings, [""; 0]);
@@ -314,7 +315,8 @@ fn every_setting_of_nginx_proxy_is_applied_or_named() {
         image: nginx-proxy
         ports: ['80:80']
         environment: {DEFAULT_HOST: a.test}
-        volumes: ['./vhost:/etc/nginx/vhost.d', './t:/app/nginx.tmpl', '/run/docker.sock:/tmp/docker.sock']
+        volumes: ['./vhost:/etc/nginx/vhost.d', './t:/app/nginx.tmpl',
+          '/run/docker.sock:/tmp/docker.sock']
       web: {image: web, environment: {VIRTUAL_HOST: a.test, VIRTUAL_PORT: 81, HSTS: 'off', MODE: fast}}";
     let (_, routes) = routes_with_files(text, &[("/project/vhost/a.test", "return 301 /b;")]);
 

@@ -91,7 +91,8 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, Error> {
 
 fn add_hint(error: Error, text: &[u8]) -> Error {
     let Error::Parse(error) = error else { return error };
-    let hint = syntax_hint(&String::from_utf8_lossy(text), &error);
+    let hint =
+        syntax_hint(&String::from_utf8_lossy(text), error.location().map(|place| place.line()));
     Error::ParseFile { error, hint }
 }
 

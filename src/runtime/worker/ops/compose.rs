@@ -12,9 +12,9 @@ use crate::runtime::worker::StartError;
 use crate::runtime::worker::compose_hooks::{ComposeHooks, FAILED_POST_START};
 
 impl StartContainerOperation {
-    /// Builds the container's spec. For a `pre_start` step, it first prepares the volumes of the service's own
-    /// container. As in Compose, new volumes so get the files of the service's image before a step writes to
-    /// them.
+    /// Builds the container's spec. For a `pre_start` step, it first prepares the volumes of the service's
+    /// own container. As in Compose, new volumes so get the files of the service's image before a step writes
+    /// to them.
     pub(super) async fn build_spec_with_volumes_of_service(
         &self,
     ) -> Result<(ContainerSpec, ContainerOptions), StartError> {

@@ -1,7 +1,7 @@
-//! `stack cp`: copies files between this machine and the containers of a service, by the rules of `docker cp`.
+//! `stack cp`: copies files between this machine and a service's containers, by the rules of `docker cp`.
 //!
-//! The files travel as a tar archive. The node has its engine read or write that, so the image needs no `tar`,
-//! and the container need not run.
+//! The files travel as a tar archive. The node has its engine read or write that, so the image needs no
+//! `tar`, and the container need not run.
 
 mod pack;
 mod unpack;

@@ -61,8 +61,8 @@ fn is_load_balancer(object: &Value) -> bool {
 
 /// Returns the ports that a service publishes. `declared` is its `ports` in the Stack's project.
 ///
-/// The workload has those that are limited to one address, also by a default of Docker. The others belong to a
-/// Service, which does not exist until the service is deployed.
+/// The workload has those that are limited to one address, also by a default of Docker. The others belong to
+/// a Service, which does not exist until the service is deployed.
 pub(super) fn of_service(workload: &Value, declared: &Value) -> Result<Vec<ContainerPort>> {
     let own = &workload["spec"]["template"]["spec"]["containers"][0]["ports"];
     let mut ports = Option::<Vec<ContainerPort>>::deserialize(own)?.unwrap_or_default();
