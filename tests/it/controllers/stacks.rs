@@ -1,6 +1,6 @@
 //! Stacks on a master without a node: whose rights they use, what they keep, and what viewers see.
 //!
-//! Their services have no replicas, so a deployment ends without a pod.
+//! Their services have no replicas, so a deployment ends without a pod, in the state `Stopped`.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -175,7 +175,7 @@ async fn a_deleted_route_secret_or_workload_is_noticed_and_returns_as_it_was() {
     let shop = Shop::start().await;
     shop.write_project("expose: [80], environment: {PASSWORD: walnut}");
     shop.ctl("stack deploy shop --host web=shop.test --detach");
-    assert_eq!(shop.outcome().await["state"], "Running");
+    assert_eq!(shop.outcome().await["state"], "Stopped");
 
     shop.ctl("delete -n shop ingress,secret,deployment -l stack.clusterd.io/name=shop");
     eventually("the loss shows", async || shop.stack().await["status"]["state"] == "Degraded")
@@ -226,7 +226,7 @@ async fn a_patch_with_a_project_replaces_an_earlier_rollback() {
 
     let project = json!({"services": {"other": {"image": "web", "scale": 0}}});
     shop.0.must("PATCH", &format!("{STACKS}/shop"), json!({"spec": {"project": project}})).await;
-    assert_eq!(shop.outcome().await["state"], "Running");
+    assert_eq!(shop.outcome().await["state"], "Stopped");
     shop.ctl("get -n shop deployment/web deployment/other");
 }
 
@@ -257,7 +257,7 @@ async fn deleting_the_object_removes_all_but_the_volumes() {
     let web = json!({"image": "web", "scale": 0, "environment": {"TOKEN": "t"}, "volumes": ["data:/data"]});
     let spec = json!({"project": {"services": {"web": web}, "volumes": {"data": {}}}});
     shop.0.must("POST", STACKS, json!({"apiVersion": "stack.clusterd.io/v1alpha1", "kind": "Stack", "metadata": {"name": "shop"}, "spec": spec})).await;
-    assert_eq!(shop.outcome().await["state"], "Running");
+    assert_eq!(shop.outcome().await["state"], "Stopped");
 
     shop.ctl("delete -n shop stack/shop");
     assert_eq!(
