@@ -215,7 +215,7 @@ fn restore_both_claims(shop: &Shop) {
 
 fn bring_back_a_deleted_namespace(shop: &Shop, backup: &str) {
     shop.ctl("delete namespace shop");
-    shop.ctl("volume undelete sized");
+    shop.ctl("volume undelete sized --only");
     shop.ctl("volume undelete plain --to latest");
     shop.ctl(&format!("volume restore plain --backup {backup} --only"));
     assert_eq!(

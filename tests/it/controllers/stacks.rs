@@ -272,8 +272,12 @@ async fn a_stack_gives_nobody_a_right() {
     shop.write_project("command: one");
     shop.ctl("stack deploy shop");
     shop.grant("ann", json!([{"apiGroups": ["stack.clusterd.io"], "resources": ["stacks", "stacks/status"], "verbs": ["*"]}])).await;
-    let patch = &format!("PATCH {STACKS}/shop");
+    eventually("the grant applies", async || {
+        shop.send_as("ann", &format!("GET {STACKS}/shop"), Value::Null).await.code == 200
+    })
+    .await;
 
+    let patch = &format!("PATCH {STACKS}/shop");
     let forged = json!({"status": {"submitted": {"user": "kubernetes-admin"}}});
     assert_fails(
         &shop.send_as("ann", &format!("{patch}/status"), forged).await,
