@@ -159,11 +159,12 @@ fn parse_keys(text: &str) -> Result<Vec<(String, Node)>, SyntaxError> {
         other => Ok(other),
     });
 
-    let invalid = |error: serde_yaml::Error| {
+    let root = parsed.map_err(|error| {
         let hint = syntax_hint(text, error.location().map(|place| place.line()));
         SyntaxError::Yaml { hint, error: error.into() }
-    };
-    let keys = match parsed.map_err(invalid)? {
+    })?;
+
+    let keys = match root {
         Node::Null => Vec::new(),
         Node::Map(keys) => keys,
         _ => {
