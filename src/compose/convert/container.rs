@@ -145,9 +145,6 @@ impl Converter<'_> {
                 self.refuse("entrypoint", "an empty entrypoint needs a command");
             }
             (Some([]), Some(_)) => self.container.command = command,
-            (None, Some([])) => {
-                self.warn("command", "set entrypoint too, or the image's command is used");
-            }
             _ => {
                 self.container.command = entrypoint;
                 self.container.args = command.and_then(non_empty);
