@@ -64,12 +64,15 @@ impl Worker {
         let sandbox_end = self.sandbox.as_ref().and_then(end_of);
 
         let mut commands = self.model.of(ContainerKind::Regular);
-        let has_outlived_sandbox = commands.any(|unit| {
-            let end = plan::newest(&self.attempts, unit.name()).and_then(end_of);
-            sandbox_end.is_some() && sandbox_end <= end
+        let is_interrupted = commands.any(|unit| {
+            let Some(container) = plan::newest(&self.attempts, unit.name()) else { return false };
+            let has_outlived_sandbox = sandbox_end.is_some() && sandbox_end <= end_of(container);
+
+            // The sandbox gets a signal at the end of every command, so only the command's own counts.
+            has_outlived_sandbox || self.signalled.get(unit.name()) == Some(&container.id)
         });
 
-        if has_outlived_sandbox || !self.signalled.is_empty() {
+        if is_interrupted {
             TrueCondition {
                 kind: INTERRUPTED_CONDITION,
                 reason: "",
