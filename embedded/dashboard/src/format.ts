@@ -1,4 +1,5 @@
 // Formats times and quantities for display.
+import { serverNow } from "./clock";
 import { locale } from "./i18n";
 
 const TIME_UNITS: [seconds: number, english: string, chinese: string][] = [
@@ -10,7 +11,7 @@ const TIME_UNITS: [seconds: number, english: string, chinese: string][] = [
 ];
 
 /** Returns the time since `time` in its largest unit that is at least 2, such as "90s" or "3h". */
-export function formatAge(time: string | number | undefined, now = Date.now()): string {
+export function formatAge(time: string | number | undefined, now = serverNow()): string {
   const seconds = Math.max(0, (now - new Date(time ?? NaN).getTime()) / 1000);
   const unit = TIME_UNITS.find(([size]) => seconds >= 2 * size || size === 1);
   if (!unit || Number.isNaN(seconds)) return "–";

@@ -1,4 +1,5 @@
 // HTTP requests to the API server, with the session's token.
+import { followServerClock } from "@/clock";
 import { defineMessages } from "@/i18n";
 import { Store, savedStore } from "@/store";
 import { clusterPath } from "./cluster";
@@ -82,6 +83,8 @@ export async function request(path: string, options: RequestOptions = {}): Promi
   const response = await fetch(url, init).catch(() => {
     throw new ApiError(0, m.unreachable);
   });
+
+  followServerClock(response.headers.get("date"));
   if (response.ok) return response;
   if (response.status === 401 && token && token === sessionToken.get()) await checkSession(token);
   throw await responseError(response);

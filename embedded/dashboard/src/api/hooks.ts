@@ -1,5 +1,6 @@
 // React hooks that load data from the API server.
 import { useCallback, useEffect, useMemo, useRef, useState, useSyncExternalStore } from "react";
+import { serverNow } from "@/clock";
 import { type ApiError, requestJson, sleep, toApiError } from "./client";
 import { member } from "./cluster";
 import type { Resource } from "./resources";
@@ -156,9 +157,9 @@ export function useCan(verb: string, resource: Resource<unknown>, scope: Scope =
 
 /** Returns the current time, and renders again every `ms`. */
 export function useNow(ms = 1000): number {
-  const [now, setNow] = useState(Date.now);
+  const [now, setNow] = useState(serverNow);
   useEffect(() => {
-    const timer = setInterval(() => document.hidden || setNow(Date.now()), ms);
+    const timer = setInterval(() => document.hidden || setNow(serverNow()), ms);
     return () => clearInterval(timer);
   }, [ms]);
   return now;

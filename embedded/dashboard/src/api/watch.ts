@@ -1,4 +1,5 @@
 // Keeps collections up to date by listing and then watching them.
+import { serverNow } from "@/clock";
 import { Store } from "@/store";
 import { ApiError, readLines, request, requestJson, sleep, toApiError } from "./client";
 import { type Resource, apiVersionOf, resourceUrl } from "./resources";
@@ -158,7 +159,7 @@ class Collection {
       delete object.metadata.managedFields;
       if (!asTable) return { ...object, ...type };
       const { metadata } = object;
-      return { ...type, metadata, cells, columns: this.columns, receivedAt: Date.now() };
+      return { ...type, metadata, cells, columns: this.columns, receivedAt: serverNow() };
     });
   }
 
