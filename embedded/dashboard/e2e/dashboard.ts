@@ -2,14 +2,22 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
+import { ALERT_STEPS } from "./alerts";
 import { APPLICATION_STEPS } from "./applications";
 import { ctl, launch, newPage, screenshot } from "./browser";
+import { CHART_STEPS } from "./charts";
 import { CLAIM_STEPS } from "./claims";
 import { CLUSTER_STEPS } from "./clusters";
 import { DAILY_STEPS } from "./daily";
+import { DRAIN_STEPS } from "./drain";
+import { EDITING_STEPS } from "./editing";
+import { GRANT_STEPS } from "./grants";
+import { HEALTH_STEPS } from "./health";
 import { OBJECT_STEPS } from "./objects";
 import { OPERATOR_STEPS } from "./operator";
 import { button, openPage, problems } from "./page";
+import { ROLLBACK_STEPS } from "./rollback";
+import { SESSION_STEPS } from "./sessions";
 
 /** If the dashboard rendered this as markup, the page would have an element with this ID. */
 const MARKUP = "<img id=injected src=x>";
@@ -185,6 +193,16 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   ...DAILY_STEPS,
   ...CLUSTER_STEPS,
   ...CLAIM_STEPS,
+
+  // Each of these tables has its own namespaces, and needs no earlier step.
+  ...EDITING_STEPS,
+  ...SESSION_STEPS,
+  ...GRANT_STEPS,
+  ...DRAIN_STEPS,
+  ...ROLLBACK_STEPS,
+  ...HEALTH_STEPS,
+  ...ALERT_STEPS,
+  ...CHART_STEPS,
 
   "switch to Chinese and the dark theme": async (page) => {
     await page.evaluate(() => {
