@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
 import { ctl, ctlOnHost } from "./browser";
+import { seeOnPhone } from "./page";
 
 const job = (name: string) => `apiVersion: batch/v1
 kind: Job
@@ -47,6 +48,7 @@ export const CLUSTER_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await menuEntry(page, "Queues").click();
     await page.getByRole("row", { name: /^reports 2 .*0\.2 cpu.* 1 1$/ }).waitFor();
     await page.getByRole("row", { name: /^second shop reports .*limit/ }).waitFor();
+    await seeOnPhone(page, page.url(), /limit/);
   },
 
   "a waiting Job's page says why until it is admitted": async (page) => {

@@ -108,12 +108,20 @@ function WaitingJobsCard({ queues }: { queues: Queue[] }) {
     return state.data?.filter(isWaiting).sort((a, b) => created(a) - created(b));
   }, [state.data]);
   const queueOf = (job: Job) => queues.find(({ metadata }) => metadata.name === queueName(job));
+  const reasonOf = (job: Job) => waitReason(job, queueOf(job));
+  const nameCell = (job: Job) => (
+    <>
+      <ObjectLink to={refOf(job)} />
+      <div className="only-on-phone muted">{reasonOf(job)}</div>
+    </>
+  );
+
   const columns: Column<Job>[] = [
-    { title: m.name, cell: (job) => <ObjectLink to={refOf(job)} /> },
+    { title: m.name, cell: nameCell, wrap: true },
     { title: m.namespace, cell: ({ metadata }) => metadata.namespace },
     { title: m.queue, cell: queueName, sort: queueName },
     { title: m.age, cell: ({ metadata }) => <Age time={metadata.creationTimestamp} /> },
-    { title: m.reason, cell: (job) => waitReason(job, queueOf(job)), wrap: true },
+    { title: m.reason, cell: reasonOf, wrap: true },
   ];
   return (
     <Card title={m.waitingJobs} flush>
