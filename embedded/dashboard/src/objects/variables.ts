@@ -8,12 +8,23 @@ const CREDENTIAL_WORD = /(^|[^a-z0-9])(PASS|PW|PWD|KEYS?|SALT|DSN|WEBHOOK)($|[^a
 const REFERENCE = /(^|[^a-z0-9])(FILE|PATH|DIR|ENABLED|TTL|EXPIRY|LIFETIME|LENGTH|METHOD)$/i;
 const SWITCH = /^(|true|false|yes|no)$/i;
 
+/** A flag and the next word: in a line for a shell, or in the JSON of a list of arguments. */
+const FLAG_AND_VALUE =
+  /(?<![\w-])(--[\w-]+)(?:( +)(?!-)('[^']*'|"[^"]*"|[^\s"]+)|(",")(?!--)((?:\\.|[^"\\])*))/g;
+
+function isCredential(name: string, value: string): boolean {
+  const namesCredential = CREDENTIAL_PART.test(name) || CREDENTIAL_WORD.test(name);
+  return namesCredential && !REFERENCE.test(name) && !SWITCH.test(value);
+}
+
 /** Returns the value as it may be shown on a shared screen. */
 export function maskedValue(name: string, value: string): string {
-  const isCredential = CREDENTIAL_PART.test(name) || CREDENTIAL_WORD.test(name);
-  if (isCredential && !REFERENCE.test(name) && !SWITCH.test(value)) return HIDDEN;
+  if (isCredential(name, value)) return HIDDEN;
 
   return value
+    .replace(FLAG_AND_VALUE, (all, flag: string, space = "", word = "", comma = "", item = "") =>
+      isCredential(flag, `${word}${item}`) ? `${flag}${space}${comma}${HIDDEN}` : all,
+    )
     .replace(/(:\/\/[^:/@\s]*:)\S*@/g, `$1${HIDDEN}@`)
     .replace(/((?:password|passwd|pass|pwd|secret|token|key)=)[^\s&;]+/gi, `$1${HIDDEN}`);
 }

@@ -1,6 +1,7 @@
 // Lists who changed what and when, with the differences.
 import { History as HistoryIcon } from "lucide-react";
 import { useAsync } from "@/api/hooks";
+import { serverNow } from "@/clock";
 import { formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
 import { DiffLine } from "@/objects/editor/Diff";
@@ -140,7 +141,7 @@ export function ObjectChanges({ objects }: { objects: ObjectRef[] }) {
 /** Shows the latest changes if the time of the failure is unknown. */
 export function ChangesBefore({ objects, failedAt }: { objects: ObjectRef[]; failedAt?: string }) {
   const { data } = useAsync(
-    (signal) => getChangesBefore(objects, failedAt ? Date.parse(failedAt) : Date.now(), signal),
+    (signal) => getChangesBefore(objects, failedAt ? Date.parse(failedAt) : serverNow(), signal),
     [JSON.stringify(objects), failedAt],
     REFRESH_MS,
   );

@@ -80,10 +80,10 @@ export async function getChangesBefore(
 
 /** Returns lines that start with "-" or "+". A Secret's difference has none. */
 export function differenceLines(difference: Difference): string[] {
-  const lines = [...(difference.lines ?? [])];
   const variable = /\.env\[([^\]]+)\](\.value)?$/.exec(difference.path)?.[1];
   const shown = (value: string) => maskedValue(variable ?? "", value);
 
+  const lines = (difference.lines ?? []).map((line) => `${line[0]}${shown(line.slice(1))}`);
   if (typeof difference.old === "string") lines.push(`-${shown(difference.old)}`);
   if (typeof difference.new === "string") lines.push(`+${shown(difference.new)}`);
   return lines;
