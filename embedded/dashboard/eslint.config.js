@@ -16,7 +16,7 @@ export default ts.config(
     plugins: { "react-hooks": hooks },
     rules: {
       "react-hooks/rules-of-hooks": "error",
-      "react-hooks/exhaustive-deps": "error",
+      "react-hooks/exhaustive-deps": ["error", { additionalHooks: "^useTranslated$" }],
       eqeqeq: "error",
       "max-lines": ["error", 600],
       "no-restricted-syntax": [

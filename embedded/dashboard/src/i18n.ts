@@ -1,5 +1,6 @@
 // Translations. A module defines its own messages, each in English and Chinese.
-import { savedStore } from "./store";
+import { useMemo } from "react";
+import { savedStore, useStore } from "./store";
 
 export type Locale = "en" | "zh-CN";
 type Message = string | ((...values: never[]) => string);
@@ -9,6 +10,12 @@ export const language = savedStore("clusterd.language");
 
 export function locale(): Locale {
   return (language.get() || navigator.language).startsWith("zh") ? "zh-CN" : "en";
+}
+
+/** Like `useMemo`, for a value that contains messages. A change of language computes it again. */
+export function useTranslated<T>(compute: () => T, deps: unknown[]): T {
+  // eslint-disable-next-line react-hooks/exhaustive-deps -- the caller lists the dependencies
+  return useMemo(compute, [useStore(language), ...deps]);
 }
 
 /** Returns an object whose properties are the messages in the language at the time of reading. */

@@ -4,6 +4,7 @@ import { FileQuestion } from "lucide-react";
 import { Component, type ReactNode, useEffect } from "react";
 import { type ApiError, sessionToken, toApiError } from "@/api/client";
 import { member } from "@/api/cluster";
+import { followConnection, isReachable } from "@/api/connection";
 import { can, useAsync } from "@/api/hooks";
 import { NAMESPACES, PODS, discover, findResource, servedResources } from "@/api/resources";
 import { fetchUserName, signInWithCode, takeLoginCode } from "@/api/session";
@@ -17,8 +18,7 @@ import { ObjectPage } from "@/objects/ObjectPage";
 import { ApplicationPage, useMemberFailure } from "@/pages";
 import { Link, clusterHref, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
-import { theme } from "@/theme";
-import { Empty, Notice, Page, Spinner, Toasts, toast } from "@/ui";
+import { Empty, Notice, OutOfDate, Page, Spinner, Toasts, toast } from "@/ui";
 import { Login } from "./Login";
 import { lastNamespace } from "./NamespaceSelect";
 import { PAGES } from "./navigation";
@@ -34,6 +34,10 @@ const m = defineMessages({
   unavailableHint: [
     "The dashboard needs more than half of the masters. It keeps trying to connect.",
     "控制台需要半数以上的主节点正常运行。正在持续尝试连接。",
+  ],
+  lastKnown: [
+    "This page shows the last known state. The dashboard keeps trying to connect.",
+    "此页面显示的是最后已知的状态。正在持续尝试连接。",
   ],
   memberUnavailable: [
     (name: string) => `The cluster ${name} cannot be opened`,
@@ -73,6 +77,7 @@ sessionToken.subscribe(() => {
 export function App() {
   const token = useStore(sessionToken);
   const link = useStore(loginLink);
+  // A change of language renders every page again. It mounts nothing again, so no work is lost.
   useStore(language);
   useEffect(() => {
     document.documentElement.lang = locale();
@@ -91,6 +96,12 @@ export function App() {
   );
 }
 
+/** Returns a service account's namespace. A grant's account is named NAMESPACE.PERSON instead. */
+function homeNamespace(user: string): string | undefined {
+  const [, namespace, name] = /^system:serviceaccount:([^:]+):(.+)/.exec(user) ?? [];
+  return namespace === "clusterd-access" ? name?.split(".")[0] : namespace;
+}
+
 /** Returns the user's name. A user without cluster-wide access starts in a single namespace. */
 async function start(signal: AbortSignal): Promise<string> {
   const [user, ...rights] = await Promise.all([
@@ -100,8 +111,7 @@ async function start(signal: AbortSignal): Promise<string> {
     discover(signal),
   ]);
   if (!rights.includes(true) && !new URLSearchParams(location.search).has("namespace")) {
-    const own = /^system:serviceaccount:([^:]+):/.exec(user)?.[1];
-    setParams({ namespace: own ?? (lastNamespace.get() || "default") });
+    setParams({ namespace: homeNamespace(user) ?? (lastNamespace.get() || "default") });
   }
   return user;
 }
@@ -109,8 +119,14 @@ async function start(signal: AbortSignal): Promise<string> {
 function SignedIn() {
   const user = useAsync(start, []);
   const path = usePath();
-  const appearance = `${useStore(theme)} ${locale()}`;
   const { error, loading, reload } = user;
+
+  useEffect(() => {
+    const stop = new AbortController();
+    void followConnection(stop.signal);
+    return () => stop.abort();
+  }, []);
+
   useEffect(() => {
     const refresh = () => document.hidden || discover().catch(() => undefined);
     const timer =
@@ -119,14 +135,15 @@ function SignedIn() {
         : setInterval(() => void refresh(), DISCOVERY_MS);
     return () => clearInterval(timer);
   }, [error, loading, reload]);
+
   if (user.data === undefined) {
     if (error) return <Unavailable message={error.message} />;
     return member ? <OpeningMember /> : <Spinner />;
   }
   return (
     <Shell user={user.data}>
-      {member && <MemberNotice />}
-      <ErrorBoundary key={`${path} ${appearance}`}>
+      {member ? <MemberNotice /> : <ConnectionNotice />}
+      <ErrorBoundary key={path}>
         <Route path={path} />
       </ErrorBoundary>
     </Shell>
@@ -147,14 +164,12 @@ function OpeningMember() {
 
 function MemberNotice() {
   const failure = useMemberFailure();
-  if (!failure) return null;
-  return (
-    <div className="member-notice">
-      <Notice tone="warn" title={m.memberNotReady(member)}>
-        {failure}
-      </Notice>
-    </div>
-  );
+  if (!failure) return <ConnectionNotice />;
+  return <OutOfDate title={m.memberNotReady(member)}>{failure}</OutOfDate>;
+}
+
+function ConnectionNotice() {
+  return useStore(isReachable) ? null : <OutOfDate title={m.unavailable}>{m.lastKnown}</OutOfDate>;
 }
 
 function Unavailable({ message }: { message: string }) {

@@ -1,7 +1,6 @@
 // The product's name and the switches for language and theme, which the login page shows too.
 import { Moon, Sun } from "lucide-react";
 import { defineMessages, language, locale } from "@/i18n";
-import { confirmLeaving } from "@/router";
 import { useStore } from "@/store";
 import { theme, toggleTheme } from "@/theme";
 import { Button } from "@/ui";
@@ -21,20 +20,19 @@ export function Brand() {
   );
 }
 
-/** A change mounts the page again, which loses unsaved changes. */
 export function Preferences() {
   const isDark = useStore(theme) === "dark";
   const other = locale() === "en" ? "zh-CN" : "en";
   return (
     <>
-      <Button variant="ghost" lang={other} onClick={() => confirmLeaving() && language.set(other)}>
+      <Button variant="ghost" lang={other} onClick={() => language.set(other)}>
         {m.otherLanguage}
       </Button>
       <Button
         variant="ghost"
         icon={isDark ? Sun : Moon}
         title={isDark ? m.light : m.dark}
-        onClick={() => confirmLeaving() && toggleTheme()}
+        onClick={toggleTheme}
       />
     </>
   );

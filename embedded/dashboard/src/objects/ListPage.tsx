@@ -15,7 +15,7 @@ import {
 } from "@/api/resources";
 import type { TableRow } from "@/api/watch";
 import { formatNumber } from "@/format";
-import { defineMessages } from "@/i18n";
+import { defineMessages, useTranslated } from "@/i18n";
 import { useVerdicts } from "@/pages";
 import { refKey, refOf } from "@/pages/shared/pods";
 import { Link, useNamespace, useParam } from "@/router";
@@ -93,7 +93,7 @@ function ObjectList({ resource }: { resource: ServedResource }) {
     const words = filter.split(/[\s,]+/).filter(Boolean);
     return all.filter((row) => matchesFilter(row, words) && (!unhealthy || isUnhealthy(row)));
   }, [all, filter, unhealthy]);
-  const columns = useMemo(
+  const columns = useTranslated(
     () =>
       tableColumns(resource, all, {
         wide: wide !== "",

@@ -1,48 +1,77 @@
 // A modal dialog. The browser confines the focus to it and closes it on Escape.
 import { X } from "lucide-react";
 import { type ReactNode, useLayoutEffect, useRef } from "react";
+import { isReachable } from "@/api/connection";
 import { defineMessages } from "@/i18n";
+import { useStore } from "@/store";
 import { Button } from "./controls";
+import { Notice } from "./feedback";
 
-const m = defineMessages({ close: ["Close", "关闭"] });
+const m = defineMessages({
+  close: ["Close", "关闭"],
+  unanswered: [
+    "The server does not answer. The request may still take effect, even if you close this dialog.",
+    "服务器没有响应。即使关闭此对话框，请求仍可能生效。",
+  ],
+});
 
 interface DialogProps {
   title: string;
   onClose: () => void;
   /** Called for a submit button, and for Enter in an input. */
   onSubmit?: () => void;
+  /** A request is under way. It cannot be taken back, so the dialog cannot be changed or closed. */
+  busy?: boolean;
   footer?: ReactNode;
   wide?: boolean;
   children?: ReactNode;
 }
 
-export function Dialog({ title, onClose, onSubmit, footer, wide, children }: DialogProps) {
+export function Dialog({ title, onClose, onSubmit, busy, footer, wide, children }: DialogProps) {
   const element = useRef<HTMLDialogElement>(null);
+  const submitter = useRef<Element>(null);
+  // A server that hangs must not hold the user in the dialog.
+  const isLocked = useStore(isReachable) && busy;
+
   useLayoutEffect(() => {
     const dialog = element.current;
     dialog?.showModal();
     dialog?.querySelector<HTMLElement>("input:not([type=checkbox]), select")?.focus();
     return () => dialog?.close();
   }, []);
+
+  // A disabled control loses the focus. It gets it back if the request fails.
+  useLayoutEffect(() => {
+    if (!busy && submitter.current instanceof HTMLElement) submitter.current.focus();
+  }, [busy]);
+
   return (
     <dialog
       ref={element}
       className={wide ? "dialog dialog-wide" : "dialog"}
       aria-label={title}
-      onClose={onClose}
+      onCancel={(event) => isLocked && event.preventDefault()}
+      // Browsers do not let a page refuse a second Escape.
+      onClose={() => (isLocked ? element.current?.showModal() : onClose())}
     >
       <form
         onSubmit={(event) => {
           event.preventDefault();
+          submitter.current = document.activeElement;
           onSubmit?.();
         }}
       >
-        <header>
-          <h2>{title}</h2>
-          <Button variant="ghost" icon={X} title={m.close} onClick={onClose} />
-        </header>
-        <div className="dialog-body stack">{children}</div>
-        {footer && <footer>{footer}</footer>}
+        <fieldset disabled={isLocked}>
+          <header>
+            <h2>{title}</h2>
+            <Button variant="ghost" icon={X} title={m.close} onClick={onClose} />
+          </header>
+          <div className="dialog-body stack">
+            {children}
+            {busy && !isLocked && <Notice tone="warn">{m.unanswered}</Notice>}
+          </div>
+          {footer && <footer>{footer}</footer>}
+        </fieldset>
       </form>
     </dialog>
   );

@@ -29,6 +29,7 @@ export function FormDialog(props: FormDialogProps) {
     <Dialog
       title={title}
       wide={wide}
+      busy={operation.busy}
       onClose={onClose}
       onSubmit={() => operation.run(() => run().then(onClose))}
       footer={

@@ -44,6 +44,17 @@ export function Notice({
   );
 }
 
+/** Says that the page may be out of date. While it does, base.css shows no status in green. */
+export function OutOfDate({ title = m.stale, children }: { title?: string; children: ReactNode }) {
+  return (
+    <div className="out-of-date">
+      <Notice tone="warn" title={title}>
+        {children}
+      </Notice>
+    </div>
+  );
+}
+
 export function ErrorNotice({ error }: { error: ApiError | undefined }) {
   return error ? <Notice tone="error">{error.message}</Notice> : null;
 }
@@ -83,11 +94,7 @@ export function Async<T>({
   if (data !== undefined) {
     return (
       <>
-        {error && (
-          <Notice tone="warn" title={m.stale}>
-            {error.message}
-          </Notice>
-        )}
+        {error && <OutOfDate>{error.message}</OutOfDate>}
         {children(data)}
       </>
     );

@@ -1,12 +1,11 @@
 // The CPU and memory columns of a list of pods.
-import { useMemo } from "react";
 import { requestJson } from "@/api/client";
 import { useAsync } from "@/api/hooks";
 import { POD_METRICS, resourceUrl, useIsServed } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
 import type { Selection, TableRow } from "@/api/watch";
 import { formatBytes, formatCores, parseQuantity } from "@/format";
-import { defineMessages } from "@/i18n";
+import { defineMessages, useTranslated } from "@/i18n";
 import type { Column } from "@/ui";
 
 const m = defineMessages({ cpu: ["CPU", "CPU"], memory: ["Memory", "内存"] });
@@ -60,7 +59,7 @@ export function useUsageColumns(selection: Selection): Column<TableRow>[] {
     isUsed ? REFRESH_MS : undefined,
   );
 
-  return useMemo(() => {
+  return useTranslated(() => {
     if (!isUsed || error?.code === 403) return [];
     // After a failed refresh, the old numbers would pass for current ones.
     return RESOURCES.map((name) => usageColumn(name, error ? undefined : data));
