@@ -6,6 +6,10 @@ import { clusterPath } from "./cluster";
 
 const m = defineMessages({
   unreachable: ["The server cannot be reached.", "无法连接到服务器。"],
+  rounded: [
+    "This browser would round a large number in the object. Use a newer browser.",
+    "此浏览器会对对象中的大数进行舍入，请使用较新的浏览器。",
+  ],
 });
 
 /** The session's bearer token. There is no cookie, so another site cannot send a request with it. */
@@ -101,6 +105,26 @@ async function checkSession(token: string): Promise<void> {
 
 export async function requestJson<T>(path: string, options?: RequestOptions): Promise<T> {
   return (await (await request(path, options)).json()) as T;
+}
+
+/** Replaces an integer that a double cannot hold by a value that `JSON.stringify` writes digit for digit. */
+function keepDigits(_key: string, value: unknown, context?: { source?: string }): unknown {
+  if (!Number.isInteger(value) || Number.isSafeInteger(value)) return value;
+
+  const { rawJSON } = JSON as { rawJSON?: (text: string) => unknown };
+  if (!rawJSON || !context?.source) throw new ApiError(0, m.rounded);
+  return rawJSON(context.source);
+}
+
+/**
+ * Reads a response of which some part will be sent back. Lists, watches and `requestJson` round large
+ * integers, so their objects are only for display.
+ */
+export async function readExactly<T>(response: Response): Promise<T> {
+  const text = await response.text().catch(() => {
+    throw new ApiError(0, m.unreachable);
+  });
+  return JSON.parse(text, keepDigits) as T;
 }
 
 /** Yields the lines of a streamed response, as many at a time as have arrived. */
