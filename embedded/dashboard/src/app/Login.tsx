@@ -7,6 +7,7 @@ import { defineMessages } from "@/i18n";
 import { useStore } from "@/store";
 import { Button, Notice } from "@/ui";
 import { Brand, Preferences } from "./Preferences";
+import { UnendedSessions } from "./UnendedSessions";
 
 const m = defineMessages({
   signIn: ["Sign in", "登录"],
@@ -44,6 +45,7 @@ export function Login({ linkError }: { linkError: ApiError | undefined }) {
       <form className="card stack" onSubmit={submit}>
         <Brand />
         <h1>{m.signIn}</h1>
+        <UnendedSessions />
         {error ? (
           <Notice tone="error">
             {error.code !== 401 ? error.message : error === linkError ? m.badLink : m.badToken}

@@ -2,10 +2,17 @@
 import { type KeyboardEvent, useState } from "react";
 import { useList, useTable } from "@/api/hooks";
 import {
+  CONFIG_MAPS,
+  CRON_JOBS,
+  DAEMON_SETS,
   DEPLOYMENTS,
   INGRESSES,
+  JOBS,
+  NAMESPACES,
   NODES,
   PODS,
+  PVCS,
+  SECRETS,
   SERVICES,
   STATEFUL_SETS,
   servedResources,
@@ -50,8 +57,15 @@ function useEntries(withObjects: boolean): Entry[] {
   const objects = [
     useTable(withObjects ? DEPLOYMENTS : undefined, selection),
     useTable(withObjects ? STATEFUL_SETS : undefined, selection),
+    useTable(withObjects ? DAEMON_SETS : undefined, selection),
+    useTable(withObjects ? CRON_JOBS : undefined, selection),
     useTable(withObjects ? SERVICES : undefined, selection),
     useTable(withObjects ? NODES : undefined),
+    useTable(withObjects ? NAMESPACES : undefined),
+    useTable(withObjects ? PVCS : undefined, selection),
+    useTable(withObjects ? CONFIG_MAPS : undefined, selection),
+    useTable(withObjects ? SECRETS : undefined, selection),
+    useTable(withObjects ? JOBS : undefined, selection),
     useTable(withObjects ? PODS : undefined, selection),
   ].flatMap(({ data }) => data ?? []);
   const ingresses = useList(withObjects ? INGRESSES : undefined, selection).data ?? [];

@@ -1,19 +1,20 @@
 // The frame around every page: sidebar, header and keyboard shortcuts.
 import { LogOut, Menu, Plus, Search } from "lucide-react";
 import { type ReactNode, useEffect, useRef, useState } from "react";
-import { toApiError } from "@/api/client";
+import { useOperation } from "@/api/hooks";
 import { findResource, servedResources } from "@/api/resources";
 import { signOut } from "@/api/session";
 import { defineMessages } from "@/i18n";
 import { kindTitle } from "@/objects/names";
 import { Link, confirmLeaving, usePath } from "@/router";
 import { useStore } from "@/store";
-import { Button, toast } from "@/ui";
+import { Button } from "@/ui";
 import { ClusterSelect } from "./ClusterSelect";
 import { NamespaceSelect } from "./NamespaceSelect";
 import { SECTIONS, names, usePages } from "./navigation";
 import { Palette } from "./Palette";
 import { Brand, Preferences } from "./Preferences";
+import { UnendedSessions } from "./UnendedSessions";
 
 const m = defineMessages({
   goTo: ["Go to…", "跳转到…"],
@@ -86,8 +87,10 @@ function useShortcuts(setPaletteOpen: (open: boolean) => void): void {
   }, [setPaletteOpen]);
 }
 
-function confirmAndSignOut(): void {
-  if (confirmLeaving()) signOut().catch((error) => toast(toApiError(error).message, "warn"));
+function SignOutButton() {
+  const { busy, run } = useOperation();
+  const onClick = () => confirmLeaving() && run(signOut);
+  return <Button variant="ghost" icon={LogOut} title={m.signOut} busy={busy} onClick={onClick} />;
 }
 
 export function Shell({ user, children }: { user: string; children: ReactNode }) {
@@ -115,8 +118,10 @@ export function Shell({ user, children }: { user: string; children: ReactNode })
           aria-expanded={isMenuOpen}
           onClick={() => setMenuOpen(!isMenuOpen)}
         />
-        <ClusterSelect />
-        <NamespaceSelect />
+        <div className="pickers">
+          <ClusterSelect />
+          <NamespaceSelect />
+        </div>
         <Button className="palette-button" icon={Search} onClick={() => setPaletteOpen(true)}>
           <span className="grow">{m.goTo}</span>
           <kbd>{navigator.userAgent.includes("Mac") ? "⌘ K" : "Ctrl K"}</kbd>
@@ -130,9 +135,10 @@ export function Shell({ user, children }: { user: string; children: ReactNode })
         <span className="user truncate muted" title={user}>
           {user.replace("system:serviceaccount:", "")}
         </span>
-        <Button variant="ghost" icon={LogOut} title={m.signOut} onClick={confirmAndSignOut} />
+        <SignOutButton />
       </header>
       <main ref={main} tabIndex={-1}>
+        <UnendedSessions />
         {children}
       </main>
       {isPaletteOpen && <Palette onClose={() => setPaletteOpen(false)} />}

@@ -34,6 +34,7 @@ import { refTo, rowStatus } from "./cells";
 import { YamlTab } from "./editor/YamlTab";
 import { ObjectEvents } from "./Events";
 import { kindTitle } from "./names";
+import { useOwned } from "./pods/useOwned";
 import { Summary } from "./summary/Summary";
 import { TerminalTab } from "./Terminal";
 import { ROLLING, WORKLOADS, podSelection } from "./workloads";
@@ -130,7 +131,7 @@ function Details({
 }) {
   const [requested] = useParam("tab");
   const selection = podSelection(resource, object);
-  const selected = useList(selection && PODS, selection);
+  const selected = useOwned(resource, object, useList(selection && PODS, selection));
   const isPod = isOneOf(resource, PODS);
   const pods = useMemo(
     () => (isPod ? [object as Pod] : (selected.data ?? [])),
@@ -143,7 +144,10 @@ function Details({
   const contents = {
     summary,
     logs: runsPods && withPods(<PodLogs pods={pods} />),
-    terminal: runsPods && !isOneOf(resource, SERVICES) && withPods(<TerminalTab pods={pods} />),
+    terminal:
+      runsPods &&
+      !isOneOf(resource, SERVICES) &&
+      withPods(<TerminalTab namespace={object.metadata.namespace} pods={pods} />),
     usage: isOneOf(resource, PODS, NODES, NAMESPACES, PVCS, ...WORKLOADS) && (
       <UsageCharts object={object} />
     ),

@@ -6,7 +6,7 @@ import { Lock, RotateCw, SquareTerminal } from "lucide-react";
 import { useEffect, useRef, useState } from "react";
 import { sessionToken, withQuery } from "@/api/client";
 import { clusterPath } from "@/api/cluster";
-import { useCan } from "@/api/hooks";
+import { useCan, useLatest } from "@/api/hooks";
 import { PODS, resourceUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
@@ -39,6 +39,11 @@ const m = defineMessages({
     "The connection failed. The node may be unreachable, or an admission policy may have refused it.",
     "连接失败。节点可能无法访问，或请求被准入策略拒绝。",
   ],
+  gone: [
+    (name: string) => `The pod ${name} of this terminal no longer exists.`,
+    (name: string) => `此终端所在的 Pod ${name} 已不存在。`,
+  ],
+  connectTo: [(name: string) => `Connect to ${name}`, (name: string) => `连接到 ${name}`],
   noShell: ["The image may have no shell.", "镜像中可能没有 shell。"],
 });
 
@@ -96,7 +101,15 @@ function attach(terminal: Terminal, path: string, report: (state: Connection) =>
   };
 }
 
-function Screen({ path, report }: { path: string; report: (state: Connection) => void }) {
+interface ScreenProps {
+  path: string;
+  /** The screen keeps its output, but does not connect: `path` may lead to a successor now. */
+  isGone: boolean;
+  report: (state: Connection) => void;
+}
+
+function Screen({ path, isGone, report }: ScreenProps) {
+  const isGoneNow = useLatest(isGone);
   const element = useRef<HTMLDivElement>(null);
   useEffect(() => {
     if (!element.current) return;
@@ -119,13 +132,13 @@ function Screen({ path, report }: { path: string; report: (state: Connection) =>
     fit.fit();
     const observer = new ResizeObserver(() => fit.fit());
     observer.observe(element.current);
-    const detach = attach(terminal, path, report);
+    const detach = isGoneNow.current ? undefined : attach(terminal, path, report);
     return () => {
-      detach();
+      detach?.();
       observer.disconnect();
       terminal.dispose();
     };
-  }, [path, report]);
+  }, [path, report, isGoneNow]);
   return (
     <div className="terminal-frame fill">
       <div ref={element} />
@@ -143,24 +156,40 @@ function runningContainers({ metadata, spec, status = {} }: Pod): string[] {
   return names.sort((a, b) => Number(b === preferred) - Number(a === preferred));
 }
 
-export function TerminalTab({ pods }: { pods: Pod[] }) {
-  const [podName] = useParam("pod");
+/** Returns the pod of the terminal. Once it is chosen, only the user chooses another. */
+function useChosenPod(pods: Pod[], fallback: Pod | undefined) {
+  const [name] = useParam("pod");
+  const [uid] = useParam("uid");
   const [containerName] = useParam("container");
+
+  // A StatefulSet's next pod has the same name, and differs only in its UID.
+  const pod = name
+    ? pods.find(({ metadata }) => metadata.name === name && (!uid || metadata.uid === uid))
+    : fallback;
+  const running = pod ? runningContainers(pod) : [];
+  const choice = {
+    name: pod?.metadata.name ?? name,
+    uid: pod?.metadata.uid ?? uid,
+    container: (name && containerName) || (running[0] ?? ""),
+  };
+
+  useEffect(() => {
+    if (choice.container)
+      setParams({ pod: choice.name, uid: choice.uid, container: choice.container });
+  }, [name, uid, choice.name, choice.uid, choice.container]);
+
+  return { ...choice, running, isGone: name !== "" && !pod };
+}
+
+export function TerminalTab({ namespace, pods }: { namespace: string | undefined; pods: Pod[] }) {
   const [connection, setConnection] = useState<Connection>({ phase: "connecting" });
   const [attempt, setAttempt] = useState(0);
   const candidates = pods.filter((one) => runningContainers(one).length > 0);
-  const chosen = pods.find(({ metadata }) => metadata.name === podName);
-  const pod =
-    chosen ?? candidates.find(({ metadata }) => !metadata.deletionTimestamp) ?? candidates[0];
-  const running = pod ? runningContainers(pod) : [];
-  const container = (chosen && containerName) || running[0];
-  const { namespace, name } = pod?.metadata ?? {};
+  const best = candidates.find(({ metadata }) => !metadata.deletionTimestamp) ?? candidates[0];
+  const { name, uid, container, running, isGone } = useChosenPod(pods, best);
   const mayExec = useCan("create", PODS, { namespace, name, subresource: "exec" });
-  // Record the choice, so that the session stays in its container when others start or stop.
-  useEffect(() => {
-    if (name && container) setParams({ pod: name, container });
-  }, [name, container]);
-  if (!name || !container) return <Empty title={m.none} icon={SquareTerminal} />;
+
+  if (!container && !isGone) return <Empty title={m.none} icon={SquareTerminal} />;
   if (mayExec === undefined) return <Spinner />;
   if (!mayExec)
     return (
@@ -168,17 +197,22 @@ export function TerminalTab({ pods }: { pods: Pod[] }) {
         {m.forbiddenHint}
       </Empty>
     );
+
   const query = { container, command: SHELL, stdin: true, stdout: true, tty: true };
   const options = (values: string[]) =>
     [...new Set(values)].map((value) => ({ value, label: value }));
-  const { phase, error } = connection;
+  const choosePod = (pod: string) => setParams({ pod, uid: null, container: null });
+  const { phase, error }: Connection = isGone
+    ? { phase: "closed", error: m.gone(name) }
+    : connection;
+
   return (
     <>
       <Toolbar>
         <Select
           label={m.pod}
           value={name}
-          onChange={(value) => setParams({ pod: value, container: null })}
+          onChange={choosePod}
           options={options([...candidates.map(({ metadata }) => metadata.name), name])}
         />
         <Select
@@ -188,7 +222,12 @@ export function TerminalTab({ pods }: { pods: Pod[] }) {
           options={options([...running, container])}
         />
         <Status tone={phase === "connected" ? "ok" : "muted"}>{m[phase]}</Status>
-        {phase === "closed" && (
+        {isGone && best && (
+          <Button onClick={() => choosePod(best.metadata.name)}>
+            {m.connectTo(best.metadata.name)}
+          </Button>
+        )}
+        {phase === "closed" && !isGone && (
           <Button icon={RotateCw} onClick={() => setAttempt(attempt + 1)}>
             {m.reconnect}
           </Button>
@@ -198,7 +237,8 @@ export function TerminalTab({ pods }: { pods: Pod[] }) {
       </Toolbar>
       {error && <Notice tone="warn">{error}</Notice>}
       <Screen
-        key={attempt}
+        key={`${uid} ${attempt}`}
+        isGone={isGone}
         path={withQuery(resourceUrl(PODS, namespace, name, "exec"), query)}
         report={setConnection}
       />

@@ -12,29 +12,28 @@ import {
   Undo2,
 } from "lucide-react";
 import { type ComponentType, type ReactNode, useState } from "react";
-import { request, requestJson } from "@/api/client";
+import { requestJson } from "@/api/client";
 import { useAsync, useCan, useList } from "@/api/hooks";
 import { patchObject } from "@/api/objects";
 import {
   CRON_JOBS,
   HPAS,
   JOBS,
-  NAMESPACES,
   NODES,
-  PODS,
-  PVCS,
   type ServedResource,
   isOneOf,
   objectUrl,
 } from "@/api/resources";
 import { type KubeObject, fieldAt } from "@/api/types";
+import { serverNow } from "@/clock";
 import { defineMessages } from "@/i18n";
-import { listPath, navigate, setUnsavedChanges } from "@/router";
-import { Async, Button, Checkbox, Notice } from "@/ui";
+import { Async, Button, Notice } from "@/ui";
+import { claimsDeletedByScaling } from "../claims/deletion";
 import { DeletionWarning, useClaimsAtRisk } from "../claims/DeletionWarning";
 import { ROLLING } from "../workloads";
 import { type ActionProps, Confirm } from "./Confirm";
 import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
+import { DeleteDialog } from "./Delete";
 import { DrainDialog } from "./Drain";
 import { PausedNotice, RESTARTED_AT, isPaused } from "./revisions";
 import { RollBackDialog } from "./RollBack";
@@ -68,20 +67,10 @@ const m = defineMessages({
   ],
   cordoned: ["cordoned", "已停止调度"],
   uncordoned: ["uncordoned", "已恢复调度"],
-  deleteHint: [
-    "The object and those that it owns are deleted. This cannot be undone.",
-    "将删除此对象及其拥有的对象。此操作无法撤销。",
+  losesClaims: [
+    "The StatefulSet has the policy whenScaled: Delete, so the PVCs of the removed pods are deleted too.",
+    "此 StatefulSet 的策略为 whenScaled: Delete，因此被移除 Pod 的存储声明也会被删除。",
   ],
-  deleteClaimHint: [
-    "The PVC is deleted as soon as no pod uses it.",
-    "没有 Pod 使用此存储声明后，它将被删除。",
-  ],
-  deleteContents: [
-    "Everything in it is deleted too. Type its name to confirm:",
-    "其中的所有内容也会被删除。请输入名称以确认：",
-  ],
-  force: ["Do not wait for the containers to stop", "不等待容器停止"],
-  deleted: ["deletion requested", "已请求删除"],
 });
 
 function ScaleDialog(props: ActionProps) {
@@ -97,9 +86,20 @@ function ScaleDialog(props: ActionProps) {
   const autoscaler = useList(HPAS, { namespace }).data?.find(
     ({ spec }) => spec?.scaleTargetRef.kind === object.kind && spec.scaleTargetRef.name === name,
   );
+  const isChosen = scale.data && replicas !== "";
+  const lost = claimsDeletedByScaling(resource, object, isChosen ? Number(replicas) : Infinity);
+  const atRisk = useClaimsAtRisk(lost);
+
   const run = () => patchObject(props, { spec: { replicas: Number(replicas) } }, "merge", "scale");
   return (
-    <Confirm {...props} label={m.scale} done={m.scaled(replicas)} disabled={!scale.data} run={run}>
+    <Confirm
+      {...props}
+      label={m.scale}
+      done={m.scaled(replicas)}
+      danger={lost?.isExpected}
+      disabled={!scale.data || atRisk.loading}
+      run={run}
+    >
       <Async state={scale}>
         {() => (
           <label className="field">
@@ -118,13 +118,15 @@ function ScaleDialog(props: ActionProps) {
         )}
       </Async>
       {autoscaler && <Notice tone="warn">{m.autoscaled(autoscaler.metadata.name)}</Notice>}
+      {lost?.isExpected && <p>{m.losesClaims}</p>}
+      <DeletionWarning {...atRisk} />
     </Confirm>
   );
 }
 
 export function RestartDialog({ children, ...props }: ActionProps & { children?: ReactNode }) {
   const run = () => {
-    const annotations = { [RESTARTED_AT]: new Date().toISOString() };
+    const annotations = { [RESTARTED_AT]: new Date(serverNow()).toISOString() };
     return patchObject(props, { spec: { template: { metadata: { annotations } } } });
   };
   return (
@@ -156,51 +158,6 @@ function UncordonDialog(props: ActionProps) {
   return (
     <Confirm {...props} label={m.uncordon} done={m.uncordoned} run={run}>
       <p>{m.uncordonHint}</p>
-    </Confirm>
-  );
-}
-
-function DeleteDialog(props: ActionProps) {
-  const { resource, object } = props;
-  // The object may be replaced while the dialog is open.
-  const [uid] = useState(object.metadata.uid);
-  const [force, setForce] = useState(false);
-  const [typed, setTyped] = useState("");
-  const atRisk = useClaimsAtRisk(resource, object);
-  const hasContents =
-    isOneOf(resource, NAMESPACES) || resource.plural === "customresourcedefinitions";
-  const run = async () => {
-    const body = {
-      propagationPolicy: "Background",
-      preconditions: { uid },
-      gracePeriodSeconds: force ? 0 : undefined,
-    };
-    await request(objectUrl(resource, object), { method: "DELETE", body });
-    setUnsavedChanges(false);
-    navigate(listPath(resource));
-  };
-  return (
-    <Confirm
-      {...props}
-      danger
-      label={m.delete}
-      done={m.deleted}
-      disabled={atRisk.loading || (hasContents && typed !== object.metadata.name)}
-      run={run}
-    >
-      <p>{isOneOf(resource, PVCS) ? m.deleteClaimHint : m.deleteHint}</p>
-      <DeletionWarning {...atRisk} />
-      {isOneOf(resource, PODS) && <Checkbox label={m.force} checked={force} onChange={setForce} />}
-      {hasContents && (
-        <label className="field">
-          {m.deleteContents}
-          <input
-            className="input"
-            value={typed}
-            onChange={(event) => setTyped(event.target.value)}
-          />
-        </label>
-      )}
     </Confirm>
   );
 }

@@ -1,20 +1,12 @@
-// Says what the deletion of a claim or a namespace does to the data, and when that was last backed up.
+// Says what the deletion of PVCs does to their data, and when that was last backed up.
 import { useList, useNow } from "@/api/hooks";
-import {
-  NAMESPACES,
-  PVCS,
-  PVS,
-  type Resource,
-  STORAGE_CLASSES,
-  VOLUME_BACKUPS,
-  isOneOf,
-  useIsServed,
-} from "@/api/resources";
-import type { KubeObject, PersistentVolumeClaim, VolumeBackup } from "@/api/types";
+import { PVCS, PVS, STORAGE_CLASSES, VOLUME_BACKUPS, useIsServed } from "@/api/resources";
+import type { PersistentVolumeClaim, VolumeBackup } from "@/api/types";
 import { formatAge, formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
 import { Notice, Spinner } from "@/ui";
 import { type Storage, fateOf, lastBackupTime } from "./claims";
+import type { ClaimSelection } from "./deletion";
 
 const m = defineMessages({
   title: [(name: string) => `Data of the PVC ${name}`, (name: string) => `存储声明 ${name} 的数据`],
@@ -60,13 +52,11 @@ interface ClaimsAtRisk {
   storage: Storage;
 }
 
-/** Finds the claims that are deleted with an object. Loads nothing unless it is a claim or a namespace. */
-export function useClaimsAtRisk(resource: Resource, object: KubeObject): ClaimsAtRisk {
-  const isNamespace = isOneOf(resource, NAMESPACES);
-  const namespace = isNamespace ? object.metadata.name : object.metadata.namespace;
-  const listed = useList(isNamespace ? PVCS : undefined, { namespace });
-  const own = isOneOf(resource, PVCS) ? [object] : [];
-  const claims = isNamespace ? listed.data : own;
+/** Loads what is known about the selected PVCs' data. Loads nothing without a selection. */
+export function useClaimsAtRisk(selection: ClaimSelection | undefined): ClaimsAtRisk {
+  const { namespace, own, includes = () => false, isExpected } = selection ?? {};
+  const listed = useList(selection && !own ? PVCS : undefined, { namespace });
+  const claims = own ? [own] : (listed.data?.filter(includes) ?? (isExpected ? undefined : []));
 
   const hasClaims = Boolean(claims?.length);
   const canUndelete = useIsServed(VOLUME_BACKUPS);

@@ -1,4 +1,4 @@
-// The dialog that restores a backup into a new claim, or in place.
+// The dialog that restores a backup in place, or into a new PVC.
 import { useState } from "react";
 import { useList, useNow, useTable } from "@/api/hooks";
 import { PODS, PVCS } from "@/api/resources";
@@ -11,6 +11,8 @@ import { Confirm } from "../actions/Confirm";
 import { usesClaim } from "./claims";
 import { startOperation } from "./startOperation";
 
+const NAME = /^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$/;
+const NAME_LENGTH_MAX = 253;
 const m = defineMessages({
   restore: ["Restore", "恢复"],
   requested: ["restore requested", "已请求恢复"],
@@ -23,6 +25,14 @@ const m = defineMessages({
   inPlace: ["In place", "原地恢复"],
   newName: ["Name of the new PVC", "新存储声明的名称"],
   taken: ["A PVC with this name exists.", "已存在同名的存储声明。"],
+  invalid: [
+    "A name has up to 253 lower-case letters, digits, dashes and dots. Each part between dots starts and ends with a letter or digit.",
+    "名称最多 253 个字符，只能包含小写字母、数字、短横线和点，且以点分隔的每一部分都必须以字母或数字开头和结尾。",
+  ],
+  newHint: [
+    "The pods keep their present data. No application uses the new PVC, so it appears only in the list of PVCs.",
+    "Pod 继续使用现有数据。没有应用使用新的存储声明，因此它只出现在存储声明列表中。",
+  ],
   inPlaceHint: [
     "The PVC's pods are restarted, and no longer see what was written since then. The node keeps the replaced data for a limited time.",
     "使用此存储声明的 Pod 将重启，且不再能看到此后写入的数据。节点会将被替换的数据保留一段时间。",
@@ -65,12 +75,13 @@ function Replaced({ claim, backup }: Omit<Props, "onClose">) {
 
 export function RestoreDialog({ claim, backup, onClose }: Props) {
   const { namespace, name } = claim.metadata;
-  const [destination, setDestination] = useState<"new" | "inPlace">("new");
+  const [destination, setDestination] = useState<"new" | "inPlace">("inPlace");
   const [newName, setNewName] = useState(`${name}-restored`);
   const [typed, setTyped] = useState("");
   const claims = useTable(PVCS, { namespace }).data;
 
   const isInPlace = destination === "inPlace";
+  const isValid = newName.length <= NAME_LENGTH_MAX && NAME.test(newName);
   const isTaken = newName === name || claims?.some(({ metadata }) => metadata.name === newName);
   const to = isInPlace ? undefined : newName;
   // Restoring one of a pod's claims alone can corrupt a database.
@@ -85,7 +96,7 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       label={m.restore}
       done={m.requested}
       danger={isInPlace}
-      disabled={isInPlace ? typed !== name : !newName || isTaken}
+      disabled={isInPlace ? typed !== name : !isValid || isTaken}
       run={() => startOperation(claim, { type: "Restore", backup: backup.spec.id, to, allClaims })}
     >
       <p>{m.source(backup.spec.id, formatTime(backup.spec.time))}</p>
@@ -95,8 +106,8 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
           value={destination}
           onChange={setDestination}
           options={[
-            { value: "new", label: m.new },
             { value: "inPlace", label: m.inPlace },
+            { value: "new", label: m.new },
           ]}
         />
       </div>
@@ -108,15 +119,14 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
         </>
       ) : (
         <>
-          <label className="field">
-            {m.newName}
-            <input
-              className="input"
-              value={newName}
-              onChange={(event) => setNewName(event.target.value.trim())}
-            />
-          </label>
+          <TextField
+            label={m.newName}
+            hint={m.newHint}
+            value={newName}
+            onChange={(value) => setNewName(value.trim())}
+          />
           {isTaken && <Notice tone="warn">{m.taken}</Notice>}
+          {!isValid && <Notice tone="warn">{m.invalid}</Notice>}
         </>
       )}
     </Confirm>

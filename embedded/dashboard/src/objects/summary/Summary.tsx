@@ -24,7 +24,8 @@ import { cellText, isUnhealthy, ownColumns, renderCell, tableColumns } from "../
 import { ClaimSections } from "../claims/ClaimSections";
 import { columnTitle, common, kindTitle } from "../names";
 import { ObjectTable } from "../ObjectTable";
-import { isOwnedBy, podSelection, podSpecOf } from "../workloads";
+import { useOwned } from "../pods/useOwned";
+import { podSelection, podSpecOf } from "../workloads";
 import { Containers } from "./Containers";
 import { Fields } from "./Fields";
 import { DataEntries, IngressRules, NodeResources, ServicePorts } from "./kinds";
@@ -72,9 +73,9 @@ export function Summary({ resource, object, row }: Props) {
       {isOneOf(resource, PVCS) && <ClaimSections claim={object} />}
       {!spec && <KindSection resource={resource} object={object} />}
       {isOneOf(resource, INGRESSES) && <UsageCharts object={object} />}
-      {selection && <Related resource={PODS} selection={selection} />}
+      {selection && <Related resource={PODS} selection={selection} owner={{ resource, object }} />}
       {isOneOf(resource, CRON_JOBS) && (
-        <Related resource={JOBS} selection={{ namespace }} owner={object} />
+        <Related resource={JOBS} selection={{ namespace }} owner={{ resource, object }} />
       )}
       {spec && (
         <Containers
@@ -200,11 +201,12 @@ function Related({
 }: {
   resource: Resource;
   selection: Selection;
-  owner?: KubeObject;
+  owner: Omit<Props, "row">;
 }) {
-  const state = useTable(resource, selection);
-  const rows = state.data?.filter((row) => !owner || isOwnedBy(row, owner)) ?? [];
-  rows.sort((a, b) => Number(isUnhealthy(b)) - Number(isUnhealthy(a)));
+  const state = useOwned(owner.resource, owner.object, useTable(resource, selection));
+  const rows = (state.data ?? []).toSorted(
+    (a, b) => Number(isUnhealthy(b)) - Number(isUnhealthy(a)),
+  );
   const title = kindTitle(resource);
   return (
     <Card flush title={title} actions={state.data && <Badge>{rows.length}</Badge>}>
