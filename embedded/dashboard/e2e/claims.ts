@@ -99,7 +99,7 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await row(page, /Manual/)
       .getByRole("button", { name: "Restore" })
       .click();
-    await dialogButton(page, "In place").click();
+    assert.equal(await dialogButton(page, "In place").getAttribute("aria-pressed"), "true");
     assert.ok(await dialogButton(page, "Restore").isDisabled());
 
     await page.getByRole("dialog").getByText("db-0").waitFor();
@@ -117,6 +117,11 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await row(page, /Manual/)
       .getByRole("button", { name: "Restore" })
       .click();
+    await dialogButton(page, "Into a new PVC").click();
+    await page.getByLabel("Name of the new PVC").fill("Data copy");
+    await page.getByText("A name has up to 253 lower-case letters").waitFor();
+    assert.ok(await dialogButton(page, "Restore").isDisabled());
+
     await page.getByLabel("Name of the new PVC").fill("data");
     assert.ok(await dialogButton(page, "Restore").isDisabled());
 

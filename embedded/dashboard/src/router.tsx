@@ -2,6 +2,7 @@
 import { type ComponentProps, type MouseEvent, useCallback, useSyncExternalStore } from "react";
 import { member } from "./api/cluster";
 import { type Resource, findKind, resourceId } from "./api/resources";
+import { discardDraft, hasAnyDraft, hasDraft } from "./drafts";
 import { defineMessages } from "./i18n";
 import { Store } from "./store";
 
@@ -15,20 +16,27 @@ const publish = () => currentUrl.set(new URL(location.href));
 let hasUnsavedChanges = false;
 
 addEventListener("popstate", () => {
-  if (confirmLeaving()) publish();
+  // A sign-in link changes only the fragment.
+  const { pathname, search } = currentUrl.get();
+  const isSameView = location.pathname === pathname && location.search === search;
+  if (isSameView || confirmLeaving()) publish();
   else history.pushState(null, "", currentUrl.get());
 });
 addEventListener("beforeunload", (event) => {
-  if (hasUnsavedChanges) event.preventDefault();
+  if (hasUnsavedChanges || hasAnyDraft()) event.preventDefault();
 });
 
 export function setUnsavedChanges(value: boolean): void {
   hasUnsavedChanges = value;
 }
 
-/** Asks the user before unsaved changes are lost. */
+/** Discards the page's draft, unless the user wants to stay. */
 export function confirmLeaving(): boolean {
-  return !hasUnsavedChanges || confirm(m.discard);
+  const { pathname } = currentUrl.get();
+  if ((hasUnsavedChanges || hasDraft(pathname)) && !confirm(m.discard)) return false;
+
+  discardDraft(pathname);
+  return true;
 }
 
 /** Returns the address of a path below /ui in a member of the federation, or for "" in the hub. */

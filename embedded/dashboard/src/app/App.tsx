@@ -9,6 +9,7 @@ import { can, useAsync } from "@/api/hooks";
 import { NAMESPACES, PODS, discover, findResource, servedResources } from "@/api/resources";
 import { fetchUserName, signInWithCode, takeLoginCode } from "@/api/session";
 import { closeCollections } from "@/api/watch";
+import { selectDraftsOf } from "@/drafts";
 import { defineMessages, language, locale } from "@/i18n";
 import { DeployPage } from "@/objects/deploy/DeployPage";
 import { CreatePage } from "@/objects/editor/CreatePage";
@@ -113,6 +114,8 @@ async function start(signal: AbortSignal): Promise<string> {
   if (!rights.includes(true) && !new URLSearchParams(location.search).has("namespace")) {
     setParams({ namespace: homeNamespace(user) ?? (lastNamespace.get() || "default") });
   }
+
+  if (!signal.aborted) selectDraftsOf(user);
   return user;
 }
 

@@ -4,8 +4,9 @@ import { request } from "@/api/client";
 import { useList } from "@/api/hooks";
 import { NAMESPACES, NODES, PODS, PVCS, PVS, isOneOf, objectUrl } from "@/api/resources";
 import type { Node, PersistentVolume } from "@/api/types";
+import { discardDraft } from "@/drafts";
 import { defineMessages } from "@/i18n";
-import { listPath, navigate, setUnsavedChanges } from "@/router";
+import { listPath, navigate } from "@/router";
 import { Checkbox, Notice, TextField } from "@/ui";
 import { boundClaim, claimsDeletedWith } from "../claims/deletion";
 import { DeletionWarning, useClaimsAtRisk } from "../claims/DeletionWarning";
@@ -84,7 +85,7 @@ export function DeleteDialog(props: ActionProps) {
       gracePeriodSeconds: force ? 0 : undefined,
     };
     await request(objectUrl(resource, object), { method: "DELETE", body });
-    setUnsavedChanges(false);
+    discardDraft(location.pathname);
     navigate(listPath(resource));
   };
 

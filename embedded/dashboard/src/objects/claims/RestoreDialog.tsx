@@ -30,8 +30,8 @@ const m = defineMessages({
     "名称最多 253 个字符，只能包含小写字母、数字、短横线和点，且以点分隔的每一部分都必须以字母或数字开头和结尾。",
   ],
   newHint: [
-    "The pods keep their present data. No application uses the new PVC, so it appears only in the list of PVCs.",
-    "Pod 继续使用现有数据。没有应用使用新的存储声明，因此它只出现在存储声明列表中。",
+    "The pods keep their present data. No pod uses the new PVC until you mount it.",
+    "Pod 继续使用现有数据。在你挂载之前，没有 Pod 会使用新的存储声明。",
   ],
   inPlaceHint: [
     "The PVC's pods are restarted, and no longer see what was written since then. The node keeps the replaced data for a limited time.",
