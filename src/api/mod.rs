@@ -18,6 +18,7 @@
 //! | [`discovery`], [`openapi`], `server_info` | discovery, OpenAPI, health, version and `/metrics` |
 //! | `member_proxy` | requests through a federation's hub to a member |
 //! | `aggregation`, `crd_controller` | APIServices; status and cleanup of CustomResourceDefinitions |
+//! | `grants` | granting, listing and revoking access to a namespace |
 //! | [`local`] | the in-process `Client` |
 //! | [`virtual_resources`], [`reviews`], [`metrics`] | resources that are computed and never stored |
 //! | [`subresources`] | binding, eviction, logs, exec and proxies |
@@ -66,6 +67,7 @@ pub(crate) mod custom;
 pub mod discovery;
 mod dispatch;
 pub(crate) mod flow_control;
+pub(crate) mod grants;
 pub mod handlers;
 pub mod hooks;
 pub mod kind;

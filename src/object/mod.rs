@@ -34,6 +34,7 @@ pub(crate) mod dns_config;
 pub(crate) mod federation;
 #[cfg(test)]
 mod fuzz;
+pub(crate) mod grants;
 pub mod gvk;
 pub(crate) mod helm;
 pub(crate) mod ingress;

@@ -9,10 +9,14 @@ use std::sync::Arc;
 use crate::api::authorize::{authorize, forbidden};
 use crate::api::context::{Attributes, Incoming};
 use crate::api::handlers::Request;
+use crate::api::query::Query;
 use crate::api::router::{self, Route};
 use crate::api::state::{Api, Call};
 use crate::api::{audit, custom, subresources};
 use crate::object::status::{Result, Status};
+use crate::object::well_known::RBAC_GROUP;
+use crate::object::{Gvr, grants};
+use crate::stdx::budget::GRANTEES_NAMESPACE;
 use crate::stdx::encoding::percent;
 
 /// The first segments of the non-resource paths that RBAC alone protects. Others, such as log search,
@@ -44,7 +48,7 @@ pub(super) async fn authorize_inner_request(api: &Arc<Api>, outer: Incoming) -> 
         user: attributes.user,
     };
 
-    let decision = check(api, &route, &attributes).await;
+    let decision = check(api, &route, &attributes, &query).await;
     audit::annotate("federation.clusterd.io/decision", || {
         if decision.is_ok() { "allow" } else { "forbid" }.to_owned()
     });
@@ -61,7 +65,7 @@ pub(super) async fn authorize_inner_request(api: &Arc<Api>, outer: Incoming) -> 
     Ok(Incoming { parts, body, query, route, attributes, context })
 }
 
-async fn check(api: &Api, route: &Route, attributes: &Attributes) -> Result<()> {
+async fn check(api: &Api, route: &Route, attributes: &Attributes, query: &Query) -> Result<()> {
     let everything = Attributes::everything(attributes.user.clone());
     if authorize(api, &everything).await.is_ok() {
         return Ok(());
@@ -72,6 +76,13 @@ async fn check(api: &Api, route: &Route, attributes: &Attributes) -> Result<()> 
         return Err(Status::bad_request(text));
     }
 
+    if attributes.path == grants::PATH && route.verb == "get" {
+        for read in reads_of_grant_list(attributes, query) {
+            authorize(api, &read).await?;
+        }
+        return Ok(());
+    }
+
     authorize(api, attributes).await?;
     if needs_administrator(route, &attributes.path) {
         let reason = "in a member cluster, only the hub's administrators may do more than read, \
@@ -79,6 +90,25 @@ async fn check(api: &Api, route: &Route, attributes: &Attributes) -> Result<()> 
         return Err(forbidden(attributes, reason));
     }
     Ok(())
+}
+
+/// Returns the reads that a member makes for a list of grants. It makes them as the hub, not as the user.
+fn reads_of_grant_list(request: &Attributes, query: &Query) -> Vec<Attributes> {
+    let list = |group: &str, resource: &str, namespace: &str| Attributes {
+        verb: "list".to_owned(),
+        gvr: Some(Gvr::new(group, "v1", resource)),
+        namespace: namespace.to_owned(),
+        // The member ignores selectors here, so they must not narrow what is authorized.
+        field_selector: String::new(),
+        label_selector: String::new(),
+        ..request.clone()
+    };
+
+    let mut reads = vec![list("", "serviceaccounts", GRANTEES_NAMESPACE)];
+    if query.get(grants::WITHOUT_ROLES) != "true" {
+        reads.push(list(RBAC_GROUP, "rolebindings", query.get("namespace")));
+    }
+    reads
 }
 
 fn first_segment(path: &str) -> &str {
@@ -144,6 +174,22 @@ mod tests {
             let route = router::route(&method, path, false, None);
             assert_eq!(needs_administrator(&route, path), is_reserved, "{method} {path}");
         }
+    }
+
+    #[test]
+    fn a_list_of_grants_needs_the_rights_for_what_it_shows() {
+        let reads = |query: &str| {
+            let request = crate::api::authz::tests::path("get", grants::PATH);
+            let reads = reads_of_grant_list(&request, &Query::parse(query)).into_iter();
+            Vec::from_iter(
+                reads.map(|read| format!("{}/{}", read.namespace, read.gvr.unwrap().resource)),
+            )
+        };
+
+        let accounts = "clusterd-access/serviceaccounts";
+        assert_eq!(reads(""), [accounts, "/rolebindings"]);
+        assert_eq!(reads("namespace=shop"), [accounts, "shop/rolebindings"]);
+        assert_eq!(reads("withoutRoles=true"), [accounts]);
     }
 
     #[test]

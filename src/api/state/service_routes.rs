@@ -8,6 +8,7 @@
 const ROUTES: &[(&str, &[&str])] = &[
     ("/clusterd/v1/changes", &[""]),
     ("/clusterd/v1/diagnosis", &["/status", "/why", "/ports"]),
+    ("/clusterd/v1/grants", &[""]),
     ("/clusterd/v1/images", &["", "/uploads", "/commit", "/platforms", "/archive", "/pulled"]),
     ("/clusterd/v1/logs", &["/search", "/histogram", "/values", "/context", "/follow"]),
     (

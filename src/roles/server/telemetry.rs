@@ -11,6 +11,7 @@ use super::api::component_client_factory;
 use super::components::Dependencies;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::changes::{self, ChangeService};
+use crate::api::grants::GrantService;
 use crate::api::server::Api;
 use crate::api::state::services::{MountedService, Services};
 use crate::certificates::{self, member};
@@ -162,6 +163,7 @@ impl Telemetry {
         };
         let mut services = this.http_services(master, access);
         services.mounted.push(MountedService::new(this.start_change_history(master, api)));
+        services.mounted.push(MountedService::new(Arc::new(GrantService::new(api.clone()))));
         api.mount_services(services);
         Ok(this)
     }

@@ -53,6 +53,7 @@ const LAYERS: &[&[&str]] = &[
     &["reviews"],
     &["virtual_resources"],
     &["local"],
+    &["grants"],
     &["crd_controller"],
     &["aggregation"],
     &["member_proxy"],

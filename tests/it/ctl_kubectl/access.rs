@@ -7,6 +7,7 @@ use super::{Tool, Tools};
 
 pub(super) fn check(tools: &Tools) {
     a_grant_is_confined_to_its_namespace(tools);
+    a_grantee_can_neither_grant_nor_revoke(&tools.ctl);
     granting_again_replaces_the_grant(tools);
     a_grant_works_at_an_address_that_the_certificate_lacks(tools);
     foreign_objects_are_left_alone(&tools.ctl);
@@ -44,6 +45,14 @@ fn a_grant_is_confined_to_its_namespace(tools: &Tools) {
 
     let error = tools.ctl.fails("access grant robin --role edit -n clusterd-access");
     assert!(error.contains("only the role view"), "{error}");
+}
+
+/// Every user can reach the master's service for grants, which must act with that user's rights.
+fn a_grantee_can_neither_grant_nor_revoke(ctl: &Tool) {
+    for line in ["ls", "revoke robin", "grant robin --role admin --server https://127.0.0.1:1"] {
+        let error = ctl.fails(&format!("--kubeconfig=edit.yaml access {line}"));
+        assert!(error.contains("Forbidden"), "{line}: {error}");
+    }
 }
 
 fn granting_again_replaces_the_grant(tools: &Tools) {

@@ -150,6 +150,8 @@ DIAGNOSES: dict[str, Route] = {
 
 CHANGES: dict[str, Route] = {"/clusterd/v1/changes": padded("/clusterd/v1/changes", limit=1000)}
 
+GRANTS: dict[str, Route] = {"/clusterd/v1/grants": padded("/clusterd/v1/grants", refusals=(403,))}
+
 LOG_SEARCHES: dict[str, Route] = {
     f"{LOGS}/search": padded(f"{LOGS}/search", limit=5000),
     f"{LOGS}/histogram": padded(f"{LOGS}/histogram", buckets=1000),
@@ -177,4 +179,4 @@ ALERTS: dict[str, Route] = {
     f"{PROMETHEUS}/alerts/test": padded(f"{PROMETHEUS}/alerts/test", "POST", refusals=(403,)),
 }
 
-ALL = OBJECTS | DOCUMENTS | DIAGNOSES | CHANGES | LOG_SEARCHES | QUERIES | ALERTS
+ALL = OBJECTS | DOCUMENTS | DIAGNOSES | CHANGES | GRANTS | LOG_SEARCHES | QUERIES | ALERTS

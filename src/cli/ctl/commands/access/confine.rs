@@ -9,7 +9,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::objects::{find, namespace_target};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::prompt;
 use crate::cli::ctl::session::Session;
@@ -297,6 +296,17 @@ impl Plan {
             lines.push(format!("  Allowed:      {}", self.allowed_list(", ")));
         }
         lines.join("\n") + "\n"
+    }
+}
+
+pub(super) fn namespace_target(name: &str) -> Target {
+    Target::object(&Gvr::new("", "v1", "namespaces"), "", name)
+}
+
+async fn find(client: &dyn Client, target: &Target) -> Result<Option<Value>> {
+    match client.get(target).await {
+        Err(status) if status.is_not_found() => Ok(None),
+        other => Ok(Some(other?)),
     }
 }
 

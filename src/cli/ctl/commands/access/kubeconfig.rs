@@ -1,4 +1,4 @@
-//! A grantee's kubeconfig. It refers to no file, has none of the granter's credentials, and names a
+//! Chooses the address and the trust settings of a grantee's kubeconfig, and prints that file. It names a
 //! loopback address only if `--server` does.
 
 use anyhow::{Context as _, Result, ensure};
@@ -7,27 +7,20 @@ use base64::engine::general_purpose::STANDARD;
 use http::Request;
 use http_body_util::Full;
 use rustix::fs::{FileType, Mode};
-use serde_json::json;
 
 use super::addresses::{external_urls, is_local, is_private};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::http::Http;
-use crate::client::kubeconfig::{Access, MASTERS};
+use crate::client::kubeconfig::Access;
 use crate::client::servers::Server;
-use crate::object::Value;
-use crate::object::schema::encode;
-
-/// A name in the certificate of every API server.
-const API_NAME: &str = "kubernetes.default.svc";
+use crate::object::grants::{API_NAME, Trust};
 
 /// How a grantee reaches and verifies the cluster.
 pub(super) struct Destination {
-    /// The kubeconfig's entry for the cluster.
-    cluster: Value,
-    /// Part of each entry's name, so that the kubeconfigs of two clusters can be merged.
-    name: String,
-    /// The first of the entry's servers.
+    pub urls: Vec<String>,
+    pub trust: Trust,
+    /// The server of the first URL.
     server: Server,
 }
 
@@ -55,19 +48,12 @@ impl Destination {
         let server = Server::parse(first, None)?;
 
         let access = global.load_cluster_access()?;
-        let mut cluster = json!({"server": server.url});
-        if !access.authority.is_empty() {
-            cluster["certificate-authority-data"] = STANDARD.encode(&access.authority).into();
-        }
-        if let Some(name) = name_to_verify(&access, &server.host).await {
-            cluster["tls-server-name"] = name.into();
-        }
-        if urls.len() > 1 {
-            cluster["extensions"] = json!([{"name": MASTERS, "extension": {"servers": urls}}]);
-        }
-
-        let name = server.url.trim_start_matches("https://").to_owned();
-        Ok(Self { cluster, name, server })
+        let authority = &access.authority;
+        let trust = Trust {
+            certificate_authority_data: (!authority.is_empty()).then(|| STANDARD.encode(authority)),
+            tls_server_name: name_to_verify(&access, &server.host).await,
+        };
+        Ok(Self { urls, trust, server })
     }
 
     pub(super) fn url(&self) -> &str {
@@ -92,23 +78,12 @@ impl Destination {
             );
         }
     }
+}
 
-    pub(super) fn print(&self, namespace: &str, grantee: &str, token: &str) -> Result<()> {
-        let user = format!("{namespace}.{grantee}@{}", self.name);
-        let context = json!({"cluster": self.name, "user": user, "namespace": namespace});
-        let config = json!({
-            "apiVersion": "v1",
-            "kind": "Config",
-            "clusters": [{"name": self.name, "cluster": self.cluster}],
-            "users": [{"name": user, "user": {"token": token}}],
-            "contexts": [{"name": user, "context": context}],
-            "current-context": user,
-        });
-
-        // Not every filesystem has modes.
-        make_output_private().ok();
-        output::print_data(&encode::yaml(&config))
-    }
+pub(super) fn print(kubeconfig: &str) -> Result<()> {
+    // Not every filesystem has modes.
+    make_output_private().ok();
+    output::print_data(kubeconfig)
 }
 
 /// Returns the name that the grantee must verify, unless the API's certificate is valid for `host`.

@@ -1,38 +1,30 @@
 //! `ctl access`: gives a person or a CI job an expiring kubeconfig for one namespace, and confines it.
 //!
-//! A grant consists of ordinary objects. Its arguments are checked before the namespace is confined, and
-//! before the grant that it replaces is touched.
+//! The master grants, lists and revokes (`api::grants`). It checks a grant's arguments before the namespace
+//! is confined.
 
 mod addresses;
 mod confine;
 mod kubeconfig;
-mod objects;
 mod obstacles;
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use http::{Method, Request, header};
+use http_body_util::Full;
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::model::confinement_rules::has_label;
-use crate::object::well_known::SYSTEM_NAMESPACE;
+use crate::object::grants::{GrantList, GrantRequest, Issued, LIFETIMES, PATH, Revoked, VIEW};
 use crate::object::{Value, meta, time};
-use crate::stdx::budget::GRANTEES_NAMESPACE;
-use crate::stdx::encoding::duration;
-use confine::Confine;
+use crate::stdx::encoding::{duration, percent};
+use confine::{Confine, namespace_target};
 use kubeconfig::Destination;
-use objects::{Grantee, Terms};
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The shortest lifetime of a grant. The API issues no token that expires sooner.
-const LIFETIME_MIN: Duration = Duration::from_secs(600);
-const LIFETIME_MAX: Duration = DAY.saturating_mul(3650);
-
-/// The only role that is known neither to run pods nor to reach tokens.
-const VIEW: &str = "view";
 
 /// Arguments of `ctl access`.
 #[derive(Args, Debug)]
@@ -90,7 +82,7 @@ struct InvalidLifetime;
 
 fn parse_lifetime(text: &str) -> Result<Duration, InvalidLifetime> {
     let lifetime = duration::parse_with_days(text);
-    lifetime.filter(|it| (LIFETIME_MIN..=LIFETIME_MAX).contains(it)).ok_or(InvalidLifetime)
+    lifetime.filter(|lifetime| LIFETIMES.contains(lifetime)).ok_or(InvalidLifetime)
 }
 
 impl Access {
@@ -111,17 +103,21 @@ impl Grant {
     async fn run(&self, global: &GlobalFlags, session: &Session) -> Result<()> {
         let Self { name, role, .. } = self;
         let namespace = session.namespace.as_str();
-        ensure!(
-            role == VIEW || ![GRANTEES_NAMESPACE, SYSTEM_NAMESPACE].contains(&namespace),
-            "only the role {VIEW} can be granted in {namespace}, whose accounts have rights in other \
-             namespaces: choose another namespace with -n"
-        );
-
-        let grantee = Grantee::new(&session.http, namespace, name)?;
         let destination = Destination::find(global, session, self.server.as_deref()).await?;
-        let owner = session.get(&objects::namespace_target(namespace)).await?;
-        let role_kind = grantee.check(role).await?;
+        let request = GrantRequest {
+            namespace: namespace.to_owned(),
+            name: name.clone(),
+            role: role.clone(),
+            expiration_seconds: self.duration.as_secs(),
+            servers: destination.urls.clone(),
+            trust: Some(destination.trust.clone()),
+            unconfined: self.unconfined,
+            ..GrantRequest::default()
+        };
+
         if role != VIEW && !self.unconfined {
+            submit(session, &GrantRequest { dry_run: true, ..request.clone() }).await?;
+            let owner = session.get(&namespace_target(namespace)).await?;
             confine_for_grant(session, &owner).await.with_context(|| {
                 format!(
                     "nothing was granted, because the role {role} needs a confined namespace \
@@ -130,9 +126,8 @@ impl Grant {
             })?;
         }
 
-        let terms = Terms { role, role_kind, lifetime: self.duration, unconfined: self.unconfined };
-        let issued = grantee.grant(&owner, &terms).await?;
-        destination.print(namespace, name, &issued.token)?;
+        let issued = submit(session, &request).await?;
+        kubeconfig::print(&issued.kubeconfig)?;
 
         notice!(
             "{name} has the role {role} in the namespace {namespace} until {}, at {}.",
@@ -144,6 +139,28 @@ impl Grant {
             notice!("The earlier kubeconfig of {name} no longer works.");
         }
         Ok(())
+    }
+}
+
+async fn submit(session: &Session, request: &GrantRequest) -> Result<Issued> {
+    call(session, Method::POST, PATH, serde_json::to_vec(request)?).await
+}
+
+/// Sends a request to the master's service for grants, and returns its answer.
+async fn call<T: DeserializeOwned>(
+    session: &Session,
+    method: Method,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<T> {
+    let request = Request::builder().method(method).uri(path);
+    let request = request.header(header::CONTENT_TYPE, "application/json");
+
+    match session.http.call(request.body(Full::from(body))?).await {
+        Ok(answer) => serde_json::from_slice(&answer).context("cannot read the master's answer"),
+        // This is a mistake in the command's arguments, and is printed like one.
+        Err(status) if status.code == 400 => bail!("{status}"),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -171,7 +188,13 @@ fn print_as_notice(text: &str) -> Result<()> {
 
 async fn revoke(session: &Session, name: &str) -> Result<()> {
     let namespace = &session.namespace;
-    let existed = Grantee::new(&session.http, namespace, name)?.revoke().await?;
+    let path =
+        format!("{PATH}?namespace={}&name={}", percent::encode(namespace), percent::encode(name));
+    let Revoked { existed, warnings } = call(session, Method::DELETE, &path, Vec::new()).await?;
+
+    for warning in warnings {
+        notice!("Warning: {warning}");
+    }
     ensure!(
         existed,
         "{name} has no grant in the namespace {namespace}: see `clusterd ctl access ls`, and pass -n"
@@ -182,7 +205,9 @@ async fn revoke(session: &Session, name: &str) -> Result<()> {
 
 async fn list(session: &Session, all_namespaces: bool) -> Result<()> {
     let is_scoped = session.namespace_is_explicit && !all_namespaces;
-    let grants = objects::list(session, is_scoped.then_some(session.namespace.as_str())).await?;
+    let namespace = if is_scoped { session.namespace.as_str() } else { "" };
+    let path = format!("{PATH}?namespace={}", percent::encode(namespace));
+    let GrantList { items: grants } = call(session, Method::GET, &path, Vec::new()).await?;
     if grants.is_empty() {
         notice!("No grants found.");
         return Ok(());
