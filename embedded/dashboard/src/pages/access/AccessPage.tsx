@@ -2,25 +2,19 @@
 import { KeyRound, Plus } from "lucide-react";
 import { useState } from "react";
 import { member } from "@/api/cluster";
-import { useCan, useList, useNow } from "@/api/hooks";
-import { ROLE_BINDINGS, SERVICE_ACCOUNTS } from "@/api/resources";
-import { fieldAt } from "@/api/types";
+import { useAsync, useCan, useNow } from "@/api/hooks";
+import { SERVICE_ACCOUNTS } from "@/api/resources";
 import { formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
 import { useNamespace } from "@/router";
 import { Async, Button, Card, Empty, FormDialog, Notice, Page, Status, Table } from "@/ui";
 import { GrantDialog, type Handout, HandoutDialog, grantText } from "./GrantDialog";
-import {
-  EXPIRES,
-  GRANTEES_NAMESPACE,
-  GRANT_LABEL,
-  type Grantee,
-  accountName,
-  bindingName,
-  granteeOf,
-  revoke,
-} from "./grants";
+import { type Grant, listGrants, revoke } from "./grants";
+
+/** The namespace of the grantees' ServiceAccounts. */
+const GRANTEES_NAMESPACE = "clusterd-access";
+const REFRESH_MS = 5000;
 
 const m = defineMessages({
   title: ["Access", "访问授权"],
@@ -32,41 +26,40 @@ const m = defineMessages({
   expires: ["Expires", "过期时间"],
   expired: ["Expired", "已过期"],
   revoke: ["Revoke", "撤销"],
-  revokeHint: ["The kubeconfig stops working at once.", "该 kubeconfig 将立即失效。"],
+  revokeTitle: [
+    (name: string, namespace: string) => `Revoke the access of ${name} to ${namespace}`,
+    (name: string, namespace: string) => `撤销 ${name} 对 ${namespace} 的访问权限`,
+  ],
+  revokeHint: [
+    (name: string, namespace: string, role: string) =>
+      `${name} loses the role ${role} in the namespace ${namespace}. The kubeconfig stops working at once. Grants in other namespaces stay.`,
+    (name: string, namespace: string, role: string) =>
+      `${name} 将失去命名空间 ${namespace} 中的 ${role} 角色。该 kubeconfig 将立即失效。其他命名空间中的授权不受影响。`,
+  ],
+  notIssued: ["Not issued", "未签发"],
   inMember: [
     "A grant cannot be made through the hub. Use the member's own dashboard.",
     "无法通过中心集群授权，请使用成员集群自己的控制台。",
   ],
 });
 
-function Expiry({ time }: { time: string | undefined }) {
-  return Date.parse(time ?? "") < useNow() ? (
-    <Status tone="muted">{m.expired}</Status>
-  ) : (
-    formatTime(time)
-  );
+function Expiry({ time }: { time: string }) {
+  const now = useNow();
+  if (!time) return <Status tone="muted">{m.notIssued}</Status>;
+  return Date.parse(time) < now ? <Status tone="muted">{m.expired}</Status> : formatTime(time);
 }
 
 export function AccessPage() {
   const selected = useNamespace();
-  const home = { namespace: GRANTEES_NAMESPACE };
-  const accounts = useList(SERVICE_ACCOUNTS, { ...home, labelSelector: GRANT_LABEL });
-  const bindings = useList(ROLE_BINDINGS, { namespace: selected, labelSelector: GRANT_LABEL }).data;
-  const mayGrant = useCan("create", SERVICE_ACCOUNTS, home) && !member;
+  const grants = useAsync((signal) => listGrants(selected, signal), [selected], REFRESH_MS);
+  const mayGrant = useCan("create", SERVICE_ACCOUNTS, { namespace: GRANTEES_NAMESPACE }) && !member;
   const [isGranting, setGranting] = useState(false);
   const [handout, setHandout] = useState<Handout>();
-  const [revoking, setRevoking] = useState<Grantee>();
+  const [revoking, setRevoking] = useState<Grant>();
 
-  const all = (accounts.data ?? []).map((account) => ({
-    ...granteeOf(account),
-    expires: account.metadata.annotations?.[EXPIRES],
-  }));
-  const roleOf = (grantee: Grantee) => {
-    const binding = bindings?.find(
-      ({ metadata }) =>
-        metadata.namespace === grantee.namespace && metadata.name === bindingName(grantee),
-    );
-    return (fieldAt(binding, "roleRef", "name") as string | undefined) ?? "–";
+  const handOut = (issued: Handout) => {
+    setHandout(issued);
+    grants.reload();
   };
   const actions = mayGrant && (
     <Button variant="primary" icon={Plus} onClick={() => setGranting(true)}>
@@ -78,12 +71,12 @@ export function AccessPage() {
     <Page title={m.title} actions={actions}>
       {member && <Notice tone="muted">{m.inMember}</Notice>}
       <Card flush>
-        <Async state={accounts}>
-          {() => (
+        <Async state={grants}>
+          {(rows) => (
             <Table
               label={m.title}
-              rows={all.filter(({ namespace }) => !selected || namespace === selected)}
-              rowKey={accountName}
+              rows={rows}
+              rowKey={({ uid }) => uid}
               empty={
                 <Empty title={m.none} icon={KeyRound}>
                   {m.noneHint}
@@ -92,7 +85,7 @@ export function AccessPage() {
               columns={[
                 { title: common.name, cell: ({ name }) => name },
                 { title: common.namespace, cell: ({ namespace }) => namespace },
-                { title: grantText.role, cell: roleOf },
+                { title: grantText.role, cell: ({ role }) => role ?? "–" },
                 { title: m.expires, cell: ({ expires }) => <Expiry time={expires} /> },
                 {
                   title: "",
@@ -100,7 +93,11 @@ export function AccessPage() {
                   className: "table-action",
                   cell: (row) =>
                     mayGrant && (
-                      <Button variant="ghost" onClick={() => setRevoking(row)}>
+                      <Button
+                        variant="ghost"
+                        aria-label={m.revokeTitle(row.name, row.namespace)}
+                        onClick={() => setRevoking(row)}
+                      >
                         {m.revoke}
                       </Button>
                     ),
@@ -110,19 +107,17 @@ export function AccessPage() {
           )}
         </Async>
       </Card>
-      {isGranting && (
-        <GrantDialog existing={all} onIssued={setHandout} onClose={() => setGranting(false)} />
-      )}
+      {isGranting && <GrantDialog onIssued={handOut} onClose={() => setGranting(false)} />}
       {handout && <HandoutDialog {...handout} onClose={() => setHandout(undefined)} />}
       {revoking && (
         <FormDialog
           danger
-          title={`${m.revoke} ${revoking.name}`}
+          title={m.revokeTitle(revoking.name, revoking.namespace)}
           label={m.revoke}
-          run={() => revoke(revoking)}
+          run={() => revoke(revoking).finally(grants.reload)}
           onClose={() => setRevoking(undefined)}
         >
-          <p>{m.revokeHint}</p>
+          <p>{m.revokeHint(revoking.name, revoking.namespace, revoking.role ?? "–")}</p>
         </FormDialog>
       )}
     </Page>

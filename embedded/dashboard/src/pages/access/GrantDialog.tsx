@@ -11,8 +11,8 @@ import { common } from "@/objects/names";
 import { useNamespace } from "@/router";
 import { Button, Command, Dialog, FormDialog, Notice, SelectField, TextField } from "@/ui";
 import { commandLine } from "../shared/shell";
-import { type Grantee, ROLE_NAMES, accountName, grant } from "./grants";
-import { clusterEntry, defaultServer, kubeconfigOf } from "./kubeconfig";
+import { defaultServer } from "./address";
+import { type Grantee, type Issued, grant, listGrants } from "./grants";
 
 export const grantText = defineMessages({
   title: ["Grant access", "授予访问权限"],
@@ -32,9 +32,12 @@ export const grantText = defineMessages({
     "被授权者必须能够访问此地址和端口。授权不会开放任何防火墙。",
   ],
   replaces: [
-    (name: string) => `The earlier kubeconfig of ${name} will stop working.`,
-    (name: string) => `${name} 先前的 kubeconfig 将失效。`,
+    (name: string, namespace: string, role: string) =>
+      `This replaces the grant of ${name} in the namespace ${namespace}, which has the role ${role}. Its kubeconfig will stop working.`,
+    (name: string, namespace: string, role: string) =>
+      `这将替换 ${name} 在命名空间 ${namespace} 中角色为 ${role} 的授权。其 kubeconfig 将失效。`,
   ],
+  replace: ["Replace", "替换"],
   needsConfinement: [
     (name: string) => `This grant can only read until you confine the namespace ${name}:`,
     (name: string) => `在隔离命名空间 ${name} 之前，此授权只能读取。请运行：`,
@@ -52,12 +55,11 @@ export const grantText = defineMessages({
   download: ["Download", "下载"],
 });
 
+const ROLE_NAMES = ["view", "edit", "admin"] as const;
 const HOURS = [8, 7 * 24, 30 * 24, 90 * 24, 365 * 24];
 
-export interface Handout {
+export interface Handout extends Issued {
   grantee: Grantee;
-  kubeconfig: string;
-  expires: string;
 }
 
 function ConfinementWarning({ namespace: { metadata } }: { namespace: Namespace }) {
@@ -73,34 +75,49 @@ function ConfinementWarning({ namespace: { metadata } }: { namespace: Namespace 
 }
 
 interface Props {
-  existing: Grantee[];
   onIssued: (handout: Handout) => void;
   onClose: () => void;
 }
 
-export function GrantDialog({ existing, onIssued, onClose }: Props) {
+export function GrantDialog({ onIssued, onClose }: Props) {
   const [grantee, setGrantee] = useState({ namespace: useNamespace() || "default", name: "" });
   const [role, setRole] = useState<(typeof ROLE_NAMES)[number]>("view");
   const [hours, setHours] = useState(String(30 * 24));
   const [typedServer, setServer] = useState<string>();
   const suggested = useAsync(defaultServer, []).data;
   const namespaces = useList(NAMESPACES).data ?? [];
+  // This list is not refreshed by itself, so the notice cannot change just before the user confirms.
+  const existing = useAsync((signal) => listGrants(grantee.namespace, signal), [grantee.namespace]);
 
+  const earlier = existing.data?.find(({ name }) => name === grantee.name);
   const server = typedServer ?? suggested ?? "";
   const granted = namespaces.find(({ metadata }) => metadata.name === grantee.namespace);
   const names = new Set([...namespaces.map(({ metadata }) => metadata.name), grantee.namespace]);
+
   const run = async () => {
-    const cluster = await clusterEntry(new URL(server).origin, grantee.namespace);
-    const { token, expirationTimestamp } = await grant(grantee, role, Number(hours) * 3600);
-    onIssued({
-      grantee,
-      kubeconfig: kubeconfigOf(cluster, grantee, token),
-      expires: expirationTimestamp,
-    });
+    const request = {
+      ...grantee,
+      role,
+      expirationSeconds: Number(hours) * 3600,
+      servers: [new URL(server).origin],
+      replaces: earlier?.uid ?? "",
+    };
+    try {
+      onIssued({ grantee, ...(await grant(request)) });
+    } catch (error) {
+      existing.reload();
+      throw error;
+    }
   };
 
   return (
-    <FormDialog title={grantText.title} label={grantText.grant} run={run} onClose={onClose}>
+    <FormDialog
+      title={grantText.title}
+      label={earlier ? grantText.replace : grantText.grant}
+      disabled={existing.loading}
+      run={run}
+      onClose={onClose}
+    >
       <TextField
         label={common.name}
         hint={grantText.nameHint}
@@ -138,8 +155,10 @@ export function GrantDialog({ existing, onIssued, onClose }: Props) {
         value={server}
         onChange={setServer}
       />
-      {existing.map(accountName).includes(accountName(grantee)) && (
-        <Notice tone="warn">{grantText.replaces(grantee.name)}</Notice>
+      {earlier && (
+        <Notice tone="warn">
+          {grantText.replaces(earlier.name, earlier.namespace, earlier.role ?? "–")}
+        </Notice>
       )}
     </FormDialog>
   );
@@ -151,7 +170,7 @@ export function HandoutDialog({
   expires,
   onClose,
 }: Handout & { onClose: () => void }) {
-  const file = `${accountName(grantee)}.yaml`;
+  const file = `${grantee.namespace}.${grantee.name}.yaml`;
   const save = () => download(file, new Blob([kubeconfig], { type: "application/yaml" }));
 
   return (
