@@ -238,9 +238,9 @@ pub(crate) struct Report {
     pub stopped: Vec<String>,
 }
 
-/// A [`Report`] with the applications that it is about, for the dashboard.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
+/// A [`Report`] with the applications that it is about.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Overview {
     #[serde(flatten)]
     pub report: Report,
@@ -251,30 +251,68 @@ pub(crate) struct Overview {
 }
 
 /// Workloads of one namespace that belong together, with the objects around them.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Application {
     pub kind: ApplicationKind,
     pub namespace: String,
     pub name: String,
+    pub health: Health,
+    /// The positions of its failures among the report's findings. The first is the cause of its health.
+    pub problems: Vec<usize>,
+    /// The workload that stands for the application, unless that has been deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub main_workload: Option<Subject>,
     /// The topmost workloads, and their Services, routes, PVCs and autoscalers.
     pub objects: Vec<Subject>,
+    /// The ConfigMaps and Secrets that its workloads refer to.
+    pub configuration: Vec<Subject>,
     pub sites: Vec<Site>,
+    pub ports: Vec<PublishedPort>,
+}
+
+/// How an [`Application`] is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Health {
+    Broken,
+    Degraded,
+    /// It has been stopped or scaled to zero, or the workloads behind one of its addresses have.
+    Stopped,
+    /// Something is not ready, and it is too early to call that a failure.
+    Starting,
+    Healthy,
+    /// No failure was found, but something that could show one was not checked.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// What holds the workloads of an [`Application`] together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum ApplicationKind {
     Stack,
     Helm,
+    #[default]
     Labels,
 }
 
 /// An address at which an [`Application`] is published.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Site {
     pub url: String,
     pub route: Subject,
+}
+
+/// A port at which an [`Application`] is published without a route.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct PublishedPort {
+    pub port: u16,
+    pub protocol: String,
+    /// An address that has the port. Without one, the port is on the addresses of nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

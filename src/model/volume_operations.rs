@@ -44,6 +44,8 @@ pub(crate) const RESTORE_NAMESPACE: &str = "volume.clusterd.io/restore-namespace
 pub(crate) const ORPHANS_NAMESPACE: &str = SYSTEM_NAMESPACE;
 /// The PVC annotation with the uid of the operation that created the PVC or its volume.
 pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
+/// The annotation of a PVC that was restored under a new name, with the name of the original PVC.
+pub(crate) const COPY_OF: &str = "volume.clusterd.io/copy-of";
 /// The annotation of the PVCs and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
 pub(crate) const IMPORTING: &str = "volume.clusterd.io/importing";
 /// The VolumeOperation annotation that holds a restore back once its copies are complete.

@@ -69,7 +69,8 @@ impl ErrorStreak {
 
         let is_due = error.failure.is_some()
             && error.endpoint.is_some()
-            && self.failing_percent(error.at, error.ordinal).is_some()
+            && self.is_lasting()
+            && self.current_percent(error.at, error.ordinal).is_some()
             && self.last_event.is_none_or(|at| error.at.duration_since(at) >= EVENT_INTERVAL);
         if is_due {
             self.last_event = Some(error.at);
@@ -77,12 +78,21 @@ impl ErrorStreak {
         is_due
     }
 
-    /// Returns the share of failed requests, if the route has failed for a while and still does.
+    /// Returns the share of failed requests, if the route still fails. A short streak counts only if no
+    /// request has succeeded since it began.
     pub(super) fn failing_percent(&self, now: Instant, request_count: u64) -> Option<u64> {
-        if self.last.at.duration_since(self.began) < DURATION_MIN {
+        // A backend that was briefly out of reach, as while it starts, may be back without anybody asking.
+        let is_current =
+            self.last.failure.is_none() || now.duration_since(self.last.at) < DURATION_MIN;
+        let is_outage = self.errors == self.requests && is_current;
+        if !self.is_lasting() && !is_outage {
             return None;
         }
         self.current_percent(now, request_count)
+    }
+
+    fn is_lasting(&self) -> bool {
+        self.last.at.duration_since(self.began) >= DURATION_MIN
     }
 
     /// Returns the share of failed requests, if the route still fails, however short the streak is.
@@ -145,6 +155,29 @@ mod tests {
         assert_eq!(streak.failing_percent(now, 401), None);
         assert_eq!(streak.failing_percent(now + QUIET_PERIOD, 400), Some(100));
         assert_eq!(streak.failing_percent(now + UNVISITED_PERIOD, 400), None);
+    }
+
+    #[test]
+    fn a_route_that_only_fails_counts_at_once() {
+        let start = Instant::now();
+        let streak_of = |failure: Option<Failure>| {
+            let error = |second| ServerError { failure, ..refused(start, second) };
+            let mut streak = ErrorStreak::new(error(1));
+            for second in 2..=4 {
+                streak.add(error(second));
+            }
+            streak
+        };
+
+        let answered = streak_of(None);
+        let now = answered.last.at;
+        assert_eq!(answered.failing_percent(now, 4), Some(100));
+        assert_eq!(answered.failing_percent(now + QUIET_PERIOD, 4), Some(100));
+        assert_eq!(answered.failing_percent(now, 5), None, "a request has succeeded");
+
+        let unreachable = streak_of(Some(Failure::Refused));
+        assert_eq!(unreachable.failing_percent(now, 4), Some(100));
+        assert_eq!(unreachable.failing_percent(now + DURATION_MIN, 4), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::inquiry::Inquiry;
 use super::inventory::views::monitoring::{Alert, Data, Series};
+use super::inventory::views::pods::PodView;
 use super::inventory::{Inventory, Item, Kind, Lookup};
 use super::{path, risks, workloads};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
@@ -13,6 +14,8 @@ use crate::stdx::encoding::percent;
 /// The floating addresses that have failed for a minute, and still do. Their alert waits longer.
 const FAILING_ADDRESSES: &str = r#"min_over_time(clusterd_background_job_failing{
     namespace="", name="floating-address", target!="pool"}[1m]) == 1"#;
+
+const DATA_MISSING: &str = "VolumeDataMissing";
 
 /// The kinds that a label can name, the most specific first.
 const LABELLED_KINDS: &[Kind] = &[
@@ -117,11 +120,30 @@ fn to_finding(inventory: &Inventory, alert: &Alert) -> Option<Finding> {
         return Some(finding.about(Kind::NAMESPACE.subject("", namespace)));
     };
     match inventory.get(kind, namespace, label(alert, kind)) {
+        Lookup::Found(claim) if name == DATA_MISSING && is_repaired(inventory, claim, alert) => {
+            None
+        }
         Lookup::Found(item) => Some(finding.about(workloads::owner_of(inventory, item))),
         // An alert outlasts its pod by the range of its query.
         Lookup::Absent if kind == Kind::POD => None,
         _ => Some(finding.about(kind.subject(namespace, label(alert, kind)))),
     }
+}
+
+/// Whether a pod of a PVC has started since the alert about its data began. A node starts no pod on missing
+/// data, so the alert only waits for its next evaluation.
+fn is_repaired(inventory: &Inventory, claim: &Item, alert: &Alert) -> bool {
+    let Some(began) = time::parse(&alert.active_at) else { return false };
+    let name = claim.metadata.name.as_str();
+
+    let all = inventory.list(Kind::POD, &claim.metadata.namespace).unwrap_or_default();
+    all.iter().filter(|pod| pod.is_ready() && pod.mentions(name)).any(|pod| {
+        let PodView { spec, status } = pod.pod();
+        let mut runs =
+            status.container_statuses.iter().filter_map(|own| own.state.running.as_ref());
+        spec.volumes.iter().any(|volume| volume.claim_name() == Some(name))
+            && runs.any(|run| run.started_at > Some(began))
+    })
 }
 
 /// Returns the label with which kube-state-metrics names an object of `kind`.

@@ -20,9 +20,10 @@ const RELATED_MAX: usize = 60;
 /// How far the analysis looks beyond the objects that were asked about.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Reach {
-    /// Only the object itself. Someone who asks about one pod of a Deployment, or about a PVC, means that
-    /// object.
+    /// Only the object itself, such as a PVC.
     Object,
+    /// One pod of a workload, with the failures of the routes and Services in front of that workload.
+    Site,
     Application,
 }
 
@@ -57,12 +58,29 @@ pub(super) async fn complete(
     let mut asked = explanation.related.clone();
     asked.extend(explanation.findings.iter().filter_map(|finding| finding.subject.clone()));
 
-    if reach == Reach::Application {
+    if reach != Reach::Object {
         let selection = Selection::Around { namespace, objects: explanation.related.clone() };
-        merge(&mut explanation, path::explain_application(inquiry, &inventory, selection).await?);
+        let mut application = path::explain_application(inquiry, &inventory, selection).await?;
+        if reach == Reach::Site {
+            application = in_front_of(&explanation.related, application);
+        }
+        merge(&mut explanation, application);
     }
     find_causes(inquiry, &inventory, &mut explanation, &asked).await?;
     Ok(explanation)
+}
+
+/// Keeps of an application's explanation only the failures of routes and Services that bear on `asked`.
+pub(super) fn in_front_of(asked: &[Subject], application: Explanation) -> Explanation {
+    let Explanation { mut steps, mut findings, .. } = application;
+    findings.retain(|finding| {
+        let is_on_path = finding.subject.as_ref().and_then(path::facts::kind_of).is_some();
+        is_on_path && finding.is_failure() && concerns(finding, asked)
+    });
+
+    steps.retain(|step| findings.iter().any(|finding| finding.summary == step.detail));
+    let related = findings.iter().filter_map(|finding| finding.subject.clone()).collect();
+    Explanation { steps, findings, related }
 }
 
 async fn read(inquiry: &Inquiry, namespace: &str) -> Result<Arc<Inventory>> {

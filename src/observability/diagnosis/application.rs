@@ -6,14 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use super::health::{self, Judge};
 use super::inventory::views::common::Strings;
+use super::inventory::views::pods::PodSpec;
 use super::inventory::{Inventory, Item, Kind};
 use super::path::facts::{GATEWAY, ROUTE_KINDS};
-use super::{sites, workloads};
-use crate::model::finding::{Application, ApplicationKind, Finding, Subject};
+use super::{explain, main_workload, sites, workloads};
+use crate::model::finding::{Application, ApplicationKind, Subject};
 use crate::model::request_path::Table;
 use crate::model::stack::default_namespace;
-use crate::model::stack::schedule::SCHEDULE;
+use crate::model::volume_operations::COPY_OF;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::well_known::label::{APP_INSTANCE, APP_NAME};
 
@@ -62,6 +64,17 @@ pub(super) struct Members<'a> {
     pub routes: Vec<&'a Item>,
     /// The PVCs and autoscalers of the workloads.
     pub others: Vec<&'a Item>,
+    pub entrances: Vec<Entrance<'a>>,
+}
+
+/// A Service with a selector, through which visitors reach an application.
+#[derive(Clone)]
+pub(super) struct Entrance<'a> {
+    pub service: &'a Item,
+    /// Whether a route leads to the Service. If none does, the Service is published on a port.
+    pub has_route: bool,
+    /// The workloads that it selects, which may be of several applications.
+    pub workloads: Vec<&'a Item>,
 }
 
 impl<'a> Members<'a> {
@@ -83,6 +96,14 @@ fn pod_labels(item: &Item) -> &Strings {
     match workloads::child_kind(item.kind) {
         Some(_) => &item.workload().spec.pod_template().metadata.labels,
         None => &item.metadata.labels,
+    }
+}
+
+/// Returns the spec of a pod, or that of a workload's pods.
+pub(super) fn pod_spec(item: &Item) -> &PodSpec {
+    match item.kind {
+        Kind::POD => &item.pod().spec,
+        _ => &item.workload().spec.pod_template().spec,
     }
 }
 
@@ -108,20 +129,37 @@ pub(super) fn of_namespace<'a>(
         }
     }
 
+    let routes = ROUTE_KINDS.iter().copied().filter(|kind| *kind != GATEWAY).flat_map(list);
+    let routes = Vec::from_iter(routes.map(|route| (route, sites::backends(route, table))));
+    let routed: HashSet<&str> = routes.iter().flat_map(|(_, names)| names).copied().collect();
+
     let mut of_services: HashMap<&str, BTreeSet<Identity>> = HashMap::new();
     for service in list(Kind::SERVICE) {
-        let selected = selected_workloads(service, &by_label).map(Identity::of).collect();
-        let owners = or_own(selected, service);
+        let selected = Vec::from_iter(selected_workloads(service, &by_label));
+        let owners = or_own(selected.iter().copied().map(Identity::of).collect(), service);
         add_to(&mut applications, &owners, |members| members.services.push(service));
+
+        let spec = &service.service().spec;
+        let has_route = routed.contains(service.metadata.name.as_str());
+        if !spec.selector.is_empty() && (has_route || spec.is_published()) {
+            let entrance = Entrance { service, has_route, workloads: selected };
+            add_to(&mut applications, &owners, |members| members.entrances.push(entrance.clone()));
+        }
         of_services.insert(&service.metadata.name, owners);
     }
 
-    for route in ROUTE_KINDS.iter().copied().filter(|kind| *kind != GATEWAY).flat_map(list) {
-        let backends = sites::backends(route, table);
-        let served = backends.iter().filter_map(|name| of_services.get(name)).flatten().cloned();
-        add_to(&mut applications, &or_own(served.collect(), route), |members| {
-            members.routes.push(route)
-        });
+    for (route, backends) in routes {
+        let mut served = BTreeSet::new();
+        for name in backends {
+            match of_services.get(name) {
+                Some(owners) => served.extend(owners.iter().cloned()),
+                // A Service that was never created is likely meant for the workload of its name.
+                None => {
+                    served.extend(workloads::named(inventory, namespace, name).map(Identity::of))
+                }
+            }
+        }
+        add_to(&mut applications, &or_own(served, route), |members| members.routes.push(route));
     }
 
     for autoscaler in list(Kind::AUTOSCALER) {
@@ -131,7 +169,28 @@ pub(super) fn of_namespace<'a>(
         let owners = workload.map(Identity::of).into_iter().collect();
         add_to(&mut applications, &owners, |members| members.others.push(autoscaler));
     }
+
+    add_restored_claims(&mut applications, list(Kind::CLAIM));
     applications
+}
+
+/// Adds each PVC that was restored under a new name to the application of its original, until a workload
+/// mounts it.
+fn add_restored_claims<'a>(applications: &mut Applications<'a>, claims: &'a [Item]) {
+    let mut users: HashMap<&str, BTreeSet<Identity>> = HashMap::new();
+    for (identity, members) in applications.iter() {
+        for claim in members.others.iter().copied().filter(|item| item.kind == Kind::CLAIM) {
+            users.entry(&claim.metadata.name).or_default().insert(identity.clone());
+        }
+    }
+
+    for claim in claims.iter().filter(|claim| claim.mentions(COPY_OF)) {
+        if !users.contains_key(claim.metadata.name.as_str())
+            && let Some(owners) = claim.annotation(COPY_OF).and_then(|name| users.get(name))
+        {
+            add_to(applications, owners, |members| members.others.push(claim));
+        }
+    }
 }
 
 #[derive(PartialEq, Eq, Hash)]
@@ -177,21 +236,29 @@ fn add_to<'a>(
     }
 }
 
-/// Returns the PVCs that a workload's pods mount. Only the pods of a StatefulSet know theirs.
+/// Returns the PVCs of a workload. Those of a StatefulSet's templates count while it has no pods, too.
 fn claims_of<'a>(inventory: &'a Inventory, workload: &'a Item) -> Vec<&'a Item> {
-    let specs = match workload.kind {
-        Kind::POD | Kind::STATEFUL_SET => {
-            let pods = workloads::pods_of(inventory, workload).into_iter();
-            let with_claims = pods.filter(|pod| pod.mentions("persistentVolumeClaim"));
-            with_claims.map(|pod| &pod.pod().spec).collect()
-        }
-        _ => vec![&workload.workload().spec.pod_template().spec],
-    };
-
-    let names =
-        specs.into_iter().flat_map(|spec| &spec.volumes).filter_map(|volume| volume.claim_name());
     let namespace = &workload.metadata.namespace;
-    names.filter_map(|name| inventory.get(Kind::CLAIM, namespace, name).found()).collect()
+    let names = pod_spec(workload).volumes.iter().filter_map(|volume| volume.claim_name());
+    let mut claims: Vec<&Item> =
+        names.filter_map(|name| inventory.get(Kind::CLAIM, namespace, name).found()).collect();
+    if workload.kind != Kind::STATEFUL_SET {
+        return claims;
+    }
+
+    // The list is sorted by name, and the PVCs of a template are named TEMPLATE-SET-ORDINAL.
+    let all = inventory.list(Kind::CLAIM, namespace).unwrap_or_default();
+    for template in &workload.workload().spec.volume_claim_templates {
+        let prefix = format!("{}-{}-", template.metadata.name, workload.metadata.name);
+        let start = all.partition_point(|claim| claim.metadata.name < prefix);
+        for claim in &all[start..] {
+            let Some(ordinal) = claim.metadata.name.strip_prefix(&prefix) else { break };
+            if ordinal.parse::<u32>().is_ok() {
+                claims.push(claim);
+            }
+        }
+    }
+    claims
 }
 
 /// Names the stacks that have stopped services, as in `shop` or `blog (worker)`.
@@ -211,13 +278,10 @@ pub(super) fn stopped_stacks(inventory: &Inventory) -> Vec<String> {
         };
 
         let services = stacks.entry((stack, &workload.metadata.namespace)).or_default();
-        let is_scaled_down = workload.mentions(r#""replicas":0"#)
-            && workload.workload().spec.replicas == Some(0)
-            && workload.annotation(SCHEDULE).is_none();
-        if workload.is_stopped() || is_scaled_down {
+        if health::is_off(workload) {
             services.stopped.push(service);
         } else {
-            services.has_running |= workload.kind != Kind::JOB && !workload.has_done_its_work();
+            services.has_running |= health::should_run(workload);
         }
     }
 
@@ -240,12 +304,7 @@ pub(super) struct Listing {
 }
 
 /// Lists the applications of all visible namespaces. Each namespace gets a fair share of the limited list.
-pub(super) fn list(inventory: &Inventory, table: Option<&Table>, findings: &[Finding]) -> Listing {
-    let failing: HashSet<&Subject> = findings
-        .iter()
-        .flat_map(|finding| finding.subject.iter().chain(&finding.affects))
-        .collect();
-
+pub(super) fn list(inventory: &Inventory, table: Option<&Table>, judge: &Judge<'_>) -> Listing {
     // The first workload of a namespace stands for the namespace, within its share of the time.
     let mut firsts = BTreeMap::new();
     for item in inventory.everything().filter(|item| workloads::is_workload(item.kind)) {
@@ -256,14 +315,21 @@ pub(super) fn list(inventory: &Inventory, table: Option<&Table>, findings: &[Fin
         let all = of_namespace(inventory, table, namespace);
         let omitted = all.len().saturating_sub(APPLICATIONS_MAX);
 
-        let listed =
-            all.into_iter().take(APPLICATIONS_MAX).map(|(identity, members)| Application {
+        let listed = all.into_iter().take(APPLICATIONS_MAX).map(|(identity, members)| {
+            let problems = judge.problems(&members);
+            Application {
                 kind: identity.kind,
                 namespace: namespace.clone(),
+                health: judge.health(namespace, &members, &problems),
+                problems,
+                main_workload: main_workload::of(&identity.name, &members).map(Item::subject),
                 name: identity.name,
-                objects: objects_of(&members, &failing),
+                objects: objects_of(&members, judge),
+                configuration: configuration_of(&members),
                 sites: sites::of(&members, table),
-            });
+                ports: sites::ports(&members),
+            }
+        });
         Listing { applications: listed.collect(), omitted }
     });
 
@@ -280,12 +346,18 @@ pub(super) fn list(inventory: &Inventory, table: Option<&Table>, findings: &[Fin
     Listing { omitted: total - applications.len(), applications }
 }
 
-fn objects_of(members: &Members<'_>, failing: &HashSet<&Subject>) -> Vec<Subject> {
+fn configuration_of(members: &Members<'_>) -> Vec<Subject> {
+    let workloads = members.workloads.iter().copied().take(OBJECTS_MAX);
+    let all: BTreeSet<Subject> = workloads.flat_map(explain::references).collect();
+    all.into_iter().filter(|subject| subject.kind != Kind::CLAIM.name).take(OBJECTS_MAX).collect()
+}
+
+fn objects_of(members: &Members<'_>, judge: &Judge<'_>) -> Vec<Subject> {
     let mut seen = HashSet::new();
     let distinct = members.all().map(Item::subject).filter(|subject| seen.insert(subject.clone()));
 
     let listed = distinct
         .enumerate()
-        .filter(|(position, subject)| *position < OBJECTS_MAX || failing.contains(subject));
+        .filter(|(position, subject)| *position < OBJECTS_MAX || judge.is_failing(subject));
     listed.map(|(_, subject)| subject).collect()
 }

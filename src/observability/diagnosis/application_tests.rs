@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::health::{Gaps, Judge};
 use super::inventory::{Inventory, Kind};
 use super::{application, next_step, path, workloads};
 use crate::model::finding::{Application, Finding};
@@ -67,7 +68,9 @@ fn stacks_releases_and_labels_make_applications_that_can_share_a_route() {
         ),
     ];
 
-    let listing = application::list(&inventory(&objects), None, &[]);
+    let inventory = inventory(&objects);
+    let listing =
+        application::list(&inventory, None, &Judge::new(&inventory, &[], &Gaps::default()));
     assert_eq!(
         listing.applications.iter().map(describe).collect::<Vec<_>>(),
         [

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::inventory::views::pods::{ContainerSpec, PodVolume};
 use super::inventory::{Inventory, Item, Kind};
 use super::pods::{self, Stage};
-use super::{objects, settings, workloads};
+use super::{application, objects, settings, workloads};
 use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
 
 const RELATED_MAX: usize = 20;
@@ -149,10 +149,15 @@ fn progress(inventory: &Inventory, pod: &Item) -> String {
 
 /// Returns a workload, its owner, and the objects that its pods read.
 fn related(inventory: &Inventory, item: &Item) -> Vec<Subject> {
-    let spec = match item.kind {
-        Kind::POD => &item.pod().spec,
-        _ => &item.workload().spec.pod_template().spec,
-    };
+    let mut related = vec![item.subject(), workloads::owner_of(inventory, item)];
+    related.dedup();
+    related.extend(references(item));
+    related
+}
+
+/// Returns the first few ConfigMaps, Secrets and PVCs that a workload's pods read.
+pub(super) fn references(item: &Item) -> Vec<Subject> {
+    let spec = application::pod_spec(item);
     let containers = spec.all_containers().chain(&spec.ephemeral_containers);
     let references: BTreeSet<Subject> = containers
         .flat_map(references_of_container)
@@ -160,11 +165,7 @@ fn related(inventory: &Inventory, item: &Item) -> Vec<Subject> {
         .filter(|(_, name)| !name.is_empty())
         .map(|(kind, name)| kind.subject(&item.metadata.namespace, name))
         .collect();
-
-    let mut related = vec![item.subject(), workloads::owner_of(inventory, item)];
-    related.dedup();
-    related.extend(references.into_iter().take(RELATED_MAX));
-    related
+    references.into_iter().take(RELATED_MAX).collect()
 }
 
 fn references_of_container(container: &ContainerSpec) -> Vec<(Kind, &String)> {

@@ -10,6 +10,7 @@
 //! | Find the symptoms | `workloads`, `pods`, `containers`, `objects`, `path`, `risks`, `alerts` |
 //! | Widen a question to its application | `analysis`, `application` |
 //! | Confirm suspicions with logs and measurements | `hints`, `causes` |
+//! | Judge each application by the findings | `health`, `main_workload` |
 //! | Say what to do | `next_step` |
 
 mod alerts;
@@ -20,9 +21,13 @@ mod application_tests;
 mod causes;
 mod containers;
 mod explain;
+mod health;
+#[cfg(test)]
+mod health_tests;
 mod hints;
 mod inquiry;
 mod inventory;
+mod main_workload;
 mod messages;
 mod next_step;
 mod objects;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use futures::FutureExt;
 
 use super::causes::{self, Depth};
+use super::health::{Gaps, Judge};
 use super::inquiry::{Inquiry, compute};
+use super::inventory::views::monitoring::Data;
 use super::inventory::{Inventory, Kind};
 use super::why::known_kind;
 use super::{alerts, application, explain, objects, path, risks, workloads};
@@ -28,6 +30,7 @@ struct Survey {
     report: Report,
     inventory: Arc<Inventory>,
     table: Option<Table>,
+    gaps: Gaps,
 }
 
 pub(super) async fn status(inquiry: &Inquiry) -> Result<Report> {
@@ -38,9 +41,14 @@ pub(super) async fn status(inquiry: &Inquiry) -> Result<Report> {
 
 /// Returns the report together with the applications, so that both are of the same moment.
 pub(super) async fn overview(inquiry: &Inquiry) -> Result<Overview> {
-    let Survey { mut report, inventory, table } = survey(inquiry).await?;
+    let Survey { mut report, inventory, table, mut gaps } = survey(inquiry).await?;
+    gaps.is_general |= report.omitted > 0;
+
     let findings = report.findings.clone();
-    let listing = compute(move || application::list(&inventory, table.as_ref(), &findings)).await?;
+    let listing = compute(move || {
+        application::list(&inventory, table.as_ref(), &Judge::new(&inventory, &findings, &gaps))
+    })
+    .await?;
 
     report.not_checked.extend(inquiry.allowance.not_checked());
     Ok(Overview {
@@ -87,6 +95,7 @@ async fn survey(inquiry: &Inquiry) -> Result<Survey> {
     };
     report.not_checked.extend(describe_hidden(inquiry));
 
+    let gaps = gaps(inquiry, &inventory, &traffic, &firing);
     let mut table = None;
     let traffic = traffic.map(|traffic| {
         table = traffic.table;
@@ -117,7 +126,24 @@ async fn survey(inquiry: &Inquiry) -> Result<Survey> {
         Vec::new()
     });
     report.findings = causes::conclude(&inventory, report.findings, examinations).await?;
-    Ok(Survey { report, inventory, table })
+    Ok(Survey { report, inventory, table, gaps })
+}
+
+fn gaps(
+    inquiry: &Inquiry,
+    inventory: &Inventory,
+    traffic: &Result<path::Traffic>,
+    firing: &Result<Data>,
+) -> Gaps {
+    // Without monitoring, there are no alerts to miss.
+    let lacks_alerts = firing.is_err() && inquiry.context.prometheus.is_some();
+    let is_traffic_known = traffic.as_ref().is_ok_and(|traffic| traffic.is_complete);
+
+    Gaps {
+        is_general: lacks_alerts || !is_traffic_known || !inventory.failures.is_empty(),
+        has_unchecked_routes: !traffic.as_ref().is_ok_and(|traffic| traffic.table.is_some()),
+        namespaces: firing.iter().flat_map(|data| &data.truncated_namespaces).cloned().collect(),
+    }
 }
 
 /// Says what the caller's permissions have kept out of a report.

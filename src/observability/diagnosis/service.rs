@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use http::{Method, Response, StatusCode};
 
-use super::analysis::Reach;
 use super::inquiry::{Context, Inquiry, compute, sees_cluster};
 use super::inventory::{Item, Kind};
 use super::{path, report, why};
@@ -93,17 +92,10 @@ impl Diagnose for Diagnosis {
         let deadline = Instant::now() + CHECKING_TIME;
         let inquiry = Inquiry::new(&self.context, &self.system, &subject.namespace, deadline, turn);
 
-        // The failure of another workload of the application is not the cause of a workload's alert.
-        let is_route = path::facts::kind_of(subject).is_some();
-        let reach = if is_route { Reach::Application } else { Reach::Object };
-
-        match why::object(&inquiry, subject, "", reach).await {
-            Ok(explanation) => explanation.findings.into_iter().find(Finding::is_failure),
-            Err(error) => {
-                tracing::debug!(%subject, "cannot diagnose the subject of an alert: {error}");
-                None
-            }
-        }
+        why::cause(&inquiry, subject).await.unwrap_or_else(|error| {
+            tracing::debug!(%subject, "cannot diagnose the subject of an alert: {error}");
+            None
+        })
     }
 
     async fn is_deleted(&self, subject: &Subject) -> bool {
@@ -140,7 +132,7 @@ async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Resu
         "/why" if is_stack => serde_json::to_vec(&why::stack(inquiry, &subject.name).await?),
         "/why" => {
             let resource = parameters.get("resource");
-            serde_json::to_vec(&why::object(inquiry, &subject, resource, Reach::Application).await?)
+            serde_json::to_vec(&why::object(inquiry, &subject, resource).await?)
         }
         _ => return Err(Status::no_such_path()),
     };

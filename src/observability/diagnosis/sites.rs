@@ -1,14 +1,14 @@
-//! The Services behind a route, and the URLs at which an application is published.
+//! The Services behind a route, and the URLs and ports at which an application is published.
 //!
 //! A URL has the scheme with which the ingress serves it now. A rule for a wildcard or for all hosts has no
 //! URL.
 
 use std::collections::BTreeSet;
 
-use super::application::Members;
+use super::application::{Members, pod_spec};
 use super::inventory::Item;
 use super::path::facts::{INGRESS, served_in};
-use crate::model::finding::Site;
+use crate::model::finding::{PublishedPort, Site};
 use crate::model::request_path::{CertificateFault, Served, Table, rule_name};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
@@ -60,6 +60,36 @@ pub(super) fn of(members: &Members<'_>, table: Option<&Table>) -> Vec<Site> {
         }
     }
     sites
+}
+
+/// Returns the first few ports on which an application is published without a route.
+pub(super) fn ports(members: &Members<'_>) -> Vec<PublishedPort> {
+    let of_services = members.services.iter().copied().flat_map(service_ports);
+    let of_pods = members.workloads.iter().copied().flat_map(host_ports);
+    let distinct: BTreeSet<PublishedPort> = of_services.chain(of_pods).take(SITES_MAX).collect();
+    distinct.into_iter().collect()
+}
+
+fn service_ports(service: &Item) -> impl Iterator<Item = PublishedPort> {
+    let view = service.service();
+    let balanced = view.status.load_balancer.ingress.iter().find_map(|own| own.ip_or_hostname());
+    let address = balanced.or(view.spec.external_ips.first().map(String::as_str));
+
+    view.spec.ports.iter().filter_map(move |entry| {
+        let port = if address.is_some() { entry.port } else { entry.node_port? };
+        let address = address.map(str::to_owned);
+        Some(PublishedPort { port, protocol: entry.protocol.clone(), address })
+    })
+}
+
+/// Returns the ports that a workload's pods take on their nodes.
+pub(super) fn host_ports(workload: &Item) -> impl Iterator<Item = PublishedPort> {
+    let entries = pod_spec(workload).containers.iter().flat_map(|container| &container.ports);
+    entries.filter(|entry| entry.host_port > 0).map(|entry| {
+        let is_any = ["", "0.0.0.0", "::"].contains(&entry.host_ip.as_str());
+        let address = (!is_any).then(|| entry.host_ip.clone());
+        PublishedPort { port: entry.host_port, protocol: entry.protocol.clone(), address }
+    })
 }
 
 /// Returns the hosts and paths that lead to the application. Only an Ingress tells them apart by backend.

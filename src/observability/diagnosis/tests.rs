@@ -509,3 +509,32 @@ fn a_cron_job_whose_schedule_cannot_be_used_misses_its_runs() {
         assert_eq!(remark.unwrap().reason, "ScheduleMissed", "{reason}");
     }
 }
+
+#[test]
+fn a_crash_loop_has_its_cause_between_two_crashes() {
+    let exit = json!({"exitCode": 3, "startedAt": ago(65), "finishedAt": ago(60)});
+    let mut pod = pod(json!({"state": {"running": {"startedAt": ago(1)}}, "ready": true,
+        "restartCount": 3, "lastState": {"terminated": exit}}));
+    pod["status"]["conditions"] = json!([condition("Ready", "True")]);
+
+    let inventory = inventory(&[pod]);
+    let explanation = explain::workload(&inventory, &inventory.all(Kind::POD)[0]);
+    assert_eq!(explanation.findings[0].reason, "ContainerExits");
+}
+
+#[test]
+fn missing_data_is_no_finding_once_a_pod_has_started_on_it() {
+    let labels = json!({"alertname": "VolumeDataMissing", "severity": "critical",
+        "namespace": "shop", "persistentvolumeclaim": "data"});
+    let alerts = json!({"alerts": [{"state": "firing", "activeAt": ago(100), "labels": labels}]});
+    let alerts: Data = reader::read(alerts.to_string().as_bytes());
+
+    for (running_for, expected) in [(500, 1), (10, 0)] {
+        let mut pod = pod(json!({"state": {"running": {"startedAt": ago(running_for)}}}));
+        pod["status"]["conditions"] = json!([condition("Ready", "True")]);
+        pod["spec"]["volumes"] = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
+
+        let inventory = inventory(&[pod, object("PersistentVolumeClaim", "data", json!({}))]);
+        assert_eq!(alerts::unexplained(&inventory, &alerts, &[]).len(), expected);
+    }
+}

@@ -3,6 +3,8 @@
 //! An object is explained only to a caller who may get it. An explanation says what its caller's permissions
 //! and the limits have kept out of it.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use super::analysis::{self, Reach};
@@ -12,10 +14,13 @@ use super::report::{FINDINGS_MAX, remove_repeats};
 use super::{explain, objects, path, pods, workloads};
 use crate::client::{Target, WriteOptions};
 use crate::interfaces::service::Permission;
-use crate::model::finding::{Explanation, Outcome, Step, Subject};
+use crate::model::finding::{Explanation, Finding, Outcome, Step, Subject};
 use crate::object::selector::{is_dns_label, is_dns_subdomain};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value, meta};
+
+/// How long the logs and the rest of an application may delay the cause of an alert.
+const CAUSE_ANALYSIS_TIME: Duration = Duration::from_secs(3);
 
 /// The path of a question, and how far its analysis goes.
 struct Start {
@@ -40,18 +45,31 @@ pub(super) async fn stack(inquiry: &Inquiry, name: &str) -> Result<Explanation> 
     Ok(finish(inquiry, analysis::stack(inquiry, name).await?))
 }
 
-/// Explains an object. The analysis goes no further than `reach`, nor than the object suggests.
 pub(super) async fn object(
     inquiry: &Inquiry,
     asked: &Subject,
     resource: &str,
-    reach: Reach,
 ) -> Result<Explanation> {
-    let mut start = follow(inquiry, asked, resource).await?;
-    if reach == Reach::Object {
-        start.reach = reach;
+    Ok(analyze(inquiry, follow(inquiry, asked, resource).await?).await)
+}
+
+/// Returns the first failure of the object that an alert is about.
+pub(super) async fn cause(inquiry: &Inquiry, subject: &Subject) -> Result<Option<Finding>> {
+    let mut start = follow(inquiry, subject, "").await?;
+    // The failure of another workload of the application is not the cause of a workload's alert.
+    if path::facts::kind_of(subject).is_none() {
+        start.reach = Reach::Object;
     }
-    Ok(analyze(inquiry, start).await)
+
+    let first_failure =
+        |explanation: Explanation| explanation.findings.into_iter().find(Finding::is_failure);
+    let Some(symptom) = first_failure(if_sound(inquiry, start.explanation.clone())) else {
+        return Ok(first_failure(analyze(inquiry, start).await));
+    };
+
+    // A message does not wait long, and the symptom is better than no cause at all.
+    let analysis = tokio::time::timeout(CAUSE_ANALYSIS_TIME, analyze(inquiry, start)).await;
+    Ok(analysis.ok().and_then(first_failure).or(Some(symptom)))
 }
 
 /// Adds the analysis. If that fails, the path is still an answer.
@@ -145,7 +163,7 @@ async fn follow(inquiry: &Inquiry, asked: &Subject, resource: &str) -> Result<St
     };
 
     if workloads::is_workload(kind) {
-        let reach = if is_part(&item) { Reach::Object } else { Reach::Application };
+        let reach = if is_part(&item) { Reach::Site } else { Reach::Application };
         return Ok(Start { explanation: follow_workload(inquiry, item).await?, reach });
     }
 

@@ -5,10 +5,13 @@ use std::iter::successors;
 use serde_json::json;
 
 use super::inventory::views::workloads::WorkloadView;
-use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen};
+use super::inventory::{
+    Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen,
+};
 use super::objects::shown_by;
 use super::{containers, messages, pods};
 use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command, shell_word};
+use crate::object::queue::QUEUE_LABEL;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::REVISION;
 use crate::stdx::sort::StableSort;
@@ -56,6 +59,21 @@ pub(super) fn is_workload(kind: Kind) -> bool {
 pub(super) fn kind_of(subject: &Subject) -> Option<Kind> {
     let mut kinds = KINDS.iter().copied().filter(|kind| is_workload(*kind));
     kinds.find(|kind| kind.name == subject.kind && kind.api_version == subject.api_version)
+}
+
+/// The kinds whose pods keep running, and so can stand behind a Service.
+pub(super) const SERVER_KINDS: [Kind; 3] = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET];
+
+/// Returns the workload for which a Service of this name would be meant.
+pub(super) fn named<'a>(inventory: &'a Inventory, namespace: &str, name: &str) -> Option<&'a Item> {
+    SERVER_KINDS.into_iter().find_map(|kind| inventory.get(kind, namespace, name).found())
+}
+
+/// Returns the command that gives a Deployment a Service. Without `--port`, it takes the declared ports.
+pub(super) fn expose_command(deployment: &Item) -> String {
+    let containers = &deployment.workload().spec.template.spec.containers;
+    let has_ports = containers.iter().any(|container| !container.ports.is_empty());
+    deployment.subject().command("expose") + if has_ports { "" } else { " --port PORT" }
 }
 
 /// Returns the visible workload that has created `item`.
@@ -380,8 +398,7 @@ pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> 
     let is_observed = status.observed_generation > 0;
 
     let finding = if let Some(waiting) = workload.condition_with("Admitted", "False") {
-        shown_by(Finding::degraded("Queued", "The Job waits in its queue."), waiting)
-            .advice("Wait, or raise the queue's limit.")
+        queued(waiting)
     } else if spec.suspend {
         Finding::degraded("Suspended", "It is suspended, so it starts no pods.")
             .evidence("spec.suspend is true.")
@@ -414,6 +431,28 @@ pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> 
         missing_service(inventory, workload).or_else(|| missed_runs(inventory, workload))?
     };
     Some(finding.about(workload.subject()))
+}
+
+/// Describes a Job that its queue has not admitted.
+fn queued(admitted: &Condition) -> Finding {
+    let finding = match admitted.reason.as_str() {
+        "QueueNotFound" => {
+            Finding::degraded("Queued", "The Job waits for a queue that does not exist.")
+                .advice(format!(
+                    "Create the queue, or create the Job again with another label {QUEUE_LABEL}."
+                ))
+                .command(ctl_command("get queues", ""))
+        }
+        "DoesNotFit" => {
+            Finding::degraded("Queued", "The Job waits, and no node can take its pods.")
+                .advice("Add a node that fits, or create the Job again with other requests.")
+        }
+        "ExceedsLimit" => Finding::degraded("Queued", "The Job needs more than its queue's limit.")
+            .advice("Raise the queue's limit, or create the Job again with smaller requests."),
+        _ => Finding::degraded("Queued", "The Job waits in its queue.")
+            .advice("Wait, or raise the queue's limit."),
+    };
+    shown_by(finding, admitted)
 }
 
 /// Describes a workload that is idle by its autoscaler's decision, which is no failure.

@@ -5,13 +5,13 @@ use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::ctl::diagnosis::{self, Format, screen};
+use crate::cli::ctl::diagnosis::{Format, health, screen};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::terminal;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
-use crate::model::finding::{Report, Severity};
+use crate::model::finding::{Overview, Severity};
 use crate::model::risk::{ACCEPTED_PREFIX, Risk};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::{Gvr, time};
@@ -58,16 +58,19 @@ impl Status {
 
         let is_narrowed = session.namespace_is_explicit && !self.all_namespaces;
         let namespace = if is_narrowed { session.namespace.as_str() } else { "" };
-        let response = diagnosis::request(session, "status", &[("namespace", namespace)]).await?;
-        let report = Report::deserialize(&response)?;
+        let response = health::request(session, namespace).await?;
+        let overview = Overview::deserialize(&response)?;
 
         if let Some(format) = self.output {
             format.print(&response)?;
         } else if self.all {
-            output::print(&screen::everything(&report))?;
+            output::print(&screen::everything(&overview))?;
         } else {
             let columns = terminal::size().map(|(columns, _)| columns).filter(|it| *it > 0);
-            output::print(&screen::one_screen(&report, columns.unwrap_or(DEFAULT_COLUMNS).into()))?;
+            output::print(&screen::one_screen(
+                &overview,
+                columns.unwrap_or(DEFAULT_COLUMNS).into(),
+            ))?;
         }
 
         let threshold = match self.fail_on {
@@ -75,7 +78,8 @@ impl Status {
             FailOn::Degraded => Severity::Degraded,
             FailOn::Risk => Severity::Risk,
         };
-        let has_failed = report.findings.iter().any(|finding| finding.severity <= threshold);
+        let has_failed =
+            overview.report.findings.iter().any(|finding| finding.severity <= threshold);
         Ok(if has_failed { EXIT_FAILURE } else { 0 })
     }
 

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use crate::cli::ctl::diagnosis::text::{self, line};
-use crate::cli::ctl::diagnosis::{self, Format};
+use crate::cli::ctl::diagnosis::{self, Format, health};
 use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::{changes, output};
@@ -134,6 +134,7 @@ async fn print(session: &Session, explanation: &Explanation, proxy: &str) -> any
 
     let Some((&cause, others)) = failures.split_first() else {
         output::print(verdict_without_cause(&explanation.steps))?;
+        output::print(&application(session, explanation).await)?;
         return output::print(&hints);
     };
 
@@ -146,8 +147,13 @@ async fn print(session: &Session, explanation: &Explanation, proxy: &str) -> any
 
     let others: String = others.iter().map(|other| line(2, &text::title(other))).collect();
     output::print(&section("Also found", &others))?;
+    output::print(&application(session, explanation).await)?;
     output::print(&hints)?;
     output::print(&section("Next", &(line(2, &cause.advice) + &text::command(cause))))
+}
+
+async fn application(session: &Session, explanation: &Explanation) -> String {
+    section("Application", &health::around(session, &explanation.related).await)
 }
 
 fn section(heading: &str, lines: &str) -> String {

@@ -3,6 +3,7 @@
 //! People run these commands when things are at their worst. So every request has a time limit, and a server
 //! that cannot answer is a finding like any other.
 
+pub(super) mod health;
 pub(super) mod screen;
 pub(super) mod text;
 

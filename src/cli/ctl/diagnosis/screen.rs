@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 
 use super::text::{self, line};
-use crate::model::finding::{Finding, Report, RestoredPvc, Severity};
+use crate::model::finding::{Finding, Health, Overview, Report, RestoredPvc, Severity};
 
 /// The most rows that the report may take. With the next prompt, it then fills a terminal of 24 rows.
 const ROWS_MAX: usize = 23;
@@ -25,7 +25,15 @@ fn count(report: &Report, severity: Severity) -> usize {
     report.findings.iter().filter(|finding| finding.severity == severity).count()
 }
 
-fn headline(report: &Report) -> String {
+/// Names the applications that have no finding yet, but do not serve either.
+fn starting(overview: &Overview) -> Vec<String> {
+    let all = overview.applications.iter();
+    let starting = all.filter(|application| application.health == Health::Starting);
+    starting.map(|application| format!("{}/{}", application.namespace, application.name)).collect()
+}
+
+fn headline(overview: &Overview) -> String {
+    let report = &overview.report;
     let broken = count(report, Severity::Broken);
     let mut text =
         if broken == 0 { "Nothing is broken".to_owned() } else { format!("{broken} broken") };
@@ -34,6 +42,7 @@ fn headline(report: &Report) -> String {
         (count(report, Severity::Degraded), "degraded"),
         (count(report, Severity::Risk), "at risk"),
         (report.stopped.len(), "stopped"),
+        (starting(overview).len(), "starting"),
         (report.omitted, "more beyond the server's limit"),
         (report.accepted.len(), "accepted"),
         (report.not_checked.len(), "not checked"),
@@ -59,13 +68,19 @@ fn describe_restore(claim: &RestoredPvc) -> String {
     format!("{namespace}/{name} {} ago, in {}", last.age(Timestamp::now()), last.took())
 }
 
-pub(in crate::cli::ctl) fn everything(report: &Report) -> String {
-    in_full(report, &report.findings)
+pub(in crate::cli::ctl) fn everything(overview: &Overview) -> String {
+    in_full(overview, &overview.report.findings)
 }
 
-fn in_full(report: &Report, shown: &[Finding]) -> String {
-    let mut text = headline(report) + &sections(shown, &text::in_full);
+fn in_full(overview: &Overview, shown: &[Finding]) -> String {
+    let report = &overview.report;
+    let mut text = headline(overview) + &sections(shown, &text::in_full);
 
+    let starting = starting(overview);
+    if !starting.is_empty() {
+        text += "\nStarting:\n";
+        text.extend(starting.iter().map(|application| line(2, application)));
+    }
     if !report.stopped.is_empty() {
         text += "\nStopped:\n";
         text.extend(report.stopped.iter().map(|stack| line(2, stack)));
@@ -89,10 +104,11 @@ fn in_full(report: &Report, shown: &[Finding]) -> String {
 }
 
 /// Returns all but the minor risks if that fits, and otherwise the most urgent findings in brief.
-pub(in crate::cli::ctl) fn one_screen(report: &Report, columns: usize) -> String {
+pub(in crate::cli::ctl) fn one_screen(overview: &Overview, columns: usize) -> String {
+    let report = &overview.report;
     let major: Vec<Finding> =
         report.findings.iter().filter(|finding| !finding.is_minor).cloned().collect();
-    let mut text = in_full(report, &major);
+    let mut text = in_full(overview, &major);
     match report.findings.len() - major.len() {
         0 => {}
         1 => text += "Add --all for 1 minor risk.\n",
@@ -103,12 +119,13 @@ pub(in crate::cli::ctl) fn one_screen(report: &Report, columns: usize) -> String
         if rows(&text, columns) <= ROWS_MAX {
             break;
         }
-        text = in_brief(report, &major[..shown], columns);
+        text = in_brief(overview, &major[..shown], columns);
     }
     text
 }
 
-fn in_brief(report: &Report, shown: &[Finding], columns: usize) -> String {
+fn in_brief(overview: &Overview, shown: &[Finding], columns: usize) -> String {
+    let report = &overview.report;
     let findings = sections(shown, &|finding| {
         cut(&line(2, &text::title(finding)), TITLE_ROWS_MAX * columns) + &text::command(finding)
     });
@@ -129,7 +146,7 @@ fn in_brief(report: &Report, shown: &[Finding], columns: usize) -> String {
 
     format!(
         "{}{stopped}{restores}{findings}\nAdd --all for {rest}the evidence and advice.\n",
-        headline(report)
+        headline(overview)
     )
 }
 
@@ -159,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    fn report(text: &str, broken: usize, risks: usize) -> Report {
+    fn report(text: &str, broken: usize, risks: usize) -> Overview {
         let severities = [vec!["broken"; broken], vec!["risk"; risks]].concat();
         let findings = Vec::from_iter(severities.iter().map(|severity| {
             json!({
@@ -182,22 +199,33 @@ mod tests {
                 assert!(screen.contains(&format!("--all for {hidden} more")), "{screen}");
             }
         }
-        assert_eq!(one_screen(&Report::default(), 80), "Nothing is broken.\n");
+        assert_eq!(one_screen(&Overview::default(), 80), "Nothing is broken.\n");
     }
 
     #[test]
     fn a_minor_risk_is_counted_but_needs_the_flag() {
-        let mut report = report("urgent", 0, 3);
-        for minor in &mut report.findings[1..] {
+        let mut overview = report("urgent", 0, 3);
+        for minor in &mut overview.report.findings[1..] {
             minor.is_minor = true;
             minor.summary = "tiny".to_owned();
         }
 
-        let screen = one_screen(&report, 80);
+        let screen = one_screen(&overview, 80);
         assert!(screen.starts_with("Nothing is broken, 3 at risk"), "{screen}");
         assert!(screen.contains("urgent") && !screen.contains("tiny"), "{screen}");
         assert!(screen.ends_with("Add --all for 2 minor risks.\n"), "{screen}");
-        assert_eq!(everything(&report).matches("tiny").count(), 2);
+        assert_eq!(everything(&overview).matches("tiny").count(), 2);
+    }
+
+    #[test]
+    fn applications_that_are_starting_are_named() {
+        let application =
+            |name: &str, health: &str| json!({"namespace": "shop", "name": name, "health": health});
+        let applications = [application("web", "starting"), application("db", "healthy")];
+        let overview = serde_json::from_value(json!({"applications": applications})).unwrap();
+
+        let expected = "Nothing is broken, 1 starting.\n\nStarting:\n  shop/web\n";
+        assert_eq!(one_screen(&overview, 80), expected);
     }
 
     #[test]

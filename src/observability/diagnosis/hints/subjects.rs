@@ -110,7 +110,7 @@ pub(in crate::observability::diagnosis) fn meant_elsewhere<'a>(
     let mut named =
         cluster.all(Kind::SERVICE).iter().filter(|service| service.metadata.name == name);
     let service = named.next()?;
-    if named.next().is_some() || workload_named(local, own, name).is_some() {
+    if named.next().is_some() || workloads::named(local, own, name).is_some() {
         return None;
     }
 
@@ -124,11 +124,6 @@ pub(in crate::observability::diagnosis) fn meant_elsewhere<'a>(
 
 fn environment(namespace: &str) -> Option<&str> {
     namespace.split('-').find(|word| ENVIRONMENTS.contains(word))
-}
-
-fn workload_named<'a>(local: &'a Inventory, namespace: &str, name: &str) -> Option<&'a Item> {
-    let kinds = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET];
-    kinds.into_iter().find_map(|kind| local.get(kind, namespace, name).found())
 }
 
 /// Says in a hint about a failed lookup what was meant, if the form of the name tells that.
@@ -167,12 +162,12 @@ pub(super) fn explain_host(
     {
         // The caller may not see the Service, or not even its namespace.
         hint.clone()
-    } else if let Some(workload) = workload_named(local, namespace, name) {
+    } else if let Some(workload) = workloads::named(local, namespace, name) {
         let subject = workload.subject();
         let finding = looks_up(&format!("{name}, but the {subject} has no Service of that name"))
             .advice(format!("The {subject} is in DNS only through a Service for its pods."));
         match workload.kind {
-            Kind::DEPLOYMENT => finding.command(subject.command("expose") + port_flag(workload)),
+            Kind::DEPLOYMENT => finding.command(workloads::expose_command(workload)),
             _ => finding,
         }
     } else if local.get(Kind::POD, own, name).found().is_some() {
@@ -197,13 +192,6 @@ pub(super) fn explain_host(
                  the Service. A Service of another namespace is NAME.NAMESPACE."
             ))
     }
-}
-
-/// Returns the `--port` flag for a suggested `expose` command, or "" if a container declares a port. `expose`
-/// then takes the declared ports.
-fn port_flag(workload: &Item) -> &'static str {
-    let containers = &workload.workload().spec.template.spec.containers;
-    if containers.iter().all(|container| container.ports.is_empty()) { " --port PORT" } else { "" }
 }
 
 /// Adds where a refused request went, and where the pod's account has roles.

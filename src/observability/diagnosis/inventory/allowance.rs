@@ -169,6 +169,11 @@ impl Allowance {
         self.gaps.lock().misread.contains(namespace)
     }
 
+    /// Whether anything of the namespace, or of the cluster, has been left out.
+    pub(super) fn has_gap(&self, namespace: &str) -> bool {
+        self.gaps.lock().resources.keys().any(|(place, _)| place.is_empty() || place == namespace)
+    }
+
     fn add_gap(&self, kind: Kind, namespace: &str, shortage: Shortage) {
         let mut gaps = self.gaps.lock();
         let resource = if kind.resource.is_empty() { "objects" } else { kind.resource };

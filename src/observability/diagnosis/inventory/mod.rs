@@ -136,6 +136,11 @@ impl Inventory {
         self.allowance.examine_each(&objects, &mut |position| rule(items[position]))
     }
 
+    /// Whether the limits of the diagnosis have kept the rules from anything that bears on a namespace.
+    pub(crate) fn has_gap(&self, namespace: &str) -> bool {
+        self.allowance.has_gap(namespace)
+    }
+
     /// Iterates over the visible objects of all kinds.
     pub(crate) fn everything(&self) -> impl Iterator<Item = &Item> {
         self.collections.values().flat_map(|it| &it.items)

@@ -36,7 +36,7 @@ pub(super) use self::trace::list;
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Item, Kind, Lookup};
 use super::workloads;
-use crate::model::finding::{Explanation, Report, Step, Subject};
+use crate::model::finding::{Explanation, Report, Severity, Step, Subject};
 use crate::model::request_path::{Table, Url};
 use crate::object::status::Result;
 
@@ -62,6 +62,8 @@ struct Answer {
 pub(super) struct Traffic {
     pub report: Report,
     pub table: Option<Table>,
+    /// Whether nothing was left out, apart from the routes if there is no table.
+    pub is_complete: bool,
 }
 
 pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Result<Traffic> {
@@ -69,10 +71,12 @@ pub(super) async fn status(inquiry: &Inquiry, inventory: &Arc<Inventory>) -> Res
     nodes::read_routes(inquiry, &mut facts, None).await?;
 
     let Answer { trace, table } = answer(inquiry, facts, Question::Status).await?;
+    let is_complete = trace.not_checked.iter().all(|gap| gap == routes::ROUTES_NOT_CHECKED);
     let not_checked = trace.not_checked.into_iter().collect();
     Ok(Traffic {
         report: Report { findings: trace.findings, not_checked, ..Report::default() },
         table,
+        is_complete,
     })
 }
 
@@ -173,23 +177,35 @@ fn follow_object(facts: &Facts, item: &Item, trace: &mut Trace) {
 
 /// Whether a route or Service is old enough to be judged without being asked about.
 fn is_settled(facts: &Facts, item: &Item) -> bool {
-    !item.is_deleting() && facts.age(item) >= CREATION_GRACE_SECONDS
+    !item.is_deleting() && !is_new(&facts.inventory, item)
+}
+
+pub(super) fn is_new(inventory: &Inventory, item: &Item) -> bool {
+    inventory.age(item.metadata.creation_timestamp) < CREATION_GRACE_SECONDS
 }
 
 fn follow_all(facts: &Facts, trace: &mut Trace) {
     let inventory = &facts.inventory;
     let items = facts.routes().chain(inventory.all(Kind::SERVICE));
-    let items = items.filter(|item| is_settled(facts, item));
+    let items = items.filter(|item| !item.is_deleting());
 
     let of_objects = inventory.examine_each(items, |item| {
         let mut own = Trace::default();
-        follow_object(facts, item, &mut own);
+        if is_settled(facts, item) {
+            follow_object(facts, item, &mut own);
+        } else if let Some(served) = facts.served(item) {
+            // Requests that have failed prove a failure, however new their route is.
+            responses::check(facts, item, served, None, Severity::Broken, &mut own);
+        }
         if item.kind != Kind::SERVICE {
             routes::add_consequence(item, &mut own);
         }
 
-        // Workloads and nodes have rules of their own.
-        own.findings.retain(|it| it.subject.as_ref().and_then(facts::kind_of).is_some());
+        // Workloads and nodes have rules of their own, but those do not know that a workload is published.
+        own.findings.retain(|finding| {
+            finding.reason == services::SCALED_TO_ZERO
+                || finding.subject.as_ref().and_then(facts::kind_of).is_some()
+        });
         own.findings.shrink_to_fit();
         Trace { steps: Vec::new(), related: BTreeSet::new(), ..own }
     });

@@ -12,6 +12,7 @@ pub(super) const STEP: &str = "Route";
 pub(in crate::observability::diagnosis) const BACKEND_UNAVAILABLE: &str = "BackendUnavailable";
 pub(super) const NO_TABLE: &str =
     "No node has listed routes that it serves. Nodes of release 0.2.0 cannot.";
+pub(super) const ROUTES_NOT_CHECKED: &str = "routes: no node has listed routes that it serves";
 /// Each finding about a missing port reads all ports of its Service, so a route gets only so many.
 const BACKEND_FINDINGS_MAX: usize = 20;
 
@@ -61,7 +62,7 @@ pub(super) fn check(facts: &Facts, route: &Item, served: Option<&Served>, trace:
         trace.skip(step, "It has no rules here: it is another controller's, or a canary.");
     } else {
         trace.skip(step, NO_TABLE);
-        trace.not_checked.insert("routes: no node has listed routes that it serves".to_owned());
+        trace.not_checked.insert(ROUTES_NOT_CHECKED.to_owned());
     }
 }
 

@@ -14,12 +14,14 @@ use crate::model::request_path::Backend;
 use crate::model::stack::one_off::ONE_OFF;
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
+use crate::observability::diagnosis::application::Identity;
 use crate::observability::diagnosis::inventory::views::common::{NumberOrName, Strings};
 use crate::observability::diagnosis::inventory::views::network::{ServicePort, ServiceView};
 use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
-use crate::observability::diagnosis::{hints, workloads};
+use crate::observability::diagnosis::{health, hints, workloads};
 
 pub(super) const STEP: &str = "Service";
+pub(super) const SCALED_TO_ZERO: &str = "ScaledToZero";
 const PODS_STEP: &str = "Pods";
 const NETWORK_STEP: &str = "Pod network";
 const ADDRESS_GRACE_SECONDS: i64 = 60;
@@ -59,6 +61,20 @@ pub(super) fn not_found(facts: &Facts, namespace: &str, name: &str) -> Finding {
         ))
         .advice("Correct the name or the namespace. An Ingress must be in that of its Service.")
         .command(ctl_command("get services", namespace));
+
+    if let Some(workload) = workloads::named(&facts.inventory, namespace, name) {
+        let subject = workload.subject();
+        let finding = finding
+            .evidence(format!(
+                "The {subject} exists, but requests reach it only through a Service."
+            ))
+            .advice(format!("Create a Service {name} that selects the pods of the {subject}."));
+        let finding = Finding { affects: vec![subject], ..finding };
+        return match workload.kind {
+            Kind::DEPLOYMENT => finding.command(workloads::expose_command(workload)),
+            _ => finding,
+        };
+    }
 
     match hints::meant_elsewhere(
         &facts.inventory,
@@ -265,10 +281,18 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
     let namespace = &service.metadata.namespace;
     let selector = selector(service);
 
-    let mut candidates = WORKLOADS.iter().filter_map(|it| inventory.list(*it, namespace)).flatten();
+    let all = WORKLOADS.iter().filter_map(|kind| inventory.list(*kind, namespace)).flatten();
+    let candidates = all.filter(|workload| makes_pods_with(workload, selector));
     if !selector.is_empty()
-        && let Some(workload) = candidates.find(|it| makes_pods_with(it, selector))
+        && let Some(workload) = candidates.min_by_key(|workload| health::is_off(workload))
     {
+        if (usage.route.is_some() || service.service().spec.is_published())
+            && is_left_at_zero(facts, workload)
+        {
+            let finding = Finding { severity: Severity::Broken, ..scaled_to_zero(workload) };
+            let evidence = "It is published, and the rest of its application runs.";
+            return trace.fail(PODS_STEP, finding.evidence(evidence));
+        }
         return explain_idle(facts, workload, trace);
     }
 
@@ -306,6 +330,31 @@ fn makes_pods_with(workload: &Item, selector: &Strings) -> bool {
     selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
+/// Whether a person has scaled a workload to zero while others of its application run. An application that
+/// is off as a whole is stopped, which is no failure.
+fn is_left_at_zero(facts: &Facts, workload: &Item) -> bool {
+    let inventory = &facts.inventory;
+    let is_intended =
+        workload.is_stopped() || workloads::stopped_by_autoscaler(inventory, workload).is_some();
+    if is_intended || !health::is_off(workload) {
+        return false;
+    }
+
+    let identity = Identity::of(workload);
+    let kinds = workloads::SERVER_KINDS.into_iter();
+    let lists = kinds.filter_map(|kind| inventory.list(kind, &workload.metadata.namespace));
+    lists.flatten().any(|other| health::should_run(other) && Identity::of(other) == identity)
+}
+
+fn scaled_to_zero(workload: &Item) -> Finding {
+    let subject = workload.subject();
+    Finding::degraded(SCALED_TO_ZERO, format!("The {subject} is scaled to zero."))
+        .evidence("Its spec.replicas is 0.")
+        .advice("Scale it up if it should take requests.")
+        .command(subject.command("scale --replicas 1"))
+        .about(subject)
+}
+
 /// Explains a Service whose selector is right, but whose workload has no pods at present.
 fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     let subject = workload.subject();
@@ -319,12 +368,7 @@ fn explain_idle(facts: &Facts, workload: &Item, trace: &mut Trace) {
     } else if let Some(detail) = workloads::stopped_by_autoscaler(&facts.inventory, workload) {
         return trace.pass(PODS_STEP, workload, detail);
     } else if workload.workload().spec.replicas == Some(0) {
-        let finding =
-            Finding::degraded("ScaledToZero", format!("The {subject} is scaled to zero."))
-                .evidence("Its spec.replicas is 0.")
-                .advice("Scale it up if it should take requests.")
-                .command(subject.command("scale --replicas 1"));
-        return trace.fail(PODS_STEP, finding.about(subject));
+        return trace.fail(PODS_STEP, scaled_to_zero(workload));
     } else {
         Finding::degraded("NoEndpoints", format!("The {subject} has no pods at present."))
             .evidence("The Service's selector matches its template.")

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::model::request_path::Socket;
 use crate::object::ingress::CONTROLLER_NAME;
+use crate::observability::diagnosis::analysis;
 use crate::observability::diagnosis::inquiry::Network;
 
 const LONG_AGO: &str = "2026-01-01T00:00:00Z";
@@ -154,6 +155,56 @@ fn spare_ports_silent_nodes_and_idle_workloads_are_healthy() {
 }
 
 #[test]
+fn a_site_at_zero_is_broken_while_the_rest_of_its_application_runs() {
+    let mut site = Site::new();
+    let template = site.pod.take();
+    site.add(Kind::DEPLOYMENT, json!({"replicas": 0, "template": template}));
+    site.add(Kind::STATEFUL_SET, json!({"replicas": 1}));
+    assert_eq!(site.status(), ["ScaledToZero", "BackendUnavailable"]);
+    assert_eq!(site.why("shop.test"), ["ScaledToZero"]);
+
+    let ingress = site.ingress.take();
+    assert_eq!(site.status(), NONE, "nothing publishes it");
+    site.service["spec"]["type"] = json!("NodePort");
+    assert_eq!(site.status(), ["ScaledToZero"]);
+
+    site.ingress = ingress;
+    site.others[1]["metadata"]["annotations"] = json!({"clusterd.io/stopped": "true"});
+    assert_eq!(site.status(), NONE, "its user has stopped it");
+}
+
+#[test]
+fn a_missing_service_names_the_deployment_of_its_name() {
+    let mut site = Site { service: Value::Null, ..Site::new() };
+    site.others.push(object(Kind::DEPLOYMENT, "web", json!({}), json!({})));
+
+    let question = Question::Object(INGRESS, INGRESS.subject("shop", "web"));
+    let finding = site.ask(Purpose::Why, &question).findings.remove(0);
+    assert_eq!(finding.reason, "ServiceNotFound");
+    assert_eq!(finding.affects, [Kind::DEPLOYMENT.subject("shop", "web")]);
+    assert_eq!(finding.command, "clusterd ctl expose deployment/web -n shop --port PORT");
+}
+
+#[test]
+fn failed_requests_count_for_a_new_route_and_for_the_pod_behind_it() {
+    let mut site = Site::new();
+    site.ingress["metadata"]["creationTimestamp"] = json!(NOW);
+    site.traffic = json!({"failing": [{"route": site.served["id"], "rule": "shop.test/",
+        "percent": 100, "status": 500, "endpoint": "10.42.0.2:8080"}]});
+    assert_eq!(site.status(), ["ServerErrors"]);
+
+    let objects = vec![Kind::POD.subject("shop", "web")];
+    let selection = Selection::Around { namespace: "shop".to_owned(), objects: objects.clone() };
+    let application = site.ask(Purpose::Application, &Question::Application(selection));
+
+    let own = analysis::in_front_of(&objects, application.clone());
+    assert_eq!(own.findings[0].reason, "ServerErrors");
+    assert_eq!(own.steps.len(), 1, "{own:?}");
+    let other = analysis::in_front_of(&[Kind::POD.subject("shop", "db")], application);
+    assert_eq!(other, Explanation::default());
+}
+
+#[test]
 fn a_class_is_wrong_only_if_it_does_not_exist() {
     let mut site = Site { served: Value::Null, ..Site::new() };
     site.ingress["status"] = json!({});
@@ -296,6 +347,7 @@ fn malformed_urls_are_refused() {
         assert!(urls::parse(text).is_err(), "{text}");
     }
     assert_eq!(urls::parse("HTTPS://user:x@A.test.:8443?q#f").unwrap().host, "a.test");
+    assert_eq!(urls::parse(" http://a.test/cart \n").unwrap().path, "/cart");
 }
 
 #[test]

@@ -18,7 +18,7 @@ const URL_BYTES_MAX: usize = 2048;
 
 pub(super) fn parse(text: &str) -> Result<Url> {
     // The text is not quoted, because it may contain a password.
-    try_parse(text).ok_or_else(|| {
+    try_parse(text.trim()).ok_or_else(|| {
         Status::bad_request("invalid URL: write it like https://shop.example.com/cart")
     })
 }

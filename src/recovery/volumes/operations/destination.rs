@@ -15,7 +15,7 @@ use crate::model::local_path::{DRIVER, ENFORCE_SIZE};
 use crate::model::new_volume;
 use crate::model::stack::claims::is_host_path;
 use crate::model::storage::{PvcOrVolume, SELECTED_NODE, requested_storage};
-use crate::model::volume_operations::{CREATED_BY, RESTORE_FROM};
+use crate::model::volume_operations::{COPY_OF, CREATED_BY, RESTORE_FROM};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, storage_class};
 use crate::reconcile::{Object, ObjectKey};
@@ -238,6 +238,8 @@ fn new_claim(fill: &Fill<'_>, mut annotations: BTreeMap<String, String>) -> Valu
     let is_original = origin.claim == fill.source.origin.claim;
     if is_original {
         annotations = origin.annotations.clone().into_iter().chain(annotations).collect();
+    } else {
+        annotations.insert(COPY_OF.to_owned(), fill.source.origin.claim.clone());
     }
     let labels = is_original.then_some(&origin.labels);
 

@@ -33,6 +33,13 @@ pub(crate) struct ServiceSpec {
     pub publish_not_ready_addresses: bool,
 }
 
+impl ServiceSpec {
+    /// Whether clients outside the cluster can reach the Service without a route.
+    pub(crate) fn is_published(&self) -> bool {
+        ["LoadBalancer", "NodePort"].contains(&self.kind.as_str()) || !self.external_ips.is_empty()
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ServicePort {

@@ -134,6 +134,8 @@ pub(crate) struct ContainerPort {
     pub name: String,
     pub container_port: u16,
     pub host_port: u16,
+    #[serde(rename = "hostIP")]
+    pub host_ip: String,
     pub protocol: String,
 }
 

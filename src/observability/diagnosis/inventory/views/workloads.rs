@@ -23,6 +23,7 @@ pub(crate) struct WorkloadSpec {
     pub paused: bool,
     pub update_strategy: UpdateStrategy,
     pub service_name: String,
+    pub volume_claim_templates: Vec<ClaimTemplate>,
     pub suspend: bool,
     pub completions: Option<i64>,
     pub parallelism: i64,
@@ -51,6 +52,12 @@ pub(crate) struct PodTemplate {
 pub(crate) struct TemplateMetadata {
     pub labels: Strings,
     pub annotations: Strings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ClaimTemplate {
+    pub metadata: Named,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -1,0 +1,73 @@
+//! Reads the health of applications, which the server computes for `ctl` and the dashboard alike.
+
+use serde::Deserialize;
+
+use super::text::{self, line};
+use crate::cli::ctl::session::Session;
+use crate::model::finding::{Application, Health, Overview, Subject};
+use crate::object::Value;
+
+/// Returns the [`Overview`] of a namespace, or of the cluster for "", as JSON.
+pub(in crate::cli::ctl) async fn request(
+    session: &Session,
+    namespace: &str,
+) -> anyhow::Result<Value> {
+    super::request(session, "status", &[("namespace", namespace), ("applications", "true")]).await
+}
+
+/// Returns a line for each application that has one of `objects`. It returns none if the server does not
+/// tell, because the explanation that these lines follow does not depend on them.
+pub(in crate::cli::ctl) async fn around(session: &Session, objects: &[Subject]) -> String {
+    let Some(first) = objects.iter().find(|object| !object.namespace.is_empty()) else {
+        return String::new();
+    };
+    let Ok(response) = request(session, &first.namespace).await else { return String::new() };
+    let Ok(overview) = Overview::deserialize(&response) else { return String::new() };
+
+    let has_any = |application: &&Application| {
+        application.objects.iter().any(|object| objects.contains(object))
+    };
+    overview.applications.iter().filter(has_any).map(|own| describe(&overview, own)).collect()
+}
+
+fn describe(overview: &Overview, application: &Application) -> String {
+    let health = match application.health {
+        Health::Broken => "is broken",
+        Health::Degraded => "is degraded",
+        Health::Stopped => "is stopped",
+        Health::Starting => "is starting",
+        Health::Healthy => "is healthy",
+        Health::Unknown => "could not be fully checked",
+    };
+
+    let name = &application.name;
+    match application.problems.first().and_then(|first| overview.report.findings.get(*first)) {
+        Some(cause) => line(2, &format!("{name} {health}: {}", text::title(cause))),
+        None => line(2, &format!("{name} {health}.")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::model::finding::Finding;
+
+    #[test]
+    fn a_health_that_this_release_does_not_know_is_not_good() {
+        let response = json!({"findings": [Finding::broken("Down", "It is down.")], "applications": [
+            {"name": "shop", "health": "broken", "problems": [0]},
+            {"name": "blog", "health": "dormant"},
+            {"name": "wiki"},
+        ]});
+        let overview = Overview::deserialize(&response).unwrap();
+
+        let lines = overview.applications.iter().map(|own| describe(&overview, own));
+        assert_eq!(
+            String::from_iter(lines),
+            "  shop is broken: It is down.\n  blog could not be fully checked.\n  \
+             wiki could not be fully checked.\n"
+        );
+    }
+}
