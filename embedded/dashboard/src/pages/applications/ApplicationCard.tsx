@@ -6,18 +6,16 @@ import { Badge, Facts, Prose } from "@/ui";
 import type { Report } from "../diagnosis/model";
 import { ApplicationActions } from "./ApplicationActions";
 import { useMembers, useWorkloads } from "./hooks";
-import { type Application, applicationPath, healthOf, kindNames, problemsOf } from "./model";
+import { type Application, applicationPath, healthBadge, kindNames, problemsOf } from "./model";
 import { Protection } from "./Protection";
-import { SiteSummary, type Traffic } from "./Sites";
-import { DeployedBy, Version, byRecency, useLastDeployment } from "./Version";
+import { OtherAddresses, SiteSummary, type Traffic } from "./Sites";
+import { DeployedBy, Version, useLastDeployment } from "./Version";
 import "./applications.css";
 
 export const factNames = defineMessages({
   version: ["Version", "版本"],
   deployed: ["Deployed", "部署"],
   volumes: ["Volumes", "存储卷"],
-  noSite: ["No public address", "没有公开地址"],
-  moreSites: [(n: number) => `and ${n} more`, (n: number) => `另有 ${n} 个地址`],
 });
 
 const SITES_SHOWN = 2;
@@ -36,12 +34,7 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
   const workloads = useWorkloads(application, scope);
   const claims = useMembers(application, PVCS, scope);
   const change = useLastDeployment(application, workloads);
-  const health = healthOf(
-    application,
-    report,
-    workloads.map(({ object }) => object),
-    isStale,
-  );
+  const health = healthBadge(application, report, isStale);
   const problems = problemsOf(application, report);
   const [problem] = problems;
 
@@ -66,23 +59,16 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
       {sites.slice(0, SITES_SHOWN).map((site, index) => (
         <SiteSummary key={index} site={site} traffic={traffic} health={health.text} />
       ))}
-      {sites.length === 0 && <p className="muted">{factNames.noSite}</p>}
-      {sites.length > SITES_SHOWN && (
-        <p className="muted">{factNames.moreSites(sites.length - SITES_SHOWN)}</p>
-      )}
+      <OtherAddresses application={application} limit={SITES_SHOWN} />
       <Facts
         items={[
-          [factNames.version, <Version workloads={workloads} change={change} />],
+          [factNames.version, <Version application={application} workloads={workloads} />],
           [factNames.deployed, <DeployedBy change={change} />],
           [factNames.volumes, claims.length > 0 && <Protection claims={claims} scope={scope} />],
         ]}
       />
       <footer className="toolbar">
-        <ApplicationActions
-          application={application}
-          workloads={byRecency(workloads, change)}
-          problems={problems}
-        />
+        <ApplicationActions application={application} workloads={workloads} problems={problems} />
       </footer>
     </article>
   );

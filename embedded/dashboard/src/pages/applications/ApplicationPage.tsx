@@ -13,13 +13,13 @@ import { useApplications, useMembers, usePods, useReloadOnChange, useWorkloads }
 import {
   type Application,
   applicationPath,
-  healthOf,
+  healthBadge,
   kindNames,
   problemsOf,
   webUrl,
 } from "./model";
 import { Variables } from "./Variables";
-import { byRecency, useLastDeployment } from "./Version";
+import { useLastDeployment } from "./Version";
 import { Volumes } from "./Volumes";
 
 const m = defineMessages({
@@ -35,6 +35,12 @@ const m = defineMessages({
 
 const CHANGED_OBJECTS_MAX = 40;
 
+/** Returns the objects whose changes are the application's. Its configuration has half of the places. */
+function recorded({ namespace, objects, configuration = [] }: Application) {
+  const own = objects.filter((one) => one.namespace === namespace);
+  return [...configuration.slice(0, CHANGED_OBJECTS_MAX / 2), ...own].slice(0, CHANGED_OBJECTS_MAX);
+}
+
 type State = ReturnType<typeof useApplications>;
 
 function Found({
@@ -46,19 +52,14 @@ function Found({
   state: State;
   report: NonNullable<State["data"]>;
 }) {
-  const { name, namespace, kind, objects } = application;
+  const { name, namespace, kind } = application;
   const [requested] = useParam("tab");
   const workloads = useWorkloads(application, namespace);
   const claims = useMembers(application, PVCS, namespace);
   const pods = usePods(application);
   const change = useLastDeployment(application, workloads);
   const problems = problemsOf(application, report);
-  const health = healthOf(
-    application,
-    report,
-    workloads.map(({ object }) => object),
-    Boolean(state.error),
-  );
+  const health = healthBadge(application, report, Boolean(state.error));
 
   const site = application.sites.map(webUrl).find(Boolean);
   useReloadOnChange(workloads, state.reload);
@@ -72,11 +73,7 @@ function Found({
     logs: <PodLogs pods={pods} />,
     variables: <Variables namespace={namespace} workloads={workloads} />,
     volumes: claims.length > 0 && <Volumes claims={claims} />,
-    changes: (
-      <ObjectChanges
-        objects={objects.filter((one) => one.namespace === namespace).slice(0, CHANGED_OBJECTS_MAX)}
-      />
-    ),
+    changes: <ObjectChanges objects={recorded(application)} />,
   };
   const tabs = (Object.keys(contents) as (keyof typeof contents)[]).filter((one) => contents[one]);
   const tab = tabs.find((one) => one === requested) ?? "summary";
@@ -99,11 +96,7 @@ function Found({
               {m.open}
             </a>
           )}
-          <ApplicationActions
-            application={application}
-            workloads={byRecency(workloads, change)}
-            problems={problems}
-          />
+          <ApplicationActions application={application} workloads={workloads} problems={problems} />
         </>
       }
     >

@@ -15,7 +15,7 @@ import {
   isRepeatedHint,
   verdictsOf,
 } from "../diagnosis/model";
-import { refOf } from "../shared/pods";
+import { refKey, refOf } from "../shared/pods";
 import { TimeRangePicker } from "../shared/timeRange";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
 import { ChartGrid } from "../usage/UsageCharts";
@@ -24,7 +24,7 @@ import { factNames } from "./ApplicationCard";
 import { type Workload, imagesOf } from "./hooks";
 import type { Application } from "./model";
 import { Protection } from "./Protection";
-import { SiteSummary, useTraffic } from "./Sites";
+import { OtherAddresses, SiteSummary, useTraffic } from "./Sites";
 import { type Deployed, DeployedBy, Version } from "./Version";
 
 const m = defineMessages({
@@ -54,18 +54,27 @@ interface Props {
   change: Deployed;
 }
 
-/** `why` adds log lines and hints to the problems of the report. */
+function isSame(a: Finding, b: Finding): boolean {
+  const keyOf = ({ subject, reason, pods = [] }: Finding) =>
+    [subject && refKey(subject), reason, pods[0]].join();
+  return keyOf(a) === keyOf(b);
+}
+
+/** `why` adds log lines and hints to the problems of the report, which stay in their order. */
 function Problems({ application: { kind, namespace, name }, problems, workloads }: Props) {
   const first = workloads[0] && refOf(workloads[0].object);
   const target = kind === "stack" ? { kind: "Stack", namespace, name } : first;
   const findings = useExplanation(target).data?.findings ?? [];
-  const explained = findings.filter(isProblem);
+  const explained = problems.map((problem) => {
+    const [same, ...others] = findings.filter((one) => isSame(one, problem));
+    return same && others.length === 0 ? same : problem;
+  });
   const hints = findings.filter((one) => !isProblem(one) && !one.isMinor && !isRepeatedHint(one));
 
   return (
     <section aria-label={m.problems}>
       <Card flush title={m.problems}>
-        <FindingList findings={explained.length > 0 ? explained : problems} initial={1} />
+        <FindingList findings={explained} initial={1} />
         {hints.length > 0 && (
           <details className="card-note">
             <summary>{m.hints(hints.length)}</summary>
@@ -77,7 +86,8 @@ function Problems({ application: { kind, namespace, name }, problems, workloads 
   );
 }
 
-function SitesCard({ application: { namespace, sites }, health }: Props) {
+function SitesCard({ application, health }: Props) {
+  const { namespace, sites } = application;
   const traffic = useTraffic(namespace);
 
   return (
@@ -89,10 +99,7 @@ function SitesCard({ application: { namespace, sites }, health }: Props) {
             <Link to={withQuery("/why", { url: site.url })}>{m.check}</Link>
           </div>
         ))}
-        {sites.length === 0 && <p className="muted">{factNames.noSite}</p>}
-        {sites.length > SITES_SHOWN && (
-          <p className="muted">{factNames.moreSites(sites.length - SITES_SHOWN)}</p>
-        )}
+        <OtherAddresses application={application} limit={SITES_SHOWN} />
       </div>
     </Card>
   );
@@ -158,7 +165,7 @@ export function ApplicationSummary(props: Props) {
         <Card title={m.deployment}>
           <Facts
             items={[
-              [factNames.version, <Version workloads={workloads} change={change} />],
+              [factNames.version, <Version application={application} workloads={workloads} />],
               [factNames.deployed, <DeployedBy change={change} />],
               [
                 factNames.volumes,

@@ -9,7 +9,7 @@ import { Link, useNamespace, useParam } from "@/router";
 import { Button, Card, Empty, Notice, Page, SearchInput } from "@/ui";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { FindingList } from "../diagnosis/FindingList";
-import { type Finding, isProblem } from "../diagnosis/model";
+import { isProblem } from "../diagnosis/model";
 import { ApplicationCard } from "./ApplicationCard";
 import { FirstDay } from "./FirstDay";
 import { useApplications } from "./hooks";
@@ -41,15 +41,10 @@ const CARDS_SHOWN = 24;
 const OTHER_PROBLEMS_SHOWN = 2;
 
 /** Failing applications come first, and then those with a site. */
-function rank({
-  application,
-  problems: [worst],
-}: {
-  application: Application;
-  problems: Finding[];
-}): number {
-  if (worst) return worst.severity === "broken" ? 0 : 1;
-  return application.sites.length > 0 ? 2 : 3;
+function rank({ health, sites }: Application): number {
+  if (health === "broken") return 0;
+  if (health === "degraded") return 1;
+  return sites.length > 0 ? 2 : 3;
 }
 
 function Content({ report, isStale }: { report: ApplicationReport; isStale: boolean }) {
@@ -60,15 +55,13 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
   // The report also covers a user who may list objects only namespace by namespace.
   const mayListAll = useCan("list", DEPLOYMENTS, { namespace: scope }) !== false;
 
-  const all = (report.applications ?? [])
-    .map((application) => ({ application, problems: problemsOf(application, report) }))
-    .sort((a, b) => rank(a) - rank(b));
-  const shown = all.filter(({ application: { name, namespace, sites } }) =>
+  const all = (report.applications ?? []).toSorted((a, b) => rank(a) - rank(b));
+  const shown = all.filter(({ name, namespace, sites }) =>
     [name, namespace, ...sites.map(({ url }) => url)].some((text) =>
       text.toLowerCase().includes(filter.trim().toLowerCase()),
     ),
   );
-  const explained = new Set(all.flatMap(({ problems }) => problems));
+  const explained = new Set(all.flatMap((application) => problemsOf(application, report)));
   const others = report.findings.filter((one) => isProblem(one) && !explained.has(one));
   const risks = report.findings.filter((one) => !isProblem(one) && !one.isMinor).length;
 
@@ -89,7 +82,7 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
       {all.length > 0 && shown.length === 0 && <Empty title={common.noMatches} />}
       {shown.length > 0 && (
         <div className="applications">
-          {shown.slice(0, limit).map(({ application }) => (
+          {shown.slice(0, limit).map((application) => (
             <ApplicationCard
               key={applicationPath(application)}
               {...{ application, report, isStale, traffic }}

@@ -7,7 +7,7 @@ import type { Verdict } from "@/status";
 import { useDiagnosis } from "../diagnosis/hooks";
 import type { Explanation } from "../diagnosis/model";
 import { type Labels, queryInstant } from "../shared/prometheus";
-import { type Site, hostOf, webUrl } from "./model";
+import { type Application, type PublishedPort, type Site, hostOf, webUrl } from "./model";
 
 const m = defineMessages({
   plain: ["HTTP only", "仅 HTTP"],
@@ -16,6 +16,16 @@ const m = defineMessages({
   notChecked: ["Certificate not confirmed", "证书尚未确认"],
   rate: [(n: string) => `${n} req/min`, (n: string) => `每分钟 ${n} 个请求`],
   errors: [(n: string) => `${n}% errors`, (n: string) => `错误率 ${n}%`],
+  none: ["No public address", "没有公开地址"],
+  more: [(n: number) => `and ${n} more`, (n: number) => `另有 ${n} 个地址`],
+  nodePort: [
+    (port: string) => `Port ${port} of the nodes`,
+    (port: string) => `节点的 ${port} 端口`,
+  ],
+  port: [
+    (port: string, address: string) => `Port ${port} of ${address}`,
+    (port: string, address: string) => `${address} 的 ${port} 端口`,
+  ],
   quiet: ["No recent requests", "最近没有请求"],
   period: [
     "In the last 5 minutes. Errors are responses with a 5xx status.",
@@ -112,5 +122,34 @@ export function SiteSummary({
         {traffic && <Requests site={site} traffic={traffic} />}
       </p>
     </div>
+  );
+}
+
+function describePort({ port, protocol, address }: PublishedPort): string {
+  const name = protocol === "TCP" ? String(port) : `${port}/${protocol}`;
+  return address ? m.port(name, address) : m.nodePort(name);
+}
+
+/** Follows an application's first sites with its published ports, up to `limit` addresses in all. */
+export function OtherAddresses({
+  application,
+  limit,
+}: {
+  application: Application;
+  limit: number;
+}) {
+  const { sites, ports = [] } = application;
+  const total = sites.length + ports.length;
+
+  return (
+    <>
+      {ports.slice(0, Math.max(0, limit - sites.length)).map((port, index) => (
+        <p key={index} className="site">
+          {describePort(port)}
+        </p>
+      ))}
+      {total === 0 && <p className="muted">{m.none}</p>}
+      {total > limit && <p className="muted">{m.more(total - limit)}</p>}
+    </>
   );
 }

@@ -1,60 +1,63 @@
 // The variables of an application's containers. No Secret is read, and credentials are hidden.
-import type { EnvVar } from "kubernetes-types/core/v1";
 import { Fragment, type ReactNode } from "react";
 import { useList } from "@/api/hooks";
 import { CONFIG_MAPS } from "@/api/resources";
-import type { ConfigMap, Container } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { HIDDEN, maskedValue } from "@/objects/variables";
 import { podSpecOf } from "@/objects/workloads";
+import type { ObjectRef } from "@/router";
 import { Card, Facts, ObjectLink } from "@/ui";
+import { type Variable, environmentOf } from "./environment";
 import type { Workload } from "./hooks";
 
 const m = defineMessages({
   none: ["This container has no variables.", "此容器没有变量。"],
   allKeys: ["All keys of", "全部键来自"],
+  overrides: ["Overrides the value from", "已覆盖以下来源的值："],
+  overridesEntry: ["Overrides an earlier entry of the same name", "已覆盖前面的同名条目"],
+  mayLose: ["A key of the same name would win if it is in", "如果以下来源有同名键，则以其为准："],
   hint: [
     "Values from Secrets, and values that look like credentials, are hidden.",
     "来自 Secret 的值以及看起来像凭据的值已隐藏。",
   ],
 });
 
-function rowsOf({ env = [], envFrom = [] }: Container, namespace: string, maps: ConfigMap[]) {
-  const dataOf = (name?: string) => maps.find(({ metadata }) => metadata.name === name)?.data;
-  const source = (kind: string, name = "") => (
-    <span className="muted">
-      {kind} <ObjectLink to={{ apiVersion: "v1", kind, namespace, name }} />
-    </span>
-  );
-  const row = (name: string, value = "", from?: ReactNode): [string, ReactNode] => [
-    name,
+function SourceLink({ source }: { source: ObjectRef }) {
+  return (
     <>
-      <code>{maskedValue(name, value)}</code> {from}
-    </>,
-  ];
+      {source.kind} <ObjectLink to={source} />
+    </>
+  );
+}
 
-  const single = ({ name, value, valueFrom = {} }: EnvVar) => {
-    const { secretKeyRef: secret, configMapKeyRef: map, fieldRef, resourceFieldRef } = valueFrom;
-    if (secret) return row(name, HIDDEN, source("Secret", secret.name));
-    if (map) return row(name, dataOf(map.name)?.[map.key], source("ConfigMap", map.name));
-    return row(name, value ?? fieldRef?.fieldPath ?? resourceFieldRef?.resource);
-  };
-  const imported = envFrom.flatMap(({ prefix = "", secretRef, configMapRef }) => {
-    const from = source(secretRef ? "Secret" : "ConfigMap", (secretRef ?? configMapRef)?.name);
-    const data = configMapRef && dataOf(configMapRef.name);
-    if (!data)
-      return [
-        row(
-          `${prefix}*`,
-          HIDDEN,
-          <>
-            {m.allKeys} {from}
-          </>,
-        ),
-      ];
-    return Object.entries(data).map(([key, value]) => row(prefix + key, value, from));
-  });
-  return [...imported, ...env.map(single)];
+function Value({ variable }: { variable: Variable }) {
+  const { name, value, source, standsForAll, overridden, rival } = variable;
+
+  return (
+    <>
+      <code>{value === undefined ? HIDDEN : maskedValue(name, value)}</code>{" "}
+      <span className="muted">
+        {standsForAll && `${m.allKeys} `}
+        {source && <SourceLink source={source} />}
+        {overridden.map((earlier, index) => (
+          <div key={index}>
+            {earlier ? (
+              <>
+                {m.overrides} <SourceLink source={earlier} />
+              </>
+            ) : (
+              m.overridesEntry
+            )}
+          </div>
+        ))}
+        {rival && (
+          <div>
+            {m.mayLose} <SourceLink source={rival} />
+          </div>
+        )}
+      </span>
+    </>
+  );
 }
 
 export function Variables({ namespace, workloads }: { namespace: string; workloads: Workload[] }) {
@@ -70,7 +73,9 @@ export function Variables({ namespace, workloads }: { namespace: string; workloa
         return (
           <Fragment key={uid}>
             {all.map((container) => {
-              const rows = rowsOf(container, namespace, maps);
+              const rows = environmentOf(container, namespace, maps).map(
+                (variable): [string, ReactNode] => [variable.name, <Value variable={variable} />],
+              );
               const title = all.length > 1 ? `${name} · ${container.name}` : name;
               return (
                 <Card key={container.name} title={title} className="variables">

@@ -5,7 +5,7 @@ import { defineMessages } from "@/i18n";
 import { describeChange } from "../changes/ChangeList";
 import { type Change, getChanges, objectFilter } from "../changes/history";
 import { refOf } from "../shared/pods";
-import { type Workload, imagesOf } from "./hooks";
+import { type Workload, imagesOf, isMain } from "./hooks";
 import type { Application } from "./model";
 
 const m = defineMessages({
@@ -46,19 +46,18 @@ export function useLastDeployment({ namespace }: Application, workloads: Workloa
 
 export type Deployed = Change | null | undefined;
 
-/** Puts the workload that was deployed last first. */
-export function byRecency(workloads: Workload[], change: Deployed): Workload[] {
-  const isLatest = ({ object }: Workload) =>
-    object.kind === change?.kind && object.metadata.name === change.name;
-  return workloads.toSorted((a, b) => Number(isLatest(b)) - Number(isLatest(a)));
+interface VersionProps {
+  application: Application;
+  workloads: Workload[];
 }
 
-export function Version({ workloads, change }: { workloads: Workload[]; change: Deployed }) {
-  const [first = "–", ...others] = new Set(byRecency(workloads, change).flatMap(imagesOf));
-  const chart = workloads
-    .map(({ object }) => object.metadata.labels?.["helm.sh/chart"])
-    .find(Boolean);
+/** Shows the chart or the image of the main workload. No other workload stands in for it. */
+export function Version({ application, workloads }: VersionProps) {
+  const main = workloads.find((one) => isMain(application, one));
+  if (!main) return <span className="muted">–</span>;
 
+  const [first = "–", ...others] = new Set([main, ...workloads].flatMap(imagesOf));
+  const chart = main.object.metadata.labels?.["helm.sh/chart"];
   return (
     <span title={[first, ...others].join("\n")}>
       <code>{chart ?? first}</code>{" "}

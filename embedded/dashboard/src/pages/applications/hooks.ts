@@ -46,8 +46,13 @@ function useKind(application: Application, resource: Resource, scope: string): W
   return useMembers(application, resource, scope).map((object) => ({ resource, object }));
 }
 
+export function isMain({ mainWorkload }: Application, { object }: Workload): boolean {
+  return mainWorkload !== undefined && refKey(mainWorkload) === refKey(refOf(object));
+}
+
+/** The main workload comes first. */
 export function useWorkloads(application: Application, scope: string): Workload[] {
-  return [
+  const all = [
     ...useKind(application, DEPLOYMENTS, scope),
     ...useKind(application, STATEFUL_SETS, scope),
     ...useKind(application, DAEMON_SETS, scope),
@@ -56,6 +61,7 @@ export function useWorkloads(application: Application, scope: string): Workload[
     ...useKind(application, JOBS, scope),
     ...useKind(application, PODS, scope),
   ];
+  return all.sort((a, b) => Number(isMain(application, b)) - Number(isMain(application, a)));
 }
 
 /** Calls `reload` soon after a rollout has made a step, so that its result shows before the next poll. */

@@ -1,8 +1,8 @@
 // Tests of an application's health and links.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type { Finding, Report } from "../diagnosis/model";
-import { type Application, healthOf, webUrl } from "./model";
+import type { Finding } from "../diagnosis/model";
+import { type Application, healthBadge, webUrl } from "./model";
 
 const WEB = { kind: "Deployment", namespace: "shop", name: "web" };
 const SHOP: Application = {
@@ -25,35 +25,22 @@ function finding(fields: Partial<Finding>): Finding {
   };
 }
 
-function health(report: Partial<Report>) {
-  return healthOf(SHOP, { findings: [], omitted: 0, notChecked: [], ...report }, []);
+function badge(fields: Partial<Application>, isStale = false) {
+  const findings = [finding({ subject: WEB }), finding({ cause: "LoginRefused" })];
+  return healthBadge({ ...SHOP, ...fields }, { findings, omitted: 0, notChecked: [] }, isStale);
 }
 
-void test("health is the worst finding about the application, named after its cause", () => {
-  const findings = [
-    finding({ severity: "degraded", subject: WEB }),
-    finding({ subject: { kind: "Node", name: "birch" }, affects: [WEB], cause: "LoginRefused" }),
-  ];
-  assert.deepEqual(health({ findings }), { text: "LoginRefused", tone: "error" });
-
-  const others = [
-    finding({ subject: { ...WEB, namespace: "blog" } }),
-    finding({ severity: "risk", subject: WEB }),
-  ];
-  assert.equal(health({ findings: others }).tone, "ok");
+void test("the badge names the cause that the server puts first", () => {
+  const expected = { text: "LoginRefused", tone: "error" };
+  assert.deepEqual(badge({ health: "broken", problems: [1, 0] }), expected);
 });
 
-void test("an application is not green if the report may have missed its problem", () => {
-  assert.equal(health({ omitted: 1 }).tone, "muted");
-  for (const note of [
-    "some pods in shop: too many",
-    "some nodes in the cluster: x",
-    "Services and routes: late",
-  ]) {
-    assert.equal(health({ notChecked: [note] }).tone, "muted", note);
+void test("only a current verdict of the server is green", () => {
+  assert.equal(badge({ health: "healthy" }).tone, "ok");
+  assert.equal(badge({ health: "healthy" }, true).tone, "muted");
+  for (const health of ["unknown", "stopped", "broken", undefined] as const) {
+    assert.equal(badge({ health }).tone, "muted", health);
   }
-  const notChecked = ["some pods in blog: too many", "risks of hosts: you need list on nodes"];
-  assert.equal(health({ notChecked }).tone, "ok");
 });
 
 void test("only a web address becomes a link", () => {

@@ -1,11 +1,9 @@
-// The applications that the server finds, and their health. The dashboard groups nothing itself.
-import type { KubeObject } from "@/api/types";
+// The applications that the server finds, as src/model/finding.rs defines them. The server also
+// decides their health, which the dashboard only shows.
 import { defineMessages } from "@/i18n";
 import type { ObjectRef } from "@/router";
 import type { Verdict } from "@/status";
-import { type Finding, type Report, isProblem, keysOf, verdictOf } from "../diagnosis/model";
-import { refKey } from "../shared/pods";
-import { replicaCounts } from "../shared/replicas";
+import { type Finding, type Report, verdictOf } from "../diagnosis/model";
 
 const m = defineMessages({
   healthy: ["Healthy", "正常"],
@@ -25,12 +23,27 @@ export interface Site {
   route: ObjectRef;
 }
 
+export interface PublishedPort {
+  port: number;
+  protocol: string;
+  /** Missing for a port on the addresses of nodes. */
+  address?: string;
+}
+
 export interface Application {
   kind: keyof typeof kindNames;
   namespace: string;
   name: string;
   objects: ObjectRef[];
+  /** The ConfigMaps and Secrets that its workloads refer to. */
+  configuration?: ObjectRef[];
   sites: Site[];
+  ports?: PublishedPort[];
+  /** Missing if it has been deleted. */
+  mainWorkload?: ObjectRef;
+  health?: "broken" | "degraded" | "stopped" | "starting" | "healthy" | "unknown";
+  /** Positions among the report's findings. The first is the cause of its health. */
+  problems?: number[];
 }
 
 export interface ApplicationReport extends Report {
@@ -39,9 +52,6 @@ export interface ApplicationReport extends Report {
   applicationsOmitted?: number;
   hasAutomaticCertificates?: boolean;
 }
-
-/** These notes of a report are about risks, or about objects that the user cannot see anyway. */
-const HARMLESS_GAP = /^risks\b|^alert receivers|you may not list|^alerts: .*(disabled|not find)/;
 
 export function applicationPath({
   namespace,
@@ -65,39 +75,19 @@ export function hostOf({ url }: Site): string {
   return /^\w+:\/\/([^/:]*)/.exec(url)?.[1] ?? url;
 }
 
-/** Returns the application's problems, the most urgent first. */
-export function problemsOf({ objects }: Application, { findings }: Report): Finding[] {
-  const own = new Set(objects.map(refKey));
-  return findings
-    .filter((finding) => isProblem(finding) && keysOf(finding).some((key) => own.has(key)))
-    .sort((a, b) => Number(b.severity === "broken") - Number(a.severity === "broken"));
+/** Returns the application's problems. The first is the cause of its health. */
+export function problemsOf({ problems = [] }: Application, { findings }: Report): Finding[] {
+  return problems.flatMap((position) => findings[position] ?? []);
 }
 
-function isFullyChecked({ namespace, sites }: Application, report: Report): boolean {
-  const matters = (note: string) => {
-    const place = /^some .* in ([a-z0-9-]+):/.exec(note)?.[1];
-    if (place) return place === namespace;
-    return note.startsWith("routes:") ? sites.length > 0 : !HARMLESS_GAP.test(note);
-  };
-  return report.omitted === 0 && !report.notChecked.some(matters);
-}
+/** Words the server's verdict. A report that could not be refreshed is `isStale`, and is never green. */
+export function healthBadge(application: Application, report: Report, isStale: boolean): Verdict {
+  const { health } = application;
+  const [cause] = problemsOf(application, report);
 
-/** A report that could not be refreshed is `isStale`, and proves no health. */
-export function healthOf(
-  application: Application,
-  report: Report,
-  workloads: KubeObject[],
-  isStale = false,
-): Verdict {
-  const [problem] = problemsOf(application, report);
-  if (problem) return verdictOf(problem);
-  if (isStale || !isFullyChecked(application, report)) return { text: m.unknown, tone: "muted" };
-
-  const servers = workloads.filter(({ kind }) => /^(Deployment|StatefulSet|DaemonSet)$/.test(kind));
-  const counts = servers.map(replicaCounts);
-  if (counts.some(({ ready, desired }) => ready < desired))
-    return { text: m.starting, tone: "info" };
-
-  const isStopped = counts.length > 0 && counts.every(({ desired }) => desired === 0);
-  return isStopped ? { text: m.stopped, tone: "muted" } : { text: m.healthy, tone: "ok" };
+  if (cause) return verdictOf(cause);
+  if (health === "stopped") return { text: m.stopped, tone: "muted" };
+  if (health === "starting") return { text: m.starting, tone: "info" };
+  if (health === "healthy" && !isStale) return { text: m.healthy, tone: "ok" };
+  return { text: m.unknown, tone: "muted" };
 }

@@ -26,8 +26,8 @@ function UrlForm({ url, onRepeat }: { url: string; onRepeat: () => void }) {
       className="row url-form"
       onSubmit={(event) => {
         event.preventDefault();
-        if (draft === url) onRepeat();
-        else setParams({ url: draft }, { push: true });
+        if (draft.trim() === url) onRepeat();
+        else setParams({ url: draft.trim() }, { push: true });
       }}
     >
       <input

@@ -1,7 +1,7 @@
 // Polls the diagnosis, which the server computes for each request. A hidden tab sends none.
-import { useMemo } from "react";
 import { type Query, requestJson } from "@/api/client";
 import { type Loaded, useAsync } from "@/api/hooks";
+import { useTranslated } from "@/i18n";
 import type { ObjectRef } from "@/router";
 import { type Explanation, type Report, verdictsOf } from "./model";
 
@@ -31,5 +31,5 @@ export function useExplanation(
 /** Returns the most urgent problem of each object, by its `refKey`. */
 export function useVerdicts(scope: { namespace: string } | undefined) {
   const report = useReport(scope).data;
-  return useMemo(() => verdictsOf(report), [report]);
+  return useTranslated(() => verdictsOf(report), [report]);
 }

@@ -4,7 +4,7 @@ import { useMemo, useState } from "react";
 import { useList } from "@/api/hooks";
 import { INGRESSES, NODES, PODS, SERVICES, findKind } from "@/api/resources";
 import type { Pod } from "@/api/types";
-import { defineMessages } from "@/i18n";
+import { defineMessages, useTranslated } from "@/i18n";
 import { Link, objectPath, useNamespace, useParam } from "@/router";
 import { podStatus } from "@/status";
 import {
@@ -232,7 +232,7 @@ function useGraph(namespace: string) {
   const httpRoutes = useList(findKind(GATEWAY_API, "HTTPRoute"), { namespace }).data;
   const grpcRoutes = useList(findKind(GATEWAY_API, "GRPCRoute"), { namespace }).data;
   const verdicts = useVerdicts({ namespace });
-  const data = useMemo(() => {
+  const data = useTranslated(() => {
     if (!pods.data || services.loading) return undefined;
     const routes = [ingresses, httpRoutes, grpcRoutes].flatMap((list) => list ?? []);
     return buildGraph({

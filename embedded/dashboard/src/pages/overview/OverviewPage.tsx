@@ -1,14 +1,21 @@
 // The overview: what is wrong and why, and how busy the cluster is.
-import { CircleCheck, Rocket } from "lucide-react";
+import { CircleCheck, CircleHelp, Rocket } from "lucide-react";
 import { useState } from "react";
 import { useAsync } from "@/api/hooks";
-import { DEPLOYMENTS, EVENTS, NODES, PODS } from "@/api/resources";
+import { EVENTS, NODES, PODS } from "@/api/resources";
 import type { Event } from "@/api/types";
 import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
 import { DeployLink } from "@/objects/deploy/DeployLink";
 import { Link, listPath, useNamespace } from "@/router";
 import { Age, Async, Badge, Button, Card, Empty, ObjectLink, Page } from "@/ui";
+import {
+  type Application,
+  type ApplicationReport,
+  applicationPath,
+  healthBadge,
+  problemsOf,
+} from "../applications/model";
 import { ChangeMarks } from "../changes/marks";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { FindingList } from "../diagnosis/FindingList";
@@ -16,7 +23,6 @@ import { type Report, SEVERITY_TONES, isProblem, verdictsOf } from "../diagnosis
 import { Tile } from "../shared/Tile";
 import { groupBy, hasCondition, isFinished, isNodeReady, refKey, refOf } from "../shared/pods";
 import { getAlerts } from "../shared/prometheus";
-import { replicaCounts } from "../shared/replicas";
 import { TimeRangePicker } from "../shared/timeRange";
 import { UsageCard } from "../usage/UsageCharts";
 import { hostCharts, podTotalCharts } from "../usage/charts";
@@ -28,7 +34,7 @@ import "./overview.css";
 const m = defineMessages({
   title: ["Overview", "概览"],
   nodes: ["Nodes", "节点"],
-  workloads: ["Workloads", "工作负载"],
+  applications: ["Applications", "应用"],
   pods: ["Pods", "Pod"],
   alerts: ["Alerts", "告警"],
   none: ["None", "无"],
@@ -36,6 +42,7 @@ const m = defineMessages({
   notReady: [(n: string) => `${n} not ready`, (n: string) => `${n} 个未就绪`],
   allHealthy: ["All healthy", "全部正常"],
   unhealthy: [(n: string) => `${n} not healthy`, (n: string) => `${n} 个异常`],
+  stopped: [(n: string) => `${n} stopped`, (n: string) => `${n} 个已停止`],
   firing: ["Firing", "正在触发"],
   noneFiring: ["None firing", "没有告警触发"],
   silenced: [(n: number) => `${n} silenced`, (n: number) => `${n} 个已静默`],
@@ -46,6 +53,8 @@ const m = defineMessages({
     "Failing workloads, nodes, volumes and routes appear here with their causes.",
     "出现故障的工作负载、节点、存储卷和路由及其原因会显示在这里。",
   ],
+  incomplete: ["Some applications could not be fully checked", "部分应用未能完全检查"],
+  moreIdle: [(n: number) => `and ${n} more`, (n: number) => `另有 ${n} 个`],
   nothing: ["Nothing is running yet", "还没有运行任何应用"],
   create: ["Create a workload", "创建工作负载"],
   risks: ["Risks", "风险"],
@@ -65,6 +74,7 @@ const m = defineMessages({
 });
 
 const WARNINGS_SHOWN = 6;
+const IDLE_SHOWN = 8;
 const ALERTS_REFRESH_MS = 15_000;
 const CHART_HEIGHT = 120;
 
@@ -76,12 +86,16 @@ interface CountProps {
   notes: [allGood: string, someBad: (count: string) => string];
 }
 
-function CountTile({ label, good, total, to, notes: [allGood, someBad] }: CountProps) {
-  const value = (
+function Share({ good, total }: Pick<CountProps, "good" | "total">) {
+  return (
     <>
       {formatNumber(good)} <span className="muted tile-total">/ {formatNumber(total)}</span>
     </>
   );
+}
+
+function CountTile({ label, good, total, to, notes: [allGood, someBad] }: CountProps) {
+  const value = <Share good={good} total={total} />;
   if (total === 0) return <Tile label={label} value={0} tone="muted" note={m.none} to={to} />;
   if (good === total) return <Tile label={label} value={value} tone="ok" note={allGood} to={to} />;
   return (
@@ -124,34 +138,50 @@ function AlertsTile({ namespace }: { namespace: string }) {
   );
 }
 
-function Tiles({ overview, namespace }: { overview: Overview; namespace: string }) {
-  const { nodes, workloads, report } = overview;
-  const pods = overview.pods.filter((pod) => !isFinished(pod));
+/** Counts the verdicts of the server. A stopped application is neither good nor bad. */
+function ApplicationsTile({ report: { data, error } }: Pick<Overview, "report">) {
+  const tile = { label: m.applications, to: "/" };
+  if (!data?.applications || error)
+    return <Tile {...tile} value="–" tone="muted" note={m.unknown} />;
+
+  const all = data.applications;
+  const count = (health: Application["health"]) =>
+    all.filter((one) => one.health === health).length;
+  const good = count("healthy");
+  const stopped = count("stopped");
+  const total = all.length + (data.applicationsOmitted ?? 0);
+  if (stopped > 0 && good + stopped === total) {
+    const value = <Share good={good} total={total} />;
+    return <Tile {...tile} value={value} tone="muted" note={m.stopped(formatNumber(stopped))} />;
+  }
+  return <CountTile {...tile} good={good} total={total} notes={[m.allHealthy, m.unhealthy]} />;
+}
+
+function NodesTile({ nodes, report }: Pick<Overview, "nodes" | "report">) {
+  if (!nodes) return null;
+
+  const tile = { label: m.nodes, to: listPath(NODES) };
+  if (!report.data || report.error)
+    return <Tile {...tile} value="–" tone="muted" note={m.unknown} />;
+
   const failing = verdictsOf(report.data);
-  const healthy = workloads.filter((workload) => {
-    const { ready, desired } = replicaCounts(workload);
-    return ready >= desired && !failing.has(refKey(refOf(workload)));
-  });
+  const good = nodes.filter((node) => isNodeReady(node) && !failing.has(refKey(refOf(node))));
+  return (
+    <CountTile
+      {...tile}
+      good={good.length}
+      total={nodes.length}
+      notes={[m.allHealthy, m.unhealthy]}
+    />
+  );
+}
+
+function Tiles({ overview, namespace }: { overview: Overview; namespace: string }) {
+  const pods = overview.pods.filter((pod) => !isFinished(pod));
   return (
     <div className="tiles">
-      {nodes && (
-        <CountTile
-          label={m.nodes}
-          to={listPath(NODES)}
-          good={
-            nodes.filter((node) => isNodeReady(node) && !failing.has(refKey(refOf(node)))).length
-          }
-          total={nodes.length}
-          notes={[m.allHealthy, m.unhealthy]}
-        />
-      )}
-      <CountTile
-        label={m.workloads}
-        to={listPath(DEPLOYMENTS)}
-        good={healthy.length}
-        total={workloads.length}
-        notes={[m.allHealthy, m.unhealthy]}
-      />
+      <NodesTile {...overview} />
+      <ApplicationsTile {...overview} />
       <CountTile
         label={m.pods}
         to={listPath(PODS)}
@@ -180,18 +210,51 @@ export function Gaps({ omitted, notChecked }: Report) {
   );
 }
 
-function ProblemsCard({ report, pods, workloads }: Overview) {
-  const problems = report.data?.findings.filter(isProblem) ?? [];
-  const empty =
-    pods.length + workloads.length === 0 ? (
+/** Says that there is no finding, which is good news only if every application was checked. */
+function NoProblems({ report, hasPods }: { report: ApplicationReport; hasPods: boolean }) {
+  const { applications = [] } = report;
+  if (!hasPods && applications.length === 0) {
+    return (
       <Empty title={m.nothing} icon={Rocket}>
         <Link to="/create">{m.create}</Link>
       </Empty>
-    ) : (
-      <Empty title={m.healthy} icon={CircleCheck}>
-        {m.healthyHint}
-      </Empty>
     );
+  }
+
+  if (applications.some(({ health }) => health === "unknown"))
+    return <Empty title={m.incomplete} icon={CircleHelp} />;
+  return (
+    <Empty title={m.healthy} icon={CircleCheck}>
+      {m.healthyHint}
+    </Empty>
+  );
+}
+
+/** Names the first few applications that have no finding, and are not healthy either. */
+function IdleApplications({ report }: { report: ApplicationReport }) {
+  const idle = report.applications?.filter(
+    (one) => one.health !== "healthy" && problemsOf(one, report).length === 0,
+  );
+  if (!idle?.length) return null;
+
+  return (
+    <div className="toolbar card-note">
+      {idle.slice(0, IDLE_SHOWN).map((application) => {
+        const path = applicationPath(application);
+        const { text, tone } = healthBadge(application, report, false);
+        return (
+          <span key={path}>
+            <Link to={path}>{application.name}</Link> <Badge tone={tone}>{text}</Badge>
+          </span>
+        );
+      })}
+      {idle.length > IDLE_SHOWN && <Link to="/">{m.moreIdle(idle.length - IDLE_SHOWN)}</Link>}
+    </div>
+  );
+}
+
+function ProblemsCard({ report, pods }: Overview) {
+  const problems = report.data?.findings.filter(isProblem) ?? [];
   const count = problems[0] && (
     <Badge tone={SEVERITY_TONES[problems[0].severity]}>{problems.length}</Badge>
   );
@@ -202,7 +265,12 @@ function ProblemsCard({ report, pods, workloads }: Overview) {
         <DiagnosisAsync state={report}>
           {(data) => (
             <>
-              {problems.length > 0 ? <FindingList findings={problems} /> : empty}
+              {problems.length > 0 ? (
+                <FindingList findings={problems} />
+              ) : (
+                <NoProblems report={data} hasPods={pods.length > 0} />
+              )}
+              <IdleApplications report={data} />
               <Gaps {...data} />
             </>
           )}

@@ -22,7 +22,7 @@ import {
   Table,
 } from "@/ui";
 import { useApplications } from "../applications/hooks";
-import { type ApplicationReport, applicationPath, healthOf } from "../applications/model";
+import { type ApplicationReport, applicationPath, healthBadge } from "../applications/model";
 import { verdictsOf } from "../diagnosis/model";
 import { groupBy, refOf } from "../shared/pods";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
@@ -88,9 +88,10 @@ interface CardProps {
   services: Workload[];
   stacks: Stack[];
   report?: ApplicationReport;
+  isStale: boolean;
 }
 
-function StackCard({ services, stacks, report }: CardProps) {
+function StackCard({ services, stacks, report, isStale }: CardProps) {
   const { namespace = "", labels } = services[0]?.metadata ?? {};
   const name = labels?.[STACK_LABEL] ?? "";
   const filter = `${STACK_LABEL}=${name}`;
@@ -100,7 +101,7 @@ function StackCard({ services, stacks, report }: CardProps) {
   const application = report?.applications?.find(
     (one) => one.kind === "stack" && one.namespace === namespace && one.name === name,
   );
-  const health = report && application && healthOf(application, report, services);
+  const health = report && application && healthBadge(application, report, isStale);
 
   return (
     <Card
@@ -154,7 +155,7 @@ export function StacksPage() {
     workloads,
     ({ metadata }) => `${metadata.namespace}/${metadata.labels?.[STACK_LABEL]}`,
   );
-  const report = useApplications(stacks.size > 0 ? namespace : undefined).data;
+  const diagnosis = useApplications(stacks.size > 0 ? namespace : undefined);
 
   const loading = lists.some((list) => list.loading);
   const error = lists.find((list) => list.error)?.error;
@@ -165,7 +166,13 @@ export function StacksPage() {
       <Async state={{ data, error, loading }}>
         {(found) =>
           found.map(([key, services]) => (
-            <StackCard key={key} services={services} stacks={objects} report={report} />
+            <StackCard
+              key={key}
+              services={services}
+              stacks={objects}
+              report={diagnosis.data}
+              isStale={Boolean(diagnosis.error)}
+            />
           ))
         }
       </Async>
