@@ -16,7 +16,7 @@ use crate::client::request_metrics;
 use crate::cluster::membership::alarms::AlarmMetrics;
 use crate::ingress::proxy::Proxy;
 use crate::interfaces::node::{SharedNodeStreams, full_body};
-use crate::observability::monitoring::scrape::{Exposition, LocalTarget};
+use crate::observability::monitoring::scrape::{Exposition, INGRESS_JOB, LocalTarget};
 use crate::observability::monitoring::storage::Labels;
 use crate::reconcile::queue_metrics;
 use crate::runtime::stats::{KUBELET_JOB, node_exporter};
@@ -30,7 +30,6 @@ const SCHEDULER_JOB: &str = "kube-scheduler";
 const CONTROLLERS_JOB: &str = "kube-controller-manager";
 const PROXY_JOB: &str = "kube-proxy";
 const DNS_JOB: &str = "coredns";
-const INGRESS_JOB: &str = "clusterd-ingress";
 
 struct JobMetrics {
     job: &'static str,

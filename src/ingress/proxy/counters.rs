@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::error_streak::{ErrorStreak, ServerError};
 use crate::stdx::budget::Charge;
-use crate::stdx::metrics::AtomicHistogram;
+use crate::stdx::metrics::{AtomicHistogram, HistogramSnapshot};
 
 /// The upper bounds of the duration histogram, in seconds.
 const BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 10.0];
@@ -29,12 +29,42 @@ pub(super) struct Counters {
     pub(super) others_by_class: [AtomicU64; CLASSES.len()],
     pub(super) durations: AtomicHistogram<{ BUCKETS.len() }>,
     pub(super) response_bytes: AtomicU64,
-    /// The Service of the route's first backend.
-    pub(super) service: Mutex<String>,
+    service: Mutex<FirstService>,
     pub(super) streak: Mutex<Option<Box<ErrorStreak>>>,
     /// The requests that the backend has redirected to their own URL.
     pub(super) redirect_loops: Mutex<Option<Box<ErrorStreak>>>,
     _charge: Option<Charge>,
+}
+
+/// The Service of a route's first backend.
+#[derive(Debug, Default)]
+struct FirstService {
+    name: String,
+    /// What the route had counted before it got this Service.
+    earlier: Option<Box<Totals>>,
+}
+
+/// The values of a route's counters at one time.
+#[derive(Debug)]
+pub(super) struct Totals {
+    pub(super) by_status: [u64; STATUS_CODES.len()],
+    pub(super) others_by_class: [u64; CLASSES.len()],
+    pub(super) durations: HistogramSnapshot,
+    pub(super) response_bytes: u64,
+}
+
+impl Totals {
+    fn subtract(&mut self, earlier: &Self) {
+        let subtract = |(count, earlier): (&mut u64, &u64)| *count = count.saturating_sub(*earlier);
+        self.by_status.iter_mut().zip(&earlier.by_status).for_each(subtract);
+        self.others_by_class.iter_mut().zip(&earlier.others_by_class).for_each(subtract);
+        subtract((&mut self.response_bytes, &earlier.response_bytes));
+
+        self.durations.sum -= earlier.durations.sum;
+        subtract((&mut self.durations.count, &earlier.durations.count));
+        let buckets = self.durations.buckets.iter_mut().map(|(_, count)| count);
+        buckets.zip(earlier.durations.buckets.iter().map(|(_, count)| count)).for_each(subtract);
+    }
 }
 
 impl RouteMetrics {
@@ -65,6 +95,39 @@ impl Counters {
             redirect_loops: Mutex::default(),
             _charge: charge,
         })
+    }
+
+    fn totals(&self) -> Totals {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        Totals {
+            by_status: self.by_status.each_ref().map(load),
+            others_by_class: self.others_by_class.each_ref().map(load),
+            durations: self.durations.snapshot(),
+            response_bytes: load(&self.response_bytes),
+        }
+    }
+
+    pub(super) fn set_service(&self, name: &str) {
+        let mut service = self.service.lock();
+        if service.name != name {
+            let earlier = (self.request_count() > 0).then(|| Box::new(self.totals()));
+            *service = FirstService { name: name.to_owned(), earlier };
+        }
+    }
+
+    pub(super) fn service_name(&self) -> String {
+        self.service.lock().name.clone()
+    }
+
+    /// Returns the route's Service, and what the route has counted since it got that Service. Series that
+    /// have the Service as a label are new after it changes, and must not repeat the earlier requests.
+    pub(super) fn service_totals(&self) -> (String, Totals) {
+        let service = self.service.lock();
+        let mut totals = self.totals();
+        if let Some(earlier) = &service.earlier {
+            totals.subtract(earlier);
+        }
+        (service.name.clone(), totals)
     }
 
     pub(super) fn request_count(&self) -> u64 {

@@ -75,13 +75,15 @@ pub(super) struct Metrics {
     /// For requests that match no route.
     unmatched: OnceLock<RouteMetrics>,
     series: Pool,
+    started: Instant,
 }
 
 impl Metrics {
     pub(super) fn new(router: Arc<Router>) -> Self {
         let resource = Resource::Count("routes with metrics");
         let series = Pool::new(resource, TOTAL_ROUTES_MAX, NAMESPACE_ROUTES_MAX);
-        Self { router, counters: Mutex::default(), unmatched: OnceLock::new(), series }
+        let started = Instant::now();
+        Self { router, counters: Mutex::default(), unmatched: OnceLock::new(), series, started }
     }
 
     pub(super) fn of_route<'a>(&'a self, route: Option<&'a Route>) -> &'a RouteMetrics {
@@ -113,7 +115,7 @@ impl Metrics {
             }
         };
 
-        *counters.service.lock() = route.and_then(first_service).unwrap_or_default().to_owned();
+        counters.set_service(route.and_then(first_service).unwrap_or_default());
         RouteMetrics(counters.clone())
     }
 
@@ -158,6 +160,15 @@ impl Metrics {
             !deleted.contains(labels) && namespaces.contains(&labels.namespace)
         });
         visible.filter_map(|(labels, counters)| select(labels, counters)).collect()
+    }
+
+    /// Appends the time since all counters were zero. With it, monitoring counts the requests that come
+    /// before its first scrape.
+    pub(super) fn write_uptime(&self, out: &mut String) {
+        let help = "Time since the ingress started to count.";
+        ScrapeTimeFamily::new("clusterd_ingress_uptime_seconds", help)
+            .with_sample(&[], self.started.elapsed().as_millis() as f64 / 1000.0)
+            .write(out);
     }
 
     /// Appends all counters. Those of deleted routes are written for the last time.
@@ -268,7 +279,7 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
         bytes.add_sample(&labels, load(&counters.response_bytes) as f64);
         durations.add_histogram(&labels, counters.durations.snapshot());
 
-        let service = counters.service.lock().clone();
+        let service = counters.service_name();
         if !service.is_empty() {
             services.add_extended_sample(&labels, &[("service", &service)], 1.0);
         }
@@ -286,7 +297,7 @@ fn write_nginx_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut Strin
     let mut durations = ScrapeTimeFamily::histogram(name, DURATION_HELP);
 
     for (route, counters) in routes {
-        let service = counters.service.lock().clone();
+        let (service, totals) = counters.service_totals();
         let labels = [
             ("controller_class", "clusterd"),
             ("namespace", &route.namespace),
@@ -296,17 +307,16 @@ fn write_nginx_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut Strin
             ("path", &route.path),
         ];
 
-        let exact = STATUS_CODES.iter().map(u16::to_string).zip(&counters.by_status);
-        let others = CLASSES.into_iter().map(str::to_owned).zip(&counters.others_by_class);
-        for (status, counter) in exact.chain(others).filter(|(_, counter)| load(counter) > 0) {
-            requests.add_extended_sample(&labels, &[("status", &status)], load(counter) as f64);
+        let exact = STATUS_CODES.iter().map(u16::to_string).zip(totals.by_status);
+        let others = CLASSES.into_iter().map(str::to_owned).zip(totals.others_by_class);
+        for (status, count) in exact.chain(others).filter(|(_, count)| *count > 0) {
+            requests.add_extended_sample(&labels, &[("status", &status)], count as f64);
         }
 
-        let snapshot = counters.durations.snapshot();
-        let sum = load(&counters.response_bytes) as f64;
-        let count = snapshot.count;
+        let sum = totals.response_bytes as f64;
+        let count = totals.durations.count;
         sizes.add_histogram(&labels, HistogramSnapshot { sum, count, buckets: Vec::new() });
-        durations.add_histogram(&labels, snapshot);
+        durations.add_histogram(&labels, totals.durations);
     }
 
     [requests, sizes, durations].into_iter().for_each(|family| family.write(out));

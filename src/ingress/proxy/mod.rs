@@ -190,8 +190,13 @@ impl Proxy {
 
     /// Appends the proxy's metrics in the Prometheus text format.
     pub(crate) fn write_metrics(&self, out: &mut String) {
+        let length_before = out.len();
         self.state.metrics.write(out);
         self.state.streams.write_metrics(&self.state.router, out);
+        if out.len() > length_before {
+            self.state.metrics.write_uptime(out);
+        }
+
         if !self.state.bindings.borrow().is_empty()
             && let Some(log) = &self.state.access_log
         {

@@ -43,6 +43,23 @@ async fn a_quiet_route_keeps_its_counters_through_an_edit_until_its_path_is_remo
 }
 
 #[tokio::test]
+async fn the_series_of_another_service_do_not_repeat_earlier_requests() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = fixture.send("GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n").await;
+    server.accept().await.answer("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+    assert!(client.read_rest().await.ends_with("ok"));
+
+    edit_route(&fixture, "/");
+    request(&fixture).await;
+
+    let text = fixture.metrics();
+    assert!(text.contains(r#"service="",host="web",path="/",status="200"} 1"#), "{text}");
+    assert!(text.contains("\nclusterd_ingress_uptime_seconds "), "{text}");
+    assert_eq!(scrape_request_count(&fixture), Some(2));
+}
+
+#[tokio::test]
 async fn a_redirect_loop_is_reported_through_an_edit_until_a_request_succeeds() {
     use crate::interfaces::service::Namespaces;
 

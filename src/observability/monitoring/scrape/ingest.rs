@@ -14,6 +14,7 @@ use foldhash::quality::RandomState;
 use super::budgets::Account;
 use super::duration::format_duration;
 use super::exposition::{Expected, LabelPairs, parse_sample, parse_series};
+use super::ingress_counters::IngressCounters;
 use super::relabel::{Rule, relabel};
 use crate::observability::monitoring::compiler::shorten;
 use crate::observability::monitoring::deadline::{Deadline, TooSlow};
@@ -81,6 +82,8 @@ pub(super) struct IngestRules {
     pub(super) enforces_namespace: bool,
     /// Whether the node's limit on active series applies.
     pub(super) is_series_limited: bool,
+    /// Whether the target is the ingress in this process, whose new counters get a first sample of zero.
+    pub(super) is_ingress: bool,
     pub(super) metric_relabelings: Vec<Rule>,
     pub(super) sample_limit: Option<usize>,
     pub(super) label_limit: Option<usize>,
@@ -132,6 +135,7 @@ pub(super) struct Ingester {
     writer: Writer,
     parser: Parser,
     further_parts: Vec<Ingester>,
+    ingress_counters: IngressCounters,
 }
 
 struct Parser {
@@ -169,9 +173,14 @@ impl Ingester {
             comments_charge: account.budgets.caches.open(&account.payer),
         };
 
-        let writer = storage.writer(target);
-        let storage = storage.clone();
-        Self { storage, account: account.clone(), writer, parser, further_parts: Vec::new() }
+        Self {
+            storage: storage.clone(),
+            account: account.clone(),
+            writer: storage.writer(target),
+            parser,
+            further_parts: Vec::new(),
+            ingress_counters: IngressCounters::default(),
+        }
     }
 
     pub(super) fn set_rules(&mut self, rules: &Arc<IngestRules>) {
@@ -194,6 +203,9 @@ impl Ingester {
         let result = response.and_then(|mut response| {
             let parts = std::mem::take(&mut response.further_parts);
             self.ingest_parts(time, parts, &mut counts, &mut deadline)?;
+            if self.parser.rules.is_ingress {
+                self.start_new_counters(&response, time, &mut deadline)?;
+            }
 
             let mut batch = self.parser.begin(&mut self.writer, time);
             self.parser.reserve_report_slots(&mut batch)?;
@@ -211,6 +223,32 @@ impl Ingester {
         }
 
         result.map_err(|error| shorten(&error.to_string()))
+    }
+
+    /// Stores a zero for each counter that is new in `response`, before the time of the scrape.
+    fn start_new_counters(
+        &mut self,
+        response: &Exposition,
+        time: i64,
+        deadline: &mut Deadline,
+    ) -> Result<(), ScrapeError> {
+        let text = std::str::from_utf8(&response.bytes).map_err(|_| ScrapeError::NotText)?;
+        let Some(new) = self.ingress_counters.update(text, time) else { return Ok(()) };
+
+        // The target's own writer would mark all other series as stale in this row.
+        let mut writer = self.storage.writer(self.parser.target.clone());
+        let mut batch = writer.begin(new.time);
+
+        // A line that does not parse fails the scrape afterwards, with its number.
+        for (exposed, _) in new.series.into_iter().filter_map(|series| parse_series(series).ok()) {
+            if let Some(labels) = self.parser.final_labels(exposed, deadline)? {
+                let slot = batch.slot(&labels)?;
+                batch.set(slot, 0.0, new.time);
+            }
+        }
+
+        batch.commit();
+        Ok(())
     }
 
     fn ingest_parts(

@@ -12,6 +12,7 @@ mod duration;
 mod exposition;
 mod fetch;
 mod ingest;
+mod ingress_counters;
 mod leader;
 mod meta_labels;
 mod monitor;
@@ -36,6 +37,7 @@ pub(crate) use self::duration::parse_duration;
 pub(crate) use self::exposition::MetricMetadata;
 use self::ingest::IngestRules;
 pub(crate) use self::ingest::{Exposition, Part};
+pub(crate) use self::ingress_counters::INGRESS_JOB;
 pub(crate) use self::leader::{LeaderContext, USER, start_leader};
 pub(crate) use self::target::{Collect, TargetStatus};
 use self::target::{Source, Target, TargetSpec};
@@ -124,6 +126,7 @@ impl Scraper {
     /// Scrapes a target in this process until `tasks` stop. No limit on samples or series applies.
     pub(crate) fn add_local(&self, target: LocalTarget, tasks: &Tasks) {
         let interval = self.shared.context.config.interval;
+        let is_ingress = target.labels.value("job") == INGRESS_JOB;
         let spec = TargetSpec {
             pool: target.labels.value("job").to_owned(),
             discovered_labels: target.labels.clone(),
@@ -131,7 +134,11 @@ impl Scraper {
             source: Source::Local(target.collect),
             interval,
             timeout: interval.max(TIMEOUT_DEFAULT),
-            rules: Arc::new(IngestRules { honor_labels: true, ..IngestRules::default() }),
+            rules: Arc::new(IngestRules {
+                honor_labels: true,
+                is_ingress,
+                ..IngestRules::default()
+            }),
         };
         Target::start(&self.shared, &self.shared.local_account, spec, tasks);
     }

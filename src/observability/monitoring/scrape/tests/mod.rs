@@ -1,5 +1,6 @@
 //! Tests of discovery, ingestion and requests, without a cluster.
 
+mod ingress_counters;
 mod limits;
 
 use std::io::{BufRead, BufReader, Write};
