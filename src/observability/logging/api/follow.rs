@@ -140,12 +140,20 @@ impl Follower {
             return (!was_failing).then(|| json!({"entries": [], "warnings": replies.warnings}));
         };
 
-        state.next_sequence = Some(reply.next_sequence);
-        let line = (!reply.entries.is_empty() || !replies.warnings.is_empty()).then(|| {
+        // A node that took no part in the first search starts at its newest entry.
+        let has_skipped = state.next_sequence.replace(reply.next_sequence).is_none();
+        let has_news = has_skipped || !reply.entries.is_empty() || !replies.warnings.is_empty();
+        let line = has_news.then(|| {
             let mut entries =
                 Vec::from_iter(reply.entries.iter().map(|entry| (node.as_str(), entry)));
             entries.sort_by_key(|(_, entry)| entry.time);
-            json!({"entries": results::render(entries), "warnings": replies.warnings})
+
+            let mut line =
+                json!({"entries": results::render(entries), "warnings": replies.warnings});
+            if has_skipped {
+                line["skippedNode"] = node.as_str().into();
+            }
+            line
         });
 
         self.ask(node, if reply.has_more { Duration::ZERO } else { BATCH_PAUSE });

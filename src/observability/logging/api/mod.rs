@@ -272,7 +272,11 @@ impl LogService {
 
         let first = spawn_blocking(move || {
             let mut first = json!({"highlight": highlight});
-            first["entries"] = render(replies.merge(false, tail).0.into_iter().rev());
+            let (entries, next) = replies.merge(false, tail);
+            first["entries"] = render(entries.into_iter().rev());
+            if let Some(next) = next {
+                first["next"] = next.format().into();
+            }
             replies.finish(first)
         });
 

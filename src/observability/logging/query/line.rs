@@ -112,7 +112,7 @@ impl MessageField {
             Value::Array(items) => items.iter().any(|item| self.matches_member(item, path)),
             Value::Object(members) => {
                 members.iter().any(|(key, member)| match path.split_at_checked(key.len()) {
-                    Some((start, _)) if !start.eq_ignore_ascii_case(key) => false,
+                    Some((start, _)) if !is_same_key(start, key) => false,
                     Some((_, "")) => self.test.matches_json(member),
                     Some((_, rest)) => {
                         rest.strip_prefix('.').is_some_and(|rest| self.matches_member(member, rest))
@@ -134,6 +134,11 @@ impl MessageField {
                 && value.is_some_and(|value| self.test.matches(leading_value(value)))
         })
     }
+}
+
+/// Compares a lower-case name from a query with a key in any case.
+fn is_same_key(name: &str, key: &str) -> bool {
+    name.eq_ignore_ascii_case(key) || (!key.is_ascii() && name == text::lower_case(key))
 }
 
 /// Returns the value at the start of `text`, which is limited so that a line with many names is not

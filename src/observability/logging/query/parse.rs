@@ -44,7 +44,7 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     /// `field` is the name before the enclosing parentheses, as in `pod:(a OR b)`.
-    fn alternatives(&mut self, field: Option<&'a str>) -> Parsed {
+    fn alternatives(&mut self, field: Option<&str>) -> Parsed {
         let mut parts = vec![self.conjunction(field)?];
         while self.take_keyword("OR") {
             parts.push(self.conjunction(field)?);
@@ -52,7 +52,7 @@ impl<'a> Parser<'a> {
         Ok(Expression::combine(false, parts))
     }
 
-    fn conjunction(&mut self, field: Option<&'a str>) -> Parsed {
+    fn conjunction(&mut self, field: Option<&str>) -> Parsed {
         let mut parts = vec![self.negation(field)?];
         while !self.is_at_group_end() && self.after_keyword("OR").is_none() {
             self.take_keyword("AND");
@@ -61,7 +61,7 @@ impl<'a> Parser<'a> {
         Ok(Expression::combine(true, parts))
     }
 
-    fn negation(&mut self, field: Option<&'a str>) -> Parsed {
+    fn negation(&mut self, field: Option<&str>) -> Parsed {
         let mut is_negated = false;
         while self.take_keyword("NOT") {
             is_negated = !is_negated;
@@ -83,13 +83,14 @@ impl<'a> Parser<'a> {
             is_negated = !is_negated;
         }
 
-        let field = field.or_else(|| self.take_field_name());
+        let own_field = if field.is_none() { self.take_field_name() } else { None };
+        let field = field.or(own_field.as_deref());
         let operand =
             if self.rest.starts_with('(') { self.group(field) } else { self.condition(field) };
         operand.map(|operand| if is_negated { operand.negated() } else { operand })
     }
 
-    fn group(&mut self, field: Option<&'a str>) -> Parsed {
+    fn group(&mut self, field: Option<&str>) -> Parsed {
         self.rest = &self.rest[1..];
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -142,7 +143,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes `NAME:` if a value follows. `http://host`, `std::io` and `error:` have no field name.
-    fn take_field_name(&mut self) -> Option<&'a str> {
+    fn take_field_name(&mut self) -> Option<String> {
+        if self.rest.starts_with("json.\"") {
+            return self.take_quoted_member_name();
+        }
+
         let (name, value) = self.rest.split_once(':')?;
         let is_name = name.starts_with(|first: char| first.is_alphabetic() || "_@".contains(first))
             && name.chars().all(|one| one.is_alphanumeric() || "_@.-/".contains(one));
@@ -150,8 +155,25 @@ impl<'a> Parser<'a> {
             value.starts_with(|first: char| !first.is_whitespace() && !":)\\".contains(first));
         (is_name && has_value && !value.starts_with("//")).then(|| {
             self.rest = value;
-            name
+            name.to_owned()
         })
+    }
+
+    /// Takes `json."NAME":`, which names a JSON member with any characters, such as a space.
+    fn take_quoted_member_name(&mut self) -> Option<String> {
+        let start = self.rest;
+        self.rest = &start["json.".len()..];
+        let name = self.take_quoted().ok();
+
+        let value = self.rest.strip_prefix(':');
+        let value = value.filter(|value| value.starts_with(|first: char| !first.is_whitespace()));
+        let (Some(name), Some(value)) = (name, value) else {
+            self.rest = start;
+            return None;
+        };
+
+        self.rest = value;
+        Some(format!("json.{name}"))
     }
 
     fn take_quoted(&mut self) -> Result<String, QueryError> {

@@ -130,6 +130,20 @@ fn fields_of_json_and_of_plain_text() {
 }
 
 #[test]
+fn a_quoted_name_selects_any_json_member() {
+    let message = r#"{"http status":502,"a:b":{"(c)":"x y"},"Größe Ü":1}"#;
+    let matching = [
+        r#"json."http status":502"#,
+        r#"json."HTTP status":>500"#,
+        r#"json."http status":(404 OR 502)"#,
+        r#"json."a:b.(c)":"x y""#,
+        r#"json."Größe Ü":1"#,
+    ];
+    let others = [r#"json."http status":50"#, r#"-json."http status":502"#, r#"json."http"#];
+    assert_results(message, &matching, &others);
+}
+
+#[test]
 fn errors_say_what_to_change() {
     for (query, expected) in [
         ("\"open", "quote is not closed"),
