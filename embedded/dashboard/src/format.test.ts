@@ -1,7 +1,7 @@
 // Tests of quantities and ages.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { formatBytes, formatCores, parseAge, parseQuantity } from "./format";
+import { formatBytes, formatCompact, formatCores, parseAge, parseQuantity } from "./format";
 
 void test("quantities are parsed and formatted", () => {
   const texts = ["100m", "2", "1.5Gi", "1Ki", "1k", "1e3", "2E", "500n", "many", undefined];
@@ -9,6 +9,11 @@ void test("quantities are parsed and formatted", () => {
   assert.deepEqual(texts.map(parseQuantity), numbers);
   assert.deepEqual([0, 1023, 1536].map(formatBytes), ["0 B", "1023 B", "1.5 KiB"]);
   assert.deepEqual([0, 0.25, 1.5].map(formatCores), ["0", "250m", "1.5"]);
+});
+
+void test("a large number has a prefix that cannot be taken for bytes", () => {
+  const texts = [9999, 12_345, 2e6, 3.783e9, -5e12].map(formatCompact);
+  assert.deepEqual(texts, ["9,999", "12.35k", "2M", "3.783G", "-5T"]);
 });
 
 void test("kubectl's ages are parsed", () => {

@@ -56,6 +56,14 @@ export function formatNumber(value: number): string {
   return value !== 0 && Math.abs(value) < 0.1 ? threeDigits(value) : NUMBER.format(value);
 }
 
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
+
+/** Shortens a large number with the prefixes k, M, G and T. "B" for billion would be read as bytes. */
+export function formatCompact(value: number): string {
+  if (Math.abs(value) < 1e4) return formatNumber(value);
+  return COMPACT.format(value).replace("K", "k").replace("B", "G");
+}
+
 /** Parses a Kubernetes quantity such as "100m" or "2Gi". A missing or invalid one is 0. */
 export function parseQuantity(quantity: string | number | undefined): number {
   const match = /^([+-]?[\d.]+(?:[eE][+-]?\d+)?)([numkKMGTPE]?)(i?)$/.exec(String(quantity));

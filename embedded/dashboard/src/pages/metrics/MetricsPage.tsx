@@ -7,7 +7,7 @@ import { defineMessages } from "@/i18n";
 import { Link, setParams, useNamespace, useParam } from "@/router";
 import { Button, Card, type Column, Empty, Notice, Page, Segmented, Table } from "@/ui";
 import { ChangeMarks } from "../changes/marks";
-import { Chart } from "../shared/Chart";
+import { Chart, isUnit } from "../shared/Chart";
 import { FeatureAsync, Warnings } from "../shared/availability";
 import {
   type QueryResult,
@@ -22,7 +22,7 @@ import { startCharts } from "../usage/charts";
 import { ExpressionInput } from "./ExpressionInput";
 import { SaveChart } from "./SaveChart";
 import { SavedChartList } from "./SavedChartList";
-import { type GraphQuery, REFRESH_MS, SERIES_DRAWN, useGraph } from "./graph";
+import { type GraphQuery, SERIES_DRAWN, useGraph } from "./graph";
 import "./metrics.css";
 
 const m = defineMessages({
@@ -54,6 +54,8 @@ const m = defineMessages({
   down: ["Targets that are down", "无法采集的目标"],
 });
 
+const TABLE_REFRESH_MS = 30_000;
+
 function Annotations({ reply }: { reply: Reply<unknown> }) {
   return (
     <>
@@ -73,6 +75,7 @@ function NoSeries() {
 
 function GraphResult({ query, range, namespace }: GraphQuery) {
   const state = useGraph({ query, range, namespace });
+  const [unit] = useParam("unit");
   const title = (total: number) =>
     total > SERIES_DRAWN
       ? m.drawn(SERIES_DRAWN, formatNumber(total))
@@ -85,7 +88,13 @@ function GraphResult({ query, range, namespace }: GraphQuery) {
           <Card title={reply.total > 0 && title(reply.total)}>
             {reply.total > 0 ? (
               <ChangeMarks namespace={namespace}>
-                <Chart label={query} data={reply.data} unit="number" height={340} tallLegend />
+                <Chart
+                  label={query}
+                  data={reply.data}
+                  unit={isUnit(unit) ? unit : "number"}
+                  height={340}
+                  tallLegend
+                />
               </ChangeMarks>
             ) : (
               <NoSeries />
@@ -125,7 +134,7 @@ function TableResult({ query, range, namespace }: GraphQuery) {
   const state = useAsync(
     (signal) => queryInstant(query, time, namespace, signal),
     [query, time, namespace],
-    time ? undefined : REFRESH_MS,
+    time ? undefined : TABLE_REFRESH_MS,
   );
   const columns: Column<Row>[] = [
     {
@@ -195,10 +204,14 @@ export function MetricsPage() {
   const [draft, setDraft] = useState(query);
   const [runs, setRuns] = useState(0);
   useEffect(() => setDraft(query), [query]);
+
+  const typed = draft.trim();
   const submit = () => {
-    setParams({ q: draft.trim() }, { push: draft.trim() !== query });
+    // The unit comes from the chart that had the former query.
+    if (typed !== query) setParams({ q: typed, unit: null }, { push: true });
     setRuns(runs + 1);
   };
+
   const scope = { query, range: useTimeRange(), namespace: useNamespace() };
   const Result = view === "table" ? TableResult : GraphResult;
   const views = [
@@ -207,7 +220,9 @@ export function MetricsPage() {
   ];
   const actions = (
     <>
-      {query && <SaveChart query={query} namespace={scope.namespace} />}
+      {typed && (
+        <SaveChart query={typed} onSaved={() => setDraft("")} namespace={scope.namespace} />
+      )}
       {query && <Segmented label={m.view} value={view} onChange={setView} options={views} />}
       <TimeRangePicker />
     </>

@@ -7,8 +7,10 @@ import { FIELD_MANAGER } from "@/api/objects";
 import { CONFIG_MAPS, resourceUrl } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
-import { setParams } from "@/router";
+import { setParams, useParam } from "@/router";
 import { Button, Dialog, ErrorNotice, Field, Select, TextField, toast } from "@/ui";
+import { queryRange } from "../shared/prometheus";
+import { stepsOf } from "../shared/timeSeries";
 import { CHART_UNITS, type SavedChart, storageNamespace, toConfigMap } from "./savedCharts";
 
 const m = defineMessages({
@@ -32,21 +34,29 @@ const m = defineMessages({
 
 const TITLE_LENGTH_MAX = 100;
 
-type Props = Pick<SavedChart, "query" | "namespace">;
+interface Props extends Pick<SavedChart, "query" | "namespace"> {
+  onSaved: () => void;
+}
 
-function SaveDialog({ query, namespace, onClose }: Props & { onClose: () => void }) {
+function SaveDialog({ query, namespace, onSaved, onClose }: Props & { onClose: () => void }) {
   const [title, setTitle] = useState("");
-  const [unit, setUnit] = useState<SavedChart["unit"]>("number");
+  const [shownUnit] = useParam("unit");
+  const [unit, setUnit] = useState(CHART_UNITS.find((one) => one === shownUnit) ?? "number");
   const { busy, error, run } = useOperation();
 
   const save = async () => {
+    // A range query refuses what no chart can draw, such as a syntax error or a range vector.
+    const steps = stepsOf("5m");
+    await queryRange(query, { ...steps, start: steps.end }, namespace);
+
     await request(resourceUrl(CONFIG_MAPS, storageNamespace(namespace)), {
       method: "POST",
       query: { fieldManager: FIELD_MANAGER },
       body: toConfigMap({ title: title.trim(), query, unit, namespace }),
     });
     toast(m.saved);
-    setParams({ q: null }, { push: true });
+    setParams({ q: null, unit: null }, { push: true });
+    onSaved();
   };
 
   const footer = (
@@ -60,7 +70,14 @@ function SaveDialog({ query, namespace, onClose }: Props & { onClose: () => void
   const units = CHART_UNITS.map((value) => ({ value, label: m[value] }));
 
   return (
-    <Dialog title={m.saveChart} onClose={onClose} onSubmit={() => run(save)} footer={footer}>
+    <Dialog
+      title={m.saveChart}
+      onClose={onClose}
+      onSubmit={() => run(save)}
+      footer={footer}
+      busy={busy}
+    >
+      <pre className="metric-saved-query mono">{query}</pre>
       <TextField label={m.title} maxLength={TITLE_LENGTH_MAX} value={title} onChange={setTitle} />
       <Field label={m.unit}>
         <Select label={m.unit} value={unit} options={units} onChange={setUnit} />

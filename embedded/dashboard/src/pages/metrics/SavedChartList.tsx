@@ -1,7 +1,7 @@
 // Draws the saved charts of the selected namespace.
 import { ChartLine, Trash2 } from "lucide-react";
 import { useState } from "react";
-import { request, withQuery } from "@/api/client";
+import { request } from "@/api/client";
 import { useCan, useList } from "@/api/hooks";
 import { CONFIG_MAPS, objectUrl } from "@/api/resources";
 import type { ConfigMap } from "@/api/types";
@@ -12,6 +12,7 @@ import { Badge, Button, Card, Empty, ErrorNotice } from "@/ui";
 import { ChangeMarks } from "../changes/marks";
 import { Chart } from "../shared/Chart";
 import { FeatureAsync, WarningsBadge } from "../shared/availability";
+import { explorerPath } from "../shared/prometheus";
 import { useTimeRange } from "../shared/timeRange";
 import { SERIES_DRAWN, useGraph } from "./graph";
 import { CHART_SELECTOR, fromConfigMap } from "./savedCharts";
@@ -67,8 +68,7 @@ function SavedChartCard({ stored }: { stored: ConfigMap }) {
   const state = useGraph({ query, namespace, range: useTimeRange() });
   const [range] = useParam("range");
 
-  // An empty parameter selects all namespaces, and `withQuery` would drop it.
-  const explorer = `${withQuery("/metrics", { q: query || " ", range })}&namespace=${namespace}`;
+  const explorer = explorerPath(query, { range, unit, namespace });
   const total = state.data?.total ?? 0;
   const actions = (
     <>

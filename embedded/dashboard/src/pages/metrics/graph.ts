@@ -1,10 +1,10 @@
 // Loads the lines of a PromQL query, for the explorer and for saved charts.
 import { useAsync } from "@/api/hooks";
-import { queryRange, seriesName, stepsOf, timesOf, valuesOf } from "../shared/prometheus";
-import { type TimeRange, intervalOf, isLive } from "../shared/timeRange";
+import { seriesName } from "../shared/prometheus";
+import type { TimeRange } from "../shared/timeRange";
+import { loadSeries, refreshMsOf, stepsOf, summarizedSeconds, timesOf } from "../shared/timeSeries";
 
 export const SERIES_DRAWN = 50;
-export const REFRESH_MS = 30_000;
 
 export interface GraphQuery {
   query: string;
@@ -13,19 +13,21 @@ export interface GraphQuery {
 }
 
 async function loadGraph({ query, range, namespace }: GraphQuery, signal: AbortSignal) {
-  const steps = stepsOf(intervalOf(range));
-  const { data, ...annotations } = await queryRange(query, steps, namespace, signal);
+  const steps = stepsOf(range);
+  const request = { query, namespace, steps, extremes: "peaksAndDips" } as const;
+  const { series, ...annotations } = await loadSeries(request, signal);
 
-  const lines = data.result
+  const lines = series
     .slice(0, SERIES_DRAWN)
-    .map((series) => ({ label: seriesName(series.metric), values: valuesOf(series, steps) }));
-  return { ...annotations, data: { times: timesOf(steps), lines }, total: data.result.length };
+    .map(({ metric, values }) => ({ label: seriesName(metric), values }));
+  const data = { times: timesOf(steps), summarizedSeconds: summarizedSeconds(steps), lines };
+  return { ...annotations, data, total: series.length };
 }
 
 export function useGraph({ query, range, namespace }: GraphQuery) {
   return useAsync(
     (signal) => loadGraph({ query, range, namespace }, signal),
     [query, range, namespace],
-    isLive(range) ? REFRESH_MS : undefined,
+    refreshMsOf(range),
   );
 }

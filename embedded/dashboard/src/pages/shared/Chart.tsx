@@ -2,9 +2,17 @@
 import { useEffect, useRef, useState } from "react";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
-import { formatBytes, formatCores, formatNumber, formatTime } from "@/format";
+import {
+  formatAge,
+  formatBytes,
+  formatCompact,
+  formatCores,
+  formatNumber,
+  formatTime,
+} from "@/format";
 import { defineMessages } from "@/i18n";
-import { cssVariable } from "@/theme";
+import { useStore } from "@/store";
+import { cssVariable, theme } from "@/theme";
 import { MarksLegend, drawMarks, useMarks } from "../changes/marks";
 import { setTimeRange } from "./timeRange";
 import "./shared.css";
@@ -13,6 +21,11 @@ const m = defineMessages({
   toggle: [
     "Click to show or hide. Shift-click to show only this series.",
     "单击以显示或隐藏，按住 Shift 单击则只显示此序列。",
+  ],
+  extremes: [(time: string) => `Peaks per ${time}`, (time: string) => `每 ${time}的峰值`],
+  extremesHint: [
+    "Each point is the most extreme value of its time. The last point and the legend have the newest value.",
+    "每个点是该时段内最极端的值，最后一个点和图例是最新的值。",
   ],
 });
 
@@ -29,9 +42,6 @@ const POWERS_OF_TWO = Array.from({ length: 60 }, (_, power) => 2 ** power);
 const WHOLE_STEPS = Array.from({ length: 15 }, (_, power) =>
   [1, 2, 5].map((n) => n * 10 ** power),
 ).flat();
-const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
-const formatCompact = (value: number) =>
-  Math.abs(value) < 1e4 ? formatNumber(value) : COMPACT.format(value);
 const formatSeconds = (value: number) =>
   Math.abs(value) < 1
     ? `${formatNumber(Number((value * 1000).toPrecision(3)))} ms`
@@ -51,6 +61,10 @@ const UNITS = {
 
 export type Unit = keyof typeof UNITS;
 
+export function isUnit(name: string): name is Unit {
+  return Object.hasOwn(UNITS, name);
+}
+
 export interface Line {
   /** Unique in its chart. */
   label: string;
@@ -62,8 +76,10 @@ export interface Line {
 }
 
 export interface ChartData {
-  /** Unix times in seconds, at equal distances. */
+  /** Unix times in seconds. Those of bars are at equal distances. */
   times: number[];
+  /** Set if each point but the last is the most extreme value of so many seconds. */
+  summarizedSeconds?: number;
   lines: Line[];
 }
 
@@ -168,6 +184,7 @@ export function Chart({ label, data, unit, height, bars = false, tallLegend }: C
   const [hidden, setHidden] = useState<ReadonlySet<string>>(new Set());
   const [cursor, setCursor] = useState<number>();
   const marks = useMarks();
+  const currentTheme = useStore(theme);
 
   useEffect(() => {
     const element = container.current;
@@ -210,7 +227,7 @@ export function Chart({ label, data, unit, height, bars = false, tallLegend }: C
       observer.disconnect();
       plot.destroy();
     };
-  }, [data, unit, height, bars, hidden, marks]);
+  }, [data, unit, height, bars, hidden, marks, currentTheme]);
 
   const toggle = (name: string, alone: boolean) => {
     const others = data.lines.map((line) => line.label).filter((other) => other !== name);
@@ -252,6 +269,11 @@ export function Chart({ label, data, unit, height, bars = false, tallLegend }: C
             <b>{legendValue(line)}</b>
           </button>
         ))}
+        {data.summarizedSeconds && (
+          <span className="muted" title={m.extremesHint}>
+            {m.extremes(formatAge(0, data.summarizedSeconds * 1000))}
+          </span>
+        )}
         <MarksLegend />
       </figcaption>
     </figure>

@@ -1,12 +1,7 @@
 // A client of the built-in Prometheus HTTP API.
 import { type Query, requestJson, withQuery } from "@/api/client";
-import type { Interval } from "./timeRange";
 
 export const API = "/clusterd/v1/prometheus/api/v1";
-const POINTS_PER_CHART = 240;
-const STEP_MIN_SECONDS = 5;
-/** A rate needs several samples, and the default scrape interval is 30 s. */
-const RATE_WINDOW_MIN_SECONDS = 120;
 
 export type Labels = Record<string, string>;
 type Sample = [seconds: number, value: string];
@@ -45,7 +40,7 @@ export function getPrometheus<T>(
 }
 
 /** Sends the parameters as a form, because an expression may be too long for a URL. */
-function post<T>(path: string, form: Query, signal: AbortSignal): Promise<Reply<T>> {
+function post<T>(path: string, form: Query, signal?: AbortSignal): Promise<Reply<T>> {
   const body = new URLSearchParams(withQuery("", form));
   return requestJson(`${API}/${path}`, { method: "POST", body, signal });
 }
@@ -57,33 +52,7 @@ export interface Steps {
   step: number;
 }
 
-/** Returns steps at multiples of their length, so that a refresh does not change earlier points. */
-export function stepsOf({ start, end }: Interval): Steps {
-  const step = Math.max(STEP_MIN_SECONDS, Math.ceil((end - start) / 1000 / POINTS_PER_CHART));
-  const align = (ms: number) => Math.floor(ms / 1000 / step) * step;
-  return { start: align(start), end: align(end), step };
-}
-
-export function timesOf({ start, end, step }: Steps): number[] {
-  return Array.from({ length: (end - start) / step + 1 }, (_, index) => start + index * step);
-}
-
-/** Returns the value at each step. It is null where there is no finite one. */
-export function valuesOf(series: Series, steps: Steps): (number | null)[] {
-  const values = timesOf(steps).map((): number | null => null);
-  for (const [time, text] of series.values) {
-    const value = Number(text);
-    if (Number.isFinite(value)) values[Math.round((time - steps.start) / steps.step)] = value;
-  }
-  return values;
-}
-
-/** Returns a window for `rate` that leaves out no sample between two steps. */
-export function rateWindow({ step }: Steps): string {
-  return `${Math.max(RATE_WINDOW_MIN_SECONDS, step + RATE_WINDOW_MIN_SECONDS / 2)}s`;
-}
-
-export function queryRange(query: string, steps: Steps, namespace: string, signal: AbortSignal) {
+export function queryRange(query: string, steps: Steps, namespace: string, signal?: AbortSignal) {
   return post<{ result: Series[] }>("query_range", { query, ...steps, namespace }, signal);
 }
 
@@ -107,6 +76,15 @@ export function seriesName({ __name__: name = "", ...labels }: Labels): string {
   return name && pairs.length === 0 ? name : `${name}{${pairs.join(", ")}}`;
 }
 
-export function explorerPath(query: string): string {
-  return withQuery("/metrics", { q: query });
+/** What the explorer takes over from a chart. Without `namespace`, the selected one stays; "" selects all. */
+export interface ExplorerView {
+  range?: string;
+  unit?: string;
+  namespace?: string;
+}
+
+export function explorerPath(query: string, { namespace, ...view }: ExplorerView = {}): string {
+  const path = withQuery("/metrics", { q: query || " ", ...view });
+  // `withQuery` would drop an empty parameter.
+  return namespace === undefined ? path : `${path}&namespace=${encodeURIComponent(namespace)}`;
 }

@@ -1,5 +1,6 @@
 // The time range of charts and searches. It is kept in the URL.
 import { useMemo, useState } from "react";
+import { serverNow } from "@/clock";
 import { formatTime, parseAge } from "@/format";
 import { defineMessages } from "@/i18n";
 import { setParams, useParam } from "@/router";
@@ -55,7 +56,7 @@ export function isLive(range: TimeRange): range is Preset {
 }
 
 export function intervalOf(range: TimeRange): Interval {
-  const end = Date.now();
+  const end = serverNow();
   return isLive(range) ? { start: end - 1000 * (parseAge(range) ?? 0), end } : range;
 }
 

@@ -5,27 +5,22 @@ import { useAsync, useList } from "@/api/hooks";
 import { PODS } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
-import { Link } from "@/router";
+import { Link, useNamespace, useParam } from "@/router";
 import { Card, Empty, Toolbar } from "@/ui";
 import { ChangeMarks } from "../changes/marks";
 import { Chart, type ChartData, type Line } from "../shared/Chart";
 import { FeatureAsync, WarningsBadge } from "../shared/availability";
+import { explorerPath } from "../shared/prometheus";
+import { type TimeRange, TimeRangePicker, useTimeRange } from "../shared/timeRange";
+import { loadSeries, refreshMsOf, stepsOf, summarizedSeconds, timesOf } from "../shared/timeSeries";
 import {
-  explorerPath,
-  queryRange,
-  rateWindow,
-  stepsOf,
-  timesOf,
-  valuesOf,
-} from "../shared/prometheus";
-import {
-  type TimeRange,
-  TimeRangePicker,
-  intervalOf,
-  isLive,
-  useTimeRange,
-} from "../shared/timeRange";
-import { type ChartQuery, type ChartSpec, type Threshold, WINDOW, chartsOf } from "./charts";
+  type ChartQuery,
+  type ChartSpec,
+  type Threshold,
+  chartsOf,
+  combinedExpression,
+  isWithinNamespace,
+} from "./charts";
 import "./usage.css";
 
 const m = defineMessages({
@@ -36,28 +31,24 @@ const m = defineMessages({
   dashed: ["Dashed lines show the current settings.", "虚线表示当前的设置。"],
 });
 
-const REFRESH_MS = 15_000;
-
 async function loadLines(queries: ChartQuery[], range: TimeRange, signal: AbortSignal) {
-  const steps = stepsOf(intervalOf(range));
+  const steps = stepsOf(range);
   const results = await Promise.all(
-    queries.map(async ({ expression, label, color }) => {
-      const { data, warnings = [] } = await queryRange(
-        expression.replaceAll(WINDOW, rateWindow(steps)),
-        steps,
-        "",
-        signal,
-      );
-      const lines = data.result.map((series): Line => ({
-        label: label ?? Object.values(series.metric).join(" "),
-        color,
-        values: valuesOf(series, steps),
-      }));
+    queries.map(async ({ expression, label, colors }) => {
+      const request = { query: expression, namespace: "", steps, extremes: "peaks" } as const;
+      const { series, warnings } = await loadSeries(request, signal);
+
+      const lines = series.map(({ metric, values }): Line => {
+        const name = label ?? Object.values(metric).join(" ");
+        return { label: name, color: colors?.[name], values };
+      });
       return { lines, warnings };
     }),
   );
+
   return {
     times: timesOf(steps),
+    summarizedSeconds: summarizedSeconds(steps),
     lines: results.flatMap(({ lines }) => lines),
     warnings: results.flatMap(({ warnings }) => warnings),
   };
@@ -74,7 +65,7 @@ function LoadedChart({ spec, data, height }: { spec: ChartSpec; data: ChartData;
       isThreshold: true,
       values: data.times.map(() => value),
     }));
-    return { times: data.times, lines: [...data.lines, ...lines] };
+    return { ...data, lines: [...data.lines, ...lines] };
   }, [data, thresholds]);
   if (data.lines.length > 0)
     return <Chart label={spec.title} data={withThresholds} unit={spec.unit} height={height} />;
@@ -90,9 +81,15 @@ export function UsageCard({ spec, height = 190 }: { spec: ChartSpec; height?: nu
   const state = useAsync(
     (signal) => loadLines(spec.queries, range, signal),
     [JSON.stringify(spec.queries), range],
-    isLive(range) ? REFRESH_MS : undefined,
+    refreshMsOf(range),
   );
-  const expression = spec.queries[0]?.expression.replaceAll(WINDOW, "5m") ?? "";
+
+  const selected = useNamespace();
+  const explorer = explorerPath(combinedExpression(spec), {
+    range: useParam("range")[0],
+    unit: spec.unit,
+    namespace: isWithinNamespace(spec, selected) ? selected : "",
+  });
   return (
     <Card
       title={spec.title}
@@ -100,7 +97,7 @@ export function UsageCard({ spec, height = 190 }: { spec: ChartSpec; height?: nu
         state.data && (
           <>
             <WarningsBadge warnings={state.data.warnings} />
-            <Link to={explorerPath(expression)}>{m.explore}</Link>
+            <Link to={explorer}>{m.explore}</Link>
           </>
         )
       }

@@ -59,8 +59,8 @@ const m = defineMessages({
   allocatable: ["Allocatable", "可分配"],
 });
 
-/** Stands for the window of `rate`, which depends on the time range. */
-export const WINDOW = "$window";
+/** A rate needs several samples, and the default scrape interval is 30 s. */
+const WINDOW = "2m";
 /** A workload with more pods than this shows only their average and highest usage. */
 const LINES_MAX = 12;
 const RESOURCES = ["cpu", "memory"] as const;
@@ -71,8 +71,8 @@ export interface ChartQuery {
   expression: string;
   /** The name of the line. Without it, each series is named by its label values. */
   label?: string;
-  /** See `Line`. */
-  color?: string;
+  /** The colours of lines, by their names. See `Line`. */
+  colors?: Record<string, string>;
 }
 
 export interface Threshold {
@@ -89,6 +89,21 @@ export interface ChartSpec {
   thresholds?: Threshold[];
   /** Says why there may be no samples. */
   emptyHint?: string;
+}
+
+/** Returns one expression for all lines of a chart. The label `line` tells its queries apart. */
+export function combinedExpression({ queries }: ChartSpec): string {
+  const named = ({ expression, label = "" }: ChartQuery) =>
+    queries.length === 1
+      ? expression
+      : `label_replace(${expression}, "line", ${JSON.stringify(label)}, "line", "")`;
+  return queries.map(named).join(" or ");
+}
+
+/** Whether a chart shows the same if the server reads only the series of `namespace`. */
+export function isWithinNamespace({ queries }: ChartSpec, namespace: string): boolean {
+  const matchers = [equal("namespace", namespace), oneOf("namespace", [namespace])];
+  return queries.every(({ expression }) => matchers.some((one) => expression.includes(one)));
 }
 
 const equal = (label: string, value = "") => `${label}=${JSON.stringify(value)}`;
@@ -264,11 +279,10 @@ export function routeCharts(routes: ObjectRef[]): ChartSpec[] {
   const quantile = (share: number) =>
     `histogram_quantile(${share}, sum by (le) (${rate("request_duration_seconds_bucket")}))`;
 
-  const byStatus = Object.entries(STATUS_COLORS).map(([code, color]) => ({
-    label: code,
-    color,
-    expression: `sum(${rate("requests_total", equal("code", code))})`,
-  }));
+  const byStatus = {
+    expression: `sum by (code) (${rate("requests_total")})`,
+    colors: STATUS_COLORS,
+  };
   const latency = [
     { label: m.median, expression: quantile(0.5) },
     { label: m.percentile95, expression: quantile(0.95) },
@@ -277,7 +291,7 @@ export function routeCharts(routes: ObjectRef[]): ChartSpec[] {
   const sent = { label: m.sent, expression: `sum(${rate("response_bytes_total")})` };
 
   const charts: ChartSpec[] = [
-    { title: m.requests, unit: "perSecond", queries: byStatus },
+    { title: m.requests, unit: "perSecond", queries: [byStatus] },
     { title: m.latency, unit: "seconds", queries: latency },
     { title: m.requestsByRoute, unit: "perSecond", queries: [{ expression: byRoute }] },
     { title: m.responses, unit: "bytesPerSecond", queries: [sent] },
