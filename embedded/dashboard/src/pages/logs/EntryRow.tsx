@@ -3,7 +3,8 @@ import { ChevronDown, ChevronRight } from "lucide-react";
 import { memo, useCallback, useState } from "react";
 import { useAsync } from "@/api/hooks";
 import { isRecord } from "@/api/types";
-import { defineMessages } from "@/i18n";
+import { defineMessages, language } from "@/i18n";
+import { useStore } from "@/store";
 import { Async, Button, Dialog, ObjectLink, Toolbar } from "@/ui";
 import { Warnings } from "../shared/availability";
 import { LogText, formatLogTime } from "./LogText";
@@ -31,6 +32,11 @@ function sourceOf({ fields: { source, pod, kind, object, node = "" } }: Entry): 
   return pod ?? `clusterd@${node}`;
 }
 
+/** Keeps a number as it was written. A search for a rounded ID would find nothing. */
+function keepDigits(_key: string, value: unknown, context?: { source?: string }): unknown {
+  return typeof value === "number" ? (context?.source ?? value) : value;
+}
+
 /** Returns the scalar fields of a JSON line, named as in queries. */
 function jsonFields(message: string): [string, string][] {
   const flatten = (value: unknown, path: string): [string, string][] => {
@@ -42,7 +48,7 @@ function jsonFields(message: string): [string, string][] {
   };
   try {
     return message.startsWith("{")
-      ? flatten(JSON.parse(message), "json").slice(0, JSON_FIELDS_MAX)
+      ? flatten(JSON.parse(message, keepDigits), "json").slice(0, JSON_FIELDS_MAX)
       : [];
   } catch {
     return [];
@@ -133,6 +139,7 @@ function Details({ entry, onFilter }: Omit<RowProps, "pattern">) {
 }
 
 export const EntryRow = memo(function EntryRow({ entry, pattern, onFilter }: RowProps) {
+  useStore(language);
   const [isOpen, setOpen] = useState(false);
   const Chevron = isOpen ? ChevronDown : ChevronRight;
   const source = sourceOf(entry);

@@ -3,24 +3,32 @@ import { CircleHelp, Pause, Play, SearchX } from "lucide-react";
 import { useCallback, useEffect, useMemo, useState } from "react";
 import { useAsync, useOperation } from "@/api/hooks";
 import { formatNumber } from "@/format";
-import { defineMessages } from "@/i18n";
+import { defineMessages, useTranslated } from "@/i18n";
 import { setParams, useNamespace, useParam } from "@/router";
 import { Button, Card, Empty, ErrorNotice, Page, SearchInput, Select, Toolbar } from "@/ui";
 import { Chart } from "../shared/Chart";
 import { FeatureAsync, Warnings } from "../shared/availability";
-import { type TimeRange, TimeRangePicker, isLive, useTimeRange } from "../shared/timeRange";
+import {
+  type TimeRange,
+  TimeRangePicker,
+  intervalOf,
+  isLive,
+  setTimeRange,
+  useTimeRange,
+} from "../shared/timeRange";
 import { EntryRow } from "./EntryRow";
-import { termPattern } from "./LogText";
+import { formatLogTime, termPattern } from "./LogText";
 import { SyntaxHelp } from "./SyntaxHelp";
+import { useFollowedEntries } from "./follow";
 import {
   type Entries,
+  type Entry,
   type Histogram,
   fieldFilter,
   getLogs,
   mergeEntries,
   narrowQuery,
   rangeParameters,
-  useFollowedEntries,
 } from "./search";
 
 const m = defineMessages({
@@ -53,6 +61,12 @@ const m = defineMessages({
     (shown: string) => `Load older lines (${shown} shown)`,
     (shown: string) => `加载更早的日志（已显示 ${shown} 行）`,
   ],
+  skipped: [
+    (time: string) =>
+      `Lines before ${time} were skipped, because Follow keeps only the newest ones.`,
+    (time: string) => `已跳过 ${time} 之前的日志，因为实时跟踪只保留最新的日志。`,
+  ],
+  showSkipped: ["Show the skipped lines", "显示跳过的日志"],
   empty: ["No lines found", "未找到日志"],
   emptyHint: [
     "Try a longer time range or fewer words. A word must match whole; use time* for a prefix.",
@@ -70,7 +84,7 @@ interface Search {
 }
 
 function HistogramCard({ histogram }: { histogram: Histogram }) {
-  const data = useMemo(() => {
+  const data = useTranslated(() => {
     const { start, step, counts, errors } = histogram;
     return {
       times: counts.map((_, index) => (start + index * step) / 1000),
@@ -84,6 +98,23 @@ function HistogramCard({ histogram }: { histogram: Histogram }) {
     <Card className="log-histogram">
       <Chart label={m.histogram} data={data} unit="count" height={96} bars />
     </Card>
+  );
+}
+
+/** Ends a list whose older lines are missing, and offers a search for them from `start` on. */
+function SkippedLines({ start, oldest }: { start: number; oldest: Entry | undefined }) {
+  if (!oldest) return null;
+  return (
+    <div className="log-skipped log-skipped-end" role="status">
+      {m.skipped(formatLogTime(oldest.time))}{" "}
+      <button
+        type="button"
+        className="log-link"
+        onClick={() => setTimeRange({ start, end: Date.parse(oldest.time) + 1 })}
+      >
+        {m.showSkipped}
+      </button>
+    </div>
   );
 }
 
@@ -104,7 +135,13 @@ function Results({ query, range, isFollowing, onFilter }: ResultsProps) {
     [],
     isFollowing ? HISTOGRAM_REFRESH_MS : undefined,
   );
-  const followed = useFollowedEntries(query, range, isFollowing && first.data !== undefined);
+  const [{ start }] = useState(() => intervalOf(range));
+  const search = useMemo(
+    () => first.data && { query, start: start / 1000, firstPage: first.data },
+    [query, start, first.data],
+  );
+  const followed = useFollowedEntries(search, isFollowing);
+
   const [older, setOlder] = useState<Entries[]>([]);
   const loading = useOperation();
   const pages = useMemo(() => (first.data ? [first.data, ...older] : []), [first.data, older]);
@@ -122,6 +159,7 @@ function Results({ query, range, isFollowing, onFilter }: ResultsProps) {
     const page = await getLogs<Entries>("search", { ...parameters, limit: PAGE_SIZE, cursor });
     setOlder([...older, page]);
   };
+
   const content = () => (
     <>
       <Warnings
@@ -141,6 +179,7 @@ function Results({ query, range, isFollowing, onFilter }: ResultsProps) {
                 <EntryRow key={entry.id} entry={entry} pattern={pattern} onFilter={onFilter} />
               ))}
             </ul>
+            {followed.isTruncated && <SkippedLines start={start} oldest={entries.at(-1)} />}
             {cursor && (
               <Button
                 variant="ghost"

@@ -2,14 +2,15 @@
 import { ArrowDown, Download, ScrollText } from "lucide-react";
 import { memo, useEffect, useLayoutEffect, useMemo, useRef, useState } from "react";
 import { download, withQuery } from "@/api/client";
-import type { Pod } from "@/api/types";
+import type { KubeObject, Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { Link, useParam } from "@/router";
 import { useStore } from "@/store";
 import { Button, Checkbox, Empty, Notice, SearchInput, Select, Spinner, Toolbar } from "@/ui";
-import { workloadOf } from "../shared/pods";
 import { LogText, formatLogTime, stripEscapes, termPattern } from "./LogText";
+import { historyQuery } from "./historyQuery";
 import { type LogLine, type LogSource, PodLogReader } from "./podLogReader";
+import { fieldFilter } from "./search";
 
 const m = defineMessages({
   log: ["Log", "日志"],
@@ -27,6 +28,22 @@ const m = defineMessages({
   noPods: ["There are no pods", "没有 Pod"],
   noLines: ["No output", "没有输出"],
   noMatch: ["No line matches the filter", "没有符合筛选条件的日志"],
+  skipped: [
+    (source: string) => `Earlier lines of ${source} were skipped here. Search history finds them.`,
+    (source: string) => `此处跳过了 ${source} 较早的日志，可通过“搜索历史日志”查看。`,
+  ],
+  lost: [
+    (source: string) => `Lines of ${source} may have been skipped here. Search history finds them.`,
+    (source: string) => `此处可能跳过了 ${source} 的日志，可通过“搜索历史日志”查看。`,
+  ],
+  dropped: [
+    "Older lines were skipped, because this tab keeps only the newest ones. Search history finds them.",
+    "已跳过较早的日志，因为此标签页只保留最新的日志。可通过“搜索历史日志”查看。",
+  ],
+  olderUnread: [
+    "Some lines were skipped. Search history finds them.",
+    "已跳过部分日志，可通过“搜索历史日志”查看。",
+  ],
   tooMany: [
     (shown: number, total: number) =>
       `Showing ${shown} of ${total} containers. Choose a pod, or search the history for all of them.`,
@@ -50,6 +67,10 @@ function containerNames({ spec }: Pod): string[] {
 function colorOf(name: string): string {
   const hash = [...name].reduce((sum, character) => (sum * 31 + character.charCodeAt(0)) % 9973, 0);
   return `var(--chart-${(hash % COLOR_COUNT) + 1})`;
+}
+
+function gapText({ gap, pod, container }: LogLine): string | undefined {
+  return gap && (gap === "dropped" ? m.dropped : m[gap](`${pod}/${container}`));
 }
 
 interface RowProps {
@@ -106,9 +127,15 @@ function LogView({ lines, sourceOf, wrap, ...options }: ViewProps) {
         tabIndex={0}
         onScroll={onScroll}
       >
-        {(frozen ?? lines).map((line) => (
-          <Row key={line.id} line={line} source={sourceOf(line)} {...options} />
-        ))}
+        {(frozen ?? lines).map((line) =>
+          line.gap ? (
+            <div key={line.id} className="log-skipped" role="status">
+              {gapText(line)}
+            </div>
+          ) : (
+            <Row key={line.id} line={line} source={sourceOf(line)} {...options} />
+          ),
+        )}
       </div>
       {frozen && (
         <Button
@@ -133,18 +160,22 @@ function usePodLog(sources: LogSource[], previous: boolean, selection: string) {
   return useStore(reader.state);
 }
 
-function historyPath(pods: Pod[]): string {
-  const names = pods.map((pod) =>
-    pods.length === 1 ? pod.metadata.name : `${workloadOf(pod).name}-*`,
-  );
+function historyPath(owners: KubeObject[], podName: string, container: string): string {
+  const pods = podName ? fieldFilter("pod", podName) : historyQuery(owners);
   return withQuery("/logs", {
-    namespace: pods[0]?.metadata.namespace,
-    q: [...new Set(names)].map((name) => `pod:${name}`).join(" OR "),
+    namespace: owners[0]?.metadata.namespace,
+    q: container ? `${pods} ${fieldFilter("container", container)}` : pods,
     range: "24h",
   });
 }
 
-export function PodLogs({ pods }: { pods: Pod[] }) {
+interface PodLogsProps {
+  pods: Pod[];
+  /** The objects that have these pods. Search history also finds their former pods. */
+  owners?: KubeObject[];
+}
+
+export function PodLogs({ pods, owners = pods }: PodLogsProps) {
   const [podName, setPodName] = useParam("pod");
   const [container, setContainer] = useParam("container");
   const [previous, setPrevious] = useParam("previous");
@@ -170,7 +201,8 @@ export function PodLogs({ pods }: { pods: Pod[] }) {
   );
   const pattern = useMemo(() => termPattern([filter]), [filter]);
   const shown = useMemo(
-    () => (pattern ? lines.filter(({ text }) => pattern.test(stripEscapes(text))) : lines),
+    () =>
+      pattern ? lines.filter(({ text, gap }) => gap || pattern.test(stripEscapes(text))) : lines,
     [lines, pattern],
   );
 
@@ -183,7 +215,8 @@ export function PodLogs({ pods }: { pods: Pod[] }) {
       .join("/");
   const save = () => {
     const text = shown.map(
-      (line) => `${[line.time, sourceOf(line), line.text].filter(Boolean).join(" ")}\n`,
+      (line) =>
+        `${gapText(line) ?? [line.time, sourceOf(line), line.text].filter(Boolean).join(" ")}\n`,
     );
     download(`${chosen[0]?.metadata.name ?? "pod"}.log`, new Blob(text, { type: "text/plain" }));
   };
@@ -223,9 +256,11 @@ export function PodLogs({ pods }: { pods: Pod[] }) {
         />
         <Checkbox label={m.times} checked={showTime} onChange={setShowTime} />
         <Checkbox label={m.wrap} checked={wrap} onChange={setWrap} />
-        <Link className="button" to={historyPath(chosen)}>
-          {m.history}
-        </Link>
+        {owners.length > 0 && (
+          <Link className="button" to={historyPath(owners, podName, container)}>
+            {m.history}
+          </Link>
+        )}
         <Button icon={Download} title={m.download} disabled={shown.length === 0} onClick={save} />
       </Toolbar>
       {sources.length > SOURCES_MAX && (
@@ -236,7 +271,7 @@ export function PodLogs({ pods }: { pods: Pod[] }) {
           {[...new Set(errors.values())].slice(0, ERRORS_SHOWN).join("\n")}
         </Notice>
       )}
-      {shown.length > 0 ? (
+      {shown.some(({ gap }) => !gap) ? (
         <LogView
           key={`${selection}/${filter}`}
           lines={shown}
@@ -250,7 +285,9 @@ export function PodLogs({ pods }: { pods: Pod[] }) {
           {isLoading && sources.length > 0 ? (
             <Spinner />
           ) : (
-            <Empty title={empty} icon={ScrollText} />
+            <Empty title={empty} icon={ScrollText}>
+              {shown.length > 0 && m.olderUnread}
+            </Empty>
           )}
         </div>
       )}

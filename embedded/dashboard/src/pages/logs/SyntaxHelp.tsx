@@ -26,7 +26,7 @@ export function SyntaxHelp({ onClose }: { onClose: () => void }) {
     [m.logic, "(error OR panic) -healthz"],
     [m.origin, "namespace:shop pod:web-*"],
     [m.label, "label.app:web"],
-    [m.json, "user.id:42 duration:>0.5"],
+    [m.json, 'user.id:42 duration:>0.5 json."http status":502'],
   ];
   return (
     <Dialog title={m.title} onClose={onClose}>

@@ -1,5 +1,6 @@
 // Follows the logs of several containers, across restarts and lost connections, and merges them by time.
-import { readLines, request, sleep, toApiError } from "@/api/client";
+// Wherever lines are missing, a line says so.
+import { type Query, readLines, request, sleep, toApiError } from "@/api/client";
 import { PODS, objectUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
 import { Store } from "@/store";
@@ -10,11 +11,19 @@ const INITIAL_LINES = 1000;
 /** Lines within this time cause one render. */
 const BATCH_MS = 250;
 const RETRY_MS = 3000;
+/** Enough for the timestamp of a line. */
+const TIMESTAMP_BYTES = 40;
 
 export interface LogSource {
   pod: Pod;
   container: string;
 }
+
+/**
+ * Why lines are missing: the log has more than was requested, a container's lines may have been lost
+ * while it was not read, or the oldest lines of all containers were dropped to bound the list.
+ */
+export type Gap = "skipped" | "lost" | "dropped";
 
 export interface LogLine {
   id: number;
@@ -23,6 +32,8 @@ export interface LogLine {
   text: string;
   pod: string;
   container: string;
+  /** Set if this is no line of the log, but marks missing ones. */
+  gap?: Gap;
 }
 
 export interface PodLog {
@@ -30,6 +41,19 @@ export interface PodLog {
   /** Why containers have no log, by source. */
   errors: Map<string, string>;
   isLoading: boolean;
+}
+
+/** How far a container's log has been read. */
+interface Position {
+  source: LogSource;
+  /** The time of the last line, or "". */
+  time: string;
+  /** The restart count of the run that is being read. */
+  run: number;
+  /** Whether that run wrote the last line. */
+  isRunBegun: boolean;
+  /** Whether the connection is lost, so that the container may write lines that are never read. */
+  isInterrupted: boolean;
 }
 
 const sourceKey = ({ pod, container }: LogSource) => `${pod.metadata.uid}/${container}`;
@@ -55,12 +79,35 @@ function parseLine(line: string): { time?: string; text: string } {
   return { time: match ? `${match[1]}.${(match[2] ?? "").padEnd(9, "0")}Z` : undefined, text };
 }
 
+function byTime(a: LogLine, b: LogLine): number {
+  return a.time === b.time ? a.id - b.id : a.time < b.time ? -1 : 1;
+}
+
+/** Returns the parameter for the lines after `time`. It has only whole seconds, so some lines repeat. */
+const since = (time: string): Query => ({ sinceTime: time && `${time.slice(0, 19)}Z` });
+
+function requestLog({ pod, container }: LogSource, parameters: Query, signal: AbortSignal) {
+  const query = { container, timestamps: true, ...parameters };
+  return request(objectUrl(PODS, pod, "log"), { query, signal, accept: "*/*" });
+}
+
+/** Returns the time of the first line that a request without `tailLines` has. */
+async function firstTimeOf(source: LogSource, query: Query, signal: AbortSignal): Promise<string> {
+  const response = await requestLog(source, { ...query, limitBytes: TIMESTAMP_BYTES }, signal);
+  return parseLine(await response.text()).time ?? "";
+}
+
+/** Whether asking again would give the same error. */
+const isFinal = (code: number) => code === 400 || code === 403 || code === 404;
+
 export class PodLogReader {
   readonly state = new Store<PodLog>({ lines: [], errors: new Map(), isLoading: true });
   private streams = new Map<string, AbortController>();
-  private lastTimes = new Map<string, string>();
+  private positions = new Map<string, Position>();
   private errors = new Map<string, string>();
-  private pending: LogLine[] = [];
+  private lines: LogLine[] = [];
+  /** The mark before all lines, once some have been dropped. */
+  private dropped: LogLine | undefined;
   private lastId = 0;
   private timer: number | undefined;
 
@@ -76,6 +123,14 @@ export class PodLogReader {
       this.streams.delete(key);
       this.setError(key, undefined);
     }
+
+    const remaining = new Set(sources.map(sourceKey));
+    for (const [key, position] of this.positions) {
+      if (remaining.has(key) || !position.isInterrupted) continue;
+      position.isInterrupted = false;
+      this.mark(position.source, position.time, "lost");
+    }
+
     for (const [key, source] of wanted) {
       if (this.streams.has(key)) continue;
       const stream = new AbortController();
@@ -90,59 +145,100 @@ export class PodLogReader {
     sourceCount: number,
     signal: AbortSignal,
   ): Promise<void> {
-    const isRunning = !this.previous && Boolean(statusOf(source)?.state?.running);
+    const { state, restartCount = 0 } = statusOf(source) ?? {};
+    const unread = { source, time: "", run: restartCount, isRunBegun: false, isInterrupted: false };
+    const position = this.positions.get(sourceKey(source)) ?? unread;
+    this.positions.set(sourceKey(source), position);
+
+    const { previous } = this;
     while (!signal.aborted) {
       try {
-        await this.read(key, source, Math.ceil(INITIAL_LINES / sourceCount), signal);
-        if (!isRunning) return;
+        await this.finishEarlierRuns(position, restartCount, signal);
+
+        const tailLines = position.time ? LINES_MAX : Math.ceil(INITIAL_LINES / sourceCount);
+        const query = { ...since(position.time), tailLines, follow: !previous, previous };
+        const response = await requestLog(source, query, signal);
+        this.setError(key, undefined);
+        position.isInterrupted = false;
+
+        await this.read(response, position, previous, signal);
+        if (previous || !state?.running) return;
       } catch (thrown) {
         if (signal.aborted) return;
         const { code, message } = toApiError(thrown);
         this.setError(key, message);
-        if (code === 400 || code === 403 || code === 404) return;
+        if (isFinal(code)) return;
+        position.isInterrupted = true;
       }
       await sleep(RETRY_MS, signal);
     }
   }
 
+  /** Reads the last lines before a restart, which often say why it happened. */
+  private async finishEarlierRuns(position: Position, run: number, signal: AbortSignal) {
+    const { source } = position;
+    const startRun = (next: number) => Object.assign(position, { run: next, isRunBegun: false });
+    if (position.run >= run) return;
+
+    // Only the log of one earlier run is kept.
+    if (position.run < run - 1) {
+      this.mark(source, position.time, "lost");
+      startRun(run - 1);
+    }
+
+    try {
+      const query = { ...since(position.time), tailLines: LINES_MAX, previous: true };
+      if (!this.previous)
+        await this.read(await requestLog(source, query, signal), position, true, signal);
+    } catch (thrown) {
+      if (!isFinal(toApiError(thrown).code)) throw thrown;
+      this.mark(source, position.time, "lost");
+    }
+    if (!signal.aborted) startRun(run);
+  }
+
+  /** Adds the lines of a response that are after `position`. `previous` is that of its request. */
   private async read(
-    key: string,
-    source: LogSource,
-    tailLines: number,
+    response: Response,
+    position: Position,
+    previous: boolean,
     signal: AbortSignal,
   ): Promise<void> {
-    const { pod, container } = source;
-    const since = this.lastTimes.get(sourceKey(source));
-    const start = since
-      ? { sinceTime: `${since.slice(0, 19)}Z`, tailLines: LINES_MAX }
-      : { tailLines };
-    const query = {
-      container,
-      timestamps: true,
-      follow: !this.previous,
-      previous: this.previous,
-      ...start,
-    };
-    const response = await request(objectUrl(PODS, pod, "log"), { query, signal, accept: "*/*" });
-    this.setError(key, undefined);
-    let time = since ?? "";
-    for await (const lines of readLines(response)) {
-      for (const line of lines.map(parseLine)) {
-        time = line.time ?? time;
-        // `sinceTime` has only whole seconds, so it repeats some lines.
-        if (since && time <= since) continue;
-        this.pending.push({
-          id: ++this.lastId,
-          time,
-          text: line.text,
-          pod: pod.metadata.name,
-          container,
-        });
-        this.lastTimes.set(sourceKey(source), time);
+    const { source, time: start } = position;
+
+    let time = start;
+    let isFirst = true;
+    for await (const texts of readLines(response)) {
+      const lines = texts.map(parseLine);
+      const firstTime = lines[0]?.time ?? "";
+
+      // A response that continues a run repeats the last line that was read, unless it has a gap.
+      if (isFirst && firstTime > start) {
+        if (position.isRunBegun) this.mark(source, firstTime, "skipped");
+        else if ((await firstTimeOf(source, { ...since(start), previous }, signal)) < firstTime)
+          this.mark(source, firstTime, "skipped");
       }
-      if (this.pending.length > 2 * LINES_MAX) this.pending = this.pending.slice(-LINES_MAX);
-      this.publishSoon();
+      if (signal.aborted) return;
+      isFirst = false;
+
+      for (const line of lines) {
+        time = line.time ?? time;
+        if (start && time <= start) continue;
+        this.add(source, { time, text: line.text });
+        position.time = time;
+        position.isRunBegun = true;
+      }
+      if (this.lines.length > 2 * LINES_MAX) this.dropOldest();
     }
+  }
+
+  private mark(source: LogSource, time: string, gap: Gap): void {
+    this.add(source, { time, text: "", gap });
+  }
+
+  private add({ pod, container }: LogSource, line: Pick<LogLine, "time" | "text" | "gap">): void {
+    this.lines.push({ ...line, id: ++this.lastId, pod: pod.metadata.name, container });
+    this.publishSoon();
   }
 
   private setError(key: string, message: string | undefined): void {
@@ -151,17 +247,26 @@ export class PodLogReader {
     this.publishSoon();
   }
 
+  /** Sorts the lines first, so that none is dropped from the middle. */
+  private dropOldest(): void {
+    const all = this.lines.sort(byTime);
+    let characters = 0;
+    const lastTooLong = all.findLastIndex(
+      ({ text }) => (characters += text.length) > CHARACTERS_MAX,
+    );
+    const count = Math.max(Math.min(lastTooLong + 1, all.length - 1), all.length - LINES_MAX);
+    if (count <= 0) return;
+
+    this.lines = all.slice(count);
+    this.dropped ??= { id: 0, time: "", text: "", pod: "", container: "", gap: "dropped" };
+  }
+
   private publishSoon(): void {
     this.timer ??= window.setTimeout(() => {
-      const all = [...this.state.get().lines, ...this.pending];
-      all.sort((a, b) => (a.time === b.time ? a.id - b.id : a.time < b.time ? -1 : 1));
-      let characters = 0;
-      const lastDropped = all.findLastIndex(
-        ({ text }) => (characters += text.length) > CHARACTERS_MAX,
-      );
-      const lines = all.slice(Math.min(lastDropped + 1, all.length - 1)).slice(-LINES_MAX);
-      this.pending = [];
       this.timer = undefined;
+      this.dropOldest();
+
+      const lines = this.dropped ? [this.dropped, ...this.lines] : [...this.lines];
       this.state.set({ lines, errors: new Map(this.errors), isLoading: false });
     }, BATCH_MS);
   }

@@ -1,14 +1,8 @@
 // A client of the log search API.
-import { useEffect, useState } from "react";
-import { type Query, readLines, request, requestJson, sleep, toApiError } from "@/api/client";
+import { type Query, requestJson } from "@/api/client";
 import { type TimeRange, isLive } from "../shared/timeRange";
 
-const API = "/clusterd/v1/logs";
-const FOLLOWED_MAX = 1000;
-/** How many older entries a new stream repeats, to cover the time before it was connected. */
-const OVERLAP = 200;
-const BATCH_MS = 250;
-const RETRY_MS = 3000;
+export const API = "/clusterd/v1/logs";
 
 export interface Entry {
   id: string;
@@ -44,8 +38,12 @@ export function rangeParameters(range: TimeRange): Query {
   return isLive(range) ? { start: range } : { start: range.start / 1000, end: range.end / 1000 };
 }
 
+const quote = (text: string) => `"${text.replace(/["\\]/g, "\\$&")}"`;
+
 export function fieldFilter(field: string, value: string): string {
-  return `${field}:${/^[\w.-]+$/.test(value) ? value : `"${value.replace(/["\\]/g, "\\$&")}"`}`;
+  const needsQuotes = field.startsWith("json.") && /[^\w@./-]/.test(field);
+  const name = needsQuotes ? `json.${quote(field.slice("json.".length))}` : field;
+  return `${name}:${/^[\w.-]+$/.test(value) ? value : quote(value)}`;
 }
 
 /** Returns a query for the entries that match both `query` and all `filters`. */
@@ -58,56 +56,4 @@ export function narrowQuery(query: string, filters: string[]): string {
 export function mergeEntries(...lists: Entry[][]): Entry[] {
   const unique = new Map(lists.flat().map((entry) => [entry.id, entry]));
   return [...unique.values()].sort((a, b) => (a.time === b.time ? 0 : a.time < b.time ? 1 : -1));
-}
-
-interface Followed {
-  entries: Entry[];
-  warnings: string[];
-  /** Whether older entries were dropped to bound the list. */
-  isTruncated: boolean;
-}
-
-const NOTHING: Followed = { entries: [], warnings: [], isTruncated: false };
-
-/** Collects new entries while `isActive`. They stay when it is switched off. */
-export function useFollowedEntries(query: string, range: TimeRange, isActive: boolean): Followed {
-  const [followed, setFollowed] = useState(NOTHING);
-  useEffect(() => {
-    if (!isActive) return;
-    const stop = new AbortController();
-    const { signal } = stop;
-    const add = (batches: Entries[]) =>
-      setFollowed((old) => {
-        const all = mergeEntries(
-          ...batches.map(({ entries }) => entries.toReversed()).reverse(),
-          old.entries,
-        );
-        const isTruncated = old.isTruncated || all.length > FOLLOWED_MAX;
-        return {
-          entries: all.slice(0, FOLLOWED_MAX),
-          warnings: batches.flatMap(({ warnings }) => warnings ?? []),
-          isTruncated,
-        };
-      });
-    const run = async () => {
-      while (!signal.aborted) {
-        try {
-          const response = await request(`${API}/follow`, {
-            query: { query, ...rangeParameters(range), tail: OVERLAP },
-            signal,
-          });
-          for await (const lines of readLines(response)) {
-            add(lines.filter(Boolean).map((line) => JSON.parse(line) as Entries));
-            await sleep(BATCH_MS, signal);
-          }
-        } catch (error) {
-          if (!signal.aborted) add([{ entries: [], warnings: [toApiError(error).message] }]);
-        }
-        await sleep(RETRY_MS, signal);
-      }
-    };
-    void run();
-    return () => stop.abort();
-  }, [query, range, isActive]);
-  return followed;
 }
