@@ -144,8 +144,10 @@ pub(crate) fn expire_certificate(cluster: &Cluster, hosts: [&str; 2]) -> Value {
     patch["data"]["tls.crt"].clone()
 }
 
-/// Moves the retry after a first failed order beyond the end of the test, however slow the machine is.
-fn postpone_retry(cluster: &Cluster, name: &str) {
+/// Checks that a failed order has a backoff, and moves its retry beyond the end of the test.
+///
+/// An order that is cut short is placed again, so the number of attempts can be more than one.
+fn postpone_retry(cluster: &Cluster, name: &str, failure: &Value) {
     let key = format!("acme.clusterd.io/{name}");
     let state = |ingress: &Value| -> Value {
         let text = ingress["metadata"]["annotations"][&key].as_str().unwrap_or_default();
@@ -153,7 +155,12 @@ fn postpone_retry(cluster: &Cluster, name: &str) {
     };
     let has_error = |ingress: &Value| state(ingress)["error"].is_string();
     let mut state = state(&cluster.wait_for(&format!("ingress {name}"), "has an error", has_error));
-    assert_eq!((&state["attempts"], &state["challenges"]), (&json!(1), &Value::Null));
+
+    let time = |text: &Value| text.as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+    let backoff = time(&state["retryAt"]).duration_since(time(&failure["firstTimestamp"]));
+    assert!(backoff.as_secs() >= 100, "{state} follows {failure}");
+    assert_eq!(state["challenges"], Value::Null);
+
     (state["retryAt"], state["error"]) = ("2999-01-01T00:00:00Z".into(), "none".into());
     cluster.ctl(&format!("annotate --overwrite ingress {name} {key}={state}"));
 }
@@ -196,15 +203,16 @@ fn certificates_are_ordered_once_renewed_and_retried_with_backoff() {
         wait_for_reply("https://www.site.test/", &trusted, |reply| reply.status == 403);
         assert_eq!(pebble.order_count(), 2);
 
+        cluster.wait_for_event("own", "SecretNotManaged");
+        assert_eq!(cluster.get("secret own")["data"]["tls.crt"], STANDARD.encode(own_chain));
+        assert_eq!(cluster.get("secret managed"), Value::Null);
+
         // This address has no route.
         let record = json!({"host": "lost.test", "addresses": ["10.98.200.1"]}).to_string();
         fetch(&["-d", &record, "http://127.0.0.1:8055/add-a"]).unwrap();
         cluster.apply(&[acme_ingress("lost", "lost.test", "lost")]);
-        cluster.wait_for_event("lost", "could not validate lost.test");
-        cluster.wait_for_event("own", "SecretNotManaged");
-        assert_eq!(cluster.get("secret own")["data"]["tls.crt"], STANDARD.encode(own_chain));
-        assert_eq!((cluster.get("secret managed"), pebble.order_count()), (Value::Null, 3));
-        postpone_retry(&cluster, "lost");
+        let failure = cluster.wait_for_event("lost", "could not validate lost.test");
+        postpone_retry(&cluster, "lost", &failure);
 
         // After a restart, only the renewal is ordered: with a new account, because pebble lost the old.
         pebble.restart();
