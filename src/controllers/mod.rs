@@ -12,6 +12,7 @@
 //! | `load_balancer`, `floating`, `service_cidrs`, `kubernetes_service` | their addresses |
 //! | `network_policy` | the peers of policies, as EndpointSlices |
 //! | `node_lifecycle`, `node_taints`, `taint_eviction` | tainting failed nodes, and evicting pods |
+//! | `node_drain` | emptying a node for `ctl drain` and the dashboard |
 //! | `node_ipam`, `runtime_classes` | nodes' pod CIDRs and runtimes |
 //! | `volumes`, `device_claims` | binding, provisioning and attaching; ResourceClaims |
 //! | `garbage_collector`, `namespace`, `podgc` | deletion |
@@ -53,6 +54,7 @@ mod load_balancer_cleanup;
 pub(crate) mod manifests;
 mod namespace;
 mod network_policy;
+pub(crate) mod node_drain;
 mod node_ipam;
 mod node_lifecycle;
 mod node_taints;

@@ -15,12 +15,15 @@
 //! | `confinement`, `confinement_rules` | namespaces that are handed to tenants |
 //! | `published_dashboard` | the route that serves the dashboard under a host name |
 //! | `stack`, `stack_variables` | Compose stacks |
+//! | `node_drain` | requests to empty a node |
+//! | `authors` | the users as whom controllers act |
 //! | `closings`, `closed_ports`, `pod_traffic` | what an upgrade, a firewall and a join refuse |
 //! | `default_addresses` | where a node's Docker publishes ports |
 //! | `hub_view` | a federation hub's share of a workload |
 
 pub(crate) mod alerting;
 pub(crate) mod attachment;
+pub(crate) mod authors;
 pub(crate) mod closed_ports;
 pub(crate) mod closings;
 pub(crate) mod cluster_identity;
@@ -42,6 +45,7 @@ pub mod local_path;
 pub(crate) mod migration;
 pub(crate) mod network_policy;
 pub(crate) mod new_volume;
+pub(crate) mod node_drain;
 pub(crate) mod ownership;
 pub(crate) mod pod_credentials;
 pub(crate) mod pod_traffic;

@@ -13,6 +13,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 use serde_json::json;
 
 use super::attachment::VolumeId;
+use super::local_path;
 use super::predicates::term_matches;
 use crate::object::Value;
 use crate::object::csi_migration::Plugin;
@@ -124,6 +125,17 @@ fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
 pub(crate) fn claim_key(volume: &PersistentVolume) -> Option<ObjectKey> {
     let ObjectReference { namespace, name, .. } = claim_ref(volume)?;
     Some(ObjectKey::new(namespace.as_deref().unwrap_or(""), name.as_deref().unwrap_or("")))
+}
+
+/// Returns the node that has the data, if this is a bound local-path volume.
+pub(crate) fn data_node(volume: &PersistentVolume) -> Option<&str> {
+    let source = csi_source(volume)?;
+    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
+    if !is_bound || source.driver != local_path::DRIVER {
+        return None;
+    }
+
+    source.volume_attributes.as_ref()?.get(local_path::NODE_ATTRIBUTE).map(String::as_str)
 }
 
 /// The uid in the volume's `claimRef`; "" while the volume is unbound or pre-bound by name only.

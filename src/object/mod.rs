@@ -31,6 +31,7 @@ pub(crate) mod csi_migration;
 pub(crate) mod csr;
 pub(crate) mod device_quota;
 pub(crate) mod dns_config;
+pub(crate) mod drain;
 pub(crate) mod federation;
 #[cfg(test)]
 mod fuzz;

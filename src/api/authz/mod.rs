@@ -19,6 +19,7 @@ use super::context::Attributes;
 use super::objects::SharedObjects;
 use crate::client::User;
 use crate::interfaces::service::{AccessReview, Namespaces, Permission};
+use crate::object::drain::is_drain;
 use crate::object::selector::parse_fields;
 use crate::object::stack::is_stack;
 use crate::object::{Gvr, Status};
@@ -93,6 +94,12 @@ impl Authorizer for Authorization {
         {
             return allowed;
         }
+        if let Some([for_pods, for_nodes]) = as_requests_for_pods_and_nodes(attrs)
+            && let Decision::Allow(_) = self.rbac.authorize(&for_pods).await
+            && let allowed @ Decision::Allow(_) = self.rbac.authorize(&for_nodes).await
+        {
+            return allowed;
+        }
         Decision::NoOpinion(reasons.join("\n"))
     }
 }
@@ -134,6 +141,30 @@ fn as_request_for_deployments(attrs: &Attributes) -> Option<Attributes> {
     };
     let gvr = Some(Gvr::new("apps", "v1", "deployments"));
     Some(Attributes { verb: verb.to_owned(), gvr, name: String::new(), ..attrs.clone() })
+}
+
+/// Returns the requests whose permissions together imply that for a request for NodeDrains.
+///
+/// A NodeDrain acts with the rights of its author, and its status names pods of all namespaces. A role that
+/// was written for `kubectl drain` therefore needs no rule for the NodeDrain itself.
+fn as_requests_for_pods_and_nodes(attrs: &Attributes) -> Option<[Attributes; 2]> {
+    if !attrs.gvr.as_ref().is_some_and(is_drain) || !attrs.subresource.is_empty() {
+        return None;
+    }
+
+    let node_verb = match attrs.verb.as_str() {
+        "get" | "list" | "watch" => "get",
+        "create" | "update" | "patch" | "delete" => "patch",
+        _ => return None,
+    };
+    let request = |verb: &str, resource| Attributes {
+        verb: verb.to_owned(),
+        gvr: Some(Gvr::new("", "v1", resource)),
+        namespace: String::new(),
+        name: String::new(),
+        ..attrs.clone()
+    };
+    Some([request("list", "pods"), request(node_verb, "nodes")])
 }
 
 /// No authorizer allowed the request. The reason may be empty.
@@ -264,6 +295,22 @@ pub mod tests {
             "forbidden: User \"system:anonymous\" cannot get path \"/metrics\""
         );
         tasks.shutdown().await;
+    }
+
+    #[test]
+    fn only_rights_for_the_whole_cluster_imply_those_for_a_drain() {
+        let implying = |verb: &str, subresource: &str| {
+            let request =
+                resource(verb, "node.clusterd.io", "nodedrains", subresource, "shop", "d");
+            let describe = |one: Attributes| {
+                format!("{} {}{}{}", one.verb, one.gvr.unwrap().resource, one.namespace, one.name)
+            };
+            as_requests_for_pods_and_nodes(&request).map(|both| both.map(describe).join(", "))
+        };
+
+        assert_eq!(implying("watch", "").unwrap(), "list pods, get nodes");
+        assert_eq!(implying("create", "").unwrap(), "list pods, patch nodes");
+        assert_eq!(implying("patch", "status"), None);
     }
 
     #[test]

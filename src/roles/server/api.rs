@@ -224,7 +224,7 @@ pub(in crate::roles) fn component_client_factory(api: &Arc<Api>) -> components::
     })
 }
 
-/// Returns the clients with which the stack controller acts as the users who have submitted Stacks.
+/// Returns the clients with which controllers act as the users who have submitted Stacks and NodeDrains.
 pub(super) fn user_client_factory(api: &Arc<Api>) -> components::UserClients {
     let api = api.clone();
     Arc::new(move |user, term| {

@@ -31,14 +31,14 @@ use crate::config::cluster_settings::{self, families};
 use crate::config::{ServerOptions, disable};
 use crate::controllers::common::definition::{DefinitionController, OwnKind};
 use crate::controllers::{
-    self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests,
+    self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests, node_drain,
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
 use crate::interfaces::fan_out::FanOut;
 use crate::model::cluster_identity::Addresses;
-use crate::object::stack;
 use crate::object::storage_class::DATA_CONTROLLER;
+use crate::object::{drain, stack};
 use crate::reconcile::{Informers, Recorder, driver, job_events};
 use crate::recovery::snapshots;
 use crate::recovery::snapshots::identity::{self, Lookout};
@@ -136,7 +136,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 29] = [
+const ALL: [(&str, Placement, Start); 30] = [
     ("identity", Placement::Leader, |deps, tasks| Box::pin(start_identity(deps, tasks))),
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
@@ -161,6 +161,7 @@ const ALL: [(&str, Placement, Start); 29] = [
     ("volume data", Placement::Leader, |deps, tasks| Box::pin(start_volume_data(deps, tasks))),
     ("Helm charts", Placement::Leader, |deps, tasks| Box::pin(start_helm(deps, tasks))),
     ("stacks", Placement::Leader, |deps, tasks| Box::pin(start_stacks(deps, tasks))),
+    ("drains", Placement::Leader, |deps, tasks| Box::pin(start_drains(deps, tasks))),
     ("upgrades", Placement::Leader, |deps, tasks| Box::pin(start_upgrade_driver(deps, tasks))),
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
@@ -504,6 +505,18 @@ async fn start_stacks(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> 
         Arc::new(DefinitionController::new(kind, &deps.informers, tasks)),
         executor,
     );
+    Ok(())
+}
+
+async fn start_drains(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let user_clients = deps.user_clients.clone();
+    let term = deps.term;
+    let context = node_drain::Context {
+        client: deps.client(drain::CONTROLLER),
+        client_of: Box::new(move |user| user_clients(user, term)),
+        clock: deps.clock.clone(),
+    };
+    node_drain::start(context, &deps.informers, tasks);
     Ok(())
 }
 

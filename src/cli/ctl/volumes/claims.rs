@@ -16,17 +16,6 @@ pub(super) fn claim_of(operation: &VolumeOperation) -> ObjectKey {
     ObjectKey::new(operation.namespace(), &operation.spec.claim)
 }
 
-/// Returns the node that has the data, if this is a bound local-path volume.
-pub(super) fn data_node(volume: &PersistentVolume) -> Option<&str> {
-    let source = storage::csi_source(volume)?;
-    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
-    if !is_bound || source.driver != local_path::DRIVER {
-        return None;
-    }
-
-    source.volume_attributes.as_ref()?.get(local_path::NODE_ATTRIBUTE).map(String::as_str)
-}
-
 /// Returns the bound local-path PVCs of a namespace, or of all if it is empty.
 pub(crate) async fn bound_claims(client: &dyn Client, namespace: &str) -> Result<Vec<ObjectKey>> {
     let mut claims: Vec<PersistentVolumeClaim> = objects::list(client, namespace, "").await?;
@@ -34,7 +23,7 @@ pub(crate) async fn bound_claims(client: &dyn Client, namespace: &str) -> Result
 
     match objects::list::<PersistentVolume>(client, "", "").await {
         Ok(volumes) => {
-            let local = volumes.iter().filter(|volume| data_node(volume).is_some());
+            let local = volumes.iter().filter(|volume| storage::data_node(volume).is_some());
             let names: HashSet<&str> = local.map(Object::name).collect();
             claims.retain(|claim| names.contains(storage::volume_name(claim)));
         }

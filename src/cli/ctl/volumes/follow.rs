@@ -1,4 +1,4 @@
-//! Watches VolumeOperations until they have finished.
+//! Watches operations, such as VolumeOperations and NodeDrains, until they have finished.
 //!
 //! An operation can take hours and outlives a master's reboot, so this waits much longer for the API than
 //! the watches of other commands do.
@@ -8,10 +8,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use super::progress::Progress;
 use crate::client::error::is_retryable;
 use crate::client::{Client, ListOptions, Target, WatchEvent};
-use crate::model::volume_operations::{Phase, VolumeOperation};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::tasks::backoff::Backoff;
@@ -21,17 +19,31 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// For how long the API may be unavailable.
 const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
 
+/// An object that asks the cluster to do something once.
+pub(crate) trait Followed: Object {
+    fn is_finished(&self) -> bool;
+    /// Marks the client's copy of the object as failed.
+    fn fail(&mut self, message: String);
+}
+
+/// Shows the progress of operations.
+pub(crate) trait Observer<T>: Send {
+    /// Is called after each change of one of them.
+    fn show(&mut self, all: &[T]);
+    /// Prints a line on standard error, without disturbing a progress bar.
+    fn print_line(&self, line: &str);
+}
+
 /// Updates `operations` until all have finished, and shows their progress. A deleted one counts as failed.
-pub(super) async fn follow(
+pub(crate) async fn follow<T: Followed>(
     client: &dyn Client,
-    operations: &mut [VolumeOperation],
-    on_finish: &(dyn Fn(&VolumeOperation) + Sync),
+    operations: &mut [T],
+    observer: &mut dyn Observer<T>,
 ) -> Result<()> {
     let mut follower = Follower {
         client,
         operations,
-        on_finish,
-        progress: Progress::default(),
+        observer,
         retry: Retry::new(RETRY_BACKOFF),
         outage_start: None,
     };
@@ -47,25 +59,24 @@ pub(super) async fn follow(
     Ok(())
 }
 
-struct Follower<'a> {
+struct Follower<'a, T> {
     client: &'a dyn Client,
-    operations: &'a mut [VolumeOperation],
-    on_finish: &'a (dyn Fn(&VolumeOperation) + Sync),
-    progress: Progress,
+    operations: &'a mut [T],
+    observer: &'a mut dyn Observer<T>,
     retry: Retry,
     outage_start: Option<Instant>,
 }
 
-impl Follower<'_> {
+impl<T: Followed> Follower<'_, T> {
     fn is_done(&self) -> bool {
-        self.operations.iter().all(|operation| operation.status.phase.is_finished())
+        self.operations.iter().all(T::is_finished)
     }
 
     /// The smallest collection that has all the operations, since the user may be confined to a namespace.
     fn target(&self) -> Target {
         let first = self.operations.first().map_or("", Object::namespace);
         let is_shared = self.operations.iter().all(|operation| operation.namespace() == first);
-        Target::all(&VolumeOperation::gvr(), if is_shared { first } else { "" })
+        Target::all(&T::gvr(), if is_shared { first } else { "" })
     }
 
     /// Returns when all operations have finished, or when the watch ends.
@@ -77,7 +88,7 @@ impl Follower<'_> {
         }
 
         let list = self.client.list(&target, &options).await?;
-        let listed = list.items.iter().map(|item| decode(item)).collect::<Result<Vec<_>>>()?;
+        let listed = list.items.iter().map(|item| decode(item)).collect::<Result<Vec<T>>>()?;
         let operations = self.operations.to_vec();
         for known in operations {
             let current = listed.iter().find(|operation| operation.uid() == known.uid());
@@ -104,17 +115,14 @@ impl Follower<'_> {
         Ok(())
     }
 
-    fn update(&mut self, current: VolumeOperation) {
+    fn update(&mut self, current: T) {
         let known = self.operations.iter_mut().find(|known| known.uid() == current.uid());
-        let Some(known) = known.filter(|known| !known.status.phase.is_finished()) else {
+        let Some(known) = known.filter(|known| !known.is_finished()) else {
             return;
         };
 
-        if current.status.phase.is_finished() {
-            (self.on_finish)(&current);
-        }
         *known = current;
-        self.progress.show(self.operations);
+        self.observer.show(self.operations);
     }
 
     /// Returns the error, unless another attempt may succeed.
@@ -131,21 +139,19 @@ impl Follower<'_> {
 
         if self.outage_start.is_none() {
             self.outage_start = Some(Instant::now());
-            self.progress.print_line(&format!("Waiting for the server: {}", status.message));
+            self.observer.print_line(&format!("Waiting for the server: {}", status.message));
         }
         Ok(())
     }
 }
 
-fn decode(item: &[u8]) -> Result<VolumeOperation> {
-    VolumeOperation::from_json(item).map_err(Status::internal)
+fn decode<T: Followed>(item: &[u8]) -> Result<T> {
+    T::from_json(item).map_err(Status::internal)
 }
 
-fn cancelled(mut operation: VolumeOperation) -> VolumeOperation {
-    if !operation.status.phase.is_finished() {
-        operation.status.phase = Phase::Failed;
-        operation.status.message =
-            format!("cancelled, because VolumeOperation {} was deleted", operation.name());
+fn cancelled<T: Followed>(mut operation: T) -> T {
+    if !operation.is_finished() {
+        operation.fail(format!("cancelled, because {} {} was deleted", T::KIND, operation.name()));
     }
     operation
 }

@@ -5,10 +5,9 @@
 
 pub(super) mod bound_paths;
 pub(super) mod claims;
-pub(super) mod drain;
-mod follow;
+pub(super) mod follow;
 pub(crate) mod objects;
 pub(super) mod operations;
-mod progress;
+pub(super) mod progress;
 #[cfg(test)]
 pub(super) mod testing;

@@ -4,14 +4,16 @@ use k8s_openapi::Resource;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{claims, follow, objects};
+use super::follow::{self, Followed, Observer};
+use super::progress::Progress;
+use super::{claims, objects};
 use crate::cli::ctl::output::notice;
 use crate::client::{Client, Target, WriteOptions};
 use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
 use crate::reconcile::{Object, ObjectKey};
 
 /// What a shell reports for a command that SIGINT ended.
-const EXIT_INTERRUPTED: i32 = 130;
+pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{} of PVC {claim} failed: {message}", kind_name(*.kind))]
@@ -107,12 +109,42 @@ impl<'a> Operations<'a> {
 
     /// Updates `operations` until each has succeeded or failed.
     pub(crate) async fn wait(&self, operations: &mut [VolumeOperation]) -> anyhow::Result<()> {
-        Ok(follow::follow(self.client, operations, &|finished| self.forget(finished)).await?)
+        let mut observer = Waiting { operations: self, progress: Progress::default() };
+        Ok(follow::follow(self.client, operations, &mut observer).await?)
     }
 
     fn forget(&self, operation: &VolumeOperation) {
         let finished = operation.key();
         self.unfinished.lock().retain(|key| *key != finished);
+    }
+}
+
+impl Followed for VolumeOperation {
+    fn is_finished(&self) -> bool {
+        self.status.phase.is_finished()
+    }
+
+    fn fail(&mut self, message: String) {
+        self.status.phase = Phase::Failed;
+        self.status.message = message;
+    }
+}
+
+struct Waiting<'a> {
+    operations: &'a Operations<'a>,
+    progress: Progress,
+}
+
+impl Observer<VolumeOperation> for Waiting<'_> {
+    fn show(&mut self, all: &[VolumeOperation]) {
+        for finished in all.iter().filter(|operation| operation.is_finished()) {
+            self.operations.forget(finished);
+        }
+        self.progress.show(all);
+    }
+
+    fn print_line(&self, line: &str) {
+        self.progress.print_line(line);
     }
 }
 

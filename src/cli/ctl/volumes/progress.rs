@@ -16,7 +16,7 @@ use crate::stdx::progress;
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The bytes of all current steps, while there are any.
     bar: Option<ProgressBar>,
     /// By the operation's uid.
@@ -30,7 +30,7 @@ struct Line {
 }
 
 impl Progress {
-    pub(super) fn show(&mut self, operations: &[VolumeOperation]) {
+    pub(crate) fn show(&mut self, operations: &[VolumeOperation]) {
         let mut done = 0_u64;
         let mut total = 0_u64;
         for operation in operations.iter().filter(|it| !it.status.phase.is_finished()) {
@@ -44,7 +44,7 @@ impl Progress {
         self.draw(done, (total > 0).then_some(total.max(done)));
     }
 
-    pub(super) fn print_line(&self, line: &str) {
+    pub(crate) fn print_line(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| notice!("{line}")),
             None => notice!("{line}"),

@@ -18,7 +18,7 @@ use crate::model::floating::{ASSIGNMENTS_ANNOTATION, REPORT_ANNOTATION};
 use crate::model::local_path::DRIVER;
 use crate::model::stack::schedule;
 use crate::model::volume_copies::UNVERIFIED;
-use crate::object::{Value, meta};
+use crate::object::{Value, drain, meta};
 use crate::store::{Compare, KeyRange, Keyspace, Op, Store, Txn};
 
 /// The annotation of a CronJob that stays suspended until the take-over.
@@ -26,6 +26,7 @@ const HELD: [&str; 3] = ["metadata", "annotations", "clusterd.io/suspended-until
 /// The name of the CronJobs in the store's keys.
 const CRON_JOBS: &str = "cronjobs.batch";
 const DEPLOYMENTS: &str = "deployments.apps";
+const DRAINS: &str = "nodedrains.node.clusterd.io";
 /// Why the scheduled services of stacks are suspended.
 const UNTIL_TAKE_OVER: &str = "until the take-over";
 
@@ -66,6 +67,7 @@ async fn detach_from_original(lookout: &Lookout, record: &mut Record) -> anyhow:
     let store = &lookout.store;
     edit_all(store, "persistentvolumes", mark_unverified).await?;
     tracing::info!("this cluster is restored: its local volumes have to be verified");
+    edit_all(store, DRAINS, drain::cancel_after_restore).await?;
 
     let mut sighting = Sighting::Nothing;
     if record.addresses != Addresses::None {
