@@ -1,0 +1,47 @@
+// The pods of a drain, with what their eviction costs and how far it is.
+import { defineMessages } from "@/i18n";
+import { Table } from "@/ui";
+import { common } from "../names";
+import type { DrainedPod } from "./drains";
+
+const m = defineMessages({
+  pods: ["Pods of the drain", "排空涉及的 Pod"],
+  none: ["No pods to evict", "没有需要驱逐的 Pod"],
+  NoController: ["No controller", "没有控制器"],
+  EmptyDir: ["Has an emptyDir volume", "使用 emptyDir 卷"],
+  localClaims: [
+    (claims: string) => `Stays Pending until the uncordon, because PVC ${claims} is on this node`,
+    (claims: string) => `PVC ${claims} 位于此节点，恢复调度前 Pod 将保持 Pending`,
+  ],
+  unplanned: ["Arrived during the drain, and stays", "在排空期间出现，未被驱逐"],
+  Terminating: ["Terminating", "正在终止"],
+  Evicted: ["Evicted", "已驱逐"],
+  Gone: ["Has left the node", "已离开节点"],
+});
+
+function note({ action, state, message, losses = [], localClaims }: DrainedPod): string {
+  if (action === "Unplanned") return m.unplanned;
+
+  const hasBegun = state === "Terminating" || state === "Evicted" || state === "Gone";
+  const notes = [
+    hasBegun ? m[state] : message,
+    ...losses.map((loss) => m[loss]),
+    localClaims && m.localClaims(localClaims.join(", ")),
+  ];
+  return notes.filter(Boolean).join(" · ");
+}
+
+export function DrainedPods({ pods }: { pods: DrainedPod[] }) {
+  return (
+    <Table
+      label={m.pods}
+      rows={pods}
+      rowKey={({ uid }) => uid}
+      columns={[
+        { title: common.name, cell: ({ namespace, name }) => `${namespace}/${name}`, wrap: true },
+        { title: common.message, cell: note, wrap: true },
+      ]}
+      empty={m.none}
+    />
+  );
+}
