@@ -7,6 +7,7 @@ mod backup_hooks;
 mod certificates;
 pub(crate) mod chain;
 mod device_claims;
+mod drain;
 mod federation;
 mod helm;
 mod ingress_class;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    Plugin, backup_hooks, certificates, device_claims, federation, helm, ingress_class,
+    Plugin, backup_hooks, certificates, device_claims, drain, federation, helm, ingress_class,
     limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
     pod_topology, priority, restorer, runtime_class, service_account, stack, storage_class,
     storage_protection, toleration_seconds,
@@ -52,6 +52,7 @@ pub fn plugins(
         Arc::new(restorer::RestoreAuthor(authorizer.clone())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(stack::StackAuthor(authorizer.clone())),
+        Arc::new(drain::DrainAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
 }

@@ -11,6 +11,7 @@ use super::definition::{DeclaredSpec, DeclaredVersion, DefinitionSummary, Establ
 use super::stack;
 use crate::api::kind::{Kind, Strategy, Subresource, Write, version_rank};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
+use crate::object::drain::is_drain;
 use crate::object::schema::{self, Root, Schemas};
 use crate::object::stack::is_stack;
 use crate::object::status::FieldError;
@@ -36,6 +37,8 @@ pub(crate) struct Version {
     scale: [String; 3],
     has_status: bool,
     is_stack: bool,
+    /// Whether a controller acts as the user who has last changed the spec.
+    has_author: bool,
     merge_types: OnceLock<Schemas>,
 }
 
@@ -108,8 +111,10 @@ impl Version {
             accepted => accepted,
         };
 
+        let gvr = Gvr::new(&gvk.group, &gvk.version, &summary.spec.names.plural);
         Self {
-            is_stack: is_stack(&Gvr::new(&gvk.group, &gvk.version, &summary.spec.names.plural)),
+            is_stack: is_stack(&gvr),
+            has_author: is_stack(&gvr) || is_drain(&gvr),
             spec,
             api_version: gvk.api_version(),
             gvk,
@@ -214,14 +219,16 @@ impl Strategy for Version {
         if self.has_status {
             meta::remove(object, &["status"]);
         }
-        if self.is_stack {
+        if self.has_author {
             stack::record_submission(write, object, 1);
         }
     }
 
     fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
-        if self.is_stack && new.get("spec") != old.get("spec") {
-            stack::drop_earlier_request(new, old);
+        if self.has_author && new.get("spec") != old.get("spec") {
+            if self.is_stack {
+                stack::drop_earlier_request(new, old);
+            }
             stack::record_submission(write, new, meta::generation(old) + 1);
         }
 
