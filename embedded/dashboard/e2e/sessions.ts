@@ -297,9 +297,28 @@ export const SESSION_STEPS: Record<string, (page: Page) => Promise<void>> = {
     ctl("get configmap desk-settings -n desk");
   },
 
+  "sessions: Scale spares a successor": async (page) => {
+    const api = "**/namespaces/desk/deployments/idle/scale?*";
+    const create = () => ctl(`create deployment idle -n desk --image ${IMAGE} --replicas 0`);
+    create();
+    const held = new Promise<Route>((resolve) => void page.route(api, resolve, { times: 1 }));
+    await visit(page, "/ui/resources/deployments.apps/desk/idle");
+    await button(page, "Scale").click();
+    await field(page, "Replicas").fill("1");
+    await dialogButton(page, "Scale").click();
+    const scaling = await held;
+
+    ctl("delete deployment idle -n desk");
+    create();
+    const answer = page.waitForResponse(api);
+    await scaling.continue();
+    await answer;
+    assert.equal(ctl("get deployment idle -n desk -o jsonpath={.spec.replicas}"), "0");
+  },
+
   "sessions: a page without the server shows no green": (main) =>
     inNewProfile(main, async (page) => {
-      ctl("stack deploy -c - memo -n desk", `services: {memo: {image: "${IMAGE}"}}`);
+      ctl("stack deploy -c - memo -n desk --detach", `services: {memo: {image: "${IMAGE}"}}`);
       await signIn(page);
       const notice = page.getByText("The cluster does not answer");
       const failures = {

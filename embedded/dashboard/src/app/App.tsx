@@ -122,6 +122,7 @@ async function start(signal: AbortSignal): Promise<string> {
 function SignedIn() {
   const user = useAsync(start, []);
   const path = usePath();
+  const answers = useStore(isReachable);
   const { error, loading, reload } = user;
 
   useEffect(() => {
@@ -141,7 +142,8 @@ function SignedIn() {
 
   if (user.data === undefined) {
     if (error) return <Unavailable message={error.message} />;
-    return member ? <OpeningMember /> : <Spinner />;
+    if (member) return <OpeningMember />;
+    return answers ? <Spinner /> : <Unavailable />;
   }
   return (
     <Shell user={user.data}>
@@ -175,13 +177,13 @@ function ConnectionNotice() {
   return useStore(isReachable) ? null : <OutOfDate title={m.unavailable}>{m.lastKnown}</OutOfDate>;
 }
 
-function Unavailable({ message }: { message: string }) {
+function Unavailable({ message }: { message?: string }) {
   return (
     <main className="login">
       <div className="card stack">
         <Brand />
         <h1>{member ? m.memberUnavailable(member) : m.unavailable}</h1>
-        <Notice tone="error">{message}</Notice>
+        {message && <Notice tone="error">{message}</Notice>}
         {member ? (
           <a href={clusterHref("", "/", "")}>{m.toHub}</a>
         ) : (
