@@ -22,6 +22,9 @@ use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::encoding::percent;
 
+/// The size limit of a request's body, unless the service has its own.
+pub(crate) const SERVICE_BODY_BYTES_MAX: usize = 1024 * 1024;
+
 /// The namespaces in which a user has a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Namespaces {
@@ -160,6 +163,11 @@ pub(crate) trait HttpService: Send + Sync + 'static {
     /// Returns whether the response to `path` is a stream, to which the request timeout does not apply.
     fn is_long_running(&self, _path: &str) -> bool {
         false
+    }
+
+    /// Returns the size limit of an authenticated request's body.
+    fn body_bytes_max(&self, _path: &str) -> usize {
+        SERVICE_BODY_BYTES_MAX
     }
 
     /// Responds to a path that the API server's table of service routes does not have.

@@ -26,7 +26,6 @@ use crate::object::status::{Result, Status};
 use crate::stdx::budget::Tenant;
 use crate::stdx::limits::REQUEST_TIMEOUT;
 
-const BODY_BYTES_MAX: usize = 1024 * 1024;
 const ANONYMOUS_BODY_BYTES_MAX: usize = 16 * 1024;
 /// A parsed parameter takes forty times the memory of the shortest one.
 const PARAMETERS_MAX: usize = 10_000;
@@ -80,9 +79,10 @@ impl<'a> ServiceRoute<'a> {
             let body = with_timeout(body::read(body, ANONYMOUS_BODY_BYTES_MAX)).await?;
             (self.mounted.take_anonymous_permit(peer.address, is_long_running)?, body)
         } else {
-            let body_bytes = expected_length(&parts, &body);
+            let bytes_max = self.mounted.service.body_bytes_max(self.path);
+            let body_bytes = expected_length(&parts, &body, bytes_max);
             let permit = self.mounted.take_permit(&user, is_long_running, body_bytes)?;
-            (permit, with_timeout(body::read(body, BODY_BYTES_MAX)).await?)
+            (permit, with_timeout(body::read(body, bytes_max)).await?)
         };
 
         if let Some(Ok(host)) = parts.uri.authority().map(|it| HeaderValue::from_str(it.as_str())) {
@@ -130,14 +130,14 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Returns how many bytes of a request's body may be read.
-fn expected_length(parts: &Parts, body: &Body) -> usize {
+fn expected_length(parts: &Parts, body: &Body, bytes_max: usize) -> usize {
     if body.is_end_stream() {
         return 0;
     }
 
     let declared = parts.headers.get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
-    declared.map_or(BODY_BYTES_MAX, |length| length.min(BODY_BYTES_MAX))
+    declared.map_or(bytes_max, |length| length.min(bytes_max))
 }
 
 fn parse_parameters(parts: &Parts, body: &[u8]) -> Result<Parameters> {

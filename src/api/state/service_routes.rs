@@ -29,7 +29,18 @@ const ROUTES: &[(&str, &[&str])] = &[
             "/api/v1/status/buildinfo",
         ],
     ),
-    ("/ui", &["/auth/links", "/auth/redeem", "/auth/session", ANY_OTHER]),
+    (
+        "/ui",
+        &[
+            "/auth/links",
+            "/auth/redeem",
+            "/auth/session",
+            "/editor/show",
+            "/editor/read",
+            "/editor/merge",
+            ANY_OTHER,
+        ],
+    ),
 ];
 const ANY_OTHER: &str = "/**";
 

@@ -11,6 +11,7 @@ pub mod managed;
 pub mod merge;
 pub(crate) mod scale;
 pub mod strategic;
+pub(crate) mod three_way;
 mod typed;
 
 use super::{Status, Value};

@@ -135,7 +135,12 @@ fn protobuf_envelope(gvk: &Gvk, message_bytes: usize) -> Envelope {
 
 /// Encodes a value as YAML, indenting lists as kubectl does.
 pub fn yaml(value: &Value) -> String {
-    yaml_out::to_yaml_document(value)
+    yaml_out::to_yaml_document(value, yaml_out::Blocks::AsKubectl)
+}
+
+/// Like [`yaml`], but also writes a text with tabs or trailing spaces line by line, for a person to edit.
+pub(crate) fn editable_yaml(value: &Value) -> String {
+    yaml_out::to_yaml_document(value, yaml_out::Blocks::WherePossible)
 }
 
 struct ProtobufWriter<'s> {

@@ -249,6 +249,15 @@ impl Schemas {
         self.by_kind.keys()
     }
 
+    /// Returns the type of a struct's field or of a map's entry. An unknown one can have any value.
+    pub(crate) fn type_of_field<'a>(&'a self, ty: &'a Type, name: &str) -> &'a Type {
+        match ty {
+            Type::Struct(id) => self.get(*id).field(name).map_or(&Type::Any, |field| &field.ty),
+            Type::Map(map) => &map.item,
+            _ => &Type::Any,
+        }
+    }
+
     /// Returns the struct with this id. Panics if there is none.
     pub fn get(&self, id: u32) -> &Struct {
         &self.structs[id as usize]

@@ -5,14 +5,28 @@
 
 use crate::object::Value;
 
+/// A parser does not look further than 1,024 characters for the colon after a key.
+const IMPLICIT_KEY_BYTES_MAX: usize = 1000;
+
+/// The strings of several lines that are written as literal blocks. The others get quotes and escapes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Blocks {
+    /// Not those with tabs, or with a space at the end of a line.
+    AsKubectl,
+    /// All that a block preserves, so that a person can edit a file that is indented with tabs.
+    WherePossible,
+}
+
 /// Serializes one document. List items have the same indentation as their key.
-pub(super) fn to_yaml_document(value: &Value) -> String {
+pub(super) fn to_yaml_document(value: &Value, blocks: Blocks) -> String {
     let mut out = String::new();
     match value {
-        Value::Object(map) if !map.is_empty() => write_block_collection(value, 0, &mut out),
-        Value::Array(items) if !items.is_empty() => write_block_collection(value, 0, &mut out),
+        Value::Object(map) if !map.is_empty() => write_block_collection(value, 0, blocks, &mut out),
+        Value::Array(items) if !items.is_empty() => {
+            write_block_collection(value, 0, blocks, &mut out)
+        }
         scalar => {
-            write_inline_value(scalar, 0, &mut out);
+            write_inline_value(scalar, 0, blocks, &mut out);
             out.push('\n');
         }
     }
@@ -20,7 +34,7 @@ pub(super) fn to_yaml_document(value: &Value) -> String {
 }
 
 /// Writes a non-empty map or list. The caller has already indented the first line.
-fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
+fn write_block_collection(value: &Value, indent: usize, blocks: Blocks, out: &mut String) {
     let mut first = true;
     let mut begin = |out: &mut String| {
         if !std::mem::take(&mut first) {
@@ -32,22 +46,19 @@ fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
         Value::Object(map) => {
             for (name, value) in map {
                 begin(out);
-                match name.contains('\n') {
-                    true => out.push_str(&double_quote(name)),
-                    false => write_string_scalar(name, 0, out),
-                }
+                write_key(name, indent, out);
                 out.push(':');
 
                 match value {
                     Value::Object(map) if !map.is_empty() => {
-                        write_nested_block(value, indent + 2, out)
+                        write_nested_block(value, indent + 2, blocks, out)
                     }
                     Value::Array(items) if !items.is_empty() => {
-                        write_nested_block(value, indent, out)
+                        write_nested_block(value, indent, blocks, out)
                     }
                     scalar => {
                         out.push(' ');
-                        write_inline_value(scalar, indent + 2, out);
+                        write_inline_value(scalar, indent + 2, blocks, out);
                         out.push('\n');
                     }
                 }
@@ -59,13 +70,13 @@ fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
                 out.push_str("- ");
                 match item {
                     Value::Object(map) if !map.is_empty() => {
-                        write_block_collection(item, indent + 2, out)
+                        write_block_collection(item, indent + 2, blocks, out)
                     }
                     Value::Array(items) if !items.is_empty() => {
-                        write_block_collection(item, indent + 2, out)
+                        write_block_collection(item, indent + 2, blocks, out)
                     }
                     scalar => {
-                        write_inline_value(scalar, indent + 2, out);
+                        write_inline_value(scalar, indent + 2, blocks, out);
                         out.push('\n');
                     }
                 }
@@ -75,17 +86,29 @@ fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
-fn write_nested_block(value: &Value, indent: usize, out: &mut String) {
-    out.push('\n');
-    out.extend(std::iter::repeat_n(' ', indent));
-    write_block_collection(value, indent, out);
+fn write_key(name: &str, indent: usize, out: &mut String) {
+    // An escape has at most six bytes, so a short key need not be quoted to be measured.
+    if name.len() > IMPLICIT_KEY_BYTES_MAX / 6 && double_quote(name).len() > IMPLICIT_KEY_BYTES_MAX
+    {
+        out.push_str(&format!("? {}\n{}", double_quote(name), " ".repeat(indent)));
+    } else if name.contains('\n') {
+        out.push_str(&double_quote(name));
+    } else {
+        write_string_scalar(name, 0, Blocks::AsKubectl, out);
+    }
 }
 
-fn write_inline_value(value: &Value, indent: usize, out: &mut String) {
+fn write_nested_block(value: &Value, indent: usize, blocks: Blocks, out: &mut String) {
+    out.push('\n');
+    out.extend(std::iter::repeat_n(' ', indent));
+    write_block_collection(value, indent, blocks, out);
+}
+
+fn write_inline_value(value: &Value, indent: usize, blocks: Blocks, out: &mut String) {
     match value {
         Value::Object(_) => out.push_str("{}"),
         Value::Array(_) => out.push_str("[]"),
-        Value::String(value) => write_string_scalar(value, indent, out),
+        Value::String(value) => write_string_scalar(value, indent, blocks, out),
         other => out.push_str(&other.to_string()),
     }
 }
@@ -109,13 +132,12 @@ fn is_unprintable(character: char) -> bool {
         || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
-fn write_string_scalar(value: &str, indent: usize, out: &mut String) {
-    let special =
-        has_unsafe_whitespace(value) || value.chars().any(|c| is_unprintable(c) && c != '\n');
-    if value.contains('\n') && !special {
+fn write_string_scalar(value: &str, indent: usize, blocks: Blocks, out: &mut String) {
+    if value.contains('\n') && fits_literal_block(value, blocks) {
         return write_literal_block(value, indent, out);
     }
 
+    let special = value.chars().any(is_unprintable);
     if special || value.is_empty() || parses_as_non_string(value) {
         out.push_str(&double_quote(value));
     } else if needs_quotes(value) {
@@ -127,9 +149,12 @@ fn write_string_scalar(value: &str, indent: usize, out: &mut String) {
     }
 }
 
-/// Returns whether a multi-line string has white space that a literal block would not preserve.
-fn has_unsafe_whitespace(value: &str) -> bool {
-    value.contains('\n') && (value.starts_with([' ', '\n', '\t']) || value.contains(" \n"))
+fn fits_literal_block(value: &str, blocks: Blocks) -> bool {
+    let has_hidden_space = value.contains('\t') || value.contains(" \n");
+
+    !value.starts_with([' ', '\n', '\t'])
+        && value.chars().all(|c| !is_unprintable(c) || matches!(c, '\n' | '\t'))
+        && (blocks == Blocks::WherePossible || !has_hidden_space)
 }
 
 fn write_literal_block(value: &str, indent: usize, out: &mut String) {
@@ -177,8 +202,11 @@ fn parses_as_non_string(value: &str) -> bool {
         return true;
     }
 
-    let rest = value.trim_start_matches(['+', '-']);
-    if !rest.starts_with(|first: char| first.is_ascii_digit() || first == '.') {
+    // YAML 1.1 ignores each underscore of a number but a leading one.
+    let rest = value.trim_start_matches(['+', '-', '_']);
+    if value.starts_with('_')
+        || !rest.starts_with(|first: char| first.is_ascii_digit() || first == '.')
+    {
         return false;
     }
 
@@ -240,7 +268,7 @@ list:
 time: \"2026-01-01T00:00:00Z\"
 zero: null
 ";
-        assert_eq!(to_yaml_document(&value), text);
+        assert_eq!(to_yaml_document(&value, Blocks::AsKubectl), text);
     }
 
     proptest::proptest! {
@@ -252,7 +280,7 @@ zero: null
             // serde_yaml does not distinguish a quoted `<<` from a merge key.
             for text in [any, special].into_iter().filter(|text| text != "<<") {
                 let value = json!({text.as_str(): [text.as_str(), [text.as_str()]], "k": text});
-                let written = to_yaml_document(&value);
+                let written = to_yaml_document(&value, Blocks::AsKubectl);
                 let read = yaml_documents(written.as_bytes());
                 proptest::prop_assert_eq!(read, Ok(vec![value]), "{}", written);
             }

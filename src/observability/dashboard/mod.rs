@@ -1,4 +1,4 @@
-//! The web dashboard at `/ui/`: its embedded files, and signing in.
+//! The web dashboard at `/ui/`: its embedded files, signing in, and the editor's YAML.
 //!
 //! The application in `embedded/dashboard` calls the ordinary API with a session token, so it has exactly
 //! its user's rights. The token is sent as a bearer token and never as a cookie: browsers also send a
@@ -6,6 +6,7 @@
 //! cookie, another site cannot make the browser send an authenticated request either.
 
 mod assets;
+mod editor;
 mod sessions;
 
 use std::sync::Arc;
@@ -15,10 +16,13 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 use warp::Filter;
 
+use self::editor::Editor;
 use self::sessions::{Grant, GrantStore, Issued};
 use crate::client::SharedClient;
 use crate::interfaces::node::NodeBody;
-use crate::interfaces::service::{HttpService, ServiceRequest, json_response};
+use crate::interfaces::service::{
+    HttpService, SERVICE_BODY_BYTES_MAX, ServiceRequest, json_response,
+};
 use crate::interfaces::service_routes::{self, Outcome, Routes};
 use crate::interfaces::session::{SESSION_TOKEN_PREFIX, Session, Sessions};
 use crate::model::published_dashboard;
@@ -32,6 +36,7 @@ use crate::stdx::crypto::aead::Secret;
 pub(crate) struct Dashboard {
     grants: Arc<GrantStore>,
     auth_routes: Routes,
+    editor: Editor,
 }
 
 impl Dashboard {
@@ -39,7 +44,7 @@ impl Dashboard {
     /// on all masters.
     pub(crate) fn new(client: SharedClient, key: Secret, clock: SharedClock) -> Arc<Self> {
         let grants = Arc::new(GrantStore::new(client, key, clock));
-        Arc::new(Self { auth_routes: auth_routes(grants.clone()), grants })
+        Arc::new(Self { auth_routes: auth_routes(grants.clone()), grants, editor: Editor::new() })
     }
 }
 
@@ -98,11 +103,23 @@ impl HttpService for Dashboard {
         "/ui"
     }
 
-    fn is_public(&self, _path: &str) -> bool {
-        true
+    fn is_public(&self, path: &str) -> bool {
+        !path.starts_with(editor::PREFIX)
+    }
+
+    fn body_bytes_max(&self, path: &str) -> usize {
+        if path.starts_with(editor::PREFIX) {
+            editor::BODY_BYTES_MAX
+        } else {
+            SERVICE_BODY_BYTES_MAX
+        }
     }
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
+        if request.path.starts_with(editor::PREFIX) {
+            check_same_origin(&request.headers)?;
+            return Ok(uncached_response(&self.editor.answer(request).await?));
+        }
         if !request.path.starts_with("/auth/") {
             return assets::serve(&request.method, &request.path, &request.headers);
         }

@@ -131,6 +131,11 @@ DOCUMENTS: dict[str, Route] = {
     "/ui/auth/links": padded("/ui/auth/links", "POST"),
     "/ui/auth/session": padded("/ui/auth/session", "POST"),
     "/ui/auth/redeem": lambda size: Request("/ui/auth/redeem", "POST", {"code": "a", "n": [{"a": 1}] * size}, (401,)),
+    "/ui/editor/show": lambda size: Request("/ui/editor/show", "POST", {"object": {"n": [{"a": 1}] * size}}),
+    "/ui/editor/read": lambda size: Request("/ui/editor/read", "POST", {"text": "- {a: 1}\n" * size}),
+    "/ui/editor/merge": lambda size: Request(
+        "/ui/editor/merge", "POST", {"base": {"n": [{"a": 1}] * size}, "text": "n:\n" + "- {a: 2}\n" * size}
+    ),
     IMAGES: padded(IMAGES, namespace=NAMESPACE),
     f"{IMAGES}/uploads": lambda size: Request(
         url(f"{IMAGES}/uploads", namespace=NAMESPACE, node="none", key="a", offset=0), "PUT", "a" * 1000 * size

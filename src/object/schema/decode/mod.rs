@@ -9,6 +9,7 @@ mod scalars;
 mod scan;
 mod weight;
 mod yaml;
+mod yaml11;
 pub(crate) mod yaml_guard;
 
 use std::borrow::Cow;
@@ -134,12 +135,36 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
 pub(crate) fn yaml_manifests(body: &[u8]) -> Result<Vec<Value>, impl std::fmt::Display + use<>> {
     let documents = decode_yaml_documents(body)?;
 
+    check_indentation(&documents).map(|()| documents)
+}
+
+/// Like [`yaml_manifests`], for a text that a person sends in a request. Each scalar gets the type that
+/// kubectl gives it. Duplicate keys and unknown tags are refused, because they lose some of the text.
+pub(crate) fn typed_in_yaml(text: &str) -> Result<Vec<Value>, Status> {
+    let refuse = |error: Error| Status::bad_request(error.to_string());
+    let nodes = yaml::parse_as_kubectl(text).map_err(|error| refuse(error.into()))?;
+
+    let mut weight = Weight::new(false);
+    let mut documents = Vec::new();
+    for node in nodes.into_iter().filter(|node| *node != Node::Null) {
+        weight.add_tree(&node).map_err(|error| Status::too_large(error.to_string()))?;
+        documents.push(match node {
+            Node::Object(_) => decode_untyped(node, Validation::Strict).map_err(refuse)?.value,
+            other => to_untyped_value(other).map_err(refuse)?,
+        });
+    }
+
+    check_indentation(&documents).map_err(refuse)?;
+    Ok(documents)
+}
+
+fn check_indentation(documents: &[Value]) -> Result<(), Error> {
     for key in documents.iter().filter_map(Value::as_object).flat_map(|fields| fields.keys()) {
         if let Some(hint) = key_hint(key) {
             return Err(Error::Pasted { key: key.trim_start().to_owned(), hint });
         }
     }
-    Ok(documents)
+    Ok(())
 }
 
 /// Like [`yaml_documents`], but refuses duplicate keys.

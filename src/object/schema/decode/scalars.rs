@@ -87,11 +87,7 @@ fn time_parse_error(text: &str) -> String {
 /// from quoted scalars.
 pub(super) fn coerce_yaml11_scalar<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a> {
     match ty {
-        Type::Bool => match text.as_ref() {
-            "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Node::Bool(true),
-            "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Node::Bool(false),
-            _ => Node::String(text),
-        },
+        Type::Bool => parse_yaml_bool(&text).map_or(Node::String(text), Node::Bool),
         Type::Int32 | Type::Int64 | Type::Double => match parse_yaml_integer(&text) {
             Some(number) => Node::Number(number.to_string().into()),
             None => Node::String(text),
@@ -100,14 +96,24 @@ pub(super) fn coerce_yaml11_scalar<'a>(text: Cow<'a, str>, ty: &Type) -> Node<'a
     }
 }
 
-fn parse_yaml_integer(text: &str) -> Option<i64> {
+/// Parses a boolean that only YAML 1.1 has.
+pub(super) fn parse_yaml_bool(text: &str) -> Option<bool> {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
+        _ => None,
+    }
+}
+
+/// Parses an integer of YAML 1.1, such as `0644`, `0b11` or `1_000`.
+pub(super) fn parse_yaml_integer(text: &str) -> Option<i64> {
     let plain = text.replace('_', "");
     let (sign, digits) = match plain.strip_prefix(['-', '+']) {
         Some(rest) if plain.starts_with('-') => (-1, rest),
         Some(rest) => (1, rest),
         None => (1, plain.as_str()),
     };
-    if !digits.starts_with(|first: char| first.is_ascii_digit()) {
+    if text.starts_with('_') || !digits.starts_with(|first: char| first.is_ascii_digit()) {
         return None;
     }
 
@@ -118,7 +124,11 @@ fn parse_yaml_integer(text: &str) -> Option<i64> {
         Some(_) if digits.starts_with('0') => (&digits[1..], 8),
         _ => (digits, 10),
     };
-    i64::from_str_radix(digits, radix).ok().map(|number| sign * number)
+    // Rust would accept a second sign, as in `0-1`.
+    if digits.starts_with(['-', '+']) {
+        return None;
+    }
+    i64::try_from(sign * i128::from_str_radix(digits, radix).ok()?).ok()
 }
 
 #[cfg(test)]

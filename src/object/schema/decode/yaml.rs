@@ -11,7 +11,7 @@ use std::fmt;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::scan::{self, Node};
-use super::yaml_guard;
+use super::{yaml_guard, yaml11};
 use crate::stdx::encoding::text::{syntax_hint, to_utf8};
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 
@@ -32,6 +32,8 @@ pub(super) enum Error {
     /// An error in a file, which a person has written.
     #[error("{error}{hint}")]
     ParseFile { error: serde_yaml::Error, hint: &'static str },
+    #[error(transparent)]
+    Tag(#[from] yaml11::UnknownTag),
     #[error("it has more than {0} YAML tokens; split it")]
     TooManyTokens(usize),
     #[error("the file must have one YAML document")]
@@ -86,6 +88,28 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, Error> {
     let budget = ExpansionLimits::for_input(text);
     serde_yaml::Deserializer::from_slice(text)
         .map(|document| parse_document(document, &budget).map_err(|error| add_hint(error, text)))
+        .collect()
+}
+
+/// Parses every document of a stream as kubectl does. All documents together have the limits of one request
+/// body.
+pub(super) fn parse_as_kubectl(text: &str) -> Result<Vec<Node<'_>>, Error> {
+    let text = text.trim_start_matches('\u{feff}').as_bytes();
+    if let Ok(node) = scan::parse_json(text) {
+        return Ok(vec![node]);
+    }
+
+    yaml_guard::check_depth_and_token_limits(text, BODY_TOKENS_MAX)?;
+    let text = yaml11::to_yaml12(text)?;
+    let text = &*yaml_guard::rename_duplicate_anchors(&text);
+
+    let limits = ExpansionLimits::for_input(text);
+    let budget = &ExpansionLimits { nodes: limits.nodes.min(BODY_TOKENS_MAX), ..limits };
+    let usage = ExpandedSize { nodes: Cell::new(0), bytes: Cell::new(0), budget };
+    let seed = NodeDeserializeSeed { usage: &usage, depth: 0 };
+
+    serde_yaml::Deserializer::from_slice(text)
+        .map(|document| seed.deserialize(document).map_err(|error| add_hint(error.into(), text)))
         .collect()
 }
 
@@ -238,7 +262,10 @@ impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
     fn visit_enum<A: de::EnumAccess<'de>>(self, data: A) -> Result<Self::Value, A::Error> {
         // Ignore the tag in `!!str 5` or `!custom {}` and use the value.
         let (_, content) = data.variant_seed(self)?;
-        de::VariantAccess::newtype_variant_seed(content, self)
+        Ok(match de::VariantAccess::newtype_variant_seed(content, self)? {
+            Node::Plain(text) => Node::String(text),
+            other => other,
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
@@ -257,14 +284,15 @@ impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
 
         while let Some(key) = entries.next_key_seed(nested)? {
             let value = entries.next_value_seed(nested)?;
+            let is_merge_key = matches!(&key, Node::Plain(text) if text == "<<");
             let name = match key {
                 Node::Plain(text) | Node::String(text) | Node::Number(text) => text,
                 Node::Bool(value) => Cow::Owned(value.to_string()),
                 _ => return Err(de::Error::custom("unsupported map key")),
             };
-            match (name.as_ref(), value) {
-                ("<<", Node::Object(from)) => merged.extend(from),
-                ("<<", Node::Array(maps)) => {
+            match value {
+                Node::Object(from) if is_merge_key => merged.extend(from),
+                Node::Array(maps) if is_merge_key => {
                     for map in maps {
                         let Node::Object(from) = map else {
                             return Err(de::Error::custom("map merge requires map values"));
@@ -272,7 +300,7 @@ impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
                         merged.extend(from);
                     }
                 }
-                (_, value) => fields.push((name, value)),
+                value => fields.push((name, value)),
             }
         }
 

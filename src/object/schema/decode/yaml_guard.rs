@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::ops::Range;
 
 use crate::stdx::limits::BODY_DEPTH_MAX;
 
@@ -98,6 +99,28 @@ pub(crate) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     }
     renamed.extend_from_slice(&text[copied..]);
     Cow::Owned(renamed)
+}
+
+/// A scalar, a tag, an anchor or an indicator of a YAML text.
+pub(super) struct Token {
+    /// The token's bytes, without the white space after it.
+    pub(super) range: Range<usize>,
+    pub(super) line: usize,
+}
+
+/// Returns the tokens of a text, in order.
+pub(super) fn tokens(text: &[u8]) -> impl Iterator<Item = Token> {
+    let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
+
+    std::iter::from_fn(move || {
+        let first = scanner.skip_to_token()?;
+        let start = text.len() - scanner.rest.len();
+        let line = scanner.line + 1;
+
+        scanner.scan_token(first);
+        let length = text[start..text.len() - scanner.rest.len()].trim_ascii_end().len();
+        Some(Token { range: start..start + length, line })
+    })
 }
 
 #[derive(Default)]
