@@ -1,7 +1,7 @@
 // Runs, suspends and resumes a CronJob.
-import { requestJson } from "@/api/client";
+import { readExactly, request, requestJson } from "@/api/client";
 import { FIELD_MANAGER, patchObject } from "@/api/objects";
-import { JOBS, apiVersionOf, resourceUrl } from "@/api/resources";
+import { JOBS, apiVersionOf, objectUrl, resourceUrl } from "@/api/resources";
 import type { CronJob, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { navigate, objectPath } from "@/router";
@@ -58,10 +58,11 @@ function manualJob({ apiVersion, kind, metadata: { name, uid }, spec }: CronJob)
 export function RunNowDialog(props: ActionProps) {
   const cronJob: CronJob = props.object;
   const run = async () => {
+    const exact = await readExactly<CronJob>(await request(objectUrl(props.resource, cronJob)));
     const job = await requestJson<Job>(resourceUrl(JOBS, cronJob.metadata.namespace), {
       method: "POST",
       query: { fieldManager: FIELD_MANAGER },
-      body: manualJob(cronJob),
+      body: manualJob(exact),
     });
     navigate(objectPath(refTo(job)));
   };

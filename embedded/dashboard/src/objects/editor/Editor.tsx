@@ -4,12 +4,13 @@ import { yaml } from "@codemirror/lang-yaml";
 import { HighlightStyle, foldGutter, syntaxHighlighting } from "@codemirror/language";
 import { linter } from "@codemirror/lint";
 import { search, searchKeymap } from "@codemirror/search";
-import { EditorState, Transaction } from "@codemirror/state";
+import { Compartment, EditorState, Transaction } from "@codemirror/state";
 import { EditorView, highlightActiveLine, keymap, lineNumbers } from "@codemirror/view";
 import { tags } from "@lezer/highlight";
 import { useEffect, useRef } from "react";
 import { useLatest } from "@/api/hooks";
-import { locale } from "@/i18n";
+import { language, locale } from "@/i18n";
+import { useStore } from "@/store";
 import { theme } from "@/theme";
 import { syntaxErrors } from "./yaml";
 
@@ -32,6 +33,16 @@ const CHINESE_PHRASES = {
   "replace all": "全部替换",
   close: "关闭",
 };
+
+/** Holds the settings that follow the theme and the language, so that a change keeps the undo history. */
+const APPEARANCE = new Compartment();
+
+function appearance() {
+  return [
+    EditorState.phrases.of(locale() === "en" ? {} : CHINESE_PHRASES),
+    EditorView.darkTheme.of(theme.get() === "dark"),
+  ];
+}
 
 function diagnostics({ state: { doc } }: EditorView) {
   return syntaxErrors(doc.toString()).map(({ pos: [from, to], message }) => ({
@@ -81,8 +92,7 @@ export function Editor(props: EditorProps) {
         keymap.of([save, ...defaultKeymap, ...historyKeymap, ...searchKeymap, indentWithTab]),
         EditorView.lineWrapping,
         EditorState.readOnly.of(readOnly),
-        EditorState.phrases.of(locale() === "en" ? {} : CHINESE_PHRASES),
-        EditorView.darkTheme.of(theme.get() === "dark"),
+        APPEARANCE.of(appearance()),
         EditorView.cspNonce.of(document.getElementById("style-with-nonce")?.nonce ?? ""),
         EditorView.contentAttributes.of({ "aria-label": "YAML" }),
         EditorView.updateListener.of(({ transactions, state }) => {
@@ -96,6 +106,13 @@ export function Editor(props: EditorProps) {
     view.current = editor;
     return () => editor.destroy();
   }, [latest, readOnly]);
+
+  const currentTheme = useStore(theme);
+  const currentLanguage = useStore(language);
+  useEffect(() => {
+    view.current?.dispatch({ effects: APPEARANCE.reconfigure(appearance()) });
+  }, [currentTheme, currentLanguage]);
+
   useEffect(() => {
     const old = view.current?.state.doc.toString() ?? value;
     if (old === value) return;
