@@ -83,8 +83,9 @@ impl Sample {
             },
             _ => Self {
                 object: json!({"apiVersion": "example.com/v1", "kind": "Bot", "metadata": metadata,
-                    "spec": {"other": unusual_value(random, 3), "channels": [{"id": random.random::<i64>(),
-                        "extra": unusual_value(random, 0).as_str(), "label": "first-field", "topic": "second-field"}]}}),
+                    "spec": {"other": unusual_value(random, 3), "channels": [{
+                        "id": random.random::<i64>(), "extra": [a, null],
+                        "label": "first-field", "topic": "second-field"}]}}),
                 pointers: ["/spec/channels/0/label", "/spec/channels/0/topic"],
             },
         }
@@ -161,7 +162,10 @@ fn a_custom_list_is_merged_by_the_keys_of_its_schema() {
 
 #[test]
 fn an_edit_applies_to_an_object_that_was_created_again() {
-    let config = |uid: &str, value: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "uid": uid}, "data": {"k": value}});
+    let config = |uid: &str, value: &str| {
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "uid": uid},
+            "data": {"k": value}})
+    };
 
     let answer = save(&config("old", "one"), "one", "two", &config("new", "one"));
     assert_eq!(answer, json!({"object": config("new", "two"), "conflicts": []}));
