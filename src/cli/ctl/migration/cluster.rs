@@ -13,7 +13,7 @@ use crate::client::{ListOptions, Target};
 use crate::model::migration::Verdict::NotChecked;
 
 /// Resources that only record the state of their own cluster.
-const RUNTIME_STATE: [&str; 11] = [
+const RUNTIME_STATE: [&str; 12] = [
     "certificatesigningrequests.certificates.k8s.io",
     "controllerrevisions.apps",
     "csinodes.storage.k8s.io",
@@ -22,6 +22,7 @@ const RUNTIME_STATE: [&str; 11] = [
     "events.events.k8s.io",
     "ipaddresses.networking.k8s.io",
     "leases.coordination.k8s.io",
+    "nodedrains.node.clusterd.io",
     "podcertificaterequests.certificates.k8s.io",
     "resourceslices.resource.k8s.io",
     "volumeattachments.storage.k8s.io",
