@@ -98,7 +98,6 @@ export const OBJECT_STEPS: Record<string, (page: Page) => Promise<void>> = {
     ctl("delete poddisruptionbudget web -n shop");
     await seeText(page, "The node is drained");
     assert.equal(ctl("get pods -n shop --field-selector spec.nodeName=host1 -o name"), "");
-    await dialogButton(page, "Done").click();
     await confirm(page, "Uncordon");
     await button(page, "Cordon").waitFor();
     ctl("rollout status deployment/web -n shop --timeout=120s");

@@ -32,9 +32,6 @@ export const EVENTS = builtIn<types.Event>("", "events", "Event");
 export const SERVICES = builtIn<types.Service>("", "services", "Service");
 export const SECRETS = builtIn<types.KubeObject>("", "secrets", "Secret");
 export const SERVICE_ACCOUNTS = builtIn<types.KubeObject>("", "serviceaccounts", "ServiceAccount");
-export const RBAC_GROUP = "rbac.authorization.k8s.io";
-export const ROLES = builtIn<types.KubeObject>(RBAC_GROUP, "roles", "Role");
-export const ROLE_BINDINGS = builtIn<types.KubeObject>(RBAC_GROUP, "rolebindings", "RoleBinding");
 export const CONFIG_MAPS = builtIn<types.ConfigMap>("", "configmaps", "ConfigMap");
 export const PVCS = builtIn<types.PersistentVolumeClaim>(
   "",

@@ -31,6 +31,7 @@ import { Async, Badge, Empty, Page, Tabs } from "@/ui";
 import { Actions } from "./actions/Actions";
 import { RevisionsTab } from "./actions/revisions";
 import { refTo, rowStatus } from "./cells";
+import { NodeDrains } from "./drains/NodeDrains";
 import { YamlTab } from "./editor/YamlTab";
 import { ObjectEvents } from "./Events";
 import { kindTitle } from "./names";
@@ -99,6 +100,7 @@ export function ObjectPage({ resource, namespace, name }: Props) {
               object={found}
               summary={
                 <>
+                  {isOneOf(resource, NODES) && <NodeDrains node={found} />}
                   {isOneOf(resource, JOBS) && <QueueNotice job={found} />}
                   <ObjectDiagnosis state={diagnosis} />
                   <Summary resource={resource} object={found} row={row} />
@@ -143,7 +145,7 @@ function Details({
   // A tab that does not apply to the kind is false.
   const contents = {
     summary,
-    logs: runsPods && withPods(<PodLogs pods={pods} />),
+    logs: runsPods && withPods(<PodLogs pods={pods} owners={[object]} />),
     terminal:
       runsPods &&
       !isOneOf(resource, SERVICES) &&
