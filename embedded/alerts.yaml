@@ -117,6 +117,8 @@ groups:
         See why with: clusterd ctl why -n {{ $labels.namespace }} cronjob/{{ $labels.cronjob }}
   # The first part has a window shorter than `for`, so that one burst of errors does not fire. It divides by the
   # current traffic, which often drops when a site fails. The second is for a site with few requests, all of which fail.
+  # Because that window outlasts a short outage, the first part ignores a burst of errors that only successes have followed,
+  # unless an earlier burst shows that the site keeps failing.
   # The third keeps a pause in the requests, or a reload, from passing for a recovery.
   # The errors of a stopped service are no failure, for as long as they are in the window of a part.
   - alert: SiteFailing
@@ -124,7 +126,12 @@ groups:
       (
       sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{name!="", code="5xx"}[2m]))
       / sum by (namespace, kind, name, host) (irate(clusterd_ingress_requests_total[2m])) > 0.1
-      or (
+      unless (
+      sum by (namespace, kind, name, host) (increase(clusterd_ingress_requests_total{code="5xx"}[2m])) >= 10
+      and sum by (namespace, kind, name, host) (irate(clusterd_ingress_requests_total{code="5xx"}[2m])) == 0
+      and sum by (namespace, kind, name, host) (irate(clusterd_ingress_requests_total{code!="5xx"}[2m])) > 0
+      unless sum by (namespace, kind, name, host) (increase(clusterd_ingress_requests_total{code="5xx"}[5m] offset 3m)) >= 10
+      ) or (
       sum by (namespace, kind, name, host) (changes(clusterd_ingress_requests_total{name!="", code="5xx"}[15m])) >= 2
       unless sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{code!="5xx"}[15m])) > 0
       unless on (namespace, kind, name, host) (
@@ -172,9 +179,11 @@ groups:
       description: >-
         The volume of PVC {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has
         {{ $value | humanizePercentage }} free.
+  # The second part bridges the replacement of a pod. Unlike `keep_firing_for`, it lets a restore end the alert at once.
   - alert: VolumeDataMissing
-    expr: max by (namespace, persistentvolumeclaim) (clusterd_volume_data_missing) > 0
-    keep_firing_for: 1m
+    expr: >-
+      (max by (namespace, persistentvolumeclaim) (clusterd_volume_data_missing)
+      or max by (namespace, persistentvolumeclaim) (last_over_time(clusterd_volume_data_missing[90s]))) > 0
     labels: {severity: critical}
     annotations:
       summary: The data of a volume is missing or outdated.
@@ -465,8 +474,12 @@ groups:
       description: >-
         An ACME order in the namespace {{ $labels.namespace }} fails.
         See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  # A restart marks no series as stale, so the rule ignores a sample that is older than its target's last scrape.
   - alert: ScheduledRunFailed
-    expr: max by (namespace) (clusterd_background_job_failing{name="scheduled-runs"}) == 1
+    expr: >-
+      max by (namespace) (clusterd_background_job_failing{name="scheduled-runs"}
+      unless timestamp(clusterd_background_job_failing{name="scheduled-runs"})
+      < ignoring (name, namespace) group_left timestamp(up{namespace=""})) == 1
     keep_firing_for: 5m
     labels: {severity: warning}
     annotations:
