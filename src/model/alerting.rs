@@ -14,6 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use crate::object::Value;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::Object;
 
@@ -27,6 +28,8 @@ pub(crate) const RECEIVER_PREFIX: &str = "alert-receiver-";
 pub(crate) const HEARTBEAT: &str = "heartbeat";
 
 pub(crate) const SILENCE_LABEL: &str = "clusterd.io/silence";
+/// The start of the name of a silence from `ctl` or the dashboard.
+pub(crate) const SILENCE_PREFIX: &str = "silence-";
 pub(crate) const SILENCE_KEY: &str = "silence.json";
 pub(crate) const SILENCE_BYTES_MAX: usize = 2048;
 /// The number of silences that are in force in one namespace.
@@ -129,8 +132,7 @@ impl ReceiverSettings {
         values: BTreeMap<String, String>,
     ) -> Result<Self, SettingsError> {
         let mut keys = Keys(values);
-        let url = Url::parse(&keys.require("url")?).ok().filter(Url::has_host);
-        let mut url = url.ok_or(invalid("url", "a URL with a scheme and a host"))?;
+        let mut url = parse_url(&keys.require("url")?)?;
         if kind != ReceiverKind::Email && !matches!(url.scheme(), "http" | "https") {
             return Err(invalid("url", "a URL that starts with https:// or http://"));
         }
@@ -163,6 +165,16 @@ impl ReceiverSettings {
 
     pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(self.transport, Transport::Http(HttpFormat::Heartbeat))
+    }
+}
+
+pub(crate) fn parse_url(text: &str) -> Result<Url, SettingsError> {
+    let wrong_port = invalid("url", "a URL whose port is between 1 and 65535");
+    match Url::parse(text) {
+        Ok(url) if url.port() == Some(0) => Err(wrong_port),
+        Err(url::ParseError::InvalidPort) => Err(wrong_port),
+        Ok(url) if url.has_host() => Ok(url),
+        _ => Err(invalid("url", "a URL with a scheme and a host")),
     }
 }
 
@@ -217,6 +229,56 @@ pub(crate) struct TestResult {
     pub receiver: String,
     pub delivered: bool,
     pub answer: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum ReceiverState {
+    Working,
+    Failing,
+    Invalid,
+    /// This leader has sent nothing to the receiver since its Secret was last changed.
+    Untried,
+}
+
+/// How the last delivery to a receiver went.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct ReceiverStatus {
+    pub receiver: String,
+    pub state: ReceiverState,
+    /// Why the receiver fails or is invalid. Otherwise it is empty.
+    pub reason: String,
+}
+
+/// A silence that a client wants to add. It has a duration, because the client's clock may be wrong.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SilenceRequest {
+    pub matchers: BTreeMap<String, String>,
+    pub seconds: u64,
+    #[serde(default)]
+    pub comment: String,
+}
+
+/// The leader's answer to a [`SilenceRequest`].
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum SilenceReview {
+    Accepted(PreparedSilence),
+    /// The reason, as the user reads it.
+    Refused(String),
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PreparedSilence {
+    /// The ConfigMap for the client to create.
+    pub object: Value,
+    pub ends_at: Timestamp,
+    /// The number of current alerts that the silence covers.
+    pub covered: usize,
+    /// The number of current alerts that have its labels, but come from an administrator's rules.
+    pub uncovered: usize,
 }
 
 /// Holds back the messages about some alerts for a time.

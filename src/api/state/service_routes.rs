@@ -24,6 +24,8 @@ const ROUTES: &[(&str, &[&str])] = &[
             "/api/v1/targets",
             "/api/v1/rules",
             "/api/v1/alerts",
+            "/api/v1/alerts/prepare-silence",
+            "/api/v1/alerts/receivers",
             "/api/v1/alerts/test",
             "/api/v1/alertmanagers",
             "/api/v1/status/buildinfo",

@@ -181,6 +181,8 @@ QUERIES: dict[str, Route] = {
 ALERTS: dict[str, Route] = {
     f"{PROMETHEUS}/rules": padded(f"{PROMETHEUS}/rules"),
     f"{PROMETHEUS}/alerts": padded(f"{PROMETHEUS}/alerts"),
+    f"{PROMETHEUS}/alerts/prepare-silence": padded(f"{PROMETHEUS}/alerts/prepare-silence", refusals=(400,)),
+    f"{PROMETHEUS}/alerts/receivers": padded(f"{PROMETHEUS}/alerts/receivers", refusals=(403,)),
     f"{PROMETHEUS}/alerts/test": padded(f"{PROMETHEUS}/alerts/test", "POST", refusals=(403,)),
 }
 

@@ -8,20 +8,33 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::protocol::{self, Listing, Samples, SelectRequest, StatusRequest};
 use super::queues::{Queues, tenant_with_id};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
+use crate::model::alerting;
 use crate::object::status::{Result, Status};
 use crate::observability::monitoring::compiler::Compiler;
-use crate::observability::monitoring::rules::{RuleStatus, test_receivers};
+use crate::observability::monitoring::rules::{
+    RuleStatus, receiver_states, review_silence, test_receivers,
+};
 use crate::observability::monitoring::scrape::Scraper;
 use crate::observability::monitoring::storage::{
     SelectError, SelectLimits, Selected, Selection, Storage,
 };
 use crate::stdx::budget::{Charge, MIB, Resource, Turns, spawn_for_request};
 use crate::stdx::encoding::json_size::json_size;
+
+/// The paths that are answered from the state of the rules.
+const LEADER_PATHS: [&str; 5] = [
+    protocol::RULES,
+    protocol::ALERTS,
+    protocol::ALERTMANAGERS,
+    protocol::RECEIVERS,
+    protocol::REVIEW_SILENCE,
+];
 
 /// The number of requests that are served at a time. One tenant gets all but one of a queue's threads.
 const USER_THREADS: usize = 3;
@@ -110,7 +123,7 @@ impl NodeQueries {
     }
 
     fn rule_status(&self, path: &str, body: &[u8]) -> Result<Vec<u8>> {
-        if ![protocol::RULES, protocol::ALERTS, protocol::ALERTMANAGERS].contains(&path) {
+        if !LEADER_PATHS.contains(&path) {
             return Err(Status::no_such_path());
         }
         if !self.rules.is_active() {
@@ -127,6 +140,15 @@ impl NodeQueries {
             protocol::ALERTS => {
                 let state = parameters.iter().find(|it| it.0 == "only_state");
                 self.rules.alerts(state.map(|it| it.1.as_str()), &visible)
+            }
+            protocol::RECEIVERS => json!(receiver_states(&self.rules)),
+            protocol::REVIEW_SILENCE => {
+                let value = |wanted: &str| {
+                    let pair = parameters.iter().find(|(name, _)| name == wanted);
+                    pair.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+                };
+                let home = value("namespace").unwrap_or(alerting::NAMESPACE);
+                json!(review_silence(&self.rules, home, value("silence").unwrap_or(""), &visible))
             }
             _ => self.rules.alertmanagers(),
         })

@@ -28,6 +28,8 @@ pub(super) const METADATA: &str = "/metadata";
 pub(super) const RULES: &str = "/rules";
 pub(super) const ALERTS: &str = "/alerts";
 pub(super) const ALERTMANAGERS: &str = "/alertmanagers";
+pub(super) const RECEIVERS: &str = "/receivers";
+pub(super) const REVIEW_SILENCE: &str = "/review-silence";
 pub(super) const TEST_RECEIVERS: &str = "/test-receivers";
 
 /// The reason of the Status with which a node refuses a request that passes a limit.

@@ -15,7 +15,7 @@ use super::queues::tenant_id;
 use super::response::{self, Success};
 use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{Caller, HttpService, Parameters, Permission, ServiceRequest};
-use crate::model::alerting;
+use crate::model::alerting::{self, SilenceReview};
 use crate::object::Status;
 use crate::observability::monitoring::promql::Steps;
 use crate::observability::monitoring::query_error::QueryError;
@@ -33,6 +33,8 @@ const PREFIX: &str = "/clusterd/v1/prometheus";
 const API_VERSION: &str = "3.0.0";
 /// Parameters of queries that Prometheus has, and that are refused here.
 const UNSUPPORTED_PARAMETERS: [&str; 2] = ["lookback_delta", "stats"];
+/// A longer request is not read. The leader applies the exact limit.
+const SILENCE_REQUEST_BYTES_MAX: usize = 8 * alerting::SILENCE_BYTES_MAX;
 
 /// The Prometheus HTTP API of a master.
 pub(crate) struct PrometheusApi {
@@ -100,9 +102,14 @@ impl PrometheusApi {
             ["rules"] => request.rule_status(protocol::RULES).await,
             ["alerts"] => request.rule_status(protocol::ALERTS).await,
             ["alerts", "test"] if method == Method::POST => {
-                authorize_test(&caller)?;
+                authorize_secrets(&caller, "create", "testing")?;
                 request.rule_status(protocol::TEST_RECEIVERS).await
             }
+            ["alerts", "receivers"] => {
+                authorize_secrets(&caller, "list", "listing")?;
+                request.rule_status(protocol::RECEIVERS).await
+            }
+            ["alerts", "prepare-silence"] => request.prepare_silence().await,
             ["alertmanagers"] if request.scope.visibility.is_all() => {
                 request.rule_status(protocol::ALERTMANAGERS).await
             }
@@ -125,14 +132,17 @@ fn not_served(path: &str) -> QueryError {
     Status::failure(404, "NotFound", text).into()
 }
 
-/// Only those who may add receivers may send to them, and read their answers.
-fn authorize_test(caller: &Caller) -> Result<()> {
-    let permission = Permission { verb: "create", group: "", resource: "secrets", subresource: "" };
+/// Checks that the caller may use `verb` on the receivers' Secrets. Nobody else may send to the receivers, or
+/// read their answers.
+fn authorize_secrets(caller: &Caller, verb: &'static str, action: &str) -> Result<()> {
+    let permission = Permission { verb, group: "", resource: "secrets", subresource: "" };
     if caller.namespaces(permission).contains(alerting::NAMESPACE) {
         return Ok(());
     }
 
-    let text = "forbidden: testing the receivers needs the right to create Secrets in kube-system";
+    let text = format!(
+        "forbidden: {action} the receivers needs the right to {verb} Secrets in kube-system"
+    );
     Err(Status::failure(403, "Forbidden", text).into())
 }
 
@@ -243,6 +253,20 @@ impl ApiRequest {
             Ok(Success::data(&data, &warnings))
         };
         running.compute(render).await
+    }
+
+    /// Has the leader review a silence, and returns the object for the caller to create.
+    async fn prepare_silence(&self) -> Result<Success> {
+        if self.parameters.get("silence").len() > SILENCE_REQUEST_BYTES_MAX {
+            return Err(QueryError::invalid_parameter("silence", "it is too long"));
+        }
+
+        let request = self.status_request();
+        let answer = self.querier.rule_status(protocol::REVIEW_SILENCE, &request).await?;
+        match serde_json::from_slice(&answer).map_err(Status::internal)? {
+            SilenceReview::Accepted(prepared) => Ok(Success::data(&prepared, &[])),
+            SilenceReview::Refused(reason) => Err(QueryError::Invalid(reason)),
+        }
     }
 
     async fn rule_status(&self, path: &'static str) -> Result<Success> {

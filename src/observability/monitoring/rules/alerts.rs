@@ -17,6 +17,8 @@ pub(super) struct Alert {
     pub(super) fired_at: Option<i64>,
     /// Since when only `keep_firing_for` keeps the alert.
     pub(super) absent_since: Option<i64>,
+    /// Whether the alert comes from the previous leader, and this one is still waiting for its series.
+    pub(super) is_restored: bool,
 }
 
 impl Alert {
@@ -67,11 +69,14 @@ pub(super) fn advance(
             new.active_at = old.active_at;
             new.fired_at = old.fired_at;
         } else if kept.includes(old) {
-            absent.push(old.clone());
+            // The wait for a restored alert's series counts towards its `keep_firing_for`.
+            let is_counted = old.is_restored && old.fired_at.is_some() && rule.keep_firing_for > 0;
+            let absent_since = old.absent_since.or(is_counted.then_some(now));
+            absent.push(Alert { absent_since, ..old.clone() });
         } else if old.fired_at.is_some() {
             let since = old.absent_since.unwrap_or(now);
             if now - since < rule.keep_firing_for {
-                absent.push(Alert { absent_since: Some(since), ..old.clone() });
+                absent.push(Alert { absent_since: Some(since), is_restored: false, ..old.clone() });
             }
         }
     }

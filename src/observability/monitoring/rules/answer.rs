@@ -14,6 +14,7 @@ const TEXT_CHARS_MAX: usize = 200;
 /// Shorter parts of a URL or a header, such as `api`, are not taken for credentials.
 const SECRET_BYTES_MIN: usize = 4;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+const IGNORED_PINGS: [&str; 2] = ["OK (not found)", "OK (rate limited)"];
 
 /// An HTTP response. It is the error of a delivery that was refused.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +58,16 @@ impl Answer {
     /// Returns the text of a success.
     pub(super) fn accepted(self) -> anyhow::Result<String> {
         if self.status.is_success() { Ok(self.text) } else { Err(self.into()) }
+    }
+
+    /// Like [`Self::accepted`], for a heartbeat. Healthchecks answers a ping that it ignores with the status
+    /// 200 too, and gives the reason in the body.
+    pub(super) fn accepted_as_ping(self) -> anyhow::Result<String> {
+        if IGNORED_PINGS.iter().any(|body| self.text.ends_with(body)) {
+            let advice = "the ping was not recorded: check the URL, and that its check exists";
+            return Err(anyhow::Error::new(self).context(advice));
+        }
+        self.accepted()
     }
 }
 

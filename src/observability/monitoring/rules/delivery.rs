@@ -183,6 +183,8 @@ impl<'a> Delivery<'a> {
                 }
 
                 let old = old.filter(|old| old.fired_at == fired_at && old.resolved_at.is_none());
+                // The end of a silence is news too.
+                let old = old.filter(|old| is_silenced || !old.is_silenced);
                 self.notifications.entry(labels).or_insert_with(|| Notification {
                     rule: Some(rule.clone()),
                     annotations: alert.annotations.clone(),

@@ -5,6 +5,7 @@
 //!   [`isolation`].
 //! - Each group publishes its state in [`status`]. From there [`delivery`] sends alerts to programs and
 //!   [`notify`] to people, unless [`silences`] cover them. [`saved_alerts`] keeps them for the next leader.
+//! - [`silence_review`] checks a silence before a client stores it.
 
 mod alerts;
 mod answer;
@@ -19,6 +20,7 @@ mod notify;
 mod options;
 mod receiver;
 mod saved_alerts;
+mod silence_review;
 mod silences;
 mod sources;
 mod status;
@@ -40,8 +42,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::group::Group;
-pub(crate) use self::notify::test_receivers;
+use self::notify::{Courier, Network};
+pub(crate) use self::notify::{receiver_states, test_receivers};
 pub(crate) use self::options::RuleOptions;
+pub(crate) use self::silence_review::review_silence;
 use self::silences::Silences;
 use self::sources::Sources;
 use self::status::Reports;
@@ -123,6 +127,7 @@ struct Shared {
     reports: Arc<Reports>,
     receivers: Informer<Secret>,
     silences: Informer<ConfigMap>,
+    courier: Arc<dyn Courier>,
     stop: CancellationToken,
     /// Trusted rules have their own turns, so that no namespace can delay the cluster's alerts.
     trusted: Lane,
@@ -155,6 +160,11 @@ impl Shared {
 
 /// Evaluates rules and delivers alerts until `tasks` stop.
 pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
+    let courier = Arc::new(Network(context.informers.clone()));
+    start_with_courier(context, courier, tasks);
+}
+
+fn start_with_courier(context: RuleContext, courier: Arc<dyn Courier>, tasks: &Tasks) {
     let sources = Sources::start(&context, tasks);
     let client = &context.client;
     let silences = Informer::start(tasks, client.clone(), "", &Silence::selector(), "");
@@ -171,6 +181,7 @@ pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
             reports: Arc::new(Reports::new(&context.options)),
             receivers: receivers.clone(),
             silences: silences.clone(),
+            courier: courier.clone(),
             stop: stop.clone(),
             trusted: Lane::new(1),
             untrusted: Lane::new(UNTRUSTED_TURNS),
@@ -193,7 +204,7 @@ async fn run(shared: Arc<Shared>, mut sources: Sources) -> anyhow::Result<()> {
     let mut deliveries = std::pin::pin!(async {
         // If the silences cannot be listed, too many messages are better than none.
         let _ = tokio::time::timeout(sources::SYNC_TIMEOUT, shared.silences.synced()).await;
-        tokio::join!(deliveries, notify::run(&shared));
+        tokio::join!(deliveries, notify::run(&shared), silences::remove_ended(&shared));
     });
 
     let mut running = FuturesUnordered::new();

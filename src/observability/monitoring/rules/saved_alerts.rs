@@ -1,7 +1,7 @@
 //! Keeps the active alerts in a ConfigMap, so that the next leader continues them.
 //!
 //! Prometheus restores alerts from `ALERTS_FOR_STATE`, but here that series is on the master that has just
-//! failed. The ConfigMap is written only when an alert starts, fires or ends.
+//! failed. The ConfigMap is written only when an alert starts, fires, loses its series or ends.
 
 use std::collections::HashMap;
 
@@ -39,6 +39,9 @@ struct SavedAlert {
     fired_at: Option<i64>,
     /// When a pending alert is due to fire.
     due_at: i64,
+    /// Without this, each new leader would start the rule's `keep_firing_for` again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    absent_since: Option<i64>,
 }
 
 impl SavedAlert {
@@ -49,6 +52,7 @@ impl SavedAlert {
             && self.labels == other.labels
             && self.active_at == other.active_at
             && self.fired_at == other.fired_at
+            && self.absent_since == other.absent_since
     }
 }
 
@@ -66,7 +70,8 @@ impl SavedAlerts {
                 value: saved.value.parse().unwrap_or(f64::NAN),
                 active_at: saved.active_at,
                 fired_at: saved.fired_at,
-                absent_since: None,
+                absent_since: saved.absent_since,
+                is_restored: true,
             });
         }
         rules
@@ -100,6 +105,7 @@ impl SavedAlerts {
             active_at: alert.active_at,
             fired_at: alert.fired_at,
             due_at: alert.active_at + pending_for,
+            absent_since: alert.absent_since,
         });
 
         let fits = |alert: &SavedAlert| {

@@ -71,7 +71,7 @@ pub(crate) enum ParameterError {
 }
 
 /// Tells whether the caller may see a namespace, or with `None`, the whole cluster.
-type Visible<'a> = &'a dyn Fn(Option<&str>) -> bool;
+pub(super) type Visible<'a> = &'a dyn Fn(Option<&str>) -> bool;
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Evaluation {

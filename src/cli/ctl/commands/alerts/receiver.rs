@@ -8,15 +8,14 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
-use url::Url;
 
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::prometheus::{self, printable};
 use crate::cli::ctl::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::model::alerting::{
-    NAMESPACE, RECEIVER_LABEL, RECEIVER_PREFIX, ReceiverKind, ReceiverSettings, TestResult,
-    is_bare, receiver_name,
+    NAMESPACE, RECEIVER_LABEL, RECEIVER_PREFIX, ReceiverKind, ReceiverSettings, ReceiverState,
+    ReceiverStatus, TestResult, is_bare, parse_url, receiver_name,
 };
 use crate::object::selector::is_dns_label;
 use crate::reconcile::Object;
@@ -39,7 +38,7 @@ pub(super) enum ReceiverCommand {
     /// Add a receiver, or replace the one with this name
     #[command(after_help = EXAMPLES)]
     Set(Box<Set>),
-    /// List the receivers
+    /// List the receivers, and whether they work
     #[command(alias = "list")]
     Ls,
     /// Remove a receiver
@@ -147,8 +146,9 @@ impl Set {
     /// Returns the keys of the Secret, with blocking I/O.
     fn read_values(self) -> anyhow::Result<BTreeMap<String, String>> {
         ensure!(
-            self.server.as_ref().is_none_or(|url| Url::parse(url).is_ok_and(|url| is_bare(&url))),
-            "--server takes only SCHEME://HOST[:PORT], such as smtp://mail.example.com:587; \
+            self.server.as_ref().is_none_or(|url| parse_url(url).is_ok_and(|url| is_bare(&url))),
+            "--server takes only SCHEME://HOST[:PORT] with a port from 1 to 65535, such as \
+             smtp://mail.example.com:587; \
              credentials belong in --url-file, --token-file or --password-file"
         );
 
@@ -204,16 +204,37 @@ async fn list(session: &Session) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let mut rows = vec![["NAME", "KIND", "HOST"].map(str::to_owned).to_vec()];
+    let statuses = statuses(session).await.unwrap_or_else(|error| {
+        notice!("Warning: cannot tell whether the receivers work: {error:#}");
+        Vec::new()
+    });
+
+    let mut rows = vec![["NAME", "KIND", "HOST", "STATE"].map(str::to_owned).to_vec()];
     for secret in &all {
-        let host = match ReceiverSettings::of(secret) {
-            Ok(settings) => settings.url.host_str().unwrap_or("").to_owned(),
-            Err(error) => format!("<invalid: {error}>"),
-        };
+        let name = receiver_name(secret);
         let kind = secret.label(RECEIVER_LABEL).unwrap_or("");
-        rows.push(vec![receiver_name(secret).to_owned(), kind.to_owned(), host]);
+        let url = ReceiverSettings::of(secret).ok().map(|settings| settings.url);
+        let host = url.as_ref().and_then(|url| url.host_str()).unwrap_or("<none>");
+
+        let status = statuses.iter().find(|status| status.receiver == name);
+        let state = status.map_or_else(|| "unknown".to_owned(), describe);
+        rows.push(vec![name.to_owned(), kind.to_owned(), host.to_owned(), state]);
     }
     output::print(&ColumnWidths::default().lines(&rows))
+}
+
+async fn statuses(session: &Session) -> anyhow::Result<Vec<ReceiverStatus>> {
+    let mut response = prometheus::request(session, "alerts/receivers", &[]).await?;
+    Ok(serde_json::from_value(response["data"].take())?)
+}
+
+fn describe(status: &ReceiverStatus) -> String {
+    match status.state {
+        ReceiverState::Working => "working".to_owned(),
+        ReceiverState::Untried => "untried".to_owned(),
+        ReceiverState::Failing => format!("failing: {}", printable(&status.reason)),
+        ReceiverState::Invalid => format!("invalid: {}", printable(&status.reason)),
+    }
 }
 
 /// Has the leader send a test message, and prints the answers. Fails unless all receivers accept it.

@@ -1,26 +1,27 @@
 //! `ctl alerts silence`. A silence is a ConfigMap, so the caller's roles decide what they can silence.
+//!
+//! The server checks a new silence and computes its end. Nothing here depends on the local clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use bytes::Bytes;
 use clap::{Args, Subcommand};
+use http::{Request, header};
+use http_body_util::Full;
 use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
 use k8s_openapi::api::core::v1::ConfigMap;
-use serde_json::json;
 
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::prometheus::{self, format_labels, printable};
 use crate::cli::ctl::session::Session;
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
-use crate::model::alerting::{
-    NAMESPACE, SILENCE_BYTES_MAX, SILENCE_KEY, SILENCE_LABEL, SILENCES_MAX, Silence,
-};
+use crate::model::alerting::{NAMESPACE, PreparedSilence, Silence, SilenceRequest};
 use crate::object::{meta, time};
 use crate::reconcile::Object;
 use crate::stdx::encoding::duration;
-
-const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Clone, Debug, Subcommand)]
 pub(super) enum SilenceCommand {
@@ -56,7 +57,9 @@ impl SilenceCommand {
         let namespace = if session.namespace_is_explicit { session.namespace.as_str() } else { "" };
         match self {
             Self::Add(add) => add.run(session).await,
-            Self::Ls => print_table(&objects(session, namespace).await?),
+            Self::Ls => {
+                print_table(&objects(session, namespace).await?, server_time(session).await?)
+            }
             Self::Rm { name } => {
                 let mut found = objects(session, namespace).await?;
                 found.retain(|object| object.name() == name);
@@ -72,10 +75,7 @@ impl SilenceCommand {
 }
 
 impl Add {
-    fn silence(&self, session: &Session) -> anyhow::Result<Silence> {
-        let is_in_range = (Duration::from_secs(1)..=DURATION_MAX).contains(&self.duration);
-        ensure!(is_in_range, "--for must be between a second and a year");
-
+    fn request(&self, session: &Session) -> anyhow::Result<SilenceRequest> {
         let given = self.matchers.iter().map(|it| it.split_once('=').unwrap_or(("alertname", it)));
         let namespace = session.namespace_is_explicit.then_some(("namespace", &*session.namespace));
         let mut matchers = BTreeMap::new();
@@ -88,56 +88,42 @@ impl Add {
             ensure!(old.is_none_or(|old| old == value), "{name} has two values: add two silences");
         }
 
-        let ends_at = Timestamp::from_second((Timestamp::now() + self.duration).as_second())?;
-        Ok(Silence { matchers, ends_at, comment: self.comment.clone().unwrap_or_default() })
+        let comment = self.comment.clone().unwrap_or_default();
+        Ok(SilenceRequest { matchers, seconds: self.duration.as_secs(), comment })
     }
 
     async fn run(&self, session: &Session) -> anyhow::Result<()> {
-        let silence = self.silence(session)?;
-        let text = serde_json::to_string(&silence)?;
-        ensure!(text.len() <= SILENCE_BYTES_MAX, "a silence may have {SILENCE_BYTES_MAX} bytes");
+        let request = serde_json::to_string(&self.request(session)?)?;
+        let mut response =
+            prometheus::request(session, "alerts/prepare-silence", &[("silence", &request)])
+                .await?;
+        let PreparedSilence { object, ends_at, covered, uncovered } =
+            serde_json::from_value(response["data"].take())?;
 
         let namespace = if session.namespace_is_explicit { &*session.namespace } else { NAMESPACE };
-        make_room(session, namespace).await?;
-
-        let object = json!({
-            "apiVersion": "v1",
-            "kind": "ConfigMap",
-            "metadata": {"generateName": "silence-", "labels": {SILENCE_LABEL: "true"}},
-            "data": {SILENCE_KEY: text},
-        });
         let target = Target::all(&ConfigMap::gvr(), namespace);
         let created = session.http.create(&target, object, &WriteOptions::default()).await?;
-        output::print(&format!("{} added, until {}\n", meta::name(&created), silence.ends_at))?;
+        output::print(&format!("{} added, until {ends_at}\n", meta::name(&created)))?;
 
         // A misspelt name would otherwise go unnoticed until the next message.
-        if let Ok(response) = prometheus::request(session, "alerts", &[]).await
-            && let Some(alerts) = response["data"]["alerts"].as_array()
-            && !alerts.iter().any(|alert| {
-                silence.matchers.iter().all(|(name, value)| alert["labels"][name] == *value)
-            })
-        {
+        if covered == 0 {
             notice!("No alert matches it now.");
+        }
+        if uncovered > 0 {
+            notice!(
+                "Administrators' rules raise {uncovered} of its alerts, which it does not cover."
+            );
         }
         Ok(())
     }
 }
 
-/// Deletes the namespace's silences that have ended, and fails if the rest already reach the limit. The
-/// command has to do this, because the leader has no right to delete users' ConfigMaps.
-async fn make_room(session: &Session, namespace: &str) -> anyhow::Result<()> {
-    let mut in_force = 0;
-    for object in objects(session, namespace).await? {
-        match Silence::of(&object) {
-            Some(silence) if silence.ends_at > Timestamp::now() => in_force += 1,
-            // One that stays does no harm.
-            Some(_) => _ = delete(session, &object).await,
-            None => {}
-        }
-    }
-
-    ensure!(in_force < SILENCES_MAX, "{namespace} has {SILENCES_MAX} silences: remove one first");
-    Ok(())
+/// Returns the time by the server's clock, which every response has in its `Date` header.
+async fn server_time(session: &Session) -> anyhow::Result<Timestamp> {
+    let response =
+        session.http.send(Request::get("/version").body(Full::new(Bytes::new()))?).await?;
+    let date = response.headers().get(header::DATE).context("the server does not tell its time")?;
+    Ok(DateTimeParser::new().parse_timestamp(date.as_bytes())?)
 }
 
 async fn objects(session: &Session, namespace: &str) -> anyhow::Result<Vec<ConfigMap>> {
@@ -157,8 +143,7 @@ async fn delete(session: &Session, object: &ConfigMap) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn print_table(objects: &[ConfigMap]) -> anyhow::Result<()> {
-    let now = Timestamp::now();
+fn print_table(objects: &[ConfigMap], now: Timestamp) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     for object in objects {
         match Silence::of(object) {

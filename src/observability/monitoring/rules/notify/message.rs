@@ -3,8 +3,7 @@
 //! A message fits the smallest limit of all services. Users' text is cut, and never starts a line, so it
 //! cannot pass for another alert or for the next command. Only built-in rules have their subject diagnosed.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -12,7 +11,9 @@ use futures::FutureExt;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
-use super::ledger::{Example, Firing, News, Rank, Source, Topic};
+use super::topic::{
+    AlertId, Change, Firing, FiringAlert, Mention, News, Rank, Source, Standing, Topic,
+};
 use crate::model::finding::{Diagnose, Finding, Severity, Subject};
 use crate::observability::monitoring::rules::alerts::{ALERT_NAME, Alert};
 use crate::observability::monitoring::rules::{RuleOptions, Shared};
@@ -30,6 +31,8 @@ const CAUSE_BYTES_MAX: usize = 240;
 const LOG_BYTES_MAX: usize = 120;
 const COMMAND_BYTES_MAX: usize = 200;
 const EXAMPLES_MAX: usize = 2;
+/// Stands for the description of an ended alert if the previous leader had no room to save it.
+const UNKNOWN_DESCRIPTION: &str = "an alert of an earlier message";
 /// The time for all diagnoses of one message.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,10 +52,10 @@ const ROUTE_KINDS: [&str; 4] = ["Ingress", "HTTPRoute", "GRPCRoute", "IngressRou
 const NODE_ALERTS: [&str; 3] = ["KubeNodeNotReady", "KubeNodePressure", "NodeCheckFailing"];
 
 #[derive(Default)]
-pub(super) struct Message {
+pub(in crate::observability::monitoring::rules) struct Message {
     /// The title, which has no characters that are special in a header.
     pub(super) title: String,
-    pub(super) body: String,
+    pub(in crate::observability::monitoring::rules) body: String,
     pub(super) is_critical: bool,
 }
 
@@ -101,34 +104,41 @@ pub(super) fn firing_topics(shared: &Shared) -> BTreeMap<Topic, Firing> {
                 Rank::AboutTenant
             };
 
-            // A silenced topic has an entry too, because it is not resolved.
+            let standing = if silences.until(origin, &alert.labels).is_some() {
+                Standing::Silenced
+            } else if alert.is_restored {
+                Standing::Unconfirmed
+            } else {
+                Standing::Due
+            };
+            let mention = mention_of(alert, origin.namespace.is_none());
+            let fired_at = alert.fired_at.unwrap_or_default();
+
             let name = one_line(&rule.name, NAME_BYTES_MAX);
             let topic = Topic { source: Source { rank, namespace }, name };
             let firing = topics.entry(topic).or_default();
-            if silences.until(origin, &alert.labels).is_none() {
-                add_alert(firing, alert, origin.namespace.is_none());
+
+            // Two rules can raise equal alerts, of which a silence may cover only one.
+            if standing == Standing::Due || !firing.contains_key(&mention.id) {
+                firing.insert(mention.id, FiringAlert { mention, fired_at, standing });
             }
         }
     }
     topics
 }
 
-fn add_alert(firing: &mut Firing, alert: &Alert, is_built_in: bool) {
+fn mention_of(alert: &Alert, is_built_in: bool) -> Mention {
     let hash = Sha256::digest(alert.labels.to_string());
-    firing.digest ^= u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]);
-    firing.count += 1;
-    firing.is_critical |= alert.labels.value("severity") == "critical";
-
     let keys = ["description", "message", "summary"];
     let text = keys.into_iter().find_map(|key| alert.annotations.get(key));
     let text = text.map_or_else(|| alert.labels.to_string(), str::to_owned);
-    firing.examples.push(Example {
-        fired_at: alert.fired_at.unwrap_or_default(),
+
+    Mention {
+        id: AlertId::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]),
         description: one_line(&text, DESCRIPTION_BYTES_MAX),
-        subject: subject_of(&alert.labels).filter(|_| is_built_in),
-    });
-    firing.examples.sort_by_key(|example| Reverse(example.fired_at));
-    firing.examples.truncate(EXAMPLES_MAX);
+        subject: if is_built_in { subject_of(&alert.labels) } else { None },
+        is_critical: alert.labels.value("severity") == "critical",
+    }
 }
 
 /// Returns the object that an alert is about, which is always in the alert's namespace.
@@ -186,16 +196,36 @@ pub(super) async fn compose(
 
 fn title(news: &[News]) -> String {
     let Topic { source, name } = &news[0].topic;
-    let state = if news[0].firing.is_some() { "Firing" } else { "Resolved" };
+    let state = match news[0].change {
+        Change::Ended if news[0].total == 0 => "Resolved",
+        Change::Ended => "Partly resolved",
+        _ => "Firing",
+    };
     let place = match source.rank {
         _ if source.namespace.is_empty() => String::new(),
         Rank::ByTenant => format!(" in the rules of {}", source.namespace),
         _ => format!(" in {}", source.namespace),
     };
 
-    match news.len() - 1 {
+    let topics: BTreeSet<&Topic> = news.iter().map(|one| &one.topic).collect();
+    match topics.len() - 1 {
         0 => format!("{state}{place}: {name}"),
         others => format!("{state}{place}: {name} and {others} more"),
+    }
+}
+
+fn heading(news: &News) -> String {
+    let name = &news.topic.name;
+    let count = news.alerts.len();
+    let total = news.total;
+
+    match news.change {
+        Change::Began | Change::Grew if count == total => format!("FIRING {name}"),
+        Change::Began | Change::Grew => format!("FIRING {name} ({count} new, {total} in all)"),
+        Change::Unsilenced => format!("STILL FIRING {name} (no longer silenced)"),
+        Change::Lasts => format!("STILL FIRING {name}"),
+        Change::Ended if total == 0 => format!("RESOLVED {name}"),
+        Change::Ended => format!("RESOLVED {name} ({total} still firing)"),
     }
 }
 
@@ -205,23 +235,22 @@ async fn describe(
     diagnose: &dyn Diagnose,
     deadline: Instant,
 ) -> String {
-    let name = &news.topic.name;
-    let Some(firing) = &news.firing else {
-        let description = news.told.as_ref().map_or("", |told| &told.description);
-        return format!("RESOLVED {name}\n- Was: {description}");
-    };
-
-    let mut lines = vec![match &news.told {
-        Some(told) if told.count != firing.count => {
-            format!("FIRING {name} (now {}, before {})", firing.count, told.count)
+    let mut lines = vec![heading(news)];
+    let examples = &news.alerts[..news.alerts.len().min(EXAMPLES_MAX)];
+    for (position, example) in examples.iter().enumerate() {
+        if news.change == Change::Ended {
+            let is_known = !example.description.is_empty();
+            let description = if is_known { &example.description } else { UNKNOWN_DESCRIPTION };
+            lines.push(format!("- Was: {description}"));
+            continue;
         }
-        Some(_) => format!("STILL FIRING {name}"),
-        None => format!("FIRING {name}"),
-    }];
 
-    for (position, example) in firing.examples.iter().enumerate() {
         lines.push(format!("- {}", example.description));
-        let Some(finding) = find_cause(example, diagnose, deadline).await else { continue };
+        let Some(subject) = &example.subject else { continue };
+        let Some(finding) = find_cause(subject, diagnose, deadline).await else {
+            lines.push(next_line(&subject.command("why")));
+            continue;
+        };
         lines.push(format!("  Cause: {}", one_line(&finding.summary, CAUSE_BYTES_MAX)));
 
         // A chat has more readers than a log, which may hold passwords and personal data.
@@ -232,26 +261,32 @@ async fn describe(
             lines.push(format!("  Log: {}", one_line(error, LOG_BYTES_MAX)));
         }
 
-        // A command that has been cut may do something else.
-        let is_whole = one_line(&finding.command, COMMAND_BYTES_MAX) == finding.command;
-        let command = Some(finding.command.as_str()).filter(|it| is_whole && !it.is_empty());
-        lines.push(format!("  Next: {}", command.unwrap_or("clusterd ctl status")));
+        lines.push(next_line(&finding.command));
     }
 
-    if firing.count > firing.examples.len() {
-        lines.push(format!("- and {} more", firing.count - firing.examples.len()));
+    if news.alerts.len() > examples.len() {
+        lines.push(format!("- and {} more", news.alerts.len() - examples.len()));
     }
     lines.join("\n")
+}
+
+fn next_line(command: &str) -> String {
+    // A command that has been cut may do something else.
+    let is_whole = !command.is_empty() && one_line(command, COMMAND_BYTES_MAX) == command;
+    format!("  Next: {}", if is_whole { command } else { "clusterd ctl status" })
 }
 
 /// Asks the diagnosis for the cause of an alert. Returns `None` if the diagnosis hangs or panics, because the
 /// alert must be sent anyway.
 async fn find_cause(
-    example: &Example,
+    subject: &Subject,
     diagnose: &dyn Diagnose,
     deadline: Instant,
 ) -> Option<Finding> {
-    let subject = example.subject.as_ref().filter(|_| Instant::now() < deadline)?;
+    if Instant::now() >= deadline {
+        return None;
+    }
+
     let search = AssertUnwindSafe(diagnose.cause(subject)).catch_unwind();
     let finding = timeout_at(deadline, search).await.ok()?.ok()?;
     finding.filter(|finding| finding.severity != Severity::Risk)

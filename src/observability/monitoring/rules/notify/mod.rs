@@ -1,33 +1,41 @@
 //! Tells people of alerts by chat and mail, and calls the heartbeat URLs.
 //!
-//! [`ledger`] decides what is due, [`message`] writes it and [`transport`] sends it. Receivers do not wait
-//! for each other. What each has accepted is kept in a ConfigMap, so the next leader repeats at most the
-//! last message, and still reports the recoveries.
+//! [`announced`] finds the news about a [`topic`], [`ledger`] decides whose turn it is, [`message`] writes
+//! the text and [`transport`] sends it. Receivers do not wait for each other. What each has accepted is kept
+//! in a ConfigMap, so the next leader repeats at most the last message, and still reports the recoveries.
 
+mod announced;
 mod ledger;
 mod message;
 #[cfg(test)]
 mod tests;
+mod topic;
 mod transport;
 
+use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use serde_json::json;
+use tokio::time::Instant;
 
 use self::ledger::Ledger;
-use self::message::Message;
-pub(super) use self::message::route_of;
+pub(super) use self::message::{Message, route_of};
+use self::topic::News;
+pub(super) use self::transport::{Courier, Network};
 use super::answer::Answer;
 use super::group::RESTORE_INTERVALS;
 use super::status::GroupReport;
 use super::{RuleStatus, Shared, delivery};
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::model::alerting::{
-    HEARTBEAT, NAMESPACE, RECEIVER_LABEL, ReceiverSettings, TestResult, receiver_name,
+    HEARTBEAT, NAMESPACE, RECEIVER_LABEL, ReceiverSettings, ReceiverState, ReceiverStatus,
+    TestResult, receiver_name,
 };
 use crate::object::Value;
 use crate::object::status::{Result, Status};
@@ -48,42 +56,53 @@ const MESSAGE_GAP: Duration = Duration::from_secs(3);
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(60);
 /// A group that has not been evaluated for this many intervals stops the heartbeat.
 const STALE_INTERVALS: i64 = 3;
+/// The time limit for sending a message. It is long, because some mail servers delay their greeting on
+/// purpose.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for test messages. Another master waits 15 seconds for the leader's results.
 const TEST_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Serves the receivers, and starts again when one of them changes. Never returns.
+/// Serves the receivers. A change of one does not interrupt the others. Never returns.
 pub(super) async fn run(shared: &Shared) {
     let interval = shared.context.options.rule_evaluation_interval.as_millis() as i64;
     let settled_at = shared.now() + RESTORE_INTERVALS * interval;
 
     let mut changes = shared.receivers.changes();
     shared.receivers.synced().await;
-    loop {
-        let secrets = shared.receivers.list("");
-        let serve_all = async {
-            if !secrets.is_empty() {
-                let saved = load_ledgers(shared).await;
-                let mut all = Vec::new();
-                for secret in &secrets {
-                    let text = saved[secret.uid()].as_str().unwrap_or("");
-                    all.push(serve(shared, secret, Ledger::restore(text, settled_at)));
-                }
-                join_all(all).await;
-            }
-            std::future::pending::<()>().await;
-        };
-        let changed = async {
-            while shared.receivers.list("") == secrets {
-                // `shared` holds the sender.
-                let _ = changes.changed().await;
-            }
-        };
 
-        tokio::select! {
-            () = serve_all => {}
-            () = changed => {}
+    let mut served = HashSet::new();
+    let mut running = FuturesUnordered::new();
+    loop {
+        for secret in shared.receivers.list("") {
+            if served.insert(secret.name().to_owned()) {
+                running.push(serve_until_changed(shared, secret, settled_at));
+            }
         }
+
+        // `shared` holds the sender of `changes`.
+        tokio::select! {
+                   _ = changes.changed() => {}
+                   Some(secret) = running.next() => {
+        served.remove(secret.name());
+        }
+               }
     }
+}
+
+/// Serves one receiver, and returns its Secret once that has been changed or deleted.
+async fn serve_until_changed(shared: &Shared, secret: Arc<Secret>, settled_at: i64) -> Arc<Secret> {
+    let mut changes = shared.receivers.changes();
+    let changed = async {
+        while shared.receivers.get(NAMESPACE, secret.name()).as_ref() == Some(&secret) {
+            let _ = changes.changed().await;
+        }
+    };
+
+    tokio::select! {
+        () = serve(shared, &secret, settled_at) => {}
+        () = changed => {}
+    }
+    secret
 }
 
 fn ledgers_target() -> Target {
@@ -139,10 +158,12 @@ struct Notifier<'a> {
     settings: ReceiverSettings,
     job: BackgroundJob,
     retry: Retry,
+    /// Whether the ConfigMap has the current state of the ledger.
+    is_saved: bool,
 }
 
 /// Serves one receiver. Never returns, because its job would then no longer be reported.
-async fn serve(shared: &Shared, secret: &Secret, ledger: Ledger) {
+async fn serve(shared: &Shared, secret: &Secret, settled_at: i64) {
     let job = BackgroundJob::with_target(JobKind::ALERT_DELIVERY, secret.name());
     let settings = match ReceiverSettings::of(secret) {
         Ok(settings) => settings,
@@ -153,11 +174,13 @@ async fn serve(shared: &Shared, secret: &Secret, ledger: Ledger) {
         }
     };
 
-    let notifier = Notifier { shared, secret, settings, job, retry: Retry::new(RETRY) };
+    let notifier =
+        Notifier { shared, secret, settings, job, retry: Retry::new(RETRY), is_saved: true };
     if notifier.settings.is_heartbeat() {
         notifier.beat().await;
     } else {
-        notifier.announce(ledger).await;
+        let saved = load_ledgers(shared).await[secret.uid()].take();
+        notifier.announce(Ledger::restore(saved.as_str().unwrap_or(""), settled_at)).await;
     }
 }
 
@@ -178,31 +201,45 @@ impl Notifier<'_> {
         let interval = options.rule_evaluation_interval;
 
         let mut changes = shared.reports.subscribe();
-        let mut is_saved = true;
+        let mut silence_changes = shared.silences.changes();
         loop {
             tokio::time::sleep(GROUP_WAIT.min(interval)).await;
             changes.mark_unchanged();
-            is_saved = is_saved || self.save(&ledger).await;
 
-            ledger.follow_clock(shared.now());
-            while let Some(mut news) = ledger.due(&message::firing_topics(shared), shared.now()) {
+            while let Some(mut news) = self.next_news(&mut ledger).await {
                 let message = message::compose(&mut news, options, &*shared.context.diagnose).await;
                 if self.deliver(&message).await {
                     ledger.record(&news, shared.now());
-                    is_saved = self.save(&ledger).await;
+                    self.save(&ledger).await;
                     tokio::time::sleep(MESSAGE_GAP).await;
                 } else {
                     ledger.record_refusal(&news[0].topic.source);
                 }
             }
 
-            let _ = tokio::time::timeout(interval, changes.changed()).await;
+            tokio::select! {
+                _ = tokio::time::timeout(interval, changes.changed()) => {}
+                // A silence is noted at once, because it may have ended again by the next round.
+                _ = silence_changes.changed() => {
+                    self.is_saved &= !ledger.observe(&message::firing_topics(shared), shared.now());
+                }
+            }
         }
     }
 
-    /// Saves the ledger, and returns whether that worked. Messages are sent even if it fails, since a full or
-    /// slow store is worth an alert.
-    async fn save(&self, ledger: &Ledger) -> bool {
+    /// Brings the ledger and its saved state up to date, and returns the content of the next message.
+    async fn next_news(&mut self, ledger: &mut Ledger) -> Option<Vec<News>> {
+        let firing = message::firing_topics(self.shared);
+        let now = self.shared.now();
+        let has_changed = ledger.observe(&firing, now);
+        if has_changed || !self.is_saved {
+            self.save(ledger).await;
+        }
+        ledger.due(&firing, now)
+    }
+
+    /// Saves the ledger. Messages are sent even if that fails, since a full or slow store is worth an alert.
+    async fn save(&mut self, ledger: &Ledger) {
         let text = ledger.save(LEDGERS_BYTES_MAX / self.shared.receivers.len().max(1));
         let write = save_ledger(self.shared, self.secret.uid(), Some(&text));
         let result = tokio::time::timeout(GROUP_WAIT, write).await;
@@ -213,14 +250,15 @@ impl Notifier<'_> {
         {
             tracing::warn!(%error, "failed to save which alerts were sent");
         }
-        matches!(result, Ok(Ok(())))
+        self.is_saved = matches!(result, Ok(Ok(())));
     }
 
     /// Sends a message, and returns whether it was accepted. After a failure, it waits until the next attempt
     /// is due before it returns.
     async fn deliver(&mut self, message: &Message) -> bool {
         let receiver = self.secret.name();
-        let result = transport::send(&self.settings, message, &self.shared.context.informers).await;
+        let deadline = Instant::now() + SEND_TIMEOUT;
+        let result = self.shared.courier.send(&self.settings, message, deadline).await;
         self.job.record(&result);
 
         let Err(error) = result else {
@@ -279,6 +317,37 @@ fn is_evaluated(group: &GroupReport, now: i64) -> bool {
     group.rules.iter().any(|rule| rule.error.is_none() && rule.last_evaluation.time > Some(oldest))
 }
 
+/// Returns how the last delivery to each receiver went.
+pub(crate) fn receiver_states(status: &RuleStatus) -> Vec<ReceiverStatus> {
+    let Some(shared) = status.running() else { return Vec::new() };
+    shared.receivers.list("").iter().map(|secret| status_of(&shared, secret)).collect()
+}
+
+fn status_of(shared: &Shared, secret: &Secret) -> ReceiverStatus {
+    let status = |state, reason: String| ReceiverStatus {
+        receiver: receiver_name(secret).to_owned(),
+        state,
+        reason,
+    };
+    let settings = match ReceiverSettings::of(secret) {
+        Ok(settings) => settings,
+        Err(error) => return status(ReceiverState::Invalid, error.to_string()),
+    };
+
+    let job = BackgroundJob::with_target(JobKind::ALERT_DELIVERY, secret.name());
+    if settings.is_heartbeat()
+        && let Some(obstacle) = heartbeat_obstacle(shared)
+    {
+        status(ReceiverState::Failing, format!("not called, because {obstacle}"))
+    } else if let Some(error) = job.current_error() {
+        status(ReceiverState::Failing, error)
+    } else if job.last_success().is_some() {
+        status(ReceiverState::Working, String::new())
+    } else {
+        status(ReceiverState::Untried, String::new())
+    }
+}
+
 /// Sends a test message to every receiver, including those of the flags.
 pub(crate) async fn test_receivers(status: &RuleStatus) -> Result<Vec<TestResult>> {
     let shared = status.running().filter(|shared| !shared.context.options.is_rehearsal);
@@ -307,12 +376,14 @@ async fn await_test(receiver: String, test: BoxFuture<'_, anyhow::Result<String>
 
 async fn send_test(shared: &Shared, secret: &Secret) -> anyhow::Result<String> {
     let settings = ReceiverSettings::of(secret)?;
-    if let Some(obstacle) = heartbeat_obstacle(shared).filter(|_| settings.is_heartbeat()) {
+    if settings.is_heartbeat()
+        && let Some(obstacle) = heartbeat_obstacle(shared)
+    {
         bail!("not called, because {obstacle}");
     }
 
     let message = Message::new(&shared.context.options, "Test", delivery::TEST_TEXT.to_owned());
-    let result = transport::send(&settings, &message, &shared.context.informers).await;
+    let result = shared.courier.send(&settings, &message, Instant::now() + TEST_TIMEOUT).await;
     BackgroundJob::with_target(JobKind::ALERT_DELIVERY, secret.name()).record(&result);
     result
 }

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use async_trait::async_trait;
 use http::header::CONTENT_TYPE;
 use lettre::message::SinglePart;
 use lettre::transport::smtp::authentication::Credentials;
@@ -15,6 +16,7 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::transport::smtp::{SMTP_PORT, SUBMISSION_PORT, SUBMISSIONS_PORT};
 use lettre::{AsyncSmtpTransport, AsyncTransport, Tokio1Executor};
 use serde_json::json;
+use tokio::time::{Instant, timeout_at};
 use url::Url;
 
 use super::message::Message;
@@ -27,31 +29,53 @@ use crate::stdx::net::connector;
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// The time limit for sending a message. It is long, because some mail servers delay their greeting on
-/// purpose.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// A mail is given up this long before the deadline, so that its own advice is the error.
+const MAIL_MARGIN: Duration = Duration::from_secs(1);
 /// The time for connecting to one address of a mail server, which may have several.
 const MAIL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCORD_SUPPRESS_EMBEDS: u32 = 1 << 2;
 
-/// Returns the receiver's answer. If an HTTP service refuses the message, the error is an [`Answer`].
-pub(super) async fn send(
-    settings: &ReceiverSettings,
-    message: &Message,
-    informers: &Informers,
-) -> anyhow::Result<String> {
-    let exchange = async {
-        let url = &settings.url;
-        let addresses = resolve_service(url.domain().unwrap_or(""), informers).await?;
-        match &settings.transport {
-            Transport::Mail(mail) => send_mail(settings, mail, message, &addresses).await,
-            Transport::Http(format) => {
-                let client = http_client(settings, &addresses).await?;
-                Answer::fetch(request(&client, url.clone(), format, message), url).await?.accepted()
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, exchange).await.context("the receiver does not answer")?
+/// Takes messages to the receivers. Only tests have another one than [`Network`].
+#[async_trait]
+pub(in crate::observability::monitoring::rules) trait Courier:
+    Send + Sync
+{
+    /// Returns the receiver's answer. If an HTTP service refuses the message, the error is an [`Answer`].
+    async fn send(
+        &self,
+        settings: &ReceiverSettings,
+        message: &Message,
+        deadline: Instant,
+    ) -> anyhow::Result<String>;
+}
+
+/// Sends by HTTP and SMTP. The informers resolve the names of Services.
+pub(in crate::observability::monitoring::rules) struct Network(pub Informers);
+
+#[async_trait]
+impl Courier for Network {
+    async fn send(
+        &self,
+        settings: &ReceiverSettings,
+        message: &Message,
+        deadline: Instant,
+    ) -> anyhow::Result<String> {
+        let exchange = async {
+            let url = &settings.url;
+            let addresses = resolve_service(url.domain().unwrap_or(""), &self.0).await?;
+            let format = match &settings.transport {
+                Transport::Http(format) => format,
+                Transport::Mail(mail) => {
+                    return send_mail(settings, mail, message, &addresses, deadline).await;
+                }
+            };
+
+            let client = http_client(settings, &addresses).await?;
+            let answer = Answer::fetch(request(&client, url.clone(), format, message), url).await?;
+            if settings.is_heartbeat() { answer.accepted_as_ping() } else { answer.accepted() }
+        };
+        timeout_at(deadline, exchange).await.context("the receiver does not answer")?
+    }
 }
 
 pub(super) async fn http_client(
@@ -156,6 +180,7 @@ async fn send_mail(
     mail: &Mail,
     message: &Message,
     addresses: &[SocketAddr],
+    deadline: Instant,
 ) -> anyhow::Result<String> {
     let host = settings.url.host_str().unwrap_or("").trim_matches(['[', ']']);
     let (tls, default_port) = match mail.encryption {
@@ -178,15 +203,14 @@ async fn send_mail(
     let password = mail.login.as_ref().map_or("", |login| &login.password);
     let letter = letter(mail, message)?;
     let transport = builder.build::<Tokio1Executor>();
-    let reply =
-        match tokio::time::timeout(TIMEOUT - MAIL_CONNECT_TIMEOUT, transport.send(letter)).await {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(error)) if !is_unanswered(&error) => bail!(redact(&error.to_string(), password)),
-            _ => bail!(
-                "{host} does not answer on port {port}. Many hosting providers block outgoing mail \
+    let reply = match timeout_at(deadline - MAIL_MARGIN, transport.send(letter)).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(error)) if !is_unanswered(&error) => bail!(redact(&error.to_string(), password)),
+        _ => bail!(
+            "{host} does not answer on port {port}. Many hosting providers block outgoing mail \
              ports: ask yours to open this one, or use another port of the mail service, if it \
              has one"
-            ),
-        };
+        ),
+    };
     Ok(redact(&format!("{} {}", reply.code(), reply.first_line().unwrap_or("")), password))
 }

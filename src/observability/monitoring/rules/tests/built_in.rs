@@ -117,3 +117,63 @@ async fn a_stopped_service_and_its_site_raise_no_alert() {
     assert!(firing_minutes(&[wanted, ready]).await.contains(&20));
     assert!(firing_minutes(&[wanted, ready, &(stopped("web") + " 1x20")]).await.is_empty());
 }
+
+/// Returns whether an alert fires in the first ten minutes, with the default scrape interval.
+async fn site_fires(successes: &str, failures: &str) -> bool {
+    let route = r#"clusterd_ingress_requests_total{namespace="n", kind="Ingress", name="a""#;
+    let successes = format!(r#"{route}, code="2xx"}} {successes}"#);
+    let failures = format!(r#"{route}, code="5xx"}} {failures}"#);
+    let rules = Fixture::with_step(&[&successes, &failures], 30_000, RuleOptions::default());
+
+    for half_minute in 1..=20 {
+        rules.at(half_minute * 30).await;
+        if rules.states() == ["SiteFailing:firing"] {
+            return true;
+        }
+    }
+    false
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_outage_raises_no_alert_after_its_end_unless_it_recurs() {
+    assert!(!site_fires("0 30 30x3 60+30x15", "0 0 30+30x3 120x15").await);
+    assert!(site_fires("0 30 30x7 60+30x11", "0 0 30+30x7 240x11").await);
+
+    // The site fails in every other scrape interval.
+    let counts = |first: i64| -> String {
+        (first..first + 22).map(|scrape| format!("{} ", scrape / 2 * 30)).collect()
+    };
+    assert!(site_fires(&counts(0), &counts(1)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_data_ends_with_the_restore_and_not_with_the_pod() {
+    let series = r#"clusterd_volume_data_missing{namespace="n", persistentvolumeclaim="a"}"#;
+    let minutes = firing_minutes(&[&format!("{series} 1 1 stale 1 1 0x15")]).await;
+    assert!(minutes.contains(&4) && !minutes.contains(&6), "{minutes:?}");
+
+    let replaced = format!("{series} 1 1 1 stale stale 1x9");
+    let rules = Fixture::with_step(&[&replaced], 30_000, RuleOptions::default());
+    for seconds in [50, 110, 140, 170] {
+        rules.at(seconds).await;
+        assert_eq!(rules.states(), ["VolumeDataMissing:firing"], "at {seconds}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_do_not_prolong_the_alert_of_a_removed_stack() {
+    // The process that wrote the first series has ended without marking it as stale.
+    let series = [
+        r#"clusterd_background_job_failing{node="a", namespace="n", name="scheduled-runs"} 1x2"#,
+        r#"up{node="a"} 1x20"#,
+    ];
+    let mut rules = Fixture::with_options(&series, RuleOptions::default());
+
+    for seconds in [150, 330] {
+        rules.at(seconds).await;
+        assert_eq!(rules.states(), ["ScheduledRunFailed:firing"]);
+        rules.change_leader().await;
+    }
+    rules.at(9 * 60).await;
+    assert!(rules.states().is_empty());
+}

@@ -1,8 +1,10 @@
 //! Tests of rules on a fake API, with series from a script and a simulated clock.
 
 mod built_in;
+mod chats;
 mod limits;
 mod notifications;
+mod silences;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -53,6 +55,7 @@ struct Fixture {
     api: FakeServer,
     querier: Arc<ScriptedQuerier>,
     context: RuleContext,
+    courier: Arc<dyn Courier>,
     tasks: Tasks,
     leader: Tasks,
     _dir: tempfile::TempDir,
@@ -65,11 +68,16 @@ impl Fixture {
     }
 
     fn with_options(series: &[&str], options: RuleOptions) -> Self {
+        Self::with_step(series, 60_000, options)
+    }
+
+    /// Starts a leader whose series have a value every `step` milliseconds.
+    fn with_step(series: &[&str], step: i64, options: RuleOptions) -> Self {
         let clock = TokioClock::from(Timestamp::from_millisecond(START).unwrap());
         let (api, tasks, dir) =
             (FakeServer::new(clock.clone()), Tasks::new(), tempfile::tempdir().unwrap());
         let mut data = Dataset::default();
-        series.iter().for_each(|line| data.load(line, 60_000));
+        series.iter().for_each(|line| data.load(line, step));
         let querier = Arc::new(ScriptedQuerier { data, is_partial: AtomicBool::new(false) });
         let config = StorageConfig {
             dir: dir.path().to_owned(),
@@ -91,13 +99,14 @@ impl Fixture {
         };
         let leader = tasks.child();
         start(context.clone(), &leader);
-        Self { api, querier, context, tasks, leader, _dir: dir }
+        let courier = Arc::new(Network(context.informers.clone()));
+        Self { api, querier, context, courier, tasks, leader, _dir: dir }
     }
 
     async fn change_leader(&mut self) {
         std::mem::replace(&mut self.leader, self.tasks.child()).shutdown().await;
         assert!(!self.context.status.is_active());
-        start(self.context.clone(), &self.leader);
+        start_with_courier(self.context.clone(), self.courier.clone(), &self.leader);
     }
 
     fn put_file(&self, namespace: &str, text: &str) {
