@@ -228,7 +228,7 @@ function ActiveAlerts({ namespace, filter }: { namespace: string; filter: string
                 empty={empty}
               />
             </Card>
-            <Silences namespace={namespace} />
+            <Silences namespace={namespace} alerts={data.alerts} />
           </>
         );
       }}

@@ -25,6 +25,10 @@ export const receiverText = defineMessages({
   username: ["User name (optional)", "用户名（可选）"],
   password: ["Password", "密码"],
   ping: ["URL to call every minute", "每分钟调用的 URL"],
+  badUrl: [
+    "The URL is not valid. Check its host, and that its port is between 1 and 65535.",
+    "URL 无效。请检查主机名，并确认端口在 1 到 65535 之间。",
+  ],
   needsTls: [
     "A password is sent only over TLS. Use smtp:// or smtps://.",
     "密码只能通过 TLS 发送，请使用 smtp:// 或 smtps://。",
@@ -75,7 +79,14 @@ const SETTINGS = {
 
 type Kind = keyof typeof SETTINGS;
 
+function isValidUrl(text: string): boolean {
+  // Some browsers check the host and the port only for the schemes that they know.
+  const asHttp = text.replace(/^[^:]+/, "http");
+  return URL.canParse(asHttp) && new URL(asHttp).port !== "0";
+}
+
 async function addReceiver(kind: Kind, name: string, values: Record<string, string>) {
+  if (values.url && !isValidUrl(values.url)) throw new Error(receiverText.badUrl);
   if (values.password && values.url?.startsWith("smtp+insecure"))
     throw new Error(receiverText.needsTls);
 

@@ -1,15 +1,27 @@
-// Lists, tests and removes the receivers of alerts. Only the names of their Secrets are read.
+// Lists, tests and removes the receivers of alerts. Only the names of their Secrets are read,
+// and the leader tells which of them work.
 import { Plus, Send, Trash2 } from "lucide-react";
 import { useState } from "react";
 import { requestJson } from "@/api/client";
-import { useCan, useOperation, useTable } from "@/api/hooks";
+import { useAsync, useCan, useOperation, useTable } from "@/api/hooks";
 import { deleteObject } from "@/api/objects";
 import { SECRETS, SYSTEM_NAMESPACE } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
-import { Async, Button, Card, Empty, ErrorNotice, FormDialog, Notice, Table, Toolbar } from "@/ui";
-import { API } from "../shared/prometheus";
+import {
+  Async,
+  Button,
+  Card,
+  Empty,
+  ErrorNotice,
+  FormDialog,
+  Notice,
+  Status,
+  Table,
+  Toolbar,
+} from "@/ui";
+import { API, getPrometheus } from "../shared/prometheus";
 import { RECEIVER_LABEL, RECEIVER_PREFIX, ReceiverDialog, receiverText } from "./ReceiverDialog";
 
 const m = defineMessages({
@@ -27,7 +39,22 @@ const m = defineMessages({
   ],
   remove: ["Remove", "移除"],
   removeHint: ["It gets no further alerts.", "它将不再收到告警。"],
+  state: ["State", "状态"],
+  working: ["Working", "正常"],
+  failing: ["Failing", "发送失败"],
+  invalid: ["Invalid", "配置无效"],
+  untried: ["Not tried yet", "尚未发送"],
+  unknown: ["Unknown", "未知"],
 });
+
+const REFRESH_MS = 5000;
+const TONES = { working: "ok", failing: "error", invalid: "error", untried: "muted" } as const;
+
+interface ReceiverStatus {
+  receiver: string;
+  state: keyof typeof TONES;
+  reason: string;
+}
 
 interface TestResult {
   receiver: string;
@@ -37,9 +64,24 @@ interface TestResult {
 
 const nameOf = ({ metadata }: KubeObject) => metadata.name.replace(RECEIVER_PREFIX, "");
 
+function ReceiverState({ status }: { status: ReceiverStatus | undefined }) {
+  if (!status) return <Status tone="muted">{m.unknown}</Status>;
+  return (
+    <div className="alert-text">
+      <Status tone={TONES[status.state]}>{m[status.state]}</Status>
+      {status.reason && <p className="alert-error">{status.reason}</p>}
+    </div>
+  );
+}
+
 export function Receivers() {
   const scope = { namespace: SYSTEM_NAMESPACE };
   const state = useTable(SECRETS, { ...scope, labelSelector: RECEIVER_LABEL });
+  const statuses = useAsync(
+    (signal) => getPrometheus<ReceiverStatus[]>("alerts/receivers", {}, signal),
+    [state.data],
+    REFRESH_MS,
+  );
   const mayChange = useCan("create", SECRETS, scope);
   const [isAdding, setAdding] = useState(false);
   const [removing, setRemoving] = useState<KubeObject>();
@@ -50,6 +92,11 @@ export function Receivers() {
     setResults([]);
     const options = { method: "POST", body: new URLSearchParams() };
     setResults((await requestJson<{ data: TestResult[] }>(`${API}/alerts/test`, options)).data);
+    statuses.reload();
+  };
+  const stateCell = (row: KubeObject) => {
+    const known = statuses.error ? undefined : statuses.data?.data;
+    return <ReceiverState status={known?.find(({ receiver }) => receiver === nameOf(row))} />;
   };
   const removeButton = (row: KubeObject) =>
     mayChange && (
@@ -73,7 +120,7 @@ export function Receivers() {
           </Button>
         </Toolbar>
       )}
-      <ErrorNotice error={test.error} />
+      <ErrorNotice error={test.error ?? (state.data?.length ? statuses.error : undefined)} />
       {results.map(({ receiver, delivered, answer }, index) => (
         <Notice
           key={index}
@@ -83,7 +130,7 @@ export function Receivers() {
           {answer}
         </Notice>
       ))}
-      <Card flush>
+      <Card flush className="alerts">
         <Async state={state}>
           {(rows) => (
             <Table
@@ -94,6 +141,7 @@ export function Receivers() {
               columns={[
                 { title: common.name, cell: nameOf },
                 { title: common.type, cell: ({ metadata }) => metadata.labels?.[RECEIVER_LABEL] },
+                { title: m.state, wrap: true, cell: stateCell },
                 { title: "", align: "right", cell: removeButton },
               ]}
             />

@@ -1,10 +1,11 @@
 // Adds, lists and ends silences, as `ctl alerts silence` does. A silence is a ConfigMap.
+// The server checks a new one, computes its end and removes it afterwards.
 import { BellOff } from "lucide-react";
 import { useState } from "react";
 import { requestJson } from "@/api/client";
 import { useCan, useList, useNow, useOperation } from "@/api/hooks";
 import { createObject, deleteObject } from "@/api/objects";
-import { CONFIG_MAPS, SYSTEM_NAMESPACE, resourceUrl } from "@/api/resources";
+import { CONFIG_MAPS, SYSTEM_NAMESPACE } from "@/api/resources";
 import { type ConfigMap, isRecord } from "@/api/types";
 import { formatAge, formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
@@ -20,7 +21,7 @@ import {
   TextField,
   toast,
 } from "@/ui";
-import type { Alert } from "../shared/prometheus";
+import { API, type Alert } from "../shared/prometheus";
 
 const m = defineMessages({
   title: ["Silences", "静默"],
@@ -36,21 +37,14 @@ const m = defineMessages({
   matchers: ["Alerts", "告警"],
   until: [(time: string) => `Until ${time}`, (time: string) => `至 ${time}`],
   end: ["End", "结束"],
-  tooLong: [
-    "The labels and the comment are too long for a silence.",
-    "标签和备注过长，无法创建静默。",
-  ],
-  tooMany: [
-    (name: string) => `The namespace ${name} has too many silences. End one first.`,
-    (name: string) => `命名空间 ${name} 中的静默过多，请先结束一个。`,
+  partly: [
+    "The silence is added, but it cannot cover the alerts of an administrator's rules.",
+    "静默已添加，但无法覆盖管理员规则产生的告警。",
   ],
 });
 
-const LABEL = "clusterd.io/silence";
-const labelSelector = `${LABEL}=true`;
+const labelSelector = "clusterd.io/silence=true";
 const KEY = "silence.json";
-const BYTES_MAX = 2048;
-const SILENCES_MAX = 100;
 const HOURS = [2, 8, 24, 72, 168];
 
 interface Silence {
@@ -71,20 +65,23 @@ function silenceOf({ data }: ConfigMap): Silence | undefined {
   }
 }
 
-async function addSilence(namespace: string, silence: Silence): Promise<void> {
-  const text = JSON.stringify(silence);
-  if (new Blob([text]).size > BYTES_MAX) throw new Error(m.tooLong);
+interface PreparedSilence {
+  object: object;
+  /** The number of current alerts that have the silence's labels, but are out of its reach. */
+  uncovered: number;
+}
 
-  // The leader has no right to delete the silences that have ended. One that stays does no harm.
-  const url = resourceUrl(CONFIG_MAPS, namespace);
-  const { items } = await requestJson<{ items: ConfigMap[] }>(url, { query: { labelSelector } });
-  const ended = items.filter((one) => Date.parse(silenceOf(one)?.endsAt ?? "") < Date.now());
-  await Promise.allSettled(ended.map((one) => deleteObject(CONFIG_MAPS, one)));
-  if (items.length - ended.length >= SILENCES_MAX) throw new Error(m.tooMany(namespace));
+async function addSilence(home: string, silence: Omit<Silence, "endsAt"> & { seconds: number }) {
+  const body = new URLSearchParams({
+    namespace: home === SYSTEM_NAMESPACE ? "" : home,
+    silence: JSON.stringify(silence),
+  });
+  const url = `${API}/alerts/prepare-silence`;
+  const { data } = await requestJson<{ data: PreparedSilence }>(url, { method: "POST", body });
 
-  const metadata = { generateName: "silence-", labels: { [LABEL]: "true" } };
-  await createObject(CONFIG_MAPS, namespace, { metadata, data: { [KEY]: text } });
-  toast(m.added);
+  await createObject(CONFIG_MAPS, home, data.object);
+  if (data.uncovered > 0) toast(m.partly, "warn");
+  else toast(m.added);
 }
 
 interface SilenceProps {
@@ -107,10 +104,8 @@ function SilenceDialog({
     ),
   );
   const options = HOURS.map((n) => ({ value: String(n), label: formatAge(0, n * 3600_000) }));
-  const run = () => {
-    const endsAt = new Date(Date.now() + Number(hours) * 3600_000).toISOString();
-    return addSilence(home, { matchers, endsAt, comment }).then(onAdded);
-  };
+  const run = () =>
+    addSilence(home, { matchers, seconds: Number(hours) * 3600, comment }).then(onAdded);
 
   return (
     <FormDialog
@@ -166,7 +161,14 @@ function EndButton({ stored }: { stored: ConfigMap }) {
   );
 }
 
-export function Silences({ namespace }: { namespace: string }) {
+/** Whether a silence from kube-system names the namespace, or covers one of its alerts. */
+function concerns({ matchers }: Silence, namespace: string, alerts: Alert[]): boolean {
+  const covers = ({ labels }: Alert) =>
+    Object.entries(matchers).every(([name, value]) => (labels[name] ?? "") === value);
+  return matchers.namespace === namespace || alerts.some(covers);
+}
+
+export function Silences({ namespace, alerts }: { namespace: string; alerts: Alert[] }) {
   const now = useNow();
   const own = useList(CONFIG_MAPS, { namespace, labelSelector }).data ?? [];
   const needsGlobal = namespace !== "" && namespace !== SYSTEM_NAMESPACE;
@@ -176,7 +178,10 @@ export function Silences({ namespace }: { namespace: string }) {
 
   const rows = [...own, ...global].flatMap((stored) => {
     const silence = silenceOf(stored);
-    return silence && Date.parse(silence.endsAt) > now ? { stored, ...silence } : [];
+    if (!silence || !(Date.parse(silence.endsAt) > now)) return [];
+    return own.includes(stored) || concerns(silence, namespace, alerts)
+      ? { stored, ...silence }
+      : [];
   });
   if (rows.length === 0) return null;
 

@@ -168,7 +168,7 @@ export function TargetsPage() {
         {({ warnings }) => (
           <>
             <Warnings warnings={warnings} />
-            <Card flush>
+            <Card flush className="alerts">
               <Table label={m.title} rows={rows} rowKey={keyOf} columns={columns()} empty={empty} />
             </Card>
           </>
