@@ -47,7 +47,7 @@ async function waitUntil(what: string, condition: () => boolean): Promise<void> 
   }
 }
 
-/** Runs a step with namespaces of its own. Deleting them also ends their grants. */
+/** Runs a step with namespaces of its own. Afterwards it removes them and their grants. */
 async function inNamespaces(names: string[], step: () => Promise<void>): Promise<void> {
   for (const name of names) {
     ctl(`create namespace ${name}`);
@@ -56,6 +56,7 @@ async function inNamespaces(names: string[], step: () => Promise<void>): Promise
   try {
     await step();
   } finally {
+    for (const name of names) succeeds(`access revoke lee -n ${name}`);
     ctl(`delete namespace ${names.join(" ")} --wait=false`);
   }
 }

@@ -133,6 +133,11 @@ export function GrantDialog({ onIssued, onClose }: Props) {
         options={[...names].map((value) => ({ value, label: value }))}
         onChange={(namespace) => setGrantee({ ...grantee, namespace })}
       />
+      {earlier && (
+        <Notice tone="warn">
+          {grantText.replaces(earlier.name, earlier.namespace, earlier.role ?? "–")}
+        </Notice>
+      )}
       <SelectField
         label={grantText.role}
         value={role}
@@ -155,11 +160,6 @@ export function GrantDialog({ onIssued, onClose }: Props) {
         value={server}
         onChange={setServer}
       />
-      {earlier && (
-        <Notice tone="warn">
-          {grantText.replaces(earlier.name, earlier.namespace, earlier.role ?? "–")}
-        </Notice>
-      )}
     </FormDialog>
   );
 }
