@@ -6,7 +6,9 @@
 use jiff::Timestamp;
 
 use super::text::{self, line};
-use crate::model::finding::{Finding, Health, Overview, Report, RestoredPvc, Severity};
+use crate::model::finding::{
+    Application, ApplicationKind, Finding, Health, Overview, Report, RestoredPvc, Severity,
+};
 
 /// The most rows that the report may take. With the next prompt, it then fills a terminal of 24 rows.
 const ROWS_MAX: usize = 23;
@@ -25,11 +27,22 @@ fn count(report: &Report, severity: Severity) -> usize {
     report.findings.iter().filter(|finding| finding.severity == severity).count()
 }
 
+fn full_name(application: &Application) -> String {
+    format!("{}/{}", application.namespace, application.name)
+}
+
 /// Names the applications that have no finding yet, but do not serve either.
 fn starting(overview: &Overview) -> Vec<String> {
     let all = overview.applications.iter();
-    let starting = all.filter(|application| application.health == Health::Starting);
-    starting.map(|application| format!("{}/{}", application.namespace, application.name)).collect()
+    all.filter(|application| application.health == Health::Starting).map(full_name).collect()
+}
+
+/// Names the stacks that have stopped services, and then the other applications that are stopped.
+fn stopped(overview: &Overview) -> Vec<String> {
+    let others = overview.applications.iter().filter(|application| {
+        application.health == Health::Stopped && application.kind != ApplicationKind::Stack
+    });
+    overview.report.stopped.iter().cloned().chain(others.map(full_name)).collect()
 }
 
 fn headline(overview: &Overview) -> String {
@@ -41,7 +54,7 @@ fn headline(overview: &Overview) -> String {
     for (number, label) in [
         (count(report, Severity::Degraded), "degraded"),
         (count(report, Severity::Risk), "at risk"),
-        (report.stopped.len(), "stopped"),
+        (stopped(overview).len(), "stopped"),
         (starting(overview).len(), "starting"),
         (report.omitted, "more beyond the server's limit"),
         (report.accepted.len(), "accepted"),
@@ -76,14 +89,11 @@ fn in_full(overview: &Overview, shown: &[Finding]) -> String {
     let report = &overview.report;
     let mut text = headline(overview) + &sections(shown, &text::in_full);
 
-    let starting = starting(overview);
-    if !starting.is_empty() {
-        text += "\nStarting:\n";
-        text.extend(starting.iter().map(|application| line(2, application)));
-    }
-    if !report.stopped.is_empty() {
-        text += "\nStopped:\n";
-        text.extend(report.stopped.iter().map(|stack| line(2, stack)));
+    for (heading, names) in [("Stopped", stopped(overview)), ("Starting", starting(overview))] {
+        if !names.is_empty() {
+            text += &format!("\n{heading}:\n");
+            text.extend(names.iter().map(|name| line(2, name)));
+        }
     }
     if !report.restores.is_empty() {
         text += "\nLast restored:\n";
@@ -139,9 +149,10 @@ fn in_brief(overview: &Overview, shown: &[Finding], columns: usize) -> String {
         restores = cut(&line(0, &format!("Last restored: {restores}")), columns);
     }
 
-    let stopped = match report.stopped.is_empty() {
+    let names = stopped(overview);
+    let stopped = match names.is_empty() {
         true => String::new(),
-        false => cut(&line(0, &format!("Stopped: {}", report.stopped.join("; "))), columns),
+        false => cut(&line(0, &format!("Stopped: {}", names.join("; "))), columns),
     };
 
     format!(
@@ -218,13 +229,17 @@ mod tests {
     }
 
     #[test]
-    fn applications_that_are_starting_are_named() {
+    fn applications_that_do_not_serve_are_named() {
         let application =
             |name: &str, health: &str| json!({"namespace": "shop", "name": name, "health": health});
-        let applications = [application("web", "starting"), application("db", "healthy")];
+        let applications = [
+            application("web", "starting"),
+            application("db", "healthy"),
+            application("old", "stopped"),
+        ];
         let overview = serde_json::from_value(json!({"applications": applications})).unwrap();
 
-        let expected = "Nothing is broken, 1 starting.\n\nStarting:\n  shop/web\n";
+        let expected = "Nothing is broken, 1 stopped, 1 starting.\n\nStopped:\n  shop/old\n\nStarting:\n  shop/web\n";
         assert_eq!(one_screen(&overview, 80), expected);
     }
 

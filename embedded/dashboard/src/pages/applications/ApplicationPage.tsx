@@ -70,7 +70,7 @@ function Found({
         {...{ application, report, health, problems, workloads, claims, pods, change }}
       />
     ),
-    logs: <PodLogs pods={pods} />,
+    logs: <PodLogs pods={pods} owners={workloads.map(({ object }) => object)} />,
     variables: <Variables namespace={namespace} workloads={workloads} />,
     volumes: claims.length > 0 && <Volumes claims={claims} />,
     changes: <ObjectChanges objects={recorded(application)} />,
