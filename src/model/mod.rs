@@ -56,6 +56,7 @@ pub mod predicates;
 pub(crate) mod published_dashboard;
 pub(crate) mod request_path;
 pub(crate) mod restore_testing;
+pub(crate) mod revisions;
 pub(crate) mod risk;
 pub(crate) mod saved_namespace;
 pub(crate) mod service_budget;

@@ -19,6 +19,7 @@ pub(crate) enum Risk {
     DiskFilling,
     ConntrackTableFilling,
     ClosedByUpgrade,
+    ImageInUseRemoved,
     SnapshotFailing,
     VolumeBackupFailing,
     RestoreTestFailing,

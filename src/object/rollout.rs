@@ -1,4 +1,4 @@
-//! The annotations of automatic rollback and rebalancing (docs/reference/rollouts.md).
+//! The annotations of rollbacks and rebalancing (docs/reference/rollouts.md).
 
 use super::{Value, meta};
 
@@ -8,6 +8,11 @@ pub(crate) const AUTO_ROLLBACK: &str = "clusterd.io/auto-rollback";
 pub(crate) const ROLLED_BACK: &str = "clusterd.io/rolled-back";
 /// On a ReplicaSet: the latest of its revisions that was rolled out completely.
 pub(crate) const COMPLETED_REVISION: &str = "clusterd.io/completed-revision";
+/// On a ReplicaSet or a ControllerRevision: the revision that had no ready pod when it was replaced.
+pub(crate) const FAILED_REVISION: &str = "clusterd.io/failed-revision";
+/// On a StatefulSet: the ControllerRevision that a rollback has restored. While that is the update revision,
+/// the controller does not wait for the unready pods of other revisions, and replaces them.
+pub(crate) const RESTORED_REVISION: &str = "clusterd.io/restored-revision";
 /// "true" on a Deployment whose pods are moved to nodes that have fewer of them.
 pub(crate) const REBALANCE: &str = "clusterd.io/rebalance";
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::compose::record::Record;
+use crate::model::stack::images::Pins;
 use crate::model::stack::kind::{
     Outcome, Revision, Rollout, ServiceProgress, Stack, StackSpec, StackStatus, Stage, object_names,
 };
@@ -10,6 +12,8 @@ use crate::reconcile::Object;
 
 /// The history has this many revisions that were accepted, and as many that were not.
 const KEPT: usize = 10;
+/// The most images that a line of the history names.
+const IMAGES_MAX: usize = 20;
 /// The most notes, and the most warnings, that a deployment records.
 const LINES_MAX: usize = 100;
 const LINE_LENGTH_MAX: usize = 1000;
@@ -126,10 +130,21 @@ pub(super) struct Acceptance {
     pub renewed_claims: BTreeSet<String>,
     pub backup_choices: BTreeMap<String, bool>,
     pub changes: Vec<String>,
+    pub images: Pins,
     /// Whether all changes are in files that tasks mount, which no rollback restores.
     pub only_reruns_tasks: bool,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
+}
+
+/// Returns the images that the history shows for a record.
+pub(super) fn images_of(record: &Record) -> Pins {
+    let pins = record.images.iter().take(IMAGES_MAX).map(|(name, image)| {
+        let mut pin = image.pin.clone();
+        pin.ids.truncate(1);
+        (name.clone(), pin)
+    });
+    pins.collect()
 }
 
 /// Lets a prepared deployment begin its changes.
@@ -143,6 +158,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     revision.long_tasks = found.long_tasks;
     revision.record = Some(record.clone());
     revision.changes = found.changes;
+    revision.images = found.images;
     status.expected_services = found.expected;
     status.known_services = found.known;
     status.backup_choices = found.backup_choices;

@@ -228,7 +228,8 @@ impl Pass<'_> {
                 .for_each(|rollout| rollout.message.clone_from(&message)),
             Progress::Done(result) => {
                 self.memory.preparation = None;
-                let Prepared { record, found } = (*result)?;
+                let Prepared { record, mut found } = (*result)?;
+                found.images = history::images_of(&record);
                 history::accept(self.stack, status, self.scope.write_record(record).await?, found);
             }
         }

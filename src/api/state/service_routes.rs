@@ -7,7 +7,7 @@
 /// first segment no other route of the service has.
 const ROUTES: &[(&str, &[&str])] = &[
     ("/clusterd/v1/changes", &[""]),
-    ("/clusterd/v1/diagnosis", &["/status", "/why", "/ports"]),
+    ("/clusterd/v1/diagnosis", &["/status", "/why", "/ports", "/revisions", "/images"]),
     ("/clusterd/v1/grants", &[""]),
     ("/clusterd/v1/images", &["", "/uploads", "/commit", "/platforms", "/archive", "/pulled"]),
     ("/clusterd/v1/logs", &["/search", "/histogram", "/values", "/context", "/follow"]),

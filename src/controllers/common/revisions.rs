@@ -5,17 +5,20 @@
 
 use std::sync::Arc;
 
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::json;
 
+use super::pods::is_ready;
+use crate::object::rollout::FAILED_REVISION;
 use crate::object::status::Result;
 use crate::object::well_known::label;
 use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
-use crate::reconcile::{Change, Object};
+use crate::reconcile::{CachedPod, Change, Object};
 use crate::stdx::ids;
 use crate::stdx::sort::StableSort;
 
@@ -24,6 +27,8 @@ use crate::stdx::sort::StableSort;
 pub const HASH: &str = label::REVISION_HASH;
 /// Maximum length of the owner's name within a revision's name.
 const PREFIX_BYTES_MAX: usize = 223;
+/// An older revision without ready pods has probably worked, and fails for a cause outside its template.
+const BLAMED_FOR: SignedDuration = SignedDuration::from_hours(1);
 
 /// Returns the `data` of a ControllerRevision: a patch that restores this pod template.
 pub fn data(template: &PodTemplateSpec) -> Value {
@@ -113,6 +118,35 @@ pub async fn create(
 /// Sets the `revision` number of a ControllerRevision.
 pub async fn renumber(pass: &Pass, revision: &ControllerRevision, number: i64) -> Result<()> {
     pass.apply(Change::merge(revision, json!({"revision": number}))).await.map(drop)
+}
+
+/// Records that a replaced revision has no ready pod, so that no rollback chooses it once its pods are gone.
+/// `source` is its ReplicaSet or ControllerRevision.
+pub fn mark_as_failed(source: &impl Object, number: i64, now: Timestamp) -> Option<Change> {
+    let number = number.to_string();
+    let age = now.duration_since(source.metadata().creation_timestamp.as_ref()?.0);
+    if age > BLAMED_FOR || source.annotation(FAILED_REVISION) == Some(number.as_str()) {
+        return None;
+    }
+    Some(Change::merge(source, json!({"metadata": {"annotations": {FAILED_REVISION: number}}})))
+}
+
+/// Marks those of the `replaced` revisions that have pods, of which none is ready.
+pub fn mark_failures(
+    replaced: &[Arc<ControllerRevision>],
+    pods: &[Arc<CachedPod>],
+    now: Timestamp,
+) -> Vec<Change> {
+    let has_failed = |revision: &&Arc<ControllerRevision>| {
+        let labels = [revision.name(), hash(revision)];
+        let own = pods.iter().filter(|pod| {
+            !pod.is_deleting() && pod.label(HASH).is_some_and(|label| labels.contains(&label))
+        });
+        own.map(|pod| is_ready(pod)).max() == Some(false)
+    };
+
+    let failed = replaced.iter().filter(has_failed);
+    failed.filter_map(|revision| mark_as_failed(&**revision, revision.revision, now)).collect()
 }
 
 /// Returns the highest `revision` number among the ControllerRevisions, or 0 if there are none.

@@ -349,6 +349,7 @@ impl WorkloadController for DaemonSetController {
 
         let requeue_after = managed?;
         truncated?;
+        pass.apply_all(revisions::mark_failures(&history.old, &own, planner.now)).await?;
 
         let until = |pod: &Arc<CachedPod>| {
             pods::time_until_available(pod, planner.min_ready_seconds, planner.now)

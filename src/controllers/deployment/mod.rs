@@ -223,6 +223,12 @@ impl WorkloadController for DeploymentController {
             return Ok(Action::Await);
         }
 
+        // The plan below would conflict with these writes, whose informer events trigger the next reconcile.
+        let marks = rollback::mark_failures(deployment, &owned, self.clock.now());
+        if !marks.is_empty() {
+            return pass.apply_all(marks).await.map(|()| Action::Await);
+        }
+
         let newest = sets::newest(deployment, &owned).map(|set| set.uid().to_owned());
         let old_pods_run = is_recreate(deployment) && self.old_pods_run(&owned, newest.as_deref());
         let plan = plan::plan(deployment, &owned, old_pods_run, self.clock.now());

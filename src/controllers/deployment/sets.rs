@@ -26,6 +26,7 @@ const REVISION_HISTORY_BYTES_MAX: usize = 2000;
 const NOT_COPIED: &[&str] = &[
     LAST_APPLIED,
     rollout::COMPLETED_REVISION,
+    rollout::FAILED_REVISION,
     rollout::ROLLED_BACK,
     REVISION,
     REVISION_HISTORY,

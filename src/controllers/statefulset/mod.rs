@@ -390,10 +390,12 @@ impl WorkloadController for StatefulSetController {
         }
         result?;
 
-        let live = [history.current.name(), history.update.name()];
         let mut old = history.all;
+        old.retain(|revision| revision.name() != history.update.name());
+        pass.apply_all(revisions::mark_failures(&old, &own, now)).await?;
+
         old.retain(|it| {
-            !live.contains(&it.name())
+            it.name() != history.current.name()
                 && !own.iter().any(|pod| pod.label(revisions::HASH) == Some(it.name()))
         });
         let limit = spec.revision_history_limit.unwrap_or(10);

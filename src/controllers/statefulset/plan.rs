@@ -17,6 +17,7 @@ use crate::controllers::common::int_or_percent::resolve_against_total;
 use crate::controllers::common::pod_budget::BURST_BYTES;
 use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_available};
 use crate::controllers::common::revisions::HASH;
+use crate::object::rollout::RESTORED_REVISION;
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::encoding::json_size::JsonSize;
 use crate::stdx::sort::StableSort;
@@ -185,6 +186,12 @@ impl Planner<'_> {
             return true;
         }
 
+        // A `Parallel` set replaces such a pod in its rolling update.
+        if !self.is_parallel() && self.holds_up_rollback(pod, ordinal) {
+            steps.push(Step::Delete(pod.clone()));
+            return true;
+        }
+
         if phase(pod) == "Pending" {
             steps.push(Step::Claims(pod.clone()));
         }
@@ -198,6 +205,18 @@ impl Planner<'_> {
             steps.push(Step::Update(pod.clone()));
         }
         !available
+    }
+
+    /// Whether a pod is not ready, and has a template that a rollback has replaced. Upstream would wait for it
+    /// forever.
+    fn holds_up_rollback(&self, pod: &CachedPod, ordinal: i32) -> bool {
+        let restored = Some(self.update.name());
+        self.set.annotation(RESTORED_REVISION) == restored
+            && pod.label(HASH) != restored
+            && !pod.is_deleting()
+            && !is_running_and_ready(pod)
+            // Below a partition, the pod would come back unchanged, and be deleted again and again.
+            && self.new_pod(ordinal).label(HASH) == restored
     }
 
     /// Deletes the pods outside the desired ordinal range, highest ordinal first. Returns whether the

@@ -168,3 +168,38 @@ fn claim_owners_follow_the_retention_policy() {
     assert_eq!(owners(&deleting, &owned, &inside), None);
     assert_eq!(owners(&retaining, &owned, &inside).unwrap(), [""; 0]);
 }
+
+#[test]
+fn only_a_rollback_replaces_the_failing_pod_of_another_revision() {
+    let mut set = test_stateful_set(json!({"replicas": 1}));
+    let failing = [pod(0, "broken", "Running")];
+    assert!(format_planned_steps(&set, &failing).is_empty());
+
+    let restored = crate::object::rollout::RESTORED_REVISION.to_owned();
+    set.metadata.annotations = Some([(restored, "new".to_owned())].into());
+    assert_eq!(format_planned_steps(&set, &failing), ["-0"]);
+    assert!(format_planned_steps(&set, &[pod(0, "new", "Running")]).is_empty());
+
+    let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}});
+    set.spec = test_stateful_set(json!({"replicas": 1, "updateStrategy": strategy})).spec;
+    assert!(format_planned_steps(&set, &failing).is_empty());
+}
+
+#[test]
+fn a_recent_revision_that_is_replaced_without_a_ready_pod_is_marked() {
+    let created: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
+    let mut old = revision("old");
+    old.metadata.creation_timestamp =
+        Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(created));
+
+    let replaced = [Arc::new(old)];
+    let marks = |pods: &[Arc<CachedPod>], minutes: i64| {
+        let now = created + jiff::SignedDuration::from_mins(minutes);
+        revisions::mark_failures(&replaced, pods, now).len()
+    };
+
+    assert_eq!(marks(&[pod(0, "old", "Running")], 1), 1);
+    assert_eq!(marks(&[pod(0, "old", "Running"), pod(1, "old", "Ready")], 1), 0);
+    assert_eq!(marks(&[pod(0, "new", "Running")], 1), 0);
+    assert_eq!(marks(&[pod(0, "old", "Running")], 600), 0);
+}

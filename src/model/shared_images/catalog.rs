@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
+use serde::{Deserialize, Serialize};
 
 use super::{ImageId, SharedImage, UserKey};
 use crate::client::{Client, SharedClient, Target, WriteOptions};
@@ -13,19 +15,35 @@ use crate::stdx::encoding::format::newer_release_message;
 use crate::stdx::tasks::Tasks;
 
 pub(crate) const NAME: &str = "clusterd-images";
-/// The ConfigMap's only key. Another format needs another key.
+/// The key of the images in the ConfigMap. Another format needs another key.
 const KEY: &str = "images.v1.json";
+/// The key of the removals. Release 0.4.0 ignores it, and drops it with its next write.
+const REMOVALS_KEY: &str = "removals.v1.json";
 
 pub(crate) const DELETED_SUFFIX: &str = ".deleted";
 
 const IMAGES_PER_NAMESPACE_MAX: usize = 200;
 /// With the longest names, this still fits into a ConfigMap.
 const IMAGES_MAX: usize = 1500;
+/// With the longest names, this many fit into the ConfigMap beside the images.
+const REMOVALS_MAX: usize = 100;
 const WRITE_ATTEMPTS_MAX: usize = 20;
 
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct Catalog {
     pub images: Vec<SharedImage>,
+    /// The names that were removed while a pod or a revision had them, oldest first.
+    pub removals: Vec<Removal>,
+}
+
+/// The record of a removed name, with which the diagnosis explains why its containers do not start.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Removal {
+    /// Empty for all namespaces.
+    pub namespace: String,
+    pub name: String,
+    pub removed_at: Timestamp,
 }
 
 /// The cached catalog.
@@ -91,7 +109,11 @@ impl Catalog {
 
         let images = serde_json::from_str(text);
         let images = images.map_err(|error| Status::internal(format!("{what}: {error}")))?;
-        Ok(Self { images })
+
+        // Pods must start even if the removals, which only explain, cannot be read.
+        let removals = stored.data.as_ref().and_then(|data| data.get(REMOVALS_KEY));
+        let removals = removals.and_then(|text| serde_json::from_str(text).ok());
+        Ok(Self { images, removals: removals.unwrap_or_default() })
     }
 
     /// Reads the catalog past the cache. Returns `None` until an image has been pushed.
@@ -132,7 +154,12 @@ impl Catalog {
 
         let mut object = stored.unwrap_or_default();
         object.metadata.name = Some(NAME.to_owned());
-        object.data = Some([(KEY.to_owned(), text)].into());
+
+        let data = object.data.insert([(KEY.to_owned(), text)].into());
+        if !self.removals.is_empty() {
+            let removals = serde_json::to_string(&self.removals).map_err(Status::internal)?;
+            data.insert(REMOVALS_KEY.to_owned(), removals);
+        }
 
         let target =
             Target::object(&ConfigMap::gvr(), SYSTEM_NAMESPACE, if exists { NAME } else { "" });
@@ -182,6 +209,35 @@ impl Catalog {
         self.images.len() < before
     }
 
+    /// Records that a name was removed. At the limit, the namespace with the most records loses its oldest.
+    pub(crate) fn note_removal(&mut self, namespace: &str, name: &str, removed_at: Timestamp) {
+        let removals = &mut self.removals;
+        removals.push(Removal {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            removed_at,
+        });
+
+        if removals.len() > REMOVALS_MAX {
+            let count_of = |index: &usize| {
+                removals
+                    .iter()
+                    .filter(|other| other.namespace == removals[*index].namespace)
+                    .count()
+            };
+            let oldest = (0..removals.len()).rev().max_by_key(count_of).unwrap_or(0);
+            removals.remove(oldest);
+        }
+    }
+
+    /// Returns the removal that has left the pods of `namespace` without a pushed image of this name.
+    pub(crate) fn removal_of(&self, namespace: &str, name: &str) -> Option<&Removal> {
+        let removal = self.removals.iter().rfind(|removal| {
+            removal.name == name && ["", namespace].contains(&removal.namespace.as_str())
+        })?;
+        self.resolve(namespace, name).is_none().then_some(removal)
+    }
+
     pub(crate) fn check_room(&self, namespace: &str, name: &str) -> Result<()> {
         let all = self.images.iter().filter(|image| !image.is_earlier());
         let own = all.clone().filter(|image| image.namespace == namespace);
@@ -202,6 +258,7 @@ impl Catalog {
     pub(crate) fn insert(&mut self, image: SharedImage) -> Result<()> {
         self.check_room(&image.namespace, &image.name)?;
         self.images.retain(|other| other.namespace != image.namespace || other.name != image.name);
+        self.removals.retain(|old| old.namespace != image.namespace || old.name != image.name);
         self.images.push(image);
         Ok(())
     }
@@ -226,11 +283,27 @@ mod tests {
     #[test]
     fn a_name_has_effect_only_in_its_namespace() {
         let images = vec![image("", "web"), image("a", "web"), image("a", "db")];
-        let catalog = Catalog { images };
+        let catalog = Catalog { images, ..Catalog::default() };
 
         assert_eq!(catalog.resolve("a", "web").unwrap().namespace, "a");
         assert_eq!(catalog.resolve("b", "web").unwrap().namespace, "");
         assert!(catalog.resolve("b", "db").is_none());
+    }
+
+    #[test]
+    fn a_removal_is_known_until_the_next_push_whatever_other_namespaces_remove() {
+        let mut catalog = Catalog::default();
+        catalog.note_removal("a", "web", Timestamp::UNIX_EPOCH);
+        for index in 0..2 * REMOVALS_MAX {
+            catalog.note_removal("b", &index.to_string(), Timestamp::UNIX_EPOCH);
+        }
+
+        assert_eq!(catalog.removals.len(), REMOVALS_MAX);
+        assert!(catalog.removal_of("a", "web").is_some());
+        assert!(catalog.removal_of("b", "web").is_none());
+
+        catalog.insert(image("a", "web")).unwrap();
+        assert_eq!(catalog.removals.len(), REMOVALS_MAX - 1);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 pub(crate) mod catalog;
 pub(crate) mod pack;
 pub(crate) mod platform;
+pub(crate) mod reference;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +24,7 @@ use crate::stdx::ids;
 /// | request | parameters | response |
 /// |---|---|---|
 /// | GET | `earlier=true` to include earlier builds | a list of [`SharedImage`] |
-/// | DELETE | `name` | |
+/// | DELETE | `name`, and optionally the `id` that it must still have | |
 /// | POST [`UPLOADS`] | `name`, `id` | an [`Upload`], or null if the cluster has the data |
 /// | PUT [`UPLOADS`] | `node`, `key`, `offset` | |
 /// | POST [`COMMIT`] | `name`, `id`, and the upload's `node` and `key` | `Result<Pushed, Status>` |
@@ -145,6 +146,13 @@ pub(crate) trait PushedImages: Send + Sync + 'static {
 /// A short hash that identifies a revision of a workload, or a pod that belongs to none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UserKey(pub String);
+
+impl UserKey {
+    /// Returns the key of the pods that have this controller and this value in their revision's label.
+    pub(crate) fn new(uid: &str, revision: &str) -> Self {
+        Self(ids::hex(&Sha256::digest(format!("{uid}/{revision}"))[..6]))
+    }
+}
 
 /// An image of a registry, as one node asks the others for it.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::images::Pins;
 use super::operation::{Operation, OperationProgress};
 use super::parts::Parts;
 use super::schedule::ScheduleStatus;
@@ -356,6 +357,9 @@ pub(crate) struct Revision {
     /// The manifests and images. A revision that was never accepted has none.
     #[serde(skip_serializing_if = "is_default")]
     pub record: Option<Parts>,
+    /// The first few images of the record, for users who may not read it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub images: Pins,
     /// The private data of the revision's project.
     #[serde(skip_serializing_if = "is_default")]
     pub private_data: Option<Parts>,

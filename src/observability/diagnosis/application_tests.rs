@@ -187,7 +187,7 @@ fn advice_for_a_stack_speaks_of_its_compose_file() {
 }
 
 #[test]
-fn the_rollback_of_a_stateful_set_names_the_pod_to_delete() {
+fn the_rollback_of_a_stateful_set_needs_no_further_step() {
     let owned = |kind: &str, name: &str, age: i64| {
         let mut child = object(kind, name, json!({}), json!({}));
         child["metadata"]["creationTimestamp"] = json!(ago(age));
@@ -209,5 +209,5 @@ fn the_rollback_of_a_stateful_set_names_the_pod_to_delete() {
     next_step::fit(&inventory(&objects), &mut finding);
 
     assert_eq!(finding.command, "clusterd ctl rollout undo statefulset/db -n shop");
-    assert!(finding.advice.contains("Then delete the pod db-0"), "{}", finding.advice);
+    assert!(!finding.advice.contains("Then delete the pod db-0"), "{}", finding.advice);
 }

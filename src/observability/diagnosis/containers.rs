@@ -8,7 +8,7 @@ use super::inventory::views::pods::{
     ContainerSpec, ContainerStatus, Exit, PodView, Probe, Waiting,
 };
 use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
-use super::messages;
+use super::{images, messages};
 use crate::model::finding::{ContainerLog, Finding, ctl_command, shell_word};
 use crate::object::lifecycle::{Interruption, RESTARTED_CONDITION};
 use crate::object::time;
@@ -28,6 +28,7 @@ const INIT_SECONDS: i64 = 3 * 60;
 pub(super) const INIT_RUNNING: &str = "InitContainerRunning";
 /// The exit codes of a program that was told to stop: its own success, SIGKILL and SIGTERM.
 const STOPPED_CODES: [i64; 3] = [0, 137, 143];
+const PULL_REASONS: [&str; 3] = ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull"];
 const POSIX_SHELLS: &[&str] = &["sh", "bash", "ash", "dash", "ksh", "zsh"];
 
 pub(super) struct Container<'a> {
@@ -91,6 +92,18 @@ impl Container<'_> {
         let Waiting { reason, message } = &self.status.state.waiting;
         let image = &self.spec.image;
 
+        // Between two attempts to pull, the node reports the back-off of the container's last exit.
+        let is_backing_off = reason == "CrashLoopBackOff";
+        if (is_backing_off || PULL_REASONS.contains(&reason.as_str()))
+            && let Some(removal) =
+                images::removal_finding(self.inventory, self.pod, image, self.status)
+        {
+            return Some(if is_backing_off { removal } else { removal.evidence(message) });
+        }
+        if is_backing_off && let Some(message) = self.failed_pull_since_exit() {
+            return Some(self.pull_failure(message, image));
+        }
+
         let finding = match reason.as_str() {
             "ErrImagePull" | "ImagePullBackOff" | "ImageInspectError" => {
                 self.pull_failure(message, image)
@@ -112,6 +125,13 @@ impl Container<'_> {
             _ => return self.exit(),
         };
         Some(finding)
+    }
+
+    /// Returns the message of a pull that has failed after the container's last exit.
+    fn failed_pull_since_exit(&self) -> Option<&str> {
+        let event = self.warning("Failed", "Failed to pull image")?;
+        let exit = self.status.last_exit()?;
+        (last_seen(event) >= exit.finished_at).then(|| event.event().message.as_str())
     }
 
     fn pull_failure(&self, message: &str, image: &str) -> Finding {

@@ -14,12 +14,13 @@ use super::inventory::views::monitoring::{Answer, Data};
 use super::inventory::views::reader;
 use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed};
 use crate::client::pages::Pages;
-use crate::client::{ListOptions, SharedClient, Target};
+use crate::client::{ListOptions, SharedClient, Target, User};
 use crate::interfaces::fan_out::FanOut;
 use crate::interfaces::service::{
     Caller, Namespaces, Parameters, Permission, ServiceRequest, SharedHttpService,
 };
 use crate::interfaces::session::Credential;
+use crate::model::shared_images::catalog::Catalog;
 use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
 use crate::object::well_known::SYSTEM_NAMESPACE;
@@ -36,10 +37,14 @@ const ANSWERS_ACCOUNT: &str = "*";
 /// not answer.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
+type ClientOf = Box<dyn Fn(&User) -> SharedClient + Send + Sync>;
+
 /// What the diagnosis needs from its master.
 pub(crate) struct Context {
     /// A client that may read everything. Check the caller's permissions before using it.
     pub client: SharedClient,
+    /// Returns a client with only the permissions of a user, for the one write: a rollback.
+    pub client_of: ClientOf,
     pub fan_out: FanOut,
     pub clock: SharedClock,
     pub network: Network,
@@ -184,6 +189,11 @@ impl Inquiry {
 
         if !inventory.all(Kind::CRON_JOB).is_empty() {
             inventory.cron_job_zone = self.cron_job_zone().await?;
+        }
+
+        match Catalog::read(&*self.context.client).await {
+            Ok(catalog) => inventory.images = catalog.unwrap_or_default(),
+            Err(error) => inventory.failures.push(format!("pushed images: {}", error.message)),
         }
         Ok(Arc::new(inventory))
     }

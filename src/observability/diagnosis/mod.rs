@@ -12,6 +12,7 @@
 //! | Confirm suspicions with logs and measurements | `hints`, `causes` |
 //! | Judge each application by the findings | `health`, `main_workload` |
 //! | Say what to do | `next_step` |
+//! | Choose a revision and roll back; find the users of pushed images | `revisions`, `images` |
 
 mod alerts;
 mod analysis;
@@ -25,6 +26,7 @@ mod health;
 #[cfg(test)]
 mod health_tests;
 mod hints;
+mod images;
 mod inquiry;
 mod inventory;
 mod main_workload;
@@ -35,6 +37,7 @@ mod path;
 mod placement;
 mod pods;
 mod report;
+mod revisions;
 mod risks;
 mod service;
 mod settings;

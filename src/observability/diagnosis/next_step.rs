@@ -6,12 +6,12 @@
 use super::application::Identity;
 use super::inventory::views::workloads::PodTemplate;
 use super::inventory::{Inventory, Item, Kind};
+use super::revisions::{Revisions, template_of};
 use super::{causes, path, workloads};
 use crate::model::finding::{ApplicationKind, Finding, shell_word};
 use crate::model::stack;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::time;
-use crate::object::well_known::annotation::{RESTART_TIME, REVISION};
 
 /// A failure that begins within this time after a deployment is blamed on that deployment.
 const ONSET_SECONDS: i64 = 60 * 60;
@@ -47,8 +47,17 @@ pub(super) fn fit(inventory: &Inventory, finding: &mut Finding) {
     if let Some(item) = workload.or_else(|| subject_of(inventory, finding)) {
         speak_of_compose_file(item, finding);
     }
-    if let Some(workload) = workload {
-        offer_rollback(inventory, workload, finding);
+
+    if let Some(workload) = workload
+        && finding.is_failure()
+    {
+        let revisions = Revisions::of(inventory, workload);
+        offer_rollback(inventory, workload, &revisions, finding);
+
+        if let Some(serving) = revisions.still_serving() {
+            let number = serving.revision.number;
+            finding.advice = format!("Revision {number} still serves. {}", finding.advice);
+        }
     }
 }
 
@@ -95,15 +104,21 @@ fn speak_of_compose_file(item: &Item, finding: &mut Finding) {
     }
 }
 
-fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding) {
-    if !finding.is_failure()
-        || causes::is_consequence(finding)
-        || UNRELATED_REASONS.contains(&topic(finding))
-    {
+fn offer_rollback(
+    inventory: &Inventory,
+    workload: &Item,
+    revisions: &Revisions,
+    finding: &mut Finding,
+) {
+    if causes::is_consequence(finding) || UNRELATED_REASONS.contains(&topic(finding)) {
         return;
     }
-    let Some(deployment) = last_deployment(inventory, workload) else { return };
-    let deployed = deployment.revision;
+
+    let Some(deployed) = revisions.deployed().map(|entry| entry.item) else { return };
+    let Some(target) = revisions.recommended().map(|entry| &entry.revision) else { return };
+    if target.pods > 0 && !target.is_serving {
+        return;
+    }
 
     let deployment_age = inventory.age(deployed.metadata.creation_timestamp);
     let onset = deployment_age - inventory.age(finding.since.as_deref().and_then(time::parse));
@@ -124,8 +139,13 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
     };
     // A pod that only answers requests with errors is ready, and so is replaced.
     let is_pod_ready = finding.log.as_ref().is_some_and(|log| log.error_age.is_some());
+    let command = rollback_command(workload, revisions, target.number);
     let afterwards = match finding.pods.first() {
-        Some(pod) if workload.kind == Kind::STATEFUL_SET && !is_pod_ready => {
+        Some(pod)
+            if workload.kind == Kind::STATEFUL_SET
+                && !is_pod_ready
+                && command.starts_with("helm") =>
+        {
             format!(
                 " Then delete the pod {pod}, because a StatefulSet does not replace a failing pod."
             )
@@ -138,46 +158,7 @@ fn offer_rollback(inventory: &Inventory, workload: &Item, finding: &mut Finding)
         time::human_duration(deployment_age),
         finding.advice
     );
-    finding.command = rollback_command(workload, &deployment);
-}
-
-/// The change of a workload to its current version.
-struct Deployment<'a> {
-    /// The first ReplicaSet or ControllerRevision of that version, and the one that it has replaced.
-    revision: &'a Item,
-    previous: &'a Item,
-    /// Whether restarts have added revisions since.
-    is_restarted: bool,
-}
-
-/// Returns the deployment of a workload's current version, if that has replaced another.
-///
-/// A restart is no new version. Nor is a rollback, which would lead back to the failure before it.
-fn last_deployment<'a>(inventory: &'a Inventory, workload: &Item) -> Option<Deployment<'a>> {
-    let mut history = match workload.kind {
-        Kind::DEPLOYMENT => inventory.children(Kind::REPLICA_SET, workload),
-        Kind::STATEFUL_SET | Kind::DAEMON_SET => inventory.children(Kind::REVISION, workload),
-        _ => return None,
-    };
-    history.sort_by_cached_key(|revision| number_of(revision));
-
-    let restart_of = |revision| template_of(revision).metadata.annotations.get(RESTART_TIME);
-    let mut is_restarted = false;
-
-    while let [.., previous, revision] = history[..] {
-        if revision.metadata.creation_timestamp < previous.metadata.creation_timestamp {
-            return None;
-        }
-        if restart_of(revision).is_none() || restart_of(revision) == restart_of(previous) {
-            let pods = workloads::Replicas::of(previous);
-            let was_down = pods.is_some_and(|pods| pods.desired > 0 && pods.ready == 0);
-            return (!was_down).then_some(Deployment { revision, previous, is_restarted });
-        }
-
-        is_restarted = true;
-        history.pop();
-    }
-    None
+    finding.command = command;
 }
 
 /// Whether the workload's stack or release has been deployed again since. Its rollback would undo only that.
@@ -195,22 +176,6 @@ fn has_later_deployment(inventory: &Inventory, workload: &Item, deployment_age: 
         })
 }
 
-fn number_of(revision: &Item) -> i64 {
-    if revision.kind == Kind::REVISION {
-        return revision.revision().revision;
-    }
-    revision.annotation(REVISION).and_then(|number| number.parse().ok()).unwrap_or(0)
-}
-
-fn template_of(revision: &Item) -> &PodTemplate {
-    let workload = if revision.kind == Kind::REVISION {
-        &revision.revision().data
-    } else {
-        revision.workload()
-    };
-    &workload.spec.template
-}
-
 /// Returns the name of a volume that outlasts the pod, and that a container may write to.
 fn written_volume<'a>(template: &'a PodTemplate, workload: &Item) -> Option<&'a str> {
     let mounts = template.spec.all_containers().flat_map(|container| &container.volume_mounts);
@@ -225,19 +190,20 @@ fn written_volume<'a>(template: &'a PodTemplate, workload: &Item) -> Option<&'a 
     })
 }
 
-fn rollback_command(workload: &Item, deployment: &Deployment<'_>) -> String {
+fn rollback_command(workload: &Item, revisions: &Revisions, target: i64) -> String {
     let Identity { kind, name } = Identity::of(workload);
     let namespace = &workload.metadata.namespace;
 
+    // The history of a stack or a release has no line for a restart, so its rollback would go back too far.
+    let is_whole = !revisions.is_from_restart();
+    let is_previous = revisions.previous().is_some_and(|entry| entry.revision.number == target);
+
     match kind {
-        ApplicationKind::Stack => stack::command("rollback", &name, namespace),
-        ApplicationKind::Helm => {
+        ApplicationKind::Stack if is_whole => stack::command("rollback", &name, namespace),
+        ApplicationKind::Helm if is_whole => {
             format!("helm rollback -n {} -- {}", shell_word(namespace), shell_word(&name))
         }
-        ApplicationKind::Labels if deployment.is_restarted => {
-            let number = number_of(deployment.previous);
-            workload.subject().command(&format!("rollout undo --to-revision {number}"))
-        }
-        ApplicationKind::Labels => workload.subject().command("rollout undo"),
+        _ if is_previous => workload.subject().command("rollout undo"),
+        _ => workload.subject().command(&format!("rollout undo --to-revision {target}")),
     }
 }

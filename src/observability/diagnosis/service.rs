@@ -1,4 +1,4 @@
-//! Serves `/status`, `/why` and `/ports`, and finds the causes of alerts.
+//! Serves `/status`, `/why`, `/ports`, `/revisions` and `/images`, and finds the causes of alerts.
 //!
 //! Only a few diagnoses run at once, and tenants take turns. Alerts never wait for users. Each
 //! diagnosis has an allowance of memory and time, of which a namespace can use only its share.
@@ -11,11 +11,12 @@ use http::{Method, Response, StatusCode};
 
 use super::inquiry::{Context, Inquiry, compute, sees_cluster};
 use super::inventory::{Item, Kind};
-use super::{path, report, why};
+use super::{images, path, report, revisions, why};
 use crate::client::Target;
 use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::{Caller, HttpService, Parameters, ServiceRequest, json_response};
 use crate::model::finding::{self, Diagnose, Finding, STACK_KIND, Subject};
+use crate::model::revisions::{IMAGES_ROUTE, ROUTE as REVISIONS_ROUTE};
 use crate::object::selector::{is_dns_label, is_dns_subdomain};
 use crate::object::status::{Result, Status};
 use crate::stdx::budget::{Tenant, Turns};
@@ -59,7 +60,8 @@ impl HttpService for Diagnosis {
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
         let ServiceRequest { method, path, parameters, caller, .. } = request;
-        if method != Method::GET {
+        let is_rollback = method == Method::POST && path == REVISIONS_ROUTE;
+        if method != Method::GET && !is_rollback {
             let text = format!("the method {method} is not allowed: use GET");
             return Err(Status::failure(405, "MethodNotAllowed", text));
         }
@@ -79,7 +81,8 @@ impl HttpService for Diagnosis {
         let inquiry =
             Inquiry::new(&self.context, &caller, namespace, arrival + CHECKING_TIME, turn);
         let time_left = TIMEOUT.saturating_sub(arrival.elapsed());
-        let answer = tokio::time::timeout(time_left, answer(&inquiry, &path, &parameters)).await;
+        let answer =
+            tokio::time::timeout(time_left, answer(&inquiry, &method, &path, &parameters)).await;
         let json = answer.map_err(|_| inquiry.timeout())??;
         Ok(json_response(StatusCode::OK, json))
     }
@@ -112,7 +115,12 @@ impl Diagnose for Diagnosis {
     }
 }
 
-async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Result<Vec<u8>> {
+async fn answer(
+    inquiry: &Inquiry,
+    method: &Method,
+    route: &str,
+    parameters: &Parameters,
+) -> Result<Vec<u8>> {
     let url = parameters.get("url");
     let subject = Subject {
         api_version: parameters.get("apiVersion").to_owned(),
@@ -127,6 +135,11 @@ async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Resu
             serde_json::to_vec(&report::overview(inquiry).await?)
         }
         "/status" => serde_json::to_vec(&report::status(inquiry).await?),
+        REVISIONS_ROUTE if method == Method::POST => {
+            serde_json::to_vec(&revisions::roll_back(inquiry, parameters).await?)
+        }
+        REVISIONS_ROUTE => serde_json::to_vec(&revisions::list(inquiry, parameters).await?),
+        IMAGES_ROUTE => serde_json::to_vec(&images::in_use(inquiry).await?),
         "/ports" => return open_ports(inquiry, &subject.name).await,
         "/why" if !url.is_empty() => serde_json::to_vec(&why::url(inquiry, url).await?),
         "/why" if is_stack => serde_json::to_vec(&why::stack(inquiry, &subject.name).await?),

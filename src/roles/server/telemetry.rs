@@ -12,9 +12,11 @@ use super::components::Dependencies;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::changes::{self, ChangeService};
 use crate::api::grants::GrantService;
+use crate::api::local::LocalClient;
 use crate::api::server::Api;
 use crate::api::state::services::{MountedService, Services};
 use crate::certificates::{self, member};
+use crate::client::{SharedClient, User};
 use crate::cluster::membership::tunnel;
 use crate::cluster::membership::tunnel::directory::ClusterDirectory;
 use crate::config::cluster_settings::{ClusterSettings, TelemetrySettings};
@@ -147,7 +149,7 @@ impl Telemetry {
             cluster_flags.monitoring_query_max_samples,
         );
 
-        let diagnosis = new_diagnosis(master, &informers, &fan_out, &querier, access.clone());
+        let diagnosis = new_diagnosis(master, api, &informers, &fan_out, &querier, access.clone());
         let pki = pki.clone();
         let this = Self {
             settings,
@@ -281,6 +283,7 @@ impl Telemetry {
 
 fn new_diagnosis(
     master: &Master,
+    api: &Arc<Api>,
     informers: &Informers,
     fan_out: &FanOut,
     querier: &ClusterQuerier,
@@ -299,7 +302,11 @@ fn new_diagnosis(
         has_acme_server: master.options.acme.has_server(),
     };
 
+    let api = api.clone();
     let context = diagnosis::Context {
+        client_of: Box::new(move |user: &User| -> SharedClient {
+            Arc::new(LocalClient::new(api.clone(), user.clone(), "clusterd-rollback"))
+        }),
         network,
         client: informers.client(),
         fan_out: fan_out.clone(),

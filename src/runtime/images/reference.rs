@@ -1,64 +1,8 @@
-//! Validates image references and splits them into their parts.
+//! Validates image references.
 
-use std::fmt;
-
-/// The default registry, for image references without a registry host.
-pub(super) const DOCKER_HUB: &str = "docker.io";
-
-/// An image reference with Docker's defaults applied: `nginx:1` is `docker.io/library/nginx:1`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reference {
-    /// The registry's host, with its port if it has one.
-    pub registry: String,
-    /// The repository's path in the registry.
-    pub path: String,
-    /// `@DIGEST`, or `:TAG` if there is no digest.
-    pub version: String,
-}
-
-impl Reference {
-    pub(super) fn parse(name: &str) -> Self {
-        let (registry, rest) = match name.split_once('/') {
-            Some((first, rest)) if is_registry_host(first) => (normalize_registry(first), rest),
-            _ => (DOCKER_HUB, name),
-        };
-        let (path, tag) = rest.split_at(rest.find([':', '@']).unwrap_or(rest.len()));
-        let version = tag.find('@').map_or(tag, |at| &tag[at..]);
-        let library = if registry == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
-        Self {
-            registry: registry.to_owned(),
-            path: format!("{library}{path}"),
-            version: if version.is_empty() { ":latest" } else { version }.to_owned(),
-        }
-    }
-
-    pub(super) fn repository(&self) -> String {
-        format!("{}/{}", self.registry, self.path)
-    }
-
-    pub(super) fn has_digest(&self) -> bool {
-        self.version.starts_with('@')
-    }
-}
-
-impl fmt::Display for Reference {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}{}", self.registry, self.path, self.version)
-    }
-}
-
-/// Returns the fully qualified form of an image name, for comparisons.
-pub(super) fn canonical_name(name: &str) -> String {
-    Reference::parse(name).to_string()
-}
-
-/// Maps the other host names of Docker Hub to [`DOCKER_HUB`].
-pub(super) fn normalize_registry(host: &str) -> &str {
-    match host {
-        "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,
-        other => other,
-    }
-}
+pub(super) use crate::model::shared_images::reference::{
+    Reference, canonical_name, is_registry_host, normalize_registry,
+};
 
 /// Validates an image reference and appends `:latest` if it has neither a tag nor a digest.
 pub fn with_tag(image: &str) -> Result<String, String> {
@@ -105,10 +49,6 @@ pub fn with_tag(image: &str) -> Result<String, String> {
         (None, None) => format!("{image}:latest"),
         _ => image.to_owned(),
     })
-}
-
-pub(super) fn is_registry_host(first: &str) -> bool {
-    first.contains(['.', ':']) || first == "localhost"
 }
 
 fn is_path_component(text: &str) -> bool {

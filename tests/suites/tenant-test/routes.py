@@ -151,6 +151,8 @@ DIAGNOSES: dict[str, Route] = {
     f"{DIAGNOSIS}/status": padded(f"{DIAGNOSIS}/status", applications="true"),
     f"{DIAGNOSIS}/why": padded(f"{DIAGNOSIS}/why", url="http://none.test/"),
     f"{DIAGNOSIS}/ports": padded(f"{DIAGNOSIS}/ports", refusals=(400,)),
+    f"{DIAGNOSIS}/revisions": padded(f"{DIAGNOSIS}/revisions", refusals=(400,)),
+    f"{DIAGNOSIS}/images": padded(f"{DIAGNOSIS}/images", refusals=(422,)),
 }
 
 CHANGES: dict[str, Route] = {"/clusterd/v1/changes": padded("/clusterd/v1/changes", limit=1000)}

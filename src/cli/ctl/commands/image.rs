@@ -7,8 +7,13 @@ use indicatif::HumanBytes;
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::Session;
+use crate::client::http::with_query;
+use crate::model::finding;
+use crate::model::revisions::{IMAGES_ROUTE, ImageUse};
 use crate::model::shared_images::SharedImage;
+use crate::model::shared_images::reference::canonical_name;
 use crate::model::stack::images::familiar_name;
+use crate::object::status::Status;
 
 /// Arguments of `ctl image`.
 #[derive(Args, Debug)]
@@ -56,13 +61,40 @@ impl Image {
             }
             Action::Ls => print_table(&images.list_with_earlier().await?)?,
             Action::Rm { names } => {
+                let uses = uses(session, namespace).await;
                 for name in names {
                     images.remove(name).await?;
                     output::print(&format!("removed {name}\n"))?;
+                    warn_about_users(&uses, namespace, name);
                 }
             }
         }
         Ok(0)
+    }
+}
+
+/// Returns the pushed images that workloads use. A failure must not keep anybody from freeing disk space.
+async fn uses(session: &Session, namespace: &str) -> Vec<ImageUse> {
+    let path = with_query(format!("{}{IMAGES_ROUTE}", finding::PATH), &[("namespace", namespace)]);
+    let answer = session.bytes(&path, "application/json").await;
+
+    let uses = answer.and_then(|json| serde_json::from_slice(&json).map_err(Status::internal));
+    uses.unwrap_or_else(|error| {
+        notice!("Warning: cannot tell which workloads use the images: {error}");
+        Vec::new()
+    })
+}
+
+fn warn_about_users(uses: &[ImageUse], namespace: &str, name: &str) {
+    let canonical = canonical_name(name);
+    let own = uses.iter().filter(|image| image.namespace == namespace && image.name == canonical);
+
+    for workload in own.flat_map(|image| &image.workloads) {
+        notice!(
+            "Warning: the {workload} in the namespace {} uses {name}. Its containers cannot start again \
+             unless you push that name, or their node or a registry has it.",
+            workload.namespace
+        );
     }
 }
 

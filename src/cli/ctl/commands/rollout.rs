@@ -1,13 +1,15 @@
 //! `ctl rollout`: status, history, undo, restart, pause and resume.
 //!
 //! A Deployment's history is stored in its ReplicaSets. DaemonSets and StatefulSets use
-//! ControllerRevisions, whose data is the patch that restores the revision.
+//! ControllerRevisions, whose data is the patch that restores the revision. The cluster carries out `undo`.
 
 use std::io::IsTerminal;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use http::Request;
+use http_body_util::Full;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -22,24 +24,16 @@ use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::view::workload::Workload;
 use crate::cli::ctl::view::{self, Metadata};
+use crate::client::http::with_query;
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
+use crate::model::finding;
+use crate::model::revisions::{PREVIOUS, ROUTE, RolledBack};
 use crate::object::changes::{Change, LIMIT_MAX, template_checksum};
 use crate::object::rollout::ROLLED_BACK;
-use crate::object::well_known::annotation::{self, CHANGE_CAUSE, RESTART_TIME, REVISION};
-use crate::object::well_known::label::POD_TEMPLATE_HASH;
-use crate::object::{Gvr, Map, Value, meta, time};
+use crate::object::well_known::annotation::{CHANGE_CAUSE, RESTART_TIME, REVISION};
+use crate::object::{Gvr, Value, meta, time};
 use crate::stdx::encoding::duration;
 use crate::stdx::sort::StableSort;
-
-/// Deployment annotations that a rollback preserves instead of copying them from the ReplicaSet.
-const PRESERVED_ANNOTATIONS: [&str; 6] = [
-    annotation::LAST_APPLIED,
-    REVISION,
-    annotation::REVISION_HISTORY,
-    annotation::DESIRED_REPLICAS,
-    annotation::MAX_REPLICAS,
-    "deprecated.deployment.rollback.to",
-];
 
 /// Arguments of `ctl rollout`.
 #[derive(Args, Clone, Debug)]
@@ -282,18 +276,21 @@ fn is_deployment(workload: &ObjectInfo<'_>) -> bool {
     workload.kind.qualified_name() == "deployment.apps"
 }
 
+/// Returns the resource that stores a workload's revisions.
+fn source_of_revisions(workload: &ObjectInfo<'_>) -> anyhow::Result<&'static str> {
+    match workload.kind.qualified_name().as_str() {
+        "deployment.apps" => Ok("replicasets.apps"),
+        "daemonset.apps" | "statefulset.apps" => Ok("controllerrevisions.apps"),
+        _ => anyhow::bail!("no history viewer has been implemented for {:?}", workload.kind.kind),
+    }
+}
+
 /// Returns a workload's ReplicaSets or ControllerRevisions with their revision numbers, oldest first.
 async fn revisions(
     session: &Session,
     workload: &ObjectInfo<'_>,
 ) -> anyhow::Result<Vec<(i64, Value)>> {
-    let resource = match workload.kind.qualified_name().as_str() {
-        "deployment.apps" => "replicasets.apps",
-        "daemonset.apps" | "statefulset.apps" => "controllerrevisions.apps",
-        _ => anyhow::bail!("no history viewer has been implemented for {:?}", workload.kind.kind),
-    };
-
-    let kind = session.kind(resource).await?;
+    let kind = session.kind(source_of_revisions(workload)?).await?;
     let target = session.target(kind, &workload.namespace, "");
     let selector = pods::selector(&view::read::<Workload>(&workload.object).spec.selector);
     let options = ListOptions { label_selector: selector, ..ListOptions::default() };
@@ -394,99 +391,42 @@ fn time_and_author(revision: &Value, history: &[Change]) -> String {
     }
 }
 
-/// Returns the pod template without the `pod-template-hash` label.
-fn without_template_hash(template: &Value) -> Value {
-    let mut template = template.clone();
-    meta::remove(&mut template, &["metadata", "labels", POD_TEMPLATE_HASH]);
-    template
-}
-
-/// Finds the revision to roll back to. A `desired` revision of 0 means the previous one.
-fn rollback_target<'r>(
-    revisions: &'r [(i64, Value)],
-    desired: i64,
-    name: &str,
-) -> anyhow::Result<&'r Value> {
-    if desired != 0 {
-        let found = revisions.iter().find(|(number, _)| *number == desired);
-        let missing = || anyhow::anyhow!("unable to find specified revision {desired} in history");
-        return Ok(&found.ok_or_else(missing)?.1);
-    }
-    match revisions {
-        [.., (_, previous), _] => Ok(previous),
-        _ => anyhow::bail!("no rollout history found for deployment {name:?}"),
-    }
-}
-
-/// Rolls a DaemonSet or StatefulSet back by applying the patch stored in a ControllerRevision.
-async fn apply_controller_revision(
-    session: &Session,
-    workload: &ObjectInfo<'_>,
-    revisions: &[(i64, Value)],
-    desired: i64,
-) -> anyhow::Result<()> {
-    anyhow::ensure!(desired != 0 || revisions.len() > 1, "no last revision to roll back to");
-    let revision = rollback_target(revisions, desired, &workload.name)?;
-    if revision_pod_template(revision) == template_of(&workload.object) {
-        let reason = format!("(current template already matches revision {desired})");
-        return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
-    }
-
-    let Revision { data: patch, .. } = view::read(revision);
-    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
-    output::print(&format!("{} rolled back\n", workload.display_name()))
-}
-
+/// Asks the cluster for a rollback. A `desired` revision of 0 means the previous one, as for kubectl.
 async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> anyhow::Result<()> {
-    let revisions = revisions(session, workload).await?;
-    if !is_deployment(workload) {
-        return apply_controller_revision(session, workload, &revisions, desired).await;
-    }
+    source_of_revisions(workload)?;
 
-    let set = rollback_target(&revisions, desired, &workload.name)?;
-    anyhow::ensure!(
-        !is_paused(workload),
-        "you cannot rollback a paused deployment; resume it first with 'rollout resume' and try \
-         again"
-    );
+    let to = if desired == 0 { PREVIOUS.to_owned() } else { desired.to_string() };
+    let parameters = [
+        ("namespace", workload.namespace.as_str()),
+        ("kind", workload.kind.kind.as_str()),
+        ("name", workload.name.as_str()),
+        ("to", to.as_str()),
+    ];
+    let uri = with_query(format!("{}{ROUTE}", finding::PATH), &parameters);
 
-    let template = without_template_hash(&template_of(set));
-    if template == without_template_hash(&template_of(&workload.object)) {
+    let answer = match session.http.call(Request::post(uri).body(Full::default())?).await {
+        // kubectl finds these errors itself, and so prints them without "Error from server".
+        Err(status) if status.code == 400 => anyhow::bail!("{}", status.message),
+        answer => answer?,
+    };
+
+    let name = workload.display_name();
+    if serde_json::from_slice::<RolledBack>(&answer)?.is_skipped {
         let reason = format!("(current template already matches revision {desired})");
-        return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
+        return output::print(&format!("{name} skipped rollback {reason}\n"));
     }
-
-    let mut annotations = Map::new();
-    let current = meta::annotations(&workload.object).into_iter().flatten();
-    annotations.extend(
-        current
-            .filter(|(name, _)| PRESERVED_ANNOTATIONS.contains(&name.as_str()))
-            .map(|(name, value)| (name.clone(), value.clone())),
-    );
-    let old = meta::annotations(set).into_iter().flatten();
-    annotations.extend(
-        old.filter(|(name, _)| !PRESERVED_ANNOTATIONS.contains(&name.as_str()))
-            .map(|(name, value)| (name.clone(), value.clone())),
-    );
-
-    let patch = json!([
-        {"op": "replace", "path": "/spec/template", "value": template},
-        {"op": "add", "path": "/metadata/annotations", "value": annotations},
-    ]);
-    patch_workload(session, workload, PatchKind::Json, patch).await?;
-    output::print(&format!("{} rolled back\n", workload.display_name()))
+    output::print(&format!("{name} rolled back\n"))
 }
 
 async fn patch_workload(
     session: &Session,
     workload: &ObjectInfo<'_>,
-    kind: PatchKind,
     patch: Value,
 ) -> anyhow::Result<()> {
     let target = session.target(workload.kind, &workload.namespace, &workload.name);
     let options =
         WriteOptions { field_manager: "kubectl-rollout".to_owned(), ..WriteOptions::default() };
-    session.http.patch(&target, kind, patch, &options).await?;
+    session.http.patch(&target, PatchKind::Strategic, patch, &options).await?;
     Ok(())
 }
 
@@ -504,7 +444,7 @@ async fn restart(session: &Session, workload: &ObjectInfo<'_>) -> anyhow::Result
     let now = time::seconds(jiff::Timestamp::now());
     let annotations = json!({RESTART_TIME: now});
     let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
+    patch_workload(session, workload, patch).await?;
     output::print(&format!("{} restarted\n", workload.display_name()))
 }
 
@@ -531,7 +471,7 @@ async fn set_paused(
     );
 
     let patch = json!({"spec": {"paused": should_pause}});
-    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
+    patch_workload(session, workload, patch).await?;
     output::print(&format!(
         "{} {}\n",
         workload.display_name(),
@@ -571,14 +511,5 @@ mod tests {
             template
         );
         assert_eq!(revision_pod_template(&json!({"spec": {"template": template}})), template);
-    }
-
-    #[test]
-    fn undo_defaults_to_the_previous_revision() {
-        let revisions = [(1, json!("a")), (3, json!("b")), (4, json!("c"))];
-        assert_eq!(rollback_target(&revisions, 0, "web").unwrap(), "b");
-        assert_eq!(rollback_target(&revisions, 1, "web").unwrap(), "a");
-        assert!(rollback_target(&revisions, 2, "web").is_err());
-        assert!(rollback_target(&revisions[..1], 0, "web").is_err());
     }
 }

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use super::progress;
 use super::sets::{self, available, size};
 use crate::client::PatchKind;
-use crate::controllers::common::duration;
+use crate::controllers::common::{duration, revisions};
+use crate::object::lifecycle::STOPPED;
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
 use crate::object::well_known::annotation::{CHANGE_CAUSE, DESIRED_REPLICAS, REVISION};
 use crate::reconcile::{Change, EventType, Object};
@@ -118,6 +119,23 @@ pub(super) fn plan(
     );
     let write = restore(deployment, target, &message);
     Rollback { write: Some(write), event: warning("RolledBack", &message), due_in: None }
+}
+
+/// Marks the old ReplicaSets that should have pods and have no ready one. Unlike the rest of this module, it
+/// applies to every Deployment.
+pub(super) fn mark_failures(
+    deployment: &Deployment,
+    owned: &[Arc<ReplicaSet>],
+    now: Timestamp,
+) -> Vec<Change> {
+    let failed = owned.iter().map(|set| &**set).filter(|set| {
+        let ready = set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0);
+        size(set) > 0
+            && ready == 0
+            && set.annotation(STOPPED).is_none()
+            && !sets::has_template(set, deployment)
+    });
+    failed.filter_map(|set| revisions::mark_as_failed(set, sets::revision(set), now)).collect()
 }
 
 fn completed_revision(set: &ReplicaSet) -> i64 {

@@ -24,6 +24,7 @@ use self::item::Refused;
 pub(super) use self::item::{Condition, Item};
 pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
+use crate::model::shared_images::catalog::Catalog;
 use crate::stdx::sort::StableSort;
 
 /// How long a failure must last to be reported, if it also occurs while related objects are being created.
@@ -42,6 +43,8 @@ pub(crate) struct Inventory {
     pub failures: Vec<String>,
     /// The time zone that the cluster names for CronJobs. It is read only together with CronJobs.
     pub cron_job_zone: Option<String>,
+    /// The pushed images of all namespaces. Rules look up only the names that visible objects have.
+    pub images: Catalog,
     collections: BTreeMap<Kind, Collection>,
     pods_by_label: OnceLock<Index>,
     allowance: Arc<Allowance>,
@@ -107,6 +110,7 @@ impl Inventory {
             now,
             failures: Vec::new(),
             cron_job_zone: None,
+            images: Catalog::default(),
             collections: BTreeMap::new(),
             pods_by_label: OnceLock::new(),
             allowance,

@@ -4,6 +4,7 @@
 //! caller may read shows that it applies. A host that was not examined is listed as not checked.
 
 mod hosts;
+mod images;
 mod objects;
 mod restores;
 mod stacks;
@@ -16,6 +17,7 @@ mod wording;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(super) use self::images::assess as removed_images;
 pub(super) use self::objects::KINDS;
 use self::wording::Wording;
 use super::inquiry::{Inquiry, compute};
@@ -72,6 +74,7 @@ fn report(inventory: &Inventory, hosts: HostReport, annotations: &Value) -> Repo
     stray_data::attribute(inventory, &mut observations);
     observations.extend(tenants::assess(inventory));
     observations.extend(stacks::assess(inventory));
+    observations.extend(removed_images(inventory));
     observations.extend(restores::assess(inventory, annotations));
 
     let mut report = Report {

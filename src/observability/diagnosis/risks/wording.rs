@@ -67,6 +67,13 @@ pub(super) const ALL: &[Wording] = &[
         command: "clusterd ctl status --all",
     },
     Wording {
+        risk: Risk::ImageInUseRemoved,
+        summary: "An image in use was removed",
+        advice: "Its containers cannot start again, unless their node or a registry has an image of that \
+                 name. Push the image again, or deploy a new build.",
+        command: "clusterd ctl image ls",
+    },
+    Wording {
         risk: Risk::SnapshotFailing,
         summary: "Snapshots fail or are outdated",
         advice: "Check snapshot-dir and snapshot-schedule. A failed snapshot is retried by \

@@ -12,7 +12,6 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
 
 use crate::client::pages::Pages;
 use crate::client::{Client, ListOptions, Target};
@@ -24,7 +23,6 @@ use crate::object::well_known::label::{POD_TEMPLATE_HASH, REVISION_HASH};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::runtime::images::reference::canonical_name;
-use crate::stdx::ids;
 
 /// The most earlier builds of one image name. It equals the default `revisionHistoryLimit`.
 const BUILDS_PER_NAME_MAX: usize = 10;
@@ -43,21 +41,21 @@ pub(super) struct ImageConsumer {
     is_pod: bool,
 }
 
-fn key(uid: &str, revision: &str) -> UserKey {
-    UserKey(ids::hex(&Sha256::digest(format!("{uid}/{revision}"))[..6]))
-}
-
 /// Returns the key of a pod's revision, or its own if it has none.
 pub(super) fn key_of_pod(pod: &ObjectMeta) -> UserKey {
     let owner = pod.owner_references.iter().flatten().find(|it| it.controller == Some(true));
     let of_revision = owner.and_then(|owner| {
         let label = if owner.kind == "ReplicaSet" { POD_TEMPLATE_HASH } else { REVISION_HASH };
-        Some(key(&owner.uid, pod.labels.as_ref()?.get(label)?))
+        Some(UserKey::new(&owner.uid, pod.labels.as_ref()?.get(label)?))
     });
-    of_revision.unwrap_or_else(|| key(pod.uid.as_deref().unwrap_or(""), ""))
+    of_revision.unwrap_or_else(|| UserKey::new(pod.uid.as_deref().unwrap_or(""), ""))
 }
 
 impl ImageConsumer {
+    pub(super) fn names(&self, canonical: &str) -> bool {
+        self.images.iter().any(|image| image == canonical)
+    }
+
     fn new(object: &Value, key: UserKey, pod_spec: &Value) -> Self {
         let lists = ["containers", "initContainers", "volumes"].map(|name| &pod_spec[name]);
         let items = lists.into_iter().filter_map(Value::as_array).flatten();
@@ -88,7 +86,7 @@ impl ImageConsumer {
         }
 
         let hash = set["metadata"]["labels"][POD_TEMPLATE_HASH].as_str()?;
-        Some(Self::new(set, key(meta::uid(set), hash), &set["spec"]["template"]["spec"]))
+        Some(Self::new(set, UserKey::new(meta::uid(set), hash), &set["spec"]["template"]["spec"]))
     }
 
     fn of_controller_revision(revision: &Value) -> Option<Self> {
@@ -100,7 +98,7 @@ impl ImageConsumer {
             meta::name(revision)
         };
 
-        let key = key(owner["uid"].as_str()?, label_of_pods);
+        let key = UserKey::new(owner["uid"].as_str()?, label_of_pods);
         Some(Self::new(revision, key, &revision["data"]["spec"]["template"]["spec"]))
     }
 }
@@ -140,7 +138,7 @@ pub(super) fn push(
 ) -> Result<()> {
     if let Some(replaced) = catalog.replaced_by(image) {
         let mut kept_for = BTreeSet::new();
-        for consumer in consumers.iter().filter(|consumer| consumer.images.contains(&image.name)) {
+        for consumer in consumers.iter().filter(|consumer| consumer.names(&image.name)) {
             let build = catalog.resolve_for(&consumer.key, &consumer.namespace, &image.name);
             if build == Some(replaced) && kept_for.len() < CONSUMERS_PER_BUILD_MAX {
                 kept_for.insert(consumer.key.clone());
@@ -241,7 +239,7 @@ mod tests {
     fn revision(namespace: &str, number: u8) -> ImageConsumer {
         let object = json!({"metadata": {"namespace": namespace}});
         let spec = json!({"containers": [{"image": "web"}]});
-        ImageConsumer::new(&object, key(namespace, &number.to_string()), &spec)
+        ImageConsumer::new(&object, UserKey::new(namespace, &number.to_string()), &spec)
     }
 
     fn number_for(catalog: &Catalog, consumer: &ImageConsumer) -> u64 {
@@ -269,7 +267,8 @@ mod tests {
     #[test]
     fn a_push_keeps_only_the_build_that_it_takes_from_somebody() {
         let consumers = [revision("a", 0), revision("b", 0), revision("c", 0)];
-        let mut catalog = Catalog { images: vec![build("", 1), build("a", 2)] };
+        let mut catalog =
+            Catalog { images: vec![build("", 1), build("a", 2)], ..Catalog::default() };
 
         push(&mut catalog, &build("a", 2), &consumers[..1]).unwrap();
         assert_eq!(catalog.images.len(), 2);

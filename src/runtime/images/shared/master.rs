@@ -157,6 +157,29 @@ impl ImageService {
         })))
     }
 
+    /// Removes a name, and records that if a pod or a revision has it.
+    async fn remove_for_user(&self, namespace: &str, parameters: &Parameters) -> Result<()> {
+        let name = parameters.get("name");
+        let canonical = parse_name(name)?;
+        let consumers = earlier::list_consumers(&*self.client, namespace).await?;
+        let is_used = consumers.iter().any(|consumer| consumer.names(&canonical));
+
+        Catalog::update(&*self.client, |catalog| {
+            let id = catalog.resolve(namespace, &canonical).map(|image| image.id.as_str());
+            if id.is_some_and(|id| !["", id].contains(&parameters.get("id"))) {
+                let text = format!("{name} has been pushed again meanwhile, and was not removed");
+                return Err(Status::failure(409, "Conflict", text));
+            }
+
+            remove(catalog, namespace, name, &canonical)?;
+            if is_used {
+                catalog.note_removal(namespace, &canonical, self.clock.now());
+            }
+            Ok(())
+        })
+        .await
+    }
+
     async fn send_archive(&self, request: &ServiceRequest) -> Result<Response<NodeBody>> {
         authorize_node(request)?;
 
@@ -194,13 +217,7 @@ impl PushedImages for ImageService {
 
     async fn remove(&self, namespace: &str, name: &str) -> Result<()> {
         let canonical = parse_name(name)?;
-        let message = format!("the image {name:?} has not been pushed to {}", describe(namespace));
-
-        Catalog::update(&*self.client, |catalog| match catalog.remove(namespace, &canonical) {
-            true => Ok(()),
-            false => Err(Status::failure(404, "NotFound", message.clone())),
-        })
-        .await
+        Catalog::update(&*self.client, |catalog| remove(catalog, namespace, name, &canonical)).await
     }
 }
 
@@ -223,7 +240,7 @@ impl HttpService for ImageService {
                 to_json(self.list(authorize(&request, "list")?, with_earlier).await?)
             }
             ("DELETE", "") => {
-                self.remove(authorize(&request, "delete")?, parameters.get("name")).await?;
+                self.remove_for_user(authorize(&request, "delete")?, parameters).await?;
                 to_json(true)
             }
             ("POST", UPLOADS) => {
@@ -251,6 +268,15 @@ impl HttpService for ImageService {
             _ => Err(Status::no_such_path()),
         }
     }
+}
+
+fn remove(catalog: &mut Catalog, namespace: &str, name: &str, canonical: &str) -> Result<()> {
+    if catalog.remove(namespace, canonical) {
+        return Ok(());
+    }
+
+    let message = format!("the image {name:?} has not been pushed to {}", describe(namespace));
+    Err(Status::failure(404, "NotFound", message))
 }
 
 fn authorize_node(request: &ServiceRequest) -> Result<()> {
@@ -393,6 +419,6 @@ mod tests {
         let push = Push { namespace, namespace_uid, name, id };
 
         let expected = ["web:1", "common", "db"].map(|name| ImageId::of_config(name.as_bytes()));
-        assert_eq!(bases(&Catalog { images }, &push), expected);
+        assert_eq!(bases(&Catalog { images, ..Catalog::default() }, &push), expected);
     }
 }

@@ -1,0 +1,165 @@
+//! Lists the revisions of a workload or a stack, chooses the one to go back to, and rolls back.
+//!
+//! `ctl rollout undo`, the advice of a finding and the dashboard all get their answer here. A rollback is one
+//! patch, which is sent as the caller, so it passes the same authorization and admission as any edit.
+
+mod patch;
+mod stack;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+use std::sync::Arc;
+
+pub(super) use self::workload::{Revisions, template_of};
+use super::inquiry::{Inquiry, compute};
+use super::inventory::{Inventory, Item, Kind};
+use super::why;
+use crate::client::{PatchKind, Target, WriteOptions};
+use crate::interfaces::service::Parameters;
+use crate::model::revisions::{History, PREVIOUS, RolledBack};
+use crate::object::status::{Result, Status};
+use crate::object::{Value, meta};
+
+const KINDS: [Kind; 4] = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET, stack::STACK];
+/// The owner of the restored fields, as after `kubectl rollout undo`.
+const FIELD_MANAGER: &str = "kubectl-rollout";
+
+/// The revision that a request asks for.
+#[derive(Clone, Copy, PartialEq)]
+enum Wanted {
+    Recommended,
+    Previous,
+    Number(i64),
+}
+
+impl Wanted {
+    fn parse(text: &str) -> Result<Self> {
+        match text {
+            "" => Ok(Self::Recommended),
+            PREVIOUS => Ok(Self::Previous),
+            number => number.parse().map(Self::Number).map_err(|_| {
+                Status::bad_request(format!("to must be a revision's number, or {PREVIOUS:?}"))
+            }),
+        }
+    }
+}
+
+/// A workload or a Stack, with its history.
+struct Found {
+    kind: Kind,
+    object: Value,
+    history: History,
+    /// The annotations of the target's ReplicaSet or ControllerRevision.
+    target_annotations: Value,
+    /// Whether a restart, and not a deployment, has brought the current version.
+    is_from_restart: bool,
+}
+
+/// Answers GET.
+pub(super) async fn list(inquiry: &Inquiry, parameters: &Parameters) -> Result<History> {
+    let found = find(inquiry, parameters).await?;
+
+    // A stack's history has no line for a restart, so its rollback would go back too far.
+    if parameters.get("whole") == "true"
+        && !found.is_from_restart
+        && let Some(stack) = stack::of_workload(inquiry, &found.object).await?
+    {
+        return Ok(examine(inquiry, stack::STACK, stack, Wanted::Recommended).await?.history);
+    }
+    Ok(found.history)
+}
+
+/// Answers POST.
+pub(super) async fn roll_back(inquiry: &Inquiry, parameters: &Parameters) -> Result<RolledBack> {
+    let found = find(inquiry, parameters).await?;
+    ensure_unchanged(&found.history, parameters)?;
+
+    let operations = patch::of(&found, Wanted::parse(parameters.get("to"))?)?;
+    let Some(operations) = operations else {
+        return Ok(RolledBack { is_skipped: true, generation: meta::generation(&found.object) });
+    };
+
+    // The diagnosis' own client may do anything, and so must never send this.
+    let client = (inquiry.context.client_of)(&inquiry.caller.user);
+    let target = Target::object(&found.kind.gvr(), &inquiry.namespace, meta::name(&found.object));
+    let options =
+        WriteOptions { field_manager: FIELD_MANAGER.to_owned(), ..WriteOptions::default() };
+
+    let patched = client.patch(&target, PatchKind::Json, operations, &options).await?;
+    Ok(RolledBack { is_skipped: false, generation: meta::generation(&patched) })
+}
+
+/// Fails if the object is not the one that the user has confirmed, or has been deployed again since.
+fn ensure_unchanged(history: &History, parameters: &Parameters) -> Result<()> {
+    let latest = history.revisions.last().map_or(0, |revision| revision.number).to_string();
+    let is_as_seen = |name: &str, present: &str| ["", present].contains(&parameters.get(name));
+    if is_as_seen("uid", &history.uid) && is_as_seen("from", &latest) {
+        return Ok(());
+    }
+
+    let text = format!(
+        "the {} has changed meanwhile, and was not rolled back: check its revisions again",
+        history.subject
+    );
+    Err(Status::failure(409, "Conflict", text))
+}
+
+async fn find(inquiry: &Inquiry, parameters: &Parameters) -> Result<Found> {
+    let kind = KINDS.into_iter().find(|kind| kind.name == parameters.get("kind"));
+    let kind = kind.ok_or_else(|| {
+        Status::bad_request("kind must be Deployment, StatefulSet, DaemonSet or Stack")
+    })?;
+    let wanted = Wanted::parse(parameters.get("to"))?;
+
+    let subject = kind.subject(&inquiry.namespace, parameters.get("name"));
+    let object = why::read(inquiry, Some(kind), &subject, "").await?;
+    examine(inquiry, kind, object, wanted).await
+}
+
+async fn examine(inquiry: &Inquiry, kind: Kind, object: Value, wanted: Wanted) -> Result<Found> {
+    let namespace = &inquiry.namespace;
+    let source = workload::source_kind(kind);
+    if let Some(source) = source.filter(|source| !inquiry.may("list", *source, namespace)) {
+        return Err(inquiry.forbidden("list", &Target::all(&source.gvr(), namespace)));
+    }
+
+    let kinds = Vec::from_iter(source.into_iter().chain([Kind::POD]));
+    let inventory = inquiry.inventory(namespace, &kinds).await?;
+
+    let shared = Arc::clone(&inventory);
+    let found = compute(move || Found::new(&shared, kind, object, wanted)).await?;
+    ensure_complete(inquiry, &inventory)?;
+    found
+}
+
+/// Fails if something could not be read, because an answer from a part of the objects would be wrong.
+pub(super) fn ensure_complete(inquiry: &Inquiry, inventory: &Inventory) -> Result<()> {
+    let mut gaps = inventory.failures.iter().cloned().chain(inquiry.allowance.not_checked());
+    match gaps.next() {
+        Some(gap) => Err(Status::failure(422, "DiagnosisIncomplete", format!("cannot read {gap}"))),
+        None => Ok(()),
+    }
+}
+
+impl Found {
+    fn new(inventory: &Inventory, kind: Kind, object: Value, wanted: Wanted) -> Result<Self> {
+        let history = History {
+            subject: kind.subject(meta::namespace(&object), meta::name(&object)),
+            uid: meta::uid(&object).to_owned(),
+            revisions: Vec::new(),
+            target: None,
+            template: Value::Null,
+        };
+        let mut found =
+            Self { kind, object, history, target_annotations: Value::Null, is_from_restart: false };
+
+        if kind == stack::STACK {
+            stack::fill(inventory, &mut found, wanted)?;
+        } else {
+            let item = Item::new(kind, found.object.to_string().into());
+            Revisions::of(inventory, &item).fill(&mut found, wanted);
+        }
+        Ok(found)
+    }
+}
