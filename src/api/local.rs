@@ -3,6 +3,7 @@
 //! Its requests pass authorization and admission as a given user, so a controller has the same
 //! permissions inside and outside the process.
 
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,6 +38,7 @@ pub struct LocalClient {
     api: Arc<Api>,
     user: Arc<User>,
     agent: String,
+    source: Option<IpAddr>,
     term: Option<u64>,
     allows_stale_watches: bool,
     account: Arc<Account>,
@@ -115,6 +117,7 @@ impl LocalClient {
             api,
             user: Arc::new(user),
             agent: agent.into(),
+            source: None,
             term: None,
             allows_stale_watches: false,
             account,
@@ -126,6 +129,13 @@ impl LocalClient {
     #[must_use]
     pub fn in_term(self, term: u64) -> Self {
         Self { term: Some(term), ..self }
+    }
+
+    /// Makes the requests on behalf of a network client. The audit log then has that client's address, and
+    /// the change history, which leaves out the writes of components, has its writes.
+    #[must_use]
+    pub(crate) fn on_behalf_of(self, source: Option<IpAddr>) -> Self {
+        Self { source, ..self }
     }
 
     /// Lets watches start from this master's own state, which needs no quorum. They deliver what it has
@@ -161,7 +171,7 @@ impl LocalClient {
         let attributes = self.request_attributes(target, verb);
         let context = RequestContext {
             id: ids::uid(),
-            source: None,
+            source: self.source,
             user_agent: self.agent.clone(),
             term: self.term,
         };
@@ -182,7 +192,7 @@ impl LocalClient {
                     subresource: subresource.clone(),
                     rest: String::new(),
                 },
-                source_ips: Vec::new(),
+                source_ips: Vec::from_iter(self.source),
                 user_agent: self.agent.clone(),
                 long_running: verb == "watch",
             };

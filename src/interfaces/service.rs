@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -147,6 +148,8 @@ pub(crate) struct ServiceRequest {
     pub credential: Credential,
     pub body: Bytes,
     pub caller: Caller,
+    /// The client's IP address, or `None` for a request from this process.
+    pub source: Option<IpAddr>,
 }
 
 /// The handler of all paths below a prefix.

@@ -94,6 +94,7 @@ impl<'a> ServiceRoute<'a> {
             path: self.path.to_owned(),
             headers: parts.headers,
             credential,
+            source: peer.address,
             body,
             caller: Caller { user: Arc::new(user), access: self.services.access.clone() },
         };

@@ -74,7 +74,7 @@ impl HttpService for GrantService {
     }
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
-        let ServiceRequest { method, parameters, headers, body, caller, .. } = request;
+        let ServiceRequest { method, parameters, headers, body, caller, source, .. } = request;
         // A form would override the URL's parameters, by which a federation's hub has authorized a list.
         if method != Method::POST && !body.is_empty() {
             return Err(Status::bad_request(format!("a {method} of grants takes no body")));
@@ -82,7 +82,8 @@ impl HttpService for GrantService {
 
         let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
         let user = User::clone(&caller.user);
-        let client = LocalClient::new(self.api.clone(), user, agent.unwrap_or(""));
+        let client =
+            LocalClient::new(self.api.clone(), user, agent.unwrap_or("")).on_behalf_of(source);
 
         match method {
             Method::GET => {

@@ -212,6 +212,7 @@ mod tests {
                     certificates: vec![vec![1]],
                     bearer: Some("t".to_owned()),
                 },
+                source: None,
                 body: bytes::Bytes::new(),
                 caller: Caller { user, access: Arc::new(AllowAll) },
             };

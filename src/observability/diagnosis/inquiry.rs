@@ -273,6 +273,7 @@ impl Inquiry {
             parameters: Parameters::parse(parameters),
             headers: HeaderMap::new(),
             credential: Credential::default(),
+            source: None,
             body: Bytes::new(),
             caller: self.caller.clone(),
         };

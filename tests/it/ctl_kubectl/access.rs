@@ -62,6 +62,7 @@ fn granting_again_replaces_the_grant(tools: &Tools) {
 
     grant(tools, "view");
     assert!(ctl.must("access ls").contains(" view "));
+    assert!(ctl.must("changes --since 1h").contains("deleted rolebinding/clusterd-access:robin"));
     assert!(ctl.fails("--kubeconfig=edit.yaml get pods").contains("logged in"));
     ctl.must("--kubeconfig=view.yaml get pods");
     ctl.fails("--kubeconfig=view.yaml auth can-i create images.clusterd.io");
