@@ -1,8 +1,8 @@
-// The Stack object, as src/model/stack/kind.rs defines it, and the request for a rollback.
-import { requestJson } from "@/api/client";
-import { patchObject } from "@/api/objects";
-import { type Resource, objectUrl } from "@/api/resources";
+// The Stack object, as src/model/stack/kind.rs defines it.
+import { requestJson, sleep } from "@/api/client";
+import { type Resource, resourceUrl } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
+import type { ObjectRef } from "@/router";
 
 export const STACK_LABEL = "stack.clusterd.io/name";
 export const SERVICE_LABEL = "stack.clusterd.io/service";
@@ -12,16 +12,6 @@ const POLLS_MAX = 60;
 
 type Outcome = "Deploying" | "Succeeded" | "Failed" | "Refused" | "Overtaken";
 
-export interface StackRevision {
-  number: number;
-  author: string;
-  time: string;
-  changes: string[];
-  outcome: Outcome;
-  /** A revision that was never accepted has none, and cannot be restored. */
-  record?: object;
-}
-
 export interface Schedule {
   next?: string;
   running?: { time: string };
@@ -30,8 +20,6 @@ export interface Schedule {
 
 export interface Stack extends KubeObject {
   status?: {
-    history?: StackRevision[];
-    rollbackTo?: number;
     /** These two have the labels of services. */
     schedules?: Record<string, Schedule>;
     stopped?: string[];
@@ -51,29 +39,16 @@ export function stackOf({ metadata }: KubeObject): string | undefined {
   return metadata.labels?.[STACK_LABEL];
 }
 
-/** Returns the revisions that a rollback can restore, newest first. */
-export function restorable({ status }: Stack): StackRevision[] {
-  const accepted = (status?.history ?? []).filter(({ record }) => record).reverse();
-  return accepted.filter(({ number }, index) => index > 0 || number === status?.rollbackTo);
-}
-
-/** Submits what `ctl stack rollback` submits. Fails if the cluster refuses the rollback. */
-export async function rollBackStack(stack: Stack, revision: number): Promise<void> {
-  const { generation = 0, uid } = stack.metadata;
-  const rollback = revision === stack.status?.rollbackTo ? {} : { to: revision };
-  const operations = [
-    { op: "test", path: "/metadata/uid", value: uid },
-    { op: "test", path: "/metadata/generation", value: generation },
-    { op: "add", path: "/spec", value: { request: `dashboard-${generation}`, rollback } },
-  ];
-  await patchObject({ resource: STACKS, object: stack }, operations, "json");
+/** Waits until the controller has checked the request of this generation, and fails if it refuses. */
+export async function awaitAcceptance(stack: ObjectRef, generation: number): Promise<void> {
+  const url = `${resourceUrl(STACKS, stack.namespace)}/${encodeURIComponent(stack.name)}`;
 
   for (let polls = 0; polls < POLLS_MAX; polls += 1) {
-    const deployment = (await requestJson<Stack>(objectUrl(STACKS, stack))).status?.deployment;
-    if (deployment && deployment.generation > generation && deployment.stage !== "Preparing") {
+    const deployment = (await requestJson<Stack>(url)).status?.deployment;
+    if (deployment && deployment.generation >= generation && deployment.stage !== "Preparing") {
       if (deployment.outcome === "Refused") throw new Error(deployment.message);
       return;
     }
-    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    await sleep(POLL_MS);
   }
 }

@@ -38,7 +38,7 @@ const m = defineMessages({
 
 interface Props {
   application: Application;
-  /** The one that was deployed last comes first. */
+  /** The main workload comes first. */
   workloads: Workload[];
   problems: Finding[];
 }
@@ -74,7 +74,10 @@ export function ApplicationActions(props: Props) {
   if (!likely || !mayPatch) return null;
 
   const chosen = rolling.find((one) => keyOf(one) === open?.key);
-  const isAdvised = /\b(rollback|rollout undo)\b/.test(problems[0]?.command ?? "");
+  const advice = problems[0]?.command ?? "";
+  const isAdvised = /\b(rollback|rollout undo)\b/.test(advice);
+  // Helm does not know of a restart, so the server advises to undo that in the workload.
+  const needsHelm = application.kind === "helm" && !advice.includes("rollout undo");
   const onClose = () => setOpen(undefined);
   const options = rolling.map((one) => ({ value: keyOf(one), label: one.object.metadata.name }));
   const choice = open && rolling.length > 1 && (
@@ -103,16 +106,9 @@ export function ApplicationActions(props: Props) {
           {choice}
         </RestartDialog>
       )}
-      {open?.action === "rollBack" && application.kind === "helm" && (
-        <HelmDialog {...props} onClose={onClose} />
-      )}
-      {open?.action === "rollBack" && application.kind !== "helm" && chosen && (
-        <RollBackDialog
-          key={open.key}
-          {...chosen}
-          skipsRestarts={problems.length > 0}
-          onClose={onClose}
-        >
+      {open?.action === "rollBack" && needsHelm && <HelmDialog {...props} onClose={onClose} />}
+      {open?.action === "rollBack" && !needsHelm && chosen && (
+        <RollBackDialog key={open.key} {...chosen} onClose={onClose}>
           {choice}
         </RollBackDialog>
       )}

@@ -2,12 +2,12 @@
 import { Package, Trash2 } from "lucide-react";
 import { useState } from "react";
 import { request, requestJson } from "@/api/client";
-import { useAsync, useCan, useOperation } from "@/api/hooks";
+import { useAsync, useCan } from "@/api/hooks";
 import type { Resource } from "@/api/resources";
 import { formatBytes } from "@/format";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
-import { useNamespace, useParam } from "@/router";
+import { type ObjectRef, useNamespace, useParam } from "@/router";
 import {
   Age,
   Async,
@@ -15,10 +15,11 @@ import {
   Card,
   type Column,
   Command,
-  Dialog,
   Empty,
   ErrorNotice,
+  FormDialog,
   Notice,
+  ObjectLink,
   Page,
   SearchInput,
   Table,
@@ -30,6 +31,12 @@ const m = defineMessages({
   filter: ["Filter by name", "按名称筛选"],
   all: ["All namespaces", "所有命名空间"],
   size: ["Size", "大小"],
+  usedBy: ["Used by", "使用者"],
+  inUse: [
+    "These workloads use the image. Their containers cannot start again without it:",
+    "以下工作负载正在使用此镜像。没有它，它们的容器将无法再次启动：",
+  ],
+  unused: ["No workload that you may see uses the image.", "你可查看的工作负载均未使用此镜像。"],
   none: ["No pushed images", "没有已推送的镜像"],
   remove: ["Remove", "移除"],
   warning: [
@@ -39,6 +46,7 @@ const m = defineMessages({
 });
 
 const API = "/clusterd/v1/images";
+const USES_API = "/clusterd/v1/diagnosis/images";
 const REFRESH_MS = 30_000;
 /** It exists only in RBAC rules. */
 const IMAGES: Resource = {
@@ -58,6 +66,36 @@ interface Image {
   pushedAt: string;
 }
 
+interface ImageUse {
+  namespace: string;
+  name: string;
+  workloads: ObjectRef[];
+}
+
+function useImageUses(namespace: string) {
+  return useAsync(
+    (signal) => requestJson<ImageUse[]>(USES_API, { query: { namespace }, signal }),
+    [namespace],
+    REFRESH_MS,
+  );
+}
+
+function usersOf(image: Image, uses: ImageUse[]): ObjectRef[] {
+  const use = uses.find((one) => one.namespace === image.namespace && one.name === image.name);
+  return use?.workloads ?? [];
+}
+
+function Users({ workloads }: { workloads: ObjectRef[] }) {
+  return workloads.map((one) => {
+    const text = `${one.kind} ${one.namespace}/${one.name}`;
+    return (
+      <div key={text}>
+        <ObjectLink to={one}>{text}</ObjectLink>
+      </div>
+    );
+  });
+}
+
 function shortName({ name }: Image): string {
   return name.replace(/^docker\.io\/(library\/)?/, "");
 }
@@ -67,13 +105,17 @@ function isRemovable(image: Image, namespace: string): boolean {
   return !namespace || image.namespace === namespace;
 }
 
-function imageColumns(): Column<Image>[] {
+function imageColumns(uses?: ImageUse[]): Column<Image>[] {
   return [
     { title: common.name, cell: shortName, sort: shortName },
     {
       title: common.namespace,
       cell: ({ namespace }) => namespace || m.all,
       sort: ({ namespace }) => namespace,
+    },
+    {
+      title: m.usedBy,
+      cell: (image) => (uses ? <Users workloads={usersOf(image, uses)} /> : "?"),
     },
     {
       title: "ID",
@@ -96,31 +138,33 @@ function imageColumns(): Column<Image>[] {
 }
 
 function RemoveDialog({ image, onClose }: { image: Image; onClose: () => void }) {
-  const { namespace, name } = image;
-  const operation = useOperation();
-
-  async function remove() {
-    await request(API, { method: "DELETE", query: { namespace, name } });
-    onClose();
-  }
+  const { namespace, name, id } = image;
+  const uses = useImageUses(namespace);
+  const workloads = usersOf(image, uses.data ?? []);
 
   return (
-    <Dialog
+    <FormDialog
+      danger
       title={`${m.remove} ${shortName(image)} (${namespace || m.all})`}
+      label={m.remove}
+      disabled={uses.loading}
+      run={() => request(API, { method: "DELETE", query: { namespace, name, id } })}
       onClose={onClose}
-      onSubmit={() => operation.run(remove)}
-      footer={
-        <>
-          <Button onClick={onClose}>{common.cancel}</Button>
-          <Button type="submit" variant="danger" busy={operation.busy}>
-            {m.remove}
-          </Button>
-        </>
-      }
     >
+      <Async state={uses}>
+        {() =>
+          workloads.length > 0 ? (
+            <Notice tone="error">
+              {m.inUse}
+              <Users workloads={workloads} />
+            </Notice>
+          ) : (
+            <p>{m.unused}</p>
+          )
+        }
+      </Async>
       <Notice tone="warn">{m.warning}</Notice>
-      <ErrorNotice error={operation.error} />
-    </Dialog>
+    </FormDialog>
   );
 }
 
@@ -135,12 +179,14 @@ export function ImagesPage() {
     REFRESH_MS,
   );
 
+  const uses = useImageUses(namespace);
+
   function closeDialog() {
     setChosen(undefined);
     state.reload();
   }
 
-  const columns = imageColumns();
+  const columns = imageColumns(uses.data);
   if (mayRemove) {
     columns.push({
       title: "",
@@ -164,6 +210,7 @@ export function ImagesPage() {
       <Toolbar>
         <SearchInput label={m.filter} value={filter} onChange={setFilter} />
       </Toolbar>
+      <ErrorNotice error={uses.error} />
       <Card flush>
         <Async state={state}>
           {(images) => (
