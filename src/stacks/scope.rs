@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::authorization::v1::SubjectAccessReview;
-use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -15,13 +15,14 @@ use crate::client::{
 };
 use crate::compose::record::Record;
 use crate::interfaces::fan_out::FanOut;
+use crate::model::authors::current_author;
 use crate::model::shared_images::PushedImages;
 use crate::model::stack::kind::Stack;
 use crate::model::stack::parts::{self, Parts, PartsError};
 use crate::model::volume_operations::VolumeOperation;
-use crate::object::annotations::{ACCESS_EXPIRES, STACK_LABEL};
+use crate::object::annotations::STACK_LABEL;
 use crate::object::stack::{FIELD_MANAGER, Submission};
-use crate::object::{Status, Value, meta, status, time};
+use crate::object::{Status, Value, meta, status};
 use crate::reconcile::Object;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::blocking::spawn_blocking;
@@ -179,26 +180,12 @@ impl Scope {
     }
 
     /// Returns the means to act as a user, unless that user's access has ended.
-    ///
-    /// The API server authorizes each request anew. But it never sees the user's token again, and so would
-    /// not notice that a ServiceAccount has been deleted, or that a grant has expired.
     pub(super) async fn author(&self, submission: &Submission) -> Result<Author> {
-        let Submission { user: name, uid, groups, extra, .. } = submission.clone();
-        let account = name.strip_prefix("system:serviceaccount:");
+        let user = current_author(self.client(), submission, self.context.clock.now()).await?;
+        let user = user.ok_or_else(|| {
+            Error::Refused(format!("the access of {} has ended", submission.user))
+        })?;
 
-        if let Some((namespace, account)) = account.and_then(|rest| rest.split_once(':')) {
-            let now = self.context.clock.now();
-            let account = self.get::<ServiceAccount>(namespace, account).await?;
-            let has_access = account.is_some_and(|account| {
-                let expiry = account.annotation(ACCESS_EXPIRES).and_then(time::parse);
-                (uid.is_empty() || uid == account.uid()) && expiry.is_none_or(|expiry| expiry > now)
-            });
-            if !has_access {
-                return Err(Error::Refused(format!("the access of {name} has ended")));
-            }
-        }
-
-        let user = User { name, uid, groups, extra };
         Ok(Author { client: (self.context.client_of)(user.clone()), user, scope: self.clone() })
     }
 }

@@ -195,7 +195,7 @@ fn rollback_command(workload: &Item, revisions: &Revisions, target: i64) -> Stri
     let namespace = &workload.metadata.namespace;
 
     // The history of a stack or a release has no line for a restart, so its rollback would go back too far.
-    let is_whole = !revisions.is_from_restart();
+    let is_whole = revisions.restarted_at().is_none();
     let is_previous = revisions.previous().is_some_and(|entry| entry.revision.number == target);
 
     match kind {

@@ -11,6 +11,8 @@ mod workload;
 
 use std::sync::Arc;
 
+use jiff::Timestamp;
+
 pub(super) use self::workload::{Revisions, template_of};
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Item, Kind};
@@ -52,20 +54,23 @@ struct Found {
     history: History,
     /// The annotations of the target's ReplicaSet or ControllerRevision.
     target_annotations: Value,
-    /// Whether a restart, and not a deployment, has brought the current version.
-    is_from_restart: bool,
+    /// When a restart has brought the current version, if no deployment has.
+    restarted_at: Option<Timestamp>,
 }
 
 /// Answers GET.
 pub(super) async fn list(inquiry: &Inquiry, parameters: &Parameters) -> Result<History> {
     let found = find(inquiry, parameters).await?;
 
-    // A stack's history has no line for a restart, so its rollback would go back too far.
     if parameters.get("whole") == "true"
-        && !found.is_from_restart
         && let Some(stack) = stack::of_workload(inquiry, &found.object).await?
     {
-        return Ok(examine(inquiry, stack::STACK, stack, Wanted::Recommended).await?.history);
+        let whole = examine(inquiry, stack::STACK, stack, Wanted::Recommended).await?.history;
+
+        // A stack's history has no line for a restart. If that came last, its rollback would go too far.
+        if found.restarted_at <= whole.revisions.last().and_then(|latest| latest.time) {
+            return Ok(whole);
+        }
     }
     Ok(found.history)
 }
@@ -152,7 +157,7 @@ impl Found {
             template: Value::Null,
         };
         let mut found =
-            Self { kind, object, history, target_annotations: Value::Null, is_from_restart: false };
+            Self { kind, object, history, target_annotations: Value::Null, restarted_at: None };
 
         if kind == stack::STACK {
             stack::fill(inventory, &mut found, wanted)?;

@@ -2,6 +2,8 @@
 //!
 //! Revisions that differ only by a restart, and run the same builds, are one version.
 
+use jiff::Timestamp;
+
 use super::{Found, Wanted};
 use crate::model::revisions::{Image, Revision};
 use crate::model::shared_images::UserKey;
@@ -89,9 +91,10 @@ impl<'a> Revisions<'a> {
         (replaced.revision.time <= first.revision.time).then_some(first)
     }
 
-    /// Whether the current version is a new build that a restart has brought.
-    pub(in crate::observability::diagnosis) fn is_from_restart(&self) -> bool {
-        self.change_of_version().is_some_and(|[replaced, first]| first.is_restart_of(replaced))
+    /// Returns the time of the restart that has brought the current version's build, if one has.
+    pub(in crate::observability::diagnosis) fn restarted_at(&self) -> Option<Timestamp> {
+        let [replaced, first] = self.change_of_version()?;
+        first.is_restart_of(replaced).then_some(first.revision.time?)
     }
 
     /// Returns the last revision before the current version, and the first one of that version.
@@ -120,7 +123,7 @@ impl<'a> Revisions<'a> {
             });
         }
 
-        found.is_from_restart = self.is_from_restart();
+        found.restarted_at = self.restarted_at();
         found.history.revisions = self.0.into_iter().map(|entry| entry.revision).collect();
     }
 }
