@@ -35,7 +35,7 @@ import { type ActionProps, Confirm } from "./Confirm";
 import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
 import { DeleteDialog } from "./Delete";
 import { DrainDialog } from "./Drain";
-import { PausedNotice, RESTARTED_AT, isPaused } from "./revisions";
+import { RESTARTED_AT, RestartNotice, isPaused } from "./history";
 import { RollBackDialog } from "./RollBack";
 
 const m = defineMessages({
@@ -139,7 +139,7 @@ export function RestartDialog({ children, ...props }: ActionProps & { children?:
     >
       {children}
       <p>{m.restartHint}</p>
-      <PausedNotice object={props.object} />
+      <RestartNotice object={props.object} />
     </Confirm>
   );
 }

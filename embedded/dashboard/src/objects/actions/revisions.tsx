@@ -8,8 +8,6 @@ import type { ActionProps } from "./Confirm";
 import { type Revision, imagesOf, statesOf, useHistory } from "./history";
 import { RollBackDialog } from "./RollBack";
 
-export { PausedNotice, RESTARTED_AT, isPaused } from "./history";
-
 const m = defineMessages({
   revision: ["Revision", "修订版本"],
   current: ["Current", "当前"],
