@@ -132,6 +132,9 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await page.goto(`${CLAIM}-copy`);
     await row(page, /Restore Succeeded restored PVC data-copy/).waitFor();
     await page.getByText("No pod uses this PVC").waitFor();
+
+    await page.goto("/ui/applications/notes/labels/db?tab=volumes");
+    await page.getByRole("link", { name: "data-copy", exact: true }).first().waitFor();
   },
 
   "a reader sees a claim's backups but no buttons": async (page) => {

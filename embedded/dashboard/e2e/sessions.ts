@@ -61,14 +61,14 @@ const inTerminal = (page: Page, text: string) =>
   page.locator(".xterm-rows").getByText(text).first().waitFor();
 const tokenOf = (page: Page) => page.evaluate(() => localStorage.getItem("clusterd.token") ?? "");
 
-/** Runs `use` in a browser profile of its own, so that the other steps keep their session. */
-async function inNewProfile(page: Page, use: (other: Page) => Promise<void>): Promise<void> {
+/** Runs `steps` in a browser profile of its own, so that the other steps keep their session. */
+async function inNewProfile(page: Page, steps: (other: Page) => Promise<void>): Promise<void> {
   const browser = page.context().browser();
   assert.ok(browser);
   const faults: string[] = [];
   const other = await newPage(browser, new URL(page.url()).origin, faults);
 
-  await use(other);
+  await steps(other);
   assert.deepEqual(faults, []);
   await other.context().close();
 }

@@ -21,6 +21,11 @@ export interface FormDialogProps {
   children: ReactNode;
 }
 
+/** The error of a long form would be out of sight. */
+function scrollIntoView(element: HTMLElement | null): void {
+  element?.scrollIntoView({ block: "nearest" });
+}
+
 export function FormDialog(props: FormDialogProps) {
   const { title, label, run, onClose, danger, disabled, wide, children } = props;
   const operation = useOperation();
@@ -47,7 +52,11 @@ export function FormDialog(props: FormDialogProps) {
       }
     >
       {children}
-      <ErrorNotice error={operation.error} />
+      {operation.error && (
+        <div ref={scrollIntoView}>
+          <ErrorNotice error={operation.error} />
+        </div>
+      )}
     </Dialog>
   );
 }

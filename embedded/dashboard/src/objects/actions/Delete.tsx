@@ -3,7 +3,7 @@ import { useState } from "react";
 import { request } from "@/api/client";
 import { useList } from "@/api/hooks";
 import { NAMESPACES, NODES, PODS, PVCS, PVS, isOneOf, objectUrl } from "@/api/resources";
-import type { Node, PersistentVolume } from "@/api/types";
+import type { Node } from "@/api/types";
 import { discardDraft } from "@/drafts";
 import { defineMessages } from "@/i18n";
 import { listPath, navigate } from "@/router";
@@ -63,7 +63,7 @@ function hintOf({ resource, object }: ActionProps): string {
   if (isOneOf(resource, PVCS)) return m.claimHint;
   if (isOneOf(resource, NODES)) return m.nodeHint;
 
-  const claim = isOneOf(resource, PVS) && boundClaim(object as PersistentVolume);
+  const claim = isOneOf(resource, PVS) && boundClaim(object);
   return claim ? m.volumeHint(`${claim.namespace}/${claim.name}`) : m.hint;
 }
 
