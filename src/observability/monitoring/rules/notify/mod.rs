@@ -81,11 +81,11 @@ pub(super) async fn run(shared: &Shared) {
 
         // `shared` holds the sender of `changes`.
         tokio::select! {
-                   _ = changes.changed() => {}
-                   Some(secret) = running.next() => {
-        served.remove(secret.name());
+            _ = changes.changed() => {}
+            Some(secret) = running.next() => {
+                served.remove(secret.name());
+            }
         }
-               }
     }
 }
 

@@ -18,7 +18,8 @@ fn accepted(review: SilenceReview) -> PreparedSilence {
 #[tokio::test(start_paused = true)]
 async fn a_silence_that_cannot_work_is_refused_with_the_reason() {
     let rules = Fixture::with_options(&[], RuleOptions::default());
-    let rule = |name: &str, expression: &str| json!({"alert": name, "expr": expression, "labels": {"namespace": "shop"}});
+    let labels = json!({"namespace": "shop"});
+    let rule = |name: &str, query: &str| json!({"alert": name, "expr": query, "labels": labels});
     rules.put_rules("monitoring", json!([rule("Admin", "vector(1)"), rule("Quiet", "nothing")]));
     rules.put_rules("shop", json!([rule("Own", "vector(1)")]));
     rules.at(40).await;
