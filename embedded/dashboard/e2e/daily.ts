@@ -89,14 +89,18 @@ function requestSite(): string {
 }
 
 /** Calls `check` until it is true. */
-async function eventually(page: Page, what: string, check: () => Promise<boolean> | boolean) {
+export async function eventually(
+  page: Page,
+  what: string,
+  check: () => Promise<boolean> | boolean,
+) {
   for (let attempt = 0; !(await check()); attempt += 1) {
     assert.ok(attempt < 120, `gave up waiting for ${what}`);
     await page.waitForTimeout(500);
   }
 }
 
-function hasSamples(query: string): boolean {
+export function hasSamples(query: string): boolean {
   const path = `/clusterd/v1/prometheus/api/v1/query?query=${encodeURIComponent(query)}`;
   const reply = JSON.parse(ctl(`get --raw ${path}`)) as { data: { result: unknown[] } };
   return reply.data.result.length > 0;
@@ -283,8 +287,7 @@ export const DAILY_STEPS: Record<string, (page: Page) => Promise<void>> = {
       return hasSamples('rate(clusterd_ingress_requests_total{name="site",code="5xx"}[2m]) > 0');
     });
 
-    // A live range would end at a multiple of its step, which may be before the newest sample.
-    await visit(page, `${INGRESS}?range=${Date.now() - 120_000}-${Date.now() + 10_000}`);
+    await visit(page, `${INGRESS}?range=5m`);
     await problems(page).getByText("WrongTargetPort").first().waitFor();
     await page.getByRole("button", { name: /^5xx [\d.]*[1-9][\d.]*\/s$/ }).waitFor();
     await page.getByRole("button", { name: /^95th percentile [\d.]+ m?s$/ }).waitFor();

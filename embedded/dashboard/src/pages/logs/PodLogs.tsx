@@ -172,10 +172,10 @@ function historyPath(owners: KubeObject[], podName: string, container: string): 
 interface PodLogsProps {
   pods: Pod[];
   /** The objects that have these pods. Search history also finds their former pods. */
-  owners?: KubeObject[];
+  owners: KubeObject[];
 }
 
-export function PodLogs({ pods, owners = pods }: PodLogsProps) {
+export function PodLogs({ pods, owners }: PodLogsProps) {
   const [podName, setPodName] = useParam("pod");
   const [container, setContainer] = useParam("container");
   const [previous, setPrevious] = useParam("previous");
