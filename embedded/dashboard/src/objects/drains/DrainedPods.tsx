@@ -1,11 +1,11 @@
 // The pods of a drain, with what their eviction costs and how far it is.
 import { defineMessages } from "@/i18n";
 import { Table } from "@/ui";
-import { common } from "../names";
 import type { DrainedPod } from "./drains";
 
 const m = defineMessages({
   pods: ["Pods of the drain", "排空涉及的 Pod"],
+  pod: ["Pod", "Pod"],
   none: ["No pods to evict", "没有需要驱逐的 Pod"],
   NoController: ["No controller", "没有控制器"],
   EmptyDir: ["Has an emptyDir volume", "使用 emptyDir 卷"],
@@ -31,16 +31,23 @@ function note({ action, state, message, losses = [], localClaims }: DrainedPod):
   return notes.filter(Boolean).join(" · ");
 }
 
+/** The note is below the name, so that a phone shows it without scrolling. */
+function podCell(pod: DrainedPod) {
+  return (
+    <>
+      <div>{`${pod.namespace}/${pod.name}`}</div>
+      <div className="muted">{note(pod)}</div>
+    </>
+  );
+}
+
 export function DrainedPods({ pods }: { pods: DrainedPod[] }) {
   return (
     <Table
       label={m.pods}
       rows={pods}
       rowKey={({ uid }) => uid}
-      columns={[
-        { title: common.name, cell: ({ namespace, name }) => `${namespace}/${name}`, wrap: true },
-        { title: common.message, cell: note, wrap: true },
-      ]}
+      columns={[{ title: m.pod, cell: podCell, wrap: true }]}
       empty={m.none}
     />
   );
