@@ -13,7 +13,6 @@ const m = defineMessages({
 
 const currentUrl = new Store(new URL(location.href));
 const publish = () => currentUrl.set(new URL(location.href));
-let hasUnsavedChanges = false;
 
 addEventListener("popstate", () => {
   // A sign-in link changes only the fragment.
@@ -23,17 +22,13 @@ addEventListener("popstate", () => {
   else history.pushState(null, "", currentUrl.get());
 });
 addEventListener("beforeunload", (event) => {
-  if (hasUnsavedChanges || hasAnyDraft()) event.preventDefault();
+  if (hasAnyDraft()) event.preventDefault();
 });
-
-export function setUnsavedChanges(value: boolean): void {
-  hasUnsavedChanges = value;
-}
 
 /** Discards the page's draft, unless the user wants to stay. */
 export function confirmLeaving(): boolean {
   const { pathname } = currentUrl.get();
-  if ((hasUnsavedChanges || hasDraft(pathname)) && !confirm(m.discard)) return false;
+  if (hasDraft(pathname) && !confirm(m.discard)) return false;
 
   discardDraft(pathname);
   return true;

@@ -1,17 +1,19 @@
 // A form that runs an image, and publishes it under a host name.
-import { useEffect, useState } from "react";
+import { useState } from "react";
 import { useCan, useList } from "@/api/hooks";
-import { DEPLOYMENTS, INGRESSES, INGRESS_CLASSES, SERVICES, resourceUrl } from "@/api/resources";
+import { DEPLOYMENTS, INGRESSES, INGRESS_CLASSES, SERVICES } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
+import { useDraft } from "@/drafts";
 import { defineMessages } from "@/i18n";
 import { useApplications } from "@/pages";
 import { applicationPath } from "@/pages/applications/model";
-import { navigate, setUnsavedChanges, useNamespace } from "@/router";
+import { navigate, useNamespace } from "@/router";
 import { Button, Card, Field, LinesField, Notice, Page, Select, TextField, toast } from "@/ui";
-import { type Change, Review, reviewText } from "../editor/Review";
+import { Review, reviewText } from "../editor/Review";
 import { common } from "../names";
 import { deployText } from "./DeployLink";
-import { type Application, BLANK, planApplication } from "./manifests";
+import { type Application, BLANK } from "./manifests";
+import { type Progress, ProgressNotice, planChanges } from "./progress";
 import {
   DNS_PATTERN,
   LimitFields,
@@ -75,15 +77,11 @@ const m = defineMessages({
 const NAME_PATTERN = "[a-z]([a-z0-9\\-]{0,61}[a-z0-9])?";
 const CERTIFICATES = ["none", "automatic", "secret"] as const;
 
-/** The objects are created and not applied, so that a name in use is refused. */
-function planChanges(application: Application): Change[] {
-  const { namespace } = application;
-  return planApplication(application).map(({ resource, manifest }) => ({
-    title: `${resource.kind} ${namespace}/${manifest.metadata.name}`,
-    read: () => Promise.resolve(undefined),
-    prepare: () =>
-      Promise.resolve([resourceUrl(resource, namespace), { method: "POST", body: manifest }]),
-  }));
+interface Draft {
+  fields: Application;
+  /** The certificate that the user has chosen in place of the default. */
+  certificate?: Application["certificate"];
+  progress: Progress;
 }
 
 function RunFields({ application, change }: SectionProps) {
@@ -207,31 +205,36 @@ function useIngressClasses(): string[] {
   return classes.toSorted((a, b) => rank(a) - rank(b)).map(({ metadata }) => metadata.name);
 }
 
+function useIsAppLabelTaken(namespace: string, name: string): boolean {
+  const services = useList(SERVICES, { namespace }).data ?? [];
+  return services.some(({ spec }) => spec?.selector?.app === name);
+}
+
 export function DeployPage() {
   const namespace = useNamespace() || "default";
   const mayDeploy = useCan("create", DEPLOYMENTS, { namespace }) !== false;
   const classes = useIngressClasses();
-  const [draft, setDraft] = useState(BLANK);
-  const [chosen, setChosen] = useState<Application["certificate"]>();
   const hasAcme = useApplications(namespace).data?.hasAutomaticCertificates;
   const [isReviewing, setReviewing] = useState(false);
+  const [saved, setDraft] = useDraft<Draft>();
+  const draft: Draft = saved ?? { fields: BLANK, progress: new Map() };
+  const { fields, progress } = draft;
 
-  const isDirty = draft !== BLANK;
-  useEffect(() => {
-    setUnsavedChanges(isDirty);
-    return () => setUnsavedChanges(false);
-  }, [isDirty]);
-
-  const ingressClass = draft.ingressClass || (classes[0] ?? "");
+  const ingressClass = fields.ingressClass || (classes[0] ?? "");
   // A wildcard certificate needs further settings, so it is not the default.
-  const certificate = chosen ?? (hasAcme && !draft.host.startsWith("*") ? "automatic" : "none");
-  const application = { ...draft, namespace, ingressClass, certificate };
-  const change = (fields: Partial<Application>) => {
-    setDraft({ ...draft, ...fields });
-    if (fields.certificate) setChosen(fields.certificate);
-  };
+  const certificate =
+    draft.certificate ?? (hasAcme && !fields.host.startsWith("*") ? "automatic" : "none");
+  const isAppLabelTaken = useIsAppLabelTaken(namespace, fields.name);
+  const application = { ...fields, namespace, ingressClass, certificate, isAppLabelTaken };
+
+  const change = (changed: Partial<Application>) =>
+    setDraft({
+      fields: { ...fields, ...changed },
+      certificate: changed.certificate ?? draft.certificate,
+      progress,
+    });
   const onApplied = () => {
-    setUnsavedChanges(false);
+    setDraft(undefined);
     toast(m.deployed(application.name));
     navigate(applicationPath({ kind: "labels", namespace, name: application.name }));
   };
@@ -239,6 +242,7 @@ export function DeployPage() {
   return (
     <Page title={deployText.title} subtitle={m.hint(namespace)}>
       {!mayDeploy && <Notice tone="warn">{m.forbidden(DEPLOYMENTS.kind)}</Notice>}
+      {!isReviewing && <ProgressNotice progress={progress} />}
       <form
         className="stack deploy-form"
         onSubmit={(event) => {
@@ -274,7 +278,7 @@ export function DeployPage() {
       </form>
       {isReviewing && (
         <Review
-          plan={() => planChanges(application)}
+          plan={() => planChanges(application, progress)}
           onApplied={onApplied}
           onClose={() => setReviewing(false)}
         />

@@ -59,6 +59,20 @@ void test("a pasted variable loses the quotes around its value, and no others", 
   );
 });
 
+void test("a comment after a value is dropped, as in a .env file", () => {
+  const lines = [
+    'A="quoted" # note',
+    "B='a # b' # it's",
+    "C=plain # note",
+    "D=a#b",
+    'E="\\"a\\"\\n"',
+  ];
+  assert.deepEqual(
+    parseEnvironment(lines.join("\n")).map(({ value }) => value),
+    ["quoted", "a # b", "plain", "a#b", '"a"\n'],
+  );
+});
+
 void test("secret variables are only in the Secret, as they were typed", () => {
   const [secret, deployment] = planApplication({ ...SITE, secretVariables: "KEY=pa$$word" });
 

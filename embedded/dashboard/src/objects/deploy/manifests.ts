@@ -10,6 +10,10 @@ import {
 } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 
+/** Selects the pods of one Deployment. The label `app` would also select those of an older workload. */
+const DEPLOYMENT_LABEL = "clusterd.io/deployment";
+const ESCAPES: Record<string, string> = { n: "\n", r: "\r", t: "\t", '"': '"', "\\": "\\" };
+
 const m = defineMessages({
   badVariable: [
     (line: number) => `Line ${line} of the environment variables is not of the form NAME=value.`,
@@ -50,6 +54,8 @@ export interface Application {
   ingressClass: string;
   certificate: "none" | "automatic" | "secret";
   secret: string;
+  /** Whether an older Service selects `app: NAME`, and so would send its requests to the new pods. */
+  isAppLabelTaken: boolean;
 }
 
 export const BLANK: Application = {
@@ -68,11 +74,12 @@ export const BLANK: Application = {
   ingressClass: "",
   certificate: "none",
   secret: "",
+  isAppLabelTaken: false,
 };
 
 export interface Planned {
   resource: Resource<unknown>;
-  manifest: { metadata: { name: string } };
+  manifest: { apiVersion: string; kind: string; metadata: { name: string } };
 }
 
 interface Variable {
@@ -80,14 +87,24 @@ interface Variable {
   value: string;
 }
 
-/** Reads lines of `NAME=value`. As in a `.env` file, `export` and quotes around a value are dropped. */
+/** Reads a value as a `.env` file has it: in quotes or not, and perhaps before a comment. */
+function parseValue(text: string): string {
+  const [, single, double] = /^\s*(?:'([^']*)'|"((?:[^"\\]|\\.)*)")\s*(?:#.*)?$/.exec(text) ?? [];
+  const unescaped = double?.replace(
+    /\\(.)/g,
+    (escape, letter: string) => ESCAPES[letter] ?? escape,
+  );
+  return single ?? unescaped ?? text.replace(/\s#.*/, "").trim();
+}
+
+/** Reads lines of `NAME=value`, each of which may begin with `export`. */
 function parseVariables(text: string, complaint: (line: number) => string): Variable[] {
   return text.split(/\r?\n/).flatMap((line, index) => {
     if (/^\s*(#|$)/.test(line)) return [];
 
     const [, name, value = ""] = /^\s*(?:export\s+)?([^\s=]+)=(.*)$/.exec(line) ?? [];
     if (!name) throw new Error(complaint(index + 1));
-    return [{ name, value: value.replace(/^(["'])(.*)\1\s*$/, "$2") }];
+    return [{ name, value: parseValue(value) }];
   });
 }
 
@@ -122,7 +139,8 @@ function podVolumes(application: Application) {
 
 function deploymentSpec(application: Application, newSecret: string | undefined) {
   const { name, image, replicas, environment, port, cores, mebibytes, volumes } = application;
-  const labels = { app: name };
+  const selector = { [DEPLOYMENT_LABEL]: name };
+  const labels = application.isAppLabelTaken ? selector : { app: name, ...selector };
   const secrets = [application.variablesFrom, newSecret].filter(Boolean);
   const limits = {
     cpu: cores || undefined,
@@ -146,7 +164,7 @@ function deploymentSpec(application: Application, newSecret: string | undefined)
 
   return {
     replicas: Number(replicas),
-    selector: { matchLabels: labels },
+    selector: { matchLabels: selector },
     // A rolling update would start a second database on the same files.
     strategy: hasClaim(application) ? { type: "Recreate" } : undefined,
     template: {
@@ -208,7 +226,7 @@ export function planApplication(application: Application): Planned[] {
   objects.push(plan(application, DEPLOYMENTS, { spec: deployment }));
   if (!port) return objects;
 
-  const service = { selector: { app: name }, ports: [{ port: Number(port) }] };
+  const service = { selector: { [DEPLOYMENT_LABEL]: name }, ports: [{ port: Number(port) }] };
   objects.push(plan(application, SERVICES, { spec: service }));
   if (!host) return objects;
 

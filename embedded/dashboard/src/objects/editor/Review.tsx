@@ -1,14 +1,12 @@
 // Shows the result of a dry run as a diff, and then applies the changes.
 import { useState } from "react";
-import { ApiError, type RequestOptions, request, toApiError } from "@/api/client";
 import { useAsync, useOperation } from "@/api/hooks";
-import { FIELD_MANAGER } from "@/api/objects";
 import type { KubeObject } from "@/api/types";
 import { defineMessages } from "@/i18n";
-import { Async, Badge, Button, Dialog, ErrorNotice, Notice } from "@/ui";
+import { Async, Badge, Button, Checkbox, Dialog, ErrorNotice, Notice } from "@/ui";
+import { type Change, type Preview, apply, preview } from "./changes";
 import { Diff } from "./Diff";
-import { withTextValues } from "./secrets";
-import { comparableYaml } from "./yaml";
+import type { Conflict } from "./server";
 
 export const reviewText = defineMessages({ title: ["Review changes", "预览更改"] });
 const m = defineMessages({
@@ -18,151 +16,133 @@ const m = defineMessages({
   ],
   apply: ["Apply", "应用"],
   back: ["Back", "返回"],
+  again: ["Check again", "重新检查"],
   created: ["New", "新建"],
   changed: ["Changed", "更改"],
   unchanged: ["Unchanged", "无更改"],
   refused: ["Refused", "被拒绝"],
-  unchecked: [
-    "It cannot be checked before its namespace or definition exists.",
-    "其命名空间或定义创建之前无法校验。",
+  applied: ["Applied", "已应用"],
+  conflict: ["Conflict", "冲突"],
+  conflictTitle: [
+    (path: string) => `Somebody else has also changed ${path}`,
+    (path: string) => `其他人也修改了 ${path}`,
   ],
-  modified: [
-    "The object was changed in the meantime. Review the changes again.",
-    "对象在此期间已被修改，请重新预览更改。",
-  ],
+  theirs: ["Their value", "对方的值"],
+  mine: ["Your value", "你的值"],
+  removed: ["(removed)", "（已删除）"],
+  overwrite: ["Replace their values with mine", "用我的值替换对方的值"],
   partial: [
-    (n: number) => `The first ${n} of these were applied.`,
-    (n: number) => `其中前 ${n} 个已应用。`,
+    (n: number) => `The first ${n} of these were applied. Apply continues with the others.`,
+    (n: number) => `其中前 ${n} 个已应用。点击“应用”将继续应用其余对象。`,
   ],
 });
 
-/** One write that the user asked for. */
-export interface Change {
-  title: string;
-  /** Returns the object as it is now, if it exists. */
-  read: () => Promise<KubeObject | undefined>;
-  /** Returns the path and options of the request. */
-  prepare: (
-    current: KubeObject | undefined,
-    isDryRun: boolean,
-  ) => Promise<[string, RequestOptions]>;
-  /** The manifest, if it needs a namespace or definition that an earlier change creates. */
-  dependentManifest?: object;
+const TONES = {
+  applied: "ok",
+  refused: "error",
+  conflict: "warn",
+  created: "ok",
+  unchanged: "muted",
+  changed: "info",
+} as const;
+
+function outcomeOf({ applied, error, conflicts, before, after }: Preview): keyof typeof TONES {
+  if (applied) return "applied";
+  if (error) return "refused";
+  if (conflicts.length > 0) return "conflict";
+  if (!before) return "created";
+  return before === after ? "unchanged" : "changed";
 }
 
-interface Preview {
-  change: Change;
-  before: string;
-  after: string;
-  warnings: string[];
-  error?: ApiError;
+function ConflictNotice({ conflict }: { conflict: Conflict }) {
+  return (
+    <Notice tone="warn" title={m.conflictTitle(conflict.path)}>
+      {(["theirs", "mine"] as const).map((side) => (
+        <div key={side} role="group" aria-label={m[side]}>
+          {m[side]}
+          <div className="diff mono">
+            <div>{conflict[side] ?? m.removed}</div>
+          </div>
+        </div>
+      ))}
+    </Notice>
+  );
 }
 
-function shownYaml(object: KubeObject | undefined): string {
-  return comparableYaml(withTextValues(object));
-}
+function PreviewSection(shown: Preview) {
+  const { change, before, after, warnings, conflicts, error, applied } = shown;
+  const outcome = outcomeOf(shown);
 
-async function write(change: Change, current: KubeObject | undefined, dryRun?: "All") {
-  const [path, options] = await change.prepare(current, dryRun !== undefined);
-  const query = {
-    ...options.query,
-    fieldManager: FIELD_MANAGER,
-    fieldValidation: "Strict",
-    dryRun,
-  };
-  const response = await request(path, { ...options, query });
-  const quoted = response.headers.get("warning")?.match(/"(?:[^"\\]|\\.)*"/g) ?? [];
-  const warnings = quoted.map((text) => text.slice(1, -1).replace(/\\(.)/g, "$1"));
-  return { object: (await response.json()) as KubeObject, warnings };
-}
-
-async function preview(change: Change): Promise<Preview> {
-  const empty = { change, before: "", after: "", warnings: [] };
-  try {
-    const current = await change.read();
-    const { object, warnings } = await write(change, current, "All");
-    return { change, before: shownYaml(current), after: shownYaml(object), warnings };
-  } catch (thrown) {
-    const error = toApiError(thrown);
-    if (error.code !== 404 || !change.dependentManifest) return { ...empty, error };
-    return { ...empty, after: comparableYaml(change.dependentManifest), warnings: [m.unchecked] };
-  }
-}
-
-/** Applies a change, unless more than the status of its object has changed since the preview. */
-async function apply({ change, before }: Preview): Promise<KubeObject> {
-  for (let attempt = 1; ; attempt += 1) {
-    const current = await change.read();
-    const isModified = shownYaml(current) !== before && !change.dependentManifest;
-    if (isModified) throw new ApiError(409, m.modified);
-    try {
-      return (await write(change, current)).object;
-    } catch (error) {
-      if (toApiError(error).reason !== "Conflict" || attempt === 3) throw error;
-    }
-  }
-}
-
-function PreviewSection({ change, before, after, warnings, error }: Preview) {
-  const outcome = error
-    ? "refused"
-    : !before
-      ? "created"
-      : before === after
-        ? "unchanged"
-        : "changed";
-  const tones = { refused: "error", created: "ok", unchanged: "muted", changed: "info" } as const;
   return (
     <section className="stack">
       <div className="row">
         <h3>{change.title}</h3>
-        <Badge tone={tones[outcome]}>{m[outcome]}</Badge>
+        <Badge tone={TONES[outcome]}>{m[outcome]}</Badge>
       </div>
       <ErrorNotice error={error} />
+      {conflicts.map((conflict, index) => (
+        <ConflictNotice key={index} conflict={conflict} />
+      ))}
       {warnings.map((text, index) => (
         <Notice key={index} tone="warn">
           {text}
         </Notice>
       ))}
-      {before !== after && <Diff before={before} after={after} />}
+      {before !== after && !applied && <Diff before={before} after={after} />}
     </section>
   );
 }
 
 interface ReviewProps {
   /** Returns the changes, or throws if the text is not valid. */
-  plan: () => Change[];
+  plan: () => Change[] | Promise<Change[]>;
   onApplied: (objects: KubeObject[]) => void;
   onClose: () => void;
 }
 
 export function Review({ plan, onApplied, onClose }: ReviewProps) {
+  // The changes that were applied before one failed. Repeating them would generate further names.
+  const [done, setDone] = useState<Preview[]>([]);
   const state = useAsync(async () => {
-    const previews = [];
-    for (const change of plan()) previews.push(await preview(change));
-    return previews;
-  }, []);
-  const operation = useOperation();
-  const [appliedCount, setAppliedCount] = useState(0);
-  const previews = state.data ?? [];
-  const applyAll = async () => {
-    const objects = [];
-    try {
-      for (const one of previews) objects.push(await apply(one));
-    } catch (error) {
-      setAppliedCount(objects.length);
-      state.reload();
-      throw error;
+    const previews = [...done];
+    for (const change of (await plan()).slice(done.length)) {
+      previews.push(await preview(change, previews.slice(done.length)));
     }
-    onApplied(objects);
-  };
+    return previews;
+  }, [done]);
+  const previews = state.data ?? [];
+  const operation = useOperation();
+
+  // The consent covers only the conflicts that were shown, so a new preview needs a new one.
+  const [consented, setConsented] = useState<Preview[]>();
+  const hasConflicts = previews.some((one) => one.conflicts.length > 0);
+  const hasErrors = previews.some((one) => one.error);
   const canApply =
     !state.loading &&
-    !previews.some((one) => one.error) &&
-    previews.some((one) => one.before !== one.after);
+    !hasErrors &&
+    (!hasConflicts || consented === previews) &&
+    previews.some((one) => one.before !== one.after || one.change.isResumed);
+
+  const applyAll = async () => {
+    const finished: Preview[] = [];
+    try {
+      for (const one of previews)
+        finished.push({ ...one, applied: one.applied ?? (await apply(one)) });
+    } catch (error) {
+      setDone(finished);
+      throw error;
+    }
+    onApplied(finished.flatMap(({ applied }) => applied ?? []));
+  };
+
   const footer = (
     <>
       <Button onClick={onClose}>{m.back}</Button>
+      {(hasErrors || state.error?.code === 0) && (
+        <Button busy={state.loading} onClick={state.reload}>
+          {m.again}
+        </Button>
+      )}
       <Button type="submit" variant="primary" busy={operation.busy} disabled={!canApply}>
         {m.apply}
       </Button>
@@ -172,17 +152,23 @@ export function Review({ plan, onApplied, onClose }: ReviewProps) {
     <Dialog
       wide
       title={reviewText.title}
+      busy={operation.busy}
       onClose={onClose}
       onSubmit={() => operation.run(applyAll)}
       footer={footer}
     >
-      {!state.error && (
-        <p className="muted">{appliedCount > 0 ? m.partial(appliedCount) : m.hint}</p>
-      )}
+      {!state.error && <p className="muted">{done.length > 0 ? m.partial(done.length) : m.hint}</p>}
       <ErrorNotice error={operation.error} />
       <Async state={state}>
         {() => previews.map((one, index) => <PreviewSection key={index} {...one} />)}
       </Async>
+      {hasConflicts && (
+        <Checkbox
+          label={m.overwrite}
+          checked={consented === previews}
+          onChange={(isChecked) => setConsented(isChecked ? previews : undefined)}
+        />
+      )}
     </Dialog>
   );
 }

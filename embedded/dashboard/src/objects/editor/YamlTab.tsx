@@ -1,19 +1,18 @@
 // Shows and edits the YAML of an object. It follows the object until the user types.
 import { Download } from "lucide-react";
-import { useEffect, useMemo, useState } from "react";
-import { download, requestJson } from "@/api/client";
-import { useCan } from "@/api/hooks";
-import { type ServedResource, objectUrl } from "@/api/resources";
-import { type KubeObject, fieldAt, isRecord } from "@/api/types";
+import { useEffect, useState } from "react";
+import { download, readExactly, request } from "@/api/client";
+import { useAsync, useCan } from "@/api/hooks";
+import { SECRETS, type ServedResource, isOneOf, objectUrl } from "@/api/resources";
+import type { KubeObject } from "@/api/types";
+import { useDraft } from "@/drafts";
 import { defineMessages } from "@/i18n";
-import { setUnsavedChanges } from "@/router";
-import { Button, Toolbar, toast } from "@/ui";
+import { Async, Button, Toolbar, toast } from "@/ui";
+import { type Change, send } from "./changes";
 import { Editor } from "./Editor";
-import { type Change, Review, reviewText } from "./Review";
-import { isSecret, withEncodedValues, withTextValues } from "./secrets";
-import { mergePatch, parseYaml, toYaml } from "./yaml";
+import { Review, reviewText } from "./Review";
+import { editableText, mergeEdit } from "./server";
 
-const IDENTITY = [["apiVersion"], ["kind"], ["metadata", "name"], ["metadata", "namespace"]];
 const m = defineMessages({
   editable: [
     "Type to edit. Esc, then Tab leaves the editor.",
@@ -28,58 +27,80 @@ const m = defineMessages({
   discard: ["Discard", "放弃"],
   download: ["Download", "下载"],
   saved: [(name: string) => `${name}: saved`, (name: string) => `${name}：已保存`],
-  notOne: ["The text must contain exactly one object.", "文本必须恰好包含一个对象。"],
-  identity: [
-    (field: string) => `${field} cannot be changed.`,
-    (field: string) => `${field} 不能更改。`,
-  ],
 });
 
-/** Sends only what the user changed, so that other changes since `base` are kept. */
-function planEdit(resource: ServedResource, base: KubeObject, text: string): Change {
-  const [edited, ...others] = parseYaml(text);
-  if (!isRecord(edited) || others.length > 0) throw new Error(m.notOne);
-  const changed = IDENTITY.find((path) => fieldAt(edited, ...path) !== fieldAt(base, ...path));
-  if (changed) throw new Error(m.identity(changed.join(".")));
-  const patch = mergePatch({ ...base }, withEncodedValues(edited));
-  const path = objectUrl(resource, base);
+interface Draft {
+  /** The object as it was when the user began to type, and its text then. */
+  base: KubeObject;
+  original: string;
+  text: string;
+}
+
+async function readObject(path: string, signal?: AbortSignal): Promise<KubeObject> {
+  return readExactly(await request(path, { signal }));
+}
+
+async function loadDraft(path: string, signal: AbortSignal): Promise<Draft> {
+  const base = await readObject(path, signal);
+  const text = await editableText(base, signal);
+  return { base, original: text, text };
+}
+
+/** Writes the user's changes into the newest object, so that other changes since `base` are kept. */
+function planEdit(path: string, { base, text }: Draft): Change {
   return {
     title: `${base.kind} ${base.metadata.name}`,
-    read: () => requestJson(path),
-    prepare: (current) => {
-      const metadata = {
-        ...(patch.metadata as object),
-        resourceVersion: current?.metadata.resourceVersion,
-      };
-      const options = {
-        method: "PATCH",
-        contentType: "application/merge-patch+json",
-        body: { ...patch, metadata },
-      };
-      return Promise.resolve([path, options]);
+    read: () => readObject(path),
+    write: async (current, isDryRun) => {
+      const { object, conflicts } = await mergeEdit(base, text, current ?? base);
+      return { ...(await send(path, { method: "PUT", body: object }, isDryRun)), conflicts };
     },
   };
 }
 
-export function YamlTab({ resource, object }: { resource: ServedResource; object: KubeObject }) {
-  const { namespace, name } = object.metadata;
-  const mayPatch = useCan("patch", resource, { namespace, name });
-  const readOnly = mayPatch === false || !resource.verbs.includes("patch");
-  const [draft, setDraft] = useState<{ base: KubeObject; text: string }>();
-  const [isReviewing, setReviewing] = useState(false);
-  const base = draft?.base ?? object;
-  const original = useMemo(() => toYaml(withTextValues(base)), [base]);
-  const text = draft?.text ?? original;
+interface YamlTabProps {
+  resource: ServedResource;
+  object: KubeObject;
+}
+
+export function YamlTab({ resource, object }: YamlTabProps) {
+  const path = objectUrl(resource, object);
+  const [draft, setDraft] = useDraft<Draft>();
+  const stored = useAsync((signal) => loadDraft(path, signal), [path]);
+
+  const { reload } = stored;
   const isDirty = draft !== undefined;
   useEffect(() => {
-    setUnsavedChanges(isDirty);
-    return () => setUnsavedChanges(false);
-  }, [isDirty]);
+    if (!isDirty) reload();
+  }, [object.metadata.resourceVersion, isDirty, reload]);
+
+  return (
+    <Async state={draft ? { data: draft, error: undefined, loading: false } : stored}>
+      {(shown) => <ObjectEditor resource={resource} draft={shown} setDraft={setDraft} />}
+    </Async>
+  );
+}
+
+interface ObjectEditorProps {
+  resource: ServedResource;
+  draft: Draft;
+  setDraft: (draft: Draft | undefined) => void;
+}
+
+function ObjectEditor({ resource, draft, setDraft }: ObjectEditorProps) {
+  const { base, original, text } = draft;
+  const { namespace, name } = base.metadata;
+  const mayUpdate = useCan("update", resource, { namespace, name });
+  const readOnly = mayUpdate === false || !resource.verbs.includes("update");
+  const [isReviewing, setReviewing] = useState(false);
+  const isDirty = text !== original;
+
   const onApplied = () => {
     setReviewing(false);
     setDraft(undefined);
     toast(m.saved(name));
   };
+
   return (
     <>
       <Toolbar>
@@ -100,16 +121,16 @@ export function YamlTab({ resource, object }: { resource: ServedResource; object
           </Button>
         )}
       </Toolbar>
-      {isSecret(object) && <p className="muted">{m.secret}</p>}
+      {isOneOf(resource, SECRETS) && <p className="muted">{m.secret}</p>}
       <Editor
         value={text}
         readOnly={readOnly}
-        onChange={(typed) => setDraft(typed === original ? undefined : { base, text: typed })}
+        onChange={(typed) => setDraft(typed === original ? undefined : { ...draft, text: typed })}
         onSave={() => setReviewing(isDirty)}
       />
       {isReviewing && (
         <Review
-          plan={() => [planEdit(resource, base, text)]}
+          plan={() => [planEdit(objectUrl(resource, base), draft)]}
           onApplied={onApplied}
           onClose={() => setReviewing(false)}
         />
