@@ -134,10 +134,13 @@ function axes(unit: Unit): uPlot.Axis[] {
   ];
 }
 
-/** Returns the indexes of the values that have no neighbour, which a line would not show. */
+/** Returns the indexes of the values that stand alone or in a pair, which a line would hardly show. */
 function isolatedPoints({ values }: Line): number[] {
   const has = (index: number) => typeof values[index] === "number";
-  return [...values.keys()].filter((index) => has(index) && !has(index - 1) && !has(index + 1));
+  const startsThree = (index: number) => has(index) && has(index + 1) && has(index + 2);
+  return [...values.keys()].filter(
+    (index) => has(index) && ![index - 2, index - 1, index].some(startsThree),
+  );
 }
 
 function seriesOptions(
