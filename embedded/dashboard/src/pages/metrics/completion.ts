@@ -1,4 +1,5 @@
 // Suggests metric names, functions, label names and label values for a PromQL expression.
+import { serverNow } from "@/clock";
 import { getPrometheus } from "../shared/prometheus";
 
 const SUGGESTIONS_MAX = 12;
@@ -47,7 +48,7 @@ export async function loadCandidates(
   const path = { metric: "label/__name__/values", label: "labels", value: `label/${label}/values` }[
     kind
   ];
-  const start = Math.floor(Date.now() / 1000) - LOOKBACK_SECONDS;
+  const start = Math.floor(serverNow() / 1000) - LOOKBACK_SECONDS;
   const { data } = await getPrometheus<string[]>(
     path,
     { "match[]": metric, start, namespace },
