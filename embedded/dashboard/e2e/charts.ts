@@ -317,6 +317,17 @@ export const CHART_STEPS: Record<string, (page: Page) => Promise<void>> = {
     assert.equal(await results(page).getByRole("listitem").count(), 1);
   },
 
+  "charts: an application's charts keep its former pods": async (page) => {
+    const search = page.url();
+    await visit(page, "/ui/applications/charts/labels/web");
+    await page
+      .getByRole("button", { name: /^web-\w+-\w{5}\b/ })
+      .first()
+      .waitFor();
+    assert.equal(await page.getByRole("button", { name: /^web-admin/ }).count(), 0);
+    await visit(page, search);
+  },
+
   "charts: a click on any JSON field finds its line": async (page) => {
     for (const name of ["json.http status: 502", "json.id: 1234567890123456789"]) {
       await results(page).getByTitle("Details").click();

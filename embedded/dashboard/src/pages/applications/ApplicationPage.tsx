@@ -67,7 +67,7 @@ function Found({
   const contents = {
     summary: (
       <ApplicationSummary
-        {...{ application, report, health, problems, workloads, claims, pods, change }}
+        {...{ application, report, health, problems, workloads, claims, change }}
       />
     ),
     logs: <PodLogs pods={pods} owners={workloads.map(({ object }) => object)} />,

@@ -1,6 +1,6 @@
 // The first tab of an application: what is wrong, its sites, its version and its workloads.
 import { withQuery } from "@/api/client";
-import type { PersistentVolumeClaim, Pod } from "@/api/types";
+import type { PersistentVolumeClaim } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
 import { Link } from "@/router";
@@ -19,7 +19,7 @@ import { refKey, refOf } from "../shared/pods";
 import { TimeRangePicker } from "../shared/timeRange";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
 import { ChartGrid } from "../usage/UsageCharts";
-import { podGroupCharts, routeCharts } from "../usage/charts";
+import { applicationCharts, routeCharts } from "../usage/charts";
 import { factNames } from "./ApplicationCard";
 import { type Workload, imagesOf } from "./hooks";
 import type { Application } from "./model";
@@ -50,7 +50,6 @@ interface Props {
   problems: Finding[];
   workloads: Workload[];
   claims: PersistentVolumeClaim[];
-  pods: Pod[];
   change: Deployed;
 }
 
@@ -150,11 +149,16 @@ function WorkloadsCard({ workloads, report }: Props) {
 }
 
 export function ApplicationSummary(props: Props) {
-  const { application, problems, workloads, claims, pods, change } = props;
+  const { application, problems, workloads, claims, change } = props;
   const { namespace, sites } = application;
   const charts = [
     ...(sites.length > 0 ? routeCharts(sites.map(({ route }) => route)).slice(0, 2) : []),
-    ...(pods.length > 0 ? podGroupCharts(namespace, pods) : []),
+    ...(workloads.length > 0
+      ? applicationCharts(
+          namespace,
+          workloads.map(({ object }) => object),
+        )
+      : []),
   ];
 
   return (

@@ -7,6 +7,7 @@ import type { Unit } from "../shared/Chart";
 import {
   type Allocation,
   type ResourceName,
+  groupBy,
   longRunningContainers,
   ownAllocation,
   podAllocation,
@@ -177,13 +178,26 @@ function podCharts({ metadata, spec }: Pod): ChartSpec[] {
   return [...charts, networkChart("container", pod), restartsChart(pod)];
 }
 
+/** The kinds that own their pods through objects of another kind, which are named NAME-SUFFIX. */
+const INTERMEDIATE_KINDS: Record<string, string> = { Deployment: "ReplicaSet", CronJob: "Job" };
+
+/** Returns a filter that keeps the series of the pods which some workloads had at each time. */
+function ownedBy(namespace: string | undefined, workloads: KubeObject[]): string {
+  const selectors = [...groupBy(workloads, ({ kind }) => kind)].map(([kind, group]) => {
+    const names = `(${group.map(({ metadata }) => escapeName(metadata.name)).join("|")})`;
+    const scope = equal("namespace", namespace);
+    if (kind === "Pod") return `kube_pod_info{${scope}, ${matching("pod", names)}}`;
+
+    const between = INTERMEDIATE_KINDS[kind];
+    const owner = matching("owner_name", between ? `${names}-(manual-)?[^-]+` : names);
+    return `kube_pod_owner{${scope}, ${equal("owner_kind", between ?? kind)}, ${owner}}`;
+  });
+  return ` and on (pod) (${selectors.join(" or ")})`;
+}
+
 function workloadCharts(workload: KubeObject): ChartSpec[] {
   const { namespace, name } = workload.metadata;
-  const owner =
-    workload.kind === "Deployment"
-      ? [equal("owner_kind", "ReplicaSet"), matching("owner_name", `${escapeName(name)}-[^-]+`)]
-      : [equal("owner_kind", workload.kind), equal("owner_name", name)];
-  const filter = ` and on (pod) kube_pod_owner{${[equal("namespace", namespace), ...owner].join(", ")}}`;
+  const filter = ownedBy(namespace, [workload]);
   // This only narrows the selection. A generated pod name keeps at least this much of its prefix.
   const pods = `${equal("namespace", namespace)}, ${matching("pod", `${escapeName(name.slice(0, 50))}.*`)}`;
   const counts = ["replicas", "desiredNumberScheduled", "active", "succeeded"].map((field) =>
@@ -299,18 +313,22 @@ export function routeCharts(routes: ObjectRef[]): ChartSpec[] {
   return charts.map((chart) => ({ ...chart, emptyHint: m.noTraffic }));
 }
 
-function usageBy(label: string, title: (name: string) => string, matchers: string[]): ChartSpec[] {
+function usageBy(
+  label: string,
+  title: (name: string) => string,
+  matchers: string[],
+  filter = "",
+): ChartSpec[] {
   return RESOURCES.map((name) => {
-    const containers = `max by (namespace, pod, container) (${containerUsage(name, ...matchers)})`;
+    const containers = `max by (namespace, pod, container) (${containerUsage(name, ...matchers)}${filter})`;
     const expression = `topk(${LINES_MAX}, sum by (${label}) (${containers}))`;
     return { title: title(m[name]), unit: UNITS[name], queries: [{ expression }] };
   });
 }
 
-/** Returns the CPU and memory charts of some pods of one namespace. */
-export function podGroupCharts(namespace: string, pods: Pod[]): ChartSpec[] {
-  const names = pods.map(({ metadata }) => metadata.name);
-  return usageBy("pod", m.perPod, [equal("namespace", namespace), oneOf("pod", names)]);
+/** Returns the CPU and memory charts of some workloads of one namespace, with their former pods. */
+export function applicationCharts(namespace: string, workloads: KubeObject[]): ChartSpec[] {
+  return usageBy("pod", m.perPod, [equal("namespace", namespace)], ownedBy(namespace, workloads));
 }
 
 /** Returns the charts with which the Metrics page opens. "" selects all visible namespaces. */
