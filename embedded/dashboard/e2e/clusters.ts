@@ -63,7 +63,9 @@ export const CLUSTER_STEPS: Record<string, (page: Page) => Promise<void>> = {
   "see the clusters of a federation": async (page) => {
     const kubeconfig = process.env.MEMBER_KUBECONFIG ?? "";
     ctlOnHost(`cluster join east --member-kubeconfig ${kubeconfig} -l region=eu --timeout 120s`);
-    ctlOnHost(`--kubeconfig ${kubeconfig} create configmap only-east -n kube-public`);
+    ctlOnHost(
+      `--kubeconfig ${kubeconfig} create configmap only-east -n kube-public --from-literal=a=old`,
+    );
     ctl("create configmap propagated -n shop");
     ctl("apply -f -", POLICY);
     await page.goto("/ui/");
@@ -79,6 +81,15 @@ export const CLUSTER_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await menuEntry(page, "ConfigMaps").click();
     await page.getByRole("link", { name: "only-east" }).click();
     await page.waitForURL(/only-east\?cluster=east$/);
+
+    await page.getByRole("tab", { name: "YAML" }).click();
+    await page.locator(".cm-line", { hasText: "a: old" }).click();
+    await page.keyboard.press("End");
+    await page.keyboard.type("er");
+    await page.keyboard.press("Control+s");
+    await page.getByRole("button", { name: "Apply", exact: true }).click();
+    await page.getByText("only-east: saved").waitFor();
+
     await switcher(page).selectOption("");
     await page.waitForURL("**/ui/resources/configmaps");
     await page.getByRole("link", { name: "kube-root-ca.crt" }).first().waitFor();

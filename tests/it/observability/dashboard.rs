@@ -80,7 +80,7 @@ fn files_are_public_and_have_a_strict_policy() {
         assert_eq!(curl(master, path, &["--header", &condition]).code, 304);
     }
     assert_eq!(curl(master, "/ui/", &["--data", "x"]).code, 405);
-    for path in ["/ui/auth/links", "/ui/auth/session"] {
+    for path in ["/ui/auth/links", "/ui/auth/session", "/ui/editor/read"] {
         assert_eq!(curl(master, path, &["--request", "POST"]).code, 401);
     }
     // A page that a pod serves through the API must not share the dashboard's origin.

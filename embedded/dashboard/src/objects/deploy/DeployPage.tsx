@@ -242,7 +242,6 @@ export function DeployPage() {
   return (
     <Page title={deployText.title} subtitle={m.hint(namespace)}>
       {!mayDeploy && <Notice tone="warn">{m.forbidden(DEPLOYMENTS.kind)}</Notice>}
-      {!isReviewing && <ProgressNotice progress={progress} />}
       <form
         className="stack deploy-form"
         onSubmit={(event) => {
@@ -276,6 +275,7 @@ export function DeployPage() {
           {reviewText.title}
         </Button>
       </form>
+      {!isReviewing && <ProgressNotice progress={progress} />}
       {isReviewing && (
         <Review
           plan={() => planChanges(application, progress)}

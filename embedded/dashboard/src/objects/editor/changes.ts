@@ -106,9 +106,12 @@ export async function preview(change: Change, earlier: Preview[]): Promise<Previ
 }
 
 /** Applies a change, unless more than the status of its object has changed since the preview. */
-export function apply({ change, before }: Preview): Promise<KubeObject> {
+export function apply({ change, before, after }: Preview): Promise<KubeObject> {
   return retryConflicts(async () => {
     const current = await change.read();
+    // Controllers go on changing a new object, for example while they bind a PVC.
+    if (current && change.isResumed && before === after) return current;
+
     if ((await comparableText(current)) !== before) throw new ApiError(409, m.modified);
     return (await change.write(current, false)).object;
   });
