@@ -146,6 +146,7 @@ export const HEALTH_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await awaitHealth("clinic", "stopped");
     await seeEverywhere(page, "Stopped");
     await seeOnPhone(page, "/ui/overview?namespace=clinic", "1 stopped");
+    await page.locator(".tiles").getByText("not ready").waitFor({ state: "detached" });
     assert.match(report("why stack/clinic"), /clinic is stopped/);
 
     ctl("delete namespace clinic --wait=false");

@@ -21,7 +21,15 @@ import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { FindingList } from "../diagnosis/FindingList";
 import { type Report, SEVERITY_TONES, isProblem, verdictsOf } from "../diagnosis/model";
 import { Tile } from "../shared/Tile";
-import { groupBy, hasCondition, isFinished, isNodeReady, refKey, refOf } from "../shared/pods";
+import {
+  groupBy,
+  hasCondition,
+  isFinished,
+  isNodeReady,
+  isStopped,
+  refKey,
+  refOf,
+} from "../shared/pods";
 import { getAlerts } from "../shared/prometheus";
 import { TimeRangePicker } from "../shared/timeRange";
 import { UsageCard } from "../usage/UsageCharts";
@@ -177,7 +185,7 @@ function NodesTile({ nodes, report }: Pick<Overview, "nodes" | "report">) {
 }
 
 function Tiles({ overview, namespace }: { overview: Overview; namespace: string }) {
-  const pods = overview.pods.filter((pod) => !isFinished(pod));
+  const pods = overview.pods.filter((pod) => !isFinished(pod) && !isStopped(pod));
   return (
     <div className="tiles">
       <NodesTile {...overview} />

@@ -36,6 +36,10 @@ export function isNodeReady(node: KubeObject): boolean {
   return hasCondition(node, "Ready") && !hasCondition(node, "HostUnreachable");
 }
 
+export function isStopped({ metadata }: Pod): boolean {
+  return metadata.annotations?.["clusterd.io/stopped"] !== undefined;
+}
+
 export function isFinished({ status }: Pod): boolean {
   return status?.phase === "Succeeded" || status?.phase === "Failed";
 }
