@@ -189,7 +189,10 @@ mod tests {
 
     #[test]
     fn the_status_becomes_the_lines_of_kubectl() {
-        let pod = |name: &str, state: &str| json!({"namespace": "shop", "name": name, "action": "Evict", "state": state, "message": "no"});
+        let pod = |name: &str, state: &str| {
+            json!({"namespace": "shop", "name": name, "action": "Evict", "state": state,
+                "message": "no"})
+        };
         let volume =
             json!({"namespace": "shop", "claim": "db", "state": "Moved", "message": "moved"});
         let pods = [pod("db", "Gone"), pod("web", "Evicted"), pod("api", "Refused")];
