@@ -84,7 +84,7 @@ async function confirmRollBack(page: Page): Promise<void> {
 
 async function leave(page: Page, namespace: string): Promise<void> {
   await visit(page, "/ui/?namespace=");
-  ctl(`delete namespace ${namespace}`);
+  ctl(`delete namespace ${namespace} --wait=false`);
 }
 
 /** Starts `stack deploy`, and resolves to whether it has reported a success. */
@@ -143,6 +143,10 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await openRollBack(page, 1);
     assert.match(await revisionChoice(page).innerText(), /2 · failed[^]*1 · serving/);
 
+    // The master rolls back as the caller, and this one may only read.
+    ctl("create rolebinding viewer -n twice --clusterrole=view --user=viewer");
+    assert.throws(() => ctl("rollout undo deployment/web -n twice --as=viewer"), /cannot patch/);
+
     // A colleague deploys while the dialog is open.
     apply("Deployment", "twice", SHELL, "exit 5");
     await awaitPodWith("twice", "exit 5");
@@ -199,8 +203,9 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
     assert.match(outcomes(), /^Succeeded (Overtaken|Failed) Succeeded$/);
 
     assert.ok(await deployStack(`: later; ${SERVE}`));
-    ctl("stack rollback undone");
-    assert.doesNotMatch(scriptOf("deployment/web", "undone"), /later|exit 3/);
+    ctl("stack rollback undone --detach");
+    await until("it is restored", () => !scriptOf("deployment/web", "undone").includes("later"));
+    assert.match(scriptOf("deployment/web", "undone"), /httpd/);
     await leave(page, "undone");
   },
 
