@@ -177,11 +177,13 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
     awaitRollout("statefulset/web", "ordered");
 
     // As with kubectl, a plain undo goes to the previous revision, whatever it is.
+    ctl("create rolebinding editor -n ordered --clusterrole=edit --user=edith");
     assert.equal(
-      ctl("rollout undo statefulset/web -n ordered"),
+      ctl("rollout undo statefulset/web -n ordered --as=edith"),
       "statefulset.apps/web rolled back",
     );
     assert.match(scriptOf("statefulset/web", "ordered"), /exit 4/);
+    await until("the history has it", () => /edith.* changed/.test(ctl("changes -n ordered")));
     await leave(page, "ordered");
   },
 

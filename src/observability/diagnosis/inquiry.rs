@@ -37,13 +37,13 @@ const ANSWERS_ACCOUNT: &str = "*";
 /// not answer.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
-type ClientOf = Box<dyn Fn(&User) -> SharedClient + Send + Sync>;
+type ClientOf = Box<dyn Fn(&User, Option<IpAddr>) -> SharedClient + Send + Sync>;
 
 /// What the diagnosis needs from its master.
 pub(crate) struct Context {
     /// A client that may read everything. Check the caller's permissions before using it.
     pub client: SharedClient,
-    /// Returns a client with only the permissions of a user, for the one write: a rollback.
+    /// Returns a client that acts for a user at an address. It makes the only write, which is a rollback.
     pub client_of: ClientOf,
     pub fan_out: FanOut,
     pub clock: SharedClock,

@@ -59,7 +59,7 @@ impl HttpService for Diagnosis {
     }
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
-        let ServiceRequest { method, path, parameters, caller, .. } = request;
+        let ServiceRequest { method, path, parameters, caller, source, .. } = request;
         let is_rollback = method == Method::POST && path == REVISIONS_ROUTE;
         if method != Method::GET && !is_rollback {
             let text = format!("the method {method} is not allowed: use GET");
@@ -81,8 +81,15 @@ impl HttpService for Diagnosis {
         let inquiry =
             Inquiry::new(&self.context, &caller, namespace, arrival + CHECKING_TIME, turn);
         let time_left = TIMEOUT.saturating_sub(arrival.elapsed());
-        let answer =
-            tokio::time::timeout(time_left, answer(&inquiry, &method, &path, &parameters)).await;
+        let work = async {
+            if !is_rollback {
+                return answer(&inquiry, &path, &parameters).await;
+            }
+            let outcome = revisions::roll_back(&inquiry, &parameters, source).await?;
+            serde_json::to_vec(&outcome).map_err(Status::internal)
+        };
+
+        let answer = tokio::time::timeout(time_left, work).await;
         let json = answer.map_err(|_| inquiry.timeout())??;
         Ok(json_response(StatusCode::OK, json))
     }
@@ -115,12 +122,7 @@ impl Diagnose for Diagnosis {
     }
 }
 
-async fn answer(
-    inquiry: &Inquiry,
-    method: &Method,
-    route: &str,
-    parameters: &Parameters,
-) -> Result<Vec<u8>> {
+async fn answer(inquiry: &Inquiry, route: &str, parameters: &Parameters) -> Result<Vec<u8>> {
     let url = parameters.get("url");
     let subject = Subject {
         api_version: parameters.get("apiVersion").to_owned(),
@@ -135,9 +137,6 @@ async fn answer(
             serde_json::to_vec(&report::overview(inquiry).await?)
         }
         "/status" => serde_json::to_vec(&report::status(inquiry).await?),
-        REVISIONS_ROUTE if method == Method::POST => {
-            serde_json::to_vec(&revisions::roll_back(inquiry, parameters).await?)
-        }
         REVISIONS_ROUTE => serde_json::to_vec(&revisions::list(inquiry, parameters).await?),
         IMAGES_ROUTE => serde_json::to_vec(&images::in_use(inquiry).await?),
         "/ports" => return open_ports(inquiry, &subject.name).await,

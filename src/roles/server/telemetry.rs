@@ -304,8 +304,9 @@ fn new_diagnosis(
 
     let api = api.clone();
     let context = diagnosis::Context {
-        client_of: Box::new(move |user: &User| -> SharedClient {
-            Arc::new(LocalClient::new(api.clone(), user.clone(), "clusterd-rollback"))
+        client_of: Box::new(move |user: &User, source| -> SharedClient {
+            let client = LocalClient::new(api.clone(), user.clone(), "clusterd-rollback");
+            Arc::new(client.on_behalf_of(source))
         }),
         network,
         client: informers.client(),

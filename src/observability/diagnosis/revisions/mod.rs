@@ -9,6 +9,7 @@ mod stack;
 mod tests;
 mod workload;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -75,8 +76,12 @@ pub(super) async fn list(inquiry: &Inquiry, parameters: &Parameters) -> Result<H
     Ok(found.history)
 }
 
-/// Answers POST.
-pub(super) async fn roll_back(inquiry: &Inquiry, parameters: &Parameters) -> Result<RolledBack> {
+/// Answers POST. The change history records a write only if it has the `source` address of a client.
+pub(super) async fn roll_back(
+    inquiry: &Inquiry,
+    parameters: &Parameters,
+    source: Option<IpAddr>,
+) -> Result<RolledBack> {
     let found = find(inquiry, parameters).await?;
     ensure_unchanged(&found.history, parameters)?;
 
@@ -86,7 +91,7 @@ pub(super) async fn roll_back(inquiry: &Inquiry, parameters: &Parameters) -> Res
     };
 
     // The diagnosis' own client may do anything, and so must never send this.
-    let client = (inquiry.context.client_of)(&inquiry.caller.user);
+    let client = (inquiry.context.client_of)(&inquiry.caller.user, source);
     let target = Target::object(&found.kind.gvr(), &inquiry.namespace, meta::name(&found.object));
     let options =
         WriteOptions { field_manager: FIELD_MANAGER.to_owned(), ..WriteOptions::default() };

@@ -40,8 +40,8 @@ const m = defineMessages({
   none: ["No pushed images", "没有已推送的镜像"],
   remove: ["Remove", "移除"],
   warning: [
-    "Running containers go on, but new ones look for this name on their node or in a registry. All its builds are erased, also those that a rollback needs, and no backup has them.",
-    "运行中的容器不受影响，但新容器将在节点或镜像仓库中查找此名称。它的所有构建（包括回滚所需的构建）都将被清除，且备份中不包含它们。",
+    "Running containers go on, but new ones look for this name on their node or in a registry. All its builds are erased, also those that a rollback needs.",
+    "运行中的容器不受影响，但新容器将在节点或镜像仓库中查找此名称。它的所有构建（包括回滚所需的构建）都将被清除。",
   ],
 });
 
