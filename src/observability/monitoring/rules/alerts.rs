@@ -43,6 +43,9 @@ pub(super) enum KeptAlerts {
     /// Keeps pending alerts too. This is only for a short time, because two spikes of a pending alert then
     /// count as one condition.
     PendingAndFiring,
+    /// Keeps all alerts after a new leader or a step of the clock. This time counts towards a rule's
+    /// `keep_firing_for`, so that a restart does not add to it.
+    WhileRestoring,
 }
 
 impl KeptAlerts {
@@ -50,7 +53,7 @@ impl KeptAlerts {
         match self {
             Self::None => false,
             Self::Firing => alert.fired_at.is_some(),
-            Self::PendingAndFiring => true,
+            Self::PendingAndFiring | Self::WhileRestoring => true,
         }
     }
 }
@@ -69,8 +72,9 @@ pub(super) fn advance(
             new.active_at = old.active_at;
             new.fired_at = old.fired_at;
         } else if kept.includes(old) {
-            // The wait for a restored alert's series counts towards its `keep_firing_for`.
-            let is_counted = old.is_restored && old.fired_at.is_some() && rule.keep_firing_for > 0;
+            let is_counted = matches!(kept, KeptAlerts::WhileRestoring)
+                && old.fired_at.is_some()
+                && rule.keep_firing_for > 0;
             let absent_since = old.absent_since.or(is_counted.then_some(now));
             absent.push(Alert { absent_since, ..old.clone() });
         } else if old.fired_at.is_some() {

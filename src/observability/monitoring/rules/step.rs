@@ -224,7 +224,9 @@ impl RuleStep {
         };
 
         let found = self.expand_alerts(rule, vector, scope)?;
-        let kept = if self.is_restoring || (is_partial && self.tolerates_partial) {
+        let kept = if self.is_restoring {
+            KeptAlerts::WhileRestoring
+        } else if is_partial && self.tolerates_partial {
             KeptAlerts::PendingAndFiring
         } else if self.follows_stalled_disk {
             KeptAlerts::Firing
