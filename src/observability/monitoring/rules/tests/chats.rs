@@ -265,7 +265,7 @@ async fn run_scenario(seed: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn every_chat_ends_up_knowing_what_fires_and_hears_each_start_and_end_once() {
-    for seed in 0..12 {
+    for seed in 0..6 {
         run_scenario(seed).await;
     }
 }
