@@ -223,7 +223,7 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
     assert.match(warning, /Deployment web in the namespace removal uses/);
     push("removal", "again");
 
-    await seeOnPhone(page, "/ui/images?namespace=removal", APP);
+    await seeOnPhone(page, "/ui/images?namespace=removal", "Deployment removal/web");
     await row(page, /Deployment removal\/web/).waitFor();
     await button(page, "Remove").click();
     await dialog(page).getByText("Deployment removal/web").waitFor();

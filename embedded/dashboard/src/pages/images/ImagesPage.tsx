@@ -31,7 +31,7 @@ const m = defineMessages({
   filter: ["Filter by name", "按名称筛选"],
   all: ["All namespaces", "所有命名空间"],
   size: ["Size", "大小"],
-  usedBy: ["Used by", "使用者"],
+  usedBy: ["Used by", "使用者："],
   inUse: [
     "These workloads use the image. Their containers cannot start again without it:",
     "以下工作负载正在使用此镜像。没有它，它们的容器将无法再次启动：",
@@ -105,17 +105,28 @@ function isRemovable(image: Image, namespace: string): boolean {
   return !namespace || image.namespace === namespace;
 }
 
-function imageColumns(uses?: ImageUse[]): Column<Image>[] {
+function Name({ image, workloads }: { image: Image; workloads: ObjectRef[] }) {
+  return (
+    <>
+      {shortName(image)}
+      {workloads.length > 0 && <div className="muted">{m.usedBy}</div>}
+      <Users workloads={workloads} />
+    </>
+  );
+}
+
+function imageColumns(uses: ImageUse[]): Column<Image>[] {
   return [
-    { title: common.name, cell: shortName, sort: shortName },
+    {
+      title: common.name,
+      cell: (image) => <Name image={image} workloads={usersOf(image, uses)} />,
+      sort: shortName,
+      wrap: true,
+    },
     {
       title: common.namespace,
       cell: ({ namespace }) => namespace || m.all,
       sort: ({ namespace }) => namespace,
-    },
-    {
-      title: m.usedBy,
-      cell: (image) => (uses ? <Users workloads={usersOf(image, uses)} /> : "?"),
     },
     {
       title: "ID",
@@ -186,7 +197,7 @@ export function ImagesPage() {
     state.reload();
   }
 
-  const columns = imageColumns(uses.data);
+  const columns = imageColumns(uses.data ?? []);
   if (mayRemove) {
     columns.push({
       title: "",
