@@ -7,9 +7,7 @@ use serde_json::json;
 
 use crate::client::fake::FakeServer;
 use crate::model::local_path;
-use crate::model::volume_operations::{
-    OperationKind, OperationSpec, OperationStatus, Phase, VolumeOperation,
-};
+use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, VolumeOperation};
 use crate::reconcile::Object;
 use crate::stdx::clock::SystemClock;
 
@@ -29,10 +27,6 @@ pub(crate) fn put_claim(server: &FakeServer, namespace: &str, name: &str, node: 
     let volume = json!({"metadata": {"name": handle}, "spec": {"claimRef": key, "csi": source},
         "status": {"phase": "Bound"}});
     server.put(&PersistentVolume::gvr(), volume);
-}
-
-pub(crate) fn spec(kind: OperationKind, claim: &str) -> OperationSpec {
-    OperationSpec { kind, claim: claim.to_owned(), ..Default::default() }
 }
 
 pub(crate) fn status(phase: Phase, message: &str) -> OperationStatus {
