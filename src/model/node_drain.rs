@@ -111,6 +111,9 @@ pub(crate) struct DrainedPod {
     /// The PVCs whose data stays on the node, so that the pod's successor stays Pending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub local_claims: Vec<String>,
+    /// Whether no other node may run the pod's successor, however much room the nodes have.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_other_node: bool,
     pub state: PodState,
     /// Why the eviction was refused or has failed.
     #[serde(skip_serializing_if = "String::is_empty")]

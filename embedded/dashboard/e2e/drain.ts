@@ -126,7 +126,7 @@ export const DRAIN_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     ctl('patch pod db -n drain --type merge -p {"metadata":{"finalizers":null}}');
     await button(page, "Resume").click();
-    await see(page, "those with a local volume stay Pending");
+    await see(page, "those that no other node can run stay Pending");
     assert.equal(await page.getByText("The node is drained").count(), 0);
     assert.deepEqual(pods(), []);
   },

@@ -96,7 +96,7 @@ export const OBJECT_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await confirm(page, "Drain");
     await seeText(page, "disruption budget");
     ctl("delete poddisruptionbudget web -n shop");
-    await seeText(page, "The node is drained");
+    await seeText(page, "those that no other node can run stay Pending");
     assert.equal(ctl("get pods -n shop --field-selector spec.nodeName=host1 -o name"), "");
     await confirm(page, "Uncordon");
     await button(page, "Cordon").waitFor();

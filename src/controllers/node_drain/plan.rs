@@ -1,9 +1,10 @@
 //! Decides which pods a drain evicts and which volumes it moves. The rules for pods are kubectl's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 
+use super::is_cordoned;
 use crate::model::node_drain::{DrainSpec, DrainedPod, DrainedVolume, Loss, PodAction};
 use crate::model::restore_testing::CHECK_POD_PREFIX;
 use crate::model::stack::claims::is_host_path;
@@ -123,6 +124,16 @@ fn decide(spec: &DrainSpec, Candidate { pod, daemon_set }: &Candidate) -> Decisi
 /// Returns one line for each reason, with its pods.
 fn by_reason(pods: &BTreeMap<String, Vec<String>>) -> Vec<String> {
     pods.iter().map(|(reason, pods)| format!("{reason}: {}", pods.join(", "))).collect()
+}
+
+/// Whether the labels and the taints of a node allow a pod.
+fn admits(node: &Node, pod: &Pod) -> bool {
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+    let effects = ["NoSchedule", "NoExecute"];
+
+    predicates::node_affinity_matches(pod, node)
+        && predicates::untolerated(taints, tolerations.unwrap_or_default(), &effects).is_none()
 }
 
 /// A bound local-path volume on the node.
@@ -245,6 +256,40 @@ impl Plan {
                  --move-volumes to move the volumes): {}",
                 stranded.join(", ")
             ));
+        }
+    }
+
+    /// Notes the evicted pods whose successors no other node may run. Call it after [`Self::add_volumes`].
+    pub(super) fn note_missing_nodes(
+        &mut self,
+        spec: &DrainSpec,
+        nodes: &[Node],
+        volumes: &[PersistentVolume],
+        pods: &[Pod],
+    ) {
+        let is_other = |node: &&Node| node.name() != spec.node && !is_cordoned(node);
+        let others = Vec::from_iter(nodes.iter().filter(is_other));
+
+        let moved = BTreeSet::from_iter(self.volumes.iter().map(|volume| volume.volume.as_str()));
+        let staying = volumes.iter().filter(|volume| !moved.contains(volume.name()));
+        let by_claim: BTreeMap<ObjectKey, &PersistentVolume> =
+            staying.filter_map(|volume| Some((storage::claim_key(volume)?, volume))).collect();
+
+        for pod in pods.iter().filter(|pod| pod.controller().is_some()) {
+            let claims = storage::pod_claim_keys(pod).into_iter();
+            let lasting = claims.filter(|(_, is_ephemeral)| !is_ephemeral);
+            let needed = Vec::from_iter(lasting.filter_map(|(claim, _)| by_claim.get(&claim)));
+            let may_run = |node: &&Node| {
+                admits(node, pod)
+                    && needed.iter().all(|volume| storage::affinity_admits(volume, node))
+            };
+
+            if !predicates::is_terminal(pod)
+                && !others.iter().any(may_run)
+                && let Some(planned) = self.evicted(pod)
+            {
+                planned.has_no_other_node = true;
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reads the pods and volumes of a node, and makes a drain's plan from them.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 
 use super::plan::{Candidate, Plan};
 use super::run::Run;
@@ -68,7 +68,11 @@ impl Run<'_> {
             // A plain drain needs no right to read volumes. Its plan names only the PVCs of its pods.
             let reader = if spec.move_volumes { &self.author } else { &self.context.client };
             let volumes = list::<PersistentVolume>(&**reader, "", ListOptions::default()).await?;
-            plan.add_volumes(spec, &volumes, &self.node_pods("").await?);
+            let pods = self.node_pods("").await?;
+            plan.add_volumes(spec, &volumes, &pods);
+
+            let nodes = list::<Node>(&*self.context.client, "", ListOptions::default()).await?;
+            plan.note_missing_nodes(spec, &nodes, &volumes, &pods);
         }
 
         if plan.pods.len() + plan.volumes.len() > STEPS_MAX {

@@ -302,6 +302,28 @@ async fn a_plan_changes_nothing_and_says_what_becomes_of_each_volume() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_plan_says_which_pods_have_no_other_node() {
+    let cluster = Cluster::start();
+    cluster.put_replica("web");
+    cluster.put_user_of("folder", "db", owned_by("ReplicaSet"));
+
+    let here = json!({"key": "metadata.name", "operator": "In", "values": ["n"]});
+    let spec = json!({"claimRef": {"namespace": "shop", "name": "folder"}, "local": {"path": "/srv"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchFields": [here]}]}}});
+    let volume = json!({"metadata": {"name": "folder"}, "spec": spec});
+    cluster.server.put(&PersistentVolume::gvr(), volume);
+
+    let stranded = async || {
+        let pods = cluster.drain(json!({"preview": "Plan"})).await.pods.into_iter();
+        Vec::from_iter(pods.filter(|pod| pod.has_no_other_node).map(|pod| pod.name))
+    };
+    assert_eq!(stranded().await, ["db", "web"]);
+
+    cluster.server.put(&Node::gvr(), json!({"metadata": {"name": "other"}}));
+    assert_eq!(stranded().await, ["db"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_volume_moves_once_and_a_failure_does_not_stop_the_others() {
     let cluster = Cluster::start();
     for claim in ["big", "db", "wal"] {

@@ -13,20 +13,25 @@ const m = defineMessages({
     (claims: string) => `Stays Pending until the uncordon, because PVC ${claims} is on this node`,
     (claims: string) => `PVC ${claims} 位于此节点，恢复调度前 Pod 将保持 Pending`,
   ],
+  noOtherNode: [
+    "Stays Pending until the uncordon, because no other node can run it",
+    "没有其他节点可以运行此 Pod，恢复调度前它将保持 Pending",
+  ],
   unplanned: ["Arrived during the drain, and stays", "在排空期间出现，未被驱逐"],
   Terminating: ["Terminating", "正在终止"],
   Evicted: ["Evicted", "已驱逐"],
   Gone: ["Has left the node", "已离开节点"],
 });
 
-function note({ action, state, message, losses = [], localClaims }: DrainedPod): string {
+function note(pod: DrainedPod): string {
+  const { action, state, message, losses = [], localClaims, hasNoOtherNode } = pod;
   if (action === "Unplanned") return m.unplanned;
 
   const hasBegun = state === "Terminating" || state === "Evicted" || state === "Gone";
   const notes = [
     hasBegun ? m[state] : message,
     ...losses.map((loss) => m[loss]),
-    localClaims && m.localClaims(localClaims.join(", ")),
+    localClaims ? m.localClaims(localClaims.join(", ")) : hasNoOtherNode && m.noOtherNode,
   ];
   return notes.filter(Boolean).join(" · ");
 }

@@ -26,8 +26,8 @@ const m = defineMessages({
     (selector: string) => `匹配 ${selector} 的 Pod 已离开节点。`,
   ],
   stranded: [
-    "The pods are evicted, but those with a local volume stay Pending until you uncordon the node.",
-    "Pod 已被驱逐，但使用本地卷的 Pod 在恢复调度前将保持 Pending。",
+    "The pods are evicted, but those that no other node can run stay Pending until you uncordon the node.",
+    "Pod 已被驱逐，但无法在其他节点上运行的 Pod 在恢复调度前将保持 Pending。",
   ],
   unplanned: [
     "Pods that arrived during the drain are still on the node. Drain it again to evict them.",
@@ -40,7 +40,7 @@ function Result({ drain }: { drain: NodeDrain }) {
   const { podSelector } = drain.spec;
   const warnings = [
     pods.some(({ action }) => action === "Unplanned") && m.unplanned,
-    pods.some(({ localClaims }) => localClaims) && m.stranded,
+    pods.some((pod) => pod.localClaims ?? pod.hasNoOtherNode) && m.stranded,
   ].filter(Boolean);
 
   if (warnings.length > 0) return <Notice tone="warn" title={warnings.join(" ")} />;

@@ -16,6 +16,7 @@ export interface DrainedPod {
   losses?: Loss[];
   /** The PVCs whose data stays on the node, so that the pod's successor stays Pending. */
   localClaims?: string[];
+  hasNoOtherNode?: boolean;
   state: "Waiting" | "Refused" | "Terminating" | "Evicted" | "Gone" | "Failed";
   message?: string;
 }
