@@ -177,6 +177,9 @@ pub(crate) struct OperationSpec {
     pub kind: OperationKind,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub claim: String,
+    /// For a restore in place: the uid of the PVC that the user has confirmed. Its successor is left alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim_uid: Option<String>,
     /// For a restore: the copy of each PVC that is restored, among them `claim`. No other PVC changes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, String>,

@@ -108,6 +108,9 @@ export const CLAIM_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await dialogButton(page, "Restore").click();
 
     await row(page, /Restore Succeeded/).waitFor();
+    const uid = ctl("get pvc data -n notes -o jsonpath={.metadata.uid}");
+    assert.ok(ctl("get volumeoperations -n notes -o jsonpath={..claimUid}").includes(uid));
+
     await row(page, /Replaced .* Node /).waitFor();
     await row(page, /^db-0 Running/).waitFor();
     assert.equal(inPod("read note </data/note; echo $note"), "saved");

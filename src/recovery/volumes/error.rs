@@ -68,6 +68,8 @@ pub(super) enum Error {
     NotLocalPath(String),
     #[error("PVC {0:?} is being deleted: wait until it is gone")]
     Deleting(String),
+    #[error("PVC {0:?} was deleted or replaced after the restore was requested: request it again")]
+    ClaimReplaced(String),
     #[error("PVC {0:?} already exists: choose another name, or restore that PVC in place")]
     ClaimExists(String),
     #[error("PVC {0:?} got no volume: see its events")]

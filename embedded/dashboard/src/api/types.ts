@@ -60,6 +60,7 @@ export interface VolumeOperation extends KubeObject {
   spec: {
     type: "Backup" | "Restore" | "Undelete" | "Move" | "Failover";
     claim: string;
+    claimUid?: string;
     backup?: string;
     to?: string;
     allClaims?: boolean;

@@ -50,6 +50,14 @@ impl Fill<'_> {
 pub(super) async fn find_volume(run: &Run, key: &ObjectKey) -> Result<Option<LocalVolume>> {
     let client = &run.state.client;
     let claim: Option<PersistentVolumeClaim> = fetch_optional(client, key).await?;
+
+    // An operation can wait for a long time, and a PVC that has taken the name meanwhile has other data.
+    if let Some(confirmed) = run.spec().claim_uid.as_deref()
+        && *key == run.claim()
+        && claim.as_ref().is_none_or(|claim| claim.uid() != confirmed)
+    {
+        return Err(Error::ClaimReplaced(key.name.clone()));
+    }
     let Some(claim) = claim else { return Ok(None) };
 
     if claim.is_deleting() && *key == run.claim() {

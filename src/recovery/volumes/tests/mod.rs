@@ -68,6 +68,8 @@ async fn an_operation_that_cannot_work_leaves_the_pod_alone() {
         (json!({"type": "Backup", "claim": "data"}), "--volume-backup-repository"),
         (json!({"type": "Restore", "claim": "data", "backup": "x"}), "has no backup"),
         (json!({"type": "Restore", "claim": "x", "to": "data"}), "already exists"),
+        (json!({"type": "Restore", "claim": "data", "claimUid": "earlier"}), "or replaced"),
+        (json!({"type": "Restore", "claim": "x", "claimUid": "earlier"}), "was deleted"),
         (json!({"type": "Undelete", "claim": "data"}), "no node has data"),
     ] {
         cluster.run_for(SECOND).await;

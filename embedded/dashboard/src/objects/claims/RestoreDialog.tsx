@@ -87,6 +87,8 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
   // Restoring one of a pod's claims alone can corrupt a database.
   const companions = backup.spec.companions ?? [];
   const allClaims = (isInPlace && companions.length > 0) || undefined;
+  const claimUid = isInPlace ? claim.metadata.uid : undefined;
+  const spec = { type: "Restore", backup: backup.spec.id, to, allClaims, claimUid } as const;
 
   return (
     <Confirm
@@ -97,7 +99,7 @@ export function RestoreDialog({ claim, backup, onClose }: Props) {
       done={m.requested}
       danger={isInPlace}
       disabled={isInPlace ? typed !== name : !isValid || isTaken}
-      run={() => startOperation(claim, { type: "Restore", backup: backup.spec.id, to, allClaims })}
+      run={() => startOperation(claim, spec)}
     >
       <p>{m.source(backup.spec.id, formatTime(backup.spec.time))}</p>
       <div className="row">
