@@ -256,7 +256,9 @@ fn log_failed_health_checks(api: &Api, route: &str, outcomes: &[CheckOutcome]) {
         let check = outcome.name;
 
         // Probes are expected to fail during startup and shutdown.
-        if check == "startup" || api.is_holding_requests() || api.is_draining() {
+        let is_expected = check == "startup" || api.is_holding_requests() || api.is_draining();
+        if is_expected || !api.health_metrics.take_warning(route, check, std::time::Instant::now())
+        {
             tracing::debug!(route, check, reason, "health check failed");
         } else {
             tracing::warn!(route, check, reason, "health check failed");
