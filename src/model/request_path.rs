@@ -32,6 +32,9 @@ pub(crate) type PodSockets = BTreeMap<String, BTreeSet<Socket>>;
 pub(crate) struct Socket {
     pub is_udp: bool,
     pub address: SocketAddr,
+    /// Whether several clients have given up while they waited for the program to accept their connections.
+    #[serde(default)]
+    pub is_stuck: bool,
 }
 
 impl fmt::Display for Socket {
@@ -89,6 +92,8 @@ pub(crate) struct FailingRule {
     /// The seconds since the first and the last failed request. Nodes of release 0.3.0 send neither.
     pub first_error_age: Option<u64>,
     pub last_error_age: Option<u64>,
+    /// Whether the application has failed for a single path, which is not the rule's front page.
+    pub is_one_path: bool,
     /// This and the following fields describe the last failed request.
     pub status: u16,
     pub endpoint: Option<SocketAddr>,

@@ -11,7 +11,7 @@ const CLINIC = "/ui/applications/clinic/stack/clinic";
 const POLL_MS = 500;
 const POLLS_MAX = 240;
 
-/** The path /cgi-bin/fail answers 500. */
+/** The paths below /cgi-bin/fail answer 500. */
 const SITE = `mkdir -p /tmp/site/cgi-bin; cd /tmp/site; echo open >index.html
 printf '#!/bin/sh\\necho Status: 500 Failed; echo; echo failed' >cgi-bin/fail; chmod +x cgi-bin/fail
 trap exit TERM; httpd -f -p 8080 & wait`;
@@ -131,7 +131,8 @@ export const HEALTH_STEPS: Record<string, (page: Page) => Promise<void>> = {
     await button(page, "Check").click();
     await page.getByText(`It sends ${HOST}/ to Service`).waitFor();
 
-    const failures = Array<string>(5).fill("/cgi-bin/fail");
+    // Errors for a single path would make it only degraded.
+    const failures = [1, 2, 3, 4, 5].map((number) => `/cgi-bin/fail/${number}`);
     await awaitHealth("clinic", "broken", () => request(...failures));
     await seeEverywhere(page, "ServerErrors");
     const pod = ctl("get pods -n clinic -l stack.clusterd.io/service=web -o name");

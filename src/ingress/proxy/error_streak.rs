@@ -3,6 +3,7 @@
 //! Only failed requests update a streak. The number of successful requests follows from the route's request
 //! count.
 
+use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,16 @@ const SPARED_FOR_END: u64 = 20;
 const ERRORS_MAX: u64 = 64;
 const EVENT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// Tells paths apart without keeping them.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct PathHash(u64);
+
+impl PathHash {
+    pub(super) fn of(path: &str) -> Self {
+        Self(foldhash::fast::FixedState::default().hash_one(path.trim_end_matches('/')))
+    }
+}
+
 /// A request that ended with 5xx, or with a redirect to its own URL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerError {
@@ -32,6 +43,7 @@ pub(super) struct ServerError {
     /// The route's request count, including this request.
     pub ordinal: u64,
     pub status: u16,
+    pub path: PathHash,
     pub endpoint: Option<SocketAddr>,
     pub failure: Option<Failure>,
 }
@@ -42,12 +54,20 @@ pub(super) struct ErrorStreak {
     pub began: Instant,
     errors: u64,
     requests: u64,
+    has_several_paths: bool,
     last_event: Option<Instant>,
 }
 
 impl ErrorStreak {
     pub(super) fn new(first: ServerError) -> Self {
-        Self { last: first, began: first.at, errors: 1, requests: 1, last_event: None }
+        Self {
+            last: first,
+            began: first.at,
+            errors: 1,
+            requests: 1,
+            has_several_paths: false,
+            last_event: None,
+        }
     }
 
     /// Adds an error, and returns whether an event about it is due.
@@ -61,6 +81,7 @@ impl ErrorStreak {
 
         self.errors += 1;
         self.requests += error.ordinal.saturating_sub(self.last.ordinal).max(1);
+        self.has_several_paths |= error.path != self.last.path;
         self.last = error;
         if self.errors == ERRORS_MAX {
             self.errors /= 2;
@@ -89,6 +110,15 @@ impl ErrorStreak {
             return None;
         }
         self.current_percent(now, request_count)
+    }
+
+    /// Whether the application itself has failed, and only for one path that is not `front_page`. A single
+    /// visitor who reloads a broken page causes such a streak on a site that works.
+    pub(super) fn is_one_path(&self, front_page: &str) -> bool {
+        self.last.failure.is_none()
+            && self.last.endpoint.is_some()
+            && !self.has_several_paths
+            && self.last.path != PathHash::of(front_page)
     }
 
     fn is_lasting(&self) -> bool {
@@ -137,6 +167,7 @@ mod tests {
             at: start + Duration::from_secs(second),
             ordinal: second,
             status: 502,
+            path: PathHash::of("/"),
             endpoint: "192.0.2.1:80".parse().ok(),
             failure: Some(Failure::Refused),
         }
@@ -178,6 +209,26 @@ mod tests {
         let unreachable = streak_of(Some(Failure::Refused));
         assert_eq!(unreachable.failing_percent(now, 4), Some(100));
         assert_eq!(unreachable.failing_percent(now + DURATION_MIN, 4), None);
+    }
+
+    #[test]
+    fn one_broken_page_is_told_from_a_broken_site() {
+        let start = Instant::now();
+        let is_one_path = |paths: [&str; 2], failure| {
+            let error = |second, path| ServerError {
+                path: PathHash::of(path),
+                failure,
+                ..refused(start, second)
+            };
+            let mut streak = ErrorStreak::new(error(1, paths[0]));
+            streak.add(error(2, paths[1]));
+            streak.is_one_path("/shop/")
+        };
+
+        assert!(is_one_path(["/shop/report", "/shop/report"], None));
+        assert!(!is_one_path(["/shop/report", "/shop/cart"], None));
+        assert!(!is_one_path(["/shop", "/shop/"], None));
+        assert!(!is_one_path(["/shop/report", "/shop/report"], Some(Failure::Refused)));
     }
 
     #[test]

@@ -195,7 +195,8 @@ fn failing_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule
     let streak = streak.as_ref().filter(|it| it.last.failure != Some(Failure::NoEndpoint))?;
 
     let percent = streak.failing_percent(Instant::now(), counters.request_count())?;
-    Some(describe_streak(labels, streak, percent))
+    let is_one_path = streak.is_one_path(&labels.path);
+    Some(FailingRule { is_one_path, ..describe_streak(labels, streak, percent) })
 }
 
 /// A browser gives up on a loop within a second, so this streak counts at once.
@@ -214,6 +215,7 @@ fn describe_streak(labels: &RouteLabels, streak: &ErrorStreak, percent: u64) -> 
         last_error_age: Some(streak.last.at.elapsed().as_secs()),
         route: labels.route_id(),
         rule: rule_name(&labels.host, &labels.path),
+        is_one_path: false,
         status: streak.last.status,
         endpoint: streak.last.endpoint,
         failure: streak.last.failure.map(|failure| failure.to_string()),

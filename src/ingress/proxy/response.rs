@@ -17,7 +17,7 @@ use super::BackendFailure;
 use super::access_log::LoggedRequest;
 use super::backend::BackendBody;
 use super::connection::Client;
-use super::error_streak::ServerError;
+use super::error_streak::{PathHash, ServerError};
 use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::gzip::Gzip;
@@ -99,6 +99,7 @@ fn grpc_status(status: StatusCode) -> u16 {
 pub(super) struct RequestRecord {
     client: Arc<Client>,
     started: Instant,
+    path: PathHash,
     is_waiting: bool,
     logged: Option<Box<LoggedRequest>>,
     pub route: Option<Arc<Route>>,
@@ -123,6 +124,7 @@ impl RequestRecord {
             logged: is_logged.then(|| Box::new(LoggedRequest::new(request, client.peer.address))),
             client,
             started: Instant::now(),
+            path: PathHash::of(request.uri.path()),
             is_waiting: false,
             route: None,
             site: None,
@@ -167,6 +169,7 @@ impl RequestRecord {
             at: Instant::now(),
             ordinal: counters.request_count(),
             status: self.status_code(),
+            path: self.path,
             endpoint: self.endpoint,
             failure: self.failure,
         };

@@ -6,7 +6,7 @@ use super::inquiry::Inquiry;
 use super::inventory::views::monitoring::{Alert, Data, Series};
 use super::inventory::views::pods::PodView;
 use super::inventory::{Inventory, Item, Kind, Lookup};
-use super::{path, risks, workloads};
+use super::{path, risks, sites, workloads};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
 use crate::object::time;
 use crate::stdx::encoding::percent;
@@ -82,7 +82,9 @@ fn to_finding(inventory: &Inventory, alert: &Alert) -> Option<Finding> {
 
     let name = alert.label("alertname");
     let namespace = alert.label("namespace");
-    let summary = format!("The alert {name} is firing. {}", alert.annotations.summary);
+    let host = alert.label("host");
+    let place = if host.is_empty() { String::new() } else { format!(" for {host}") };
+    let summary = format!("The alert {name} is firing{place}. {}", alert.annotations.summary);
     let finding = Finding::new(severity, "AlertFiring", summary.trim_end())
         .evidence(&alert.annotations.description)
         .advice("Follow the alert's description.")
@@ -107,13 +109,17 @@ fn to_finding(inventory: &Inventory, alert: &Alert) -> Option<Finding> {
 
     if let Some(route) = path::KINDS.iter().find(|it| alert.label("kind") == it.name) {
         let subject = route.subject(namespace, alert.label("name"));
-        if inventory.get(*route, namespace, &subject.name).is_absent() {
-            return None;
-        }
+        let affects = match inventory.get(*route, namespace, &subject.name) {
+            Lookup::Absent => return None,
+            Lookup::Found(item) if *route == path::facts::INGRESS => {
+                sites::services_of(item, &[host].into())
+            }
+            _ => Vec::new(),
+        };
 
         // A route that fails now has a finding of its own, which replaces this one.
         let finding = finding.evidence("The alert covers past requests, so it outlasts a repair.");
-        return Some(Finding { severity: Severity::Degraded, ..finding }.about(subject));
+        return Some(Finding { severity: Severity::Degraded, affects, ..finding }.about(subject));
     }
 
     let Some(&kind) = LABELLED_KINDS.iter().find(|kind| !label(alert, **kind).is_empty()) else {

@@ -87,6 +87,13 @@ impl<'a> Members<'a> {
             .iter()
             .any(|service| service.metadata.namespace == namespace && service.metadata.name == name)
     }
+
+    /// Whether a route's backend is one of its Services, or has the name of one of its workloads. The
+    /// second case covers a Service that is missing.
+    pub(super) fn is_backend(&self, namespace: &str, name: &str) -> bool {
+        let mut items = self.services.iter().chain(&self.workloads);
+        items.any(|item| item.metadata.namespace == namespace && item.metadata.name == name)
+    }
 }
 
 pub(super) type Applications<'a> = BTreeMap<Identity, Members<'a>>;

@@ -9,7 +9,7 @@ use super::application::Members;
 use super::inventory::{Inventory, Item, Kind};
 use super::path::facts::INGRESS;
 use super::workloads::Replicas;
-use super::{causes, path, sites};
+use super::{causes, path, sites, workloads};
 use crate::model::finding::{Finding, Health, Severity, Subject};
 use crate::model::stack::schedule::SCHEDULE;
 use crate::stdx::sort::StableSort;
@@ -61,6 +61,7 @@ impl<'a> Judge<'a> {
         let of_members = members.all().filter_map(|item| self.failures.get(&item.subject()));
         let distinct: BTreeSet<usize> = of_members.flatten().copied().collect();
         let mut problems = Vec::from_iter(distinct);
+        problems.retain(|position| !is_of_neighbour(&self.findings[*position], members));
 
         let services = members.entrances.iter().map(|entrance| entrance.service);
         let servers = members.entrances.iter().flat_map(|entrance| &entrance.workloads).copied();
@@ -128,6 +129,28 @@ impl<'a> Judge<'a> {
             || self.inventory.has_gap(namespace);
         !has_gap && NEEDED_KINDS.iter().all(|kind| self.inventory.list(*kind, namespace).is_some())
     }
+}
+
+/// Whether a finding is about a route that several applications share, and bears only on the others.
+fn is_of_neighbour(finding: &Finding, members: &Members<'_>) -> bool {
+    let Some(subject) = &finding.subject else { return false };
+    let Some(route) = members.routes.iter().find(|route| is_named(route, subject)) else {
+        return false;
+    };
+
+    let is_foreign = |affected: &Subject| {
+        let is_backend =
+            affected.kind == Kind::SERVICE.name || workloads::kind_of(affected).is_some();
+        is_backend && !members.all().any(|item| is_named(item, affected))
+    };
+    let backends = sites::backends(route, None);
+    !finding.affects.is_empty()
+        && finding.affects.iter().all(is_foreign)
+        && backends.into_iter().any(|name| !members.has_service(&subject.namespace, name))
+}
+
+fn is_named(item: &Item, subject: &Subject) -> bool {
+    item.metadata.name == subject.name && item.subject() == *subject
 }
 
 /// Whether a workload has been told to stop, or is scaled to zero and has no schedule.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::health::{Gaps, Judge};
 use super::inventory::{Inventory, Kind};
 use super::path::facts::INGRESS;
-use super::{application, path, workloads};
+use super::{application, path, sites, workloads};
 use crate::model::finding::{Application, Finding, Health, Subject};
 
 const LONG_AGO: &str = "2026-01-01T00:00:00Z";
@@ -156,6 +156,36 @@ fn the_cause_on_the_way_of_visitors_comes_first() {
     let application = shop.application();
     assert_eq!(application.health, Health::Broken);
     assert_eq!(application.problems, [2, 0, 1]);
+}
+
+#[test]
+fn a_failure_behind_a_shared_route_concerns_only_its_own_application() {
+    let rule = |host: &str, service: &str| {
+        let path = json!({"path": "/", "backend": {"service": {"name": service}}});
+        json!({"host": host, "http": {"paths": [path]}})
+    };
+    let mut shop = Shop::new();
+    shop.ingress["spec"] = json!({"rules": [rule("shop.test", "web"), rule("wiki.test", "wiki")]});
+    let mut wiki = deployment("wiki", "wiki:1");
+    wiki["metadata"]["labels"] = json!({});
+    shop.others = vec![wiki, object(Kind::SERVICE, "wiki", json!({"selector": {"run": "wiki"}}))];
+
+    let routes = inventory(path::KINDS, &[shop.ingress.clone()]);
+    let behind = |host: &str| sites::services_of(&routes.all(INGRESS)[0], &[host].into());
+    for (affects, expected) in [
+        (vec![Kind::DEPLOYMENT.subject("shop", "wiki")], Health::Healthy),
+        (behind("wiki.test"), Health::Healthy),
+        (vec![Kind::DEPLOYMENT.subject("shop", "web")], Health::Broken),
+        (behind("shop.test"), Health::Broken),
+        (behind("*.test"), Health::Broken),
+        (vec![Kind::NODE.subject("", "a")], Health::Broken),
+    ] {
+        shop.findings = vec![Finding { affects, ..failure(INGRESS, "web", "ServerErrors") }];
+        assert_eq!(shop.health(), expected, "{:?}", shop.findings);
+    }
+
+    shop.service = Value::Null;
+    assert_eq!(shop.application().sites.len(), 1, "the neighbour's site is not its own");
 }
 
 #[test]

@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 
 use super::application::{Members, pod_spec};
-use super::inventory::Item;
+use super::inventory::{Item, Kind};
 use super::path::facts::{INGRESS, served_in};
-use crate::model::finding::{PublishedPort, Site};
+use crate::model::finding::{PublishedPort, Site, Subject};
 use crate::model::request_path::{CertificateFault, Served, Table, rule_name};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 
 const SITES_MAX: usize = 10;
+const AFFECTED_SERVICES_MAX: usize = 10;
 
 /// Returns the names of the Services of its own namespace to which a route leads.
 ///
@@ -36,6 +37,22 @@ pub(super) fn backends<'a>(route: &'a Item, table: Option<&'a Table>) -> BTreeSe
         .chain(local.map(|reference| &reference.name))
         .map(String::as_str)
         .collect()
+}
+
+/// Returns the Services to which an Ingress sends the requests for `hosts`. It returns none if it cannot
+/// name them all, or if they are all the route's Services.
+pub(super) fn services_of(route: &Item, hosts: &BTreeSet<&str>) -> Vec<Subject> {
+    let spec = &route.route().spec;
+    let rules = Vec::from_iter(spec.rules.iter().filter(|rule| hosts.contains(rule.host.as_str())));
+    let named: BTreeSet<&str> = rules.iter().map(|rule| rule.host.as_str()).collect();
+
+    let paths = rules.iter().flat_map(|rule| &rule.http.paths);
+    let own = paths.map(|path| &path.backend).chain(&spec.default_backend);
+    let names: BTreeSet<&str> = own.map(|backend| backend.service.name.as_str()).collect();
+    if named != *hosts || names.len() > AFFECTED_SERVICES_MAX || names == backends(route, None) {
+        return Vec::new();
+    }
+    names.into_iter().map(|name| Kind::SERVICE.subject(&route.metadata.namespace, name)).collect()
 }
 
 /// Returns the first few sites of an application. Of the paths of one host, only the shortest is listed.
@@ -98,7 +115,7 @@ fn rules_of(route: &Item, served: Option<&Served>, members: &Members<'_>) -> Vec
         return served.map(|served| served.rules.iter().cloned().collect()).unwrap_or_default();
     }
 
-    let is_own = |name: &str| members.has_service(&route.metadata.namespace, name);
+    let is_own = |name: &str| members.is_backend(&route.metadata.namespace, name);
     let has_own_backend = backends(route, None).into_iter().any(is_own);
 
     let mut rules = Vec::new();

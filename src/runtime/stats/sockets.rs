@@ -14,11 +14,16 @@ use crate::model::request_path::{PodSockets, SOCKET_PODS_MAX, Socket};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::runtime::SharedHost;
-use crate::stdx::net::socket_table::{LISTEN, Row, UNCONNECTED};
+use crate::stdx::net::socket_table::{CLOSE_WAIT, LISTEN, Row, UNCONNECTED};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// A pod with more listening TCP sockets, or more UDP sockets, in one family is not checked.
 const ROWS_MAX: usize = 512;
+/// A listener is stuck once so many clients have left its queue unserved. A probe that only connects leaves
+/// one such connection for a moment.
+const ABANDONED_MIN: usize = 3;
+/// The most rows that are searched for such connections.
+const CONNECTION_ROWS_MAX: usize = 10_000;
 
 pub(in crate::runtime) struct SocketService(pub(in crate::runtime) SharedHost);
 
@@ -61,13 +66,15 @@ fn read_sockets(pid: i64) -> Option<BTreeSet<Socket>> {
 
     // The tables of IPv6 may be missing. Those of IPv4 come last, to prove that the process still ran.
     for table in ["tcp6", "udp6", "tcp", "udp"] {
-        let file = match File::open(format!("/proc/{pid}/net/{table}")) {
+        let path = format!("/proc/{pid}/net/{table}");
+        let file = match File::open(&path) {
             Ok(file) => file,
             Err(_) if table.ends_with('6') => continue,
             Err(_) => return None,
         };
 
         let is_udp = table.starts_with("udp");
+        let mut abandoned = None;
         for (index, line) in BufReader::new(file).lines().skip(1).enumerate() {
             let row = Row::parse(&line.ok()?).filter(|_| index < ROWS_MAX)?;
             // The kernel lists all listeners before the first connection.
@@ -75,27 +82,68 @@ fn read_sockets(pid: i64) -> Option<BTreeSet<Socket>> {
                 break;
             }
             if !is_udp || row.state == UNCONNECTED {
-                sockets.insert(Socket { is_udp, address: row.local });
+                let is_stuck = !is_udp
+                    && row.receive_queue >= ABANDONED_MIN
+                    && abandoned
+                        .get_or_insert_with(|| count_abandoned(&path))
+                        .get(&row.local.port())
+                        .is_some_and(|count| *count >= ABANDONED_MIN);
+                sockets.insert(Socket { is_udp, address: row.local, is_stuck });
             }
         }
     }
     Some(sockets)
 }
 
+/// Counts, by port, the connections that their clients have closed and that no program has accepted yet.
+fn count_abandoned(table: &str) -> BTreeMap<u16, usize> {
+    let mut counts = BTreeMap::new();
+    let Ok(file) = File::open(table) else { return counts };
+
+    let lines = BufReader::new(file).lines().map_while(std::io::Result::ok);
+    for row in lines.take(CONNECTION_ROWS_MAX).filter_map(|line| Row::parse(&line)) {
+        if row.state == CLOSE_WAIT && row.inode == 0 {
+            *counts.entry(row.local.port()).or_default() += 1;
+        }
+    }
+    counts
+}
+
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
 
     #[test]
     fn a_listener_is_found_and_an_ended_process_has_no_list() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let socket = Socket { is_udp: false, address: listener.local_addr().unwrap() };
+        let socket =
+            Socket { is_udp: false, address: listener.local_addr().unwrap(), is_stuck: false };
 
         // The kernel can skip a row while other tests close their sockets.
         let mut readings = (0..5).filter_map(|_| read_sockets(std::process::id().into()));
         assert!(readings.any(|sockets| sockets.contains(&socket)));
         assert_eq!(read_sockets(0), None);
+    }
+
+    #[test]
+    fn a_listener_is_stuck_while_clients_that_have_left_are_in_its_queue() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let is_read_as = |is_stuck| {
+            let mut readings = (0..100).filter_map(|_| read_sockets(std::process::id().into()));
+            readings.any(|sockets| sockets.contains(&Socket { is_udp: false, address, is_stuck }))
+        };
+
+        let clients = [(); ABANDONED_MIN].map(|()| TcpStream::connect(address).unwrap());
+        assert!(is_read_as(false), "its clients still wait");
+        for client in &clients {
+            client.shutdown(std::net::Shutdown::Write).unwrap();
+        }
+        assert!(is_read_as(true));
+
+        let _accepted = listener.accept().unwrap();
+        assert!(is_read_as(false));
     }
 }

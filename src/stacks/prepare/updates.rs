@@ -350,7 +350,8 @@ mod tests {
 
     #[test]
     fn the_socket_of_a_dns_query_makes_no_server() {
-        let socket = |is_udp, port| Socket { is_udp, address: ([0, 0, 0, 0], port).into() };
+        let socket =
+            |is_udp, port| Socket { is_udp, address: ([0, 0, 0, 0], port).into(), is_stuck: false };
         assert!(listens_on_nothing(&[socket(true, 45_000)], &[80].into()));
         assert!(!listens_on_nothing(&[socket(true, 51_820)], &[51_820].into()));
         assert!(!listens_on_nothing(&[socket(true, 53)], &[].into()));

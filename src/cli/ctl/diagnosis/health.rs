@@ -24,10 +24,24 @@ pub(in crate::cli::ctl) async fn around(session: &Session, objects: &[Subject]) 
     let Ok(response) = request(session, &first.namespace).await else { return String::new() };
     let Ok(overview) = Overview::deserialize(&response) else { return String::new() };
 
-    let has_any = |application: &&Application| {
-        application.objects.iter().any(|object| objects.contains(object))
+    owners(&overview.applications, objects).map(|own| describe(&overview, own)).collect()
+}
+
+/// Returns the applications that have one of `objects`. Applications can share a route, so a route counts
+/// only if nothing else does.
+fn owners<'a>(
+    applications: &'a [Application],
+    objects: &[Subject],
+) -> impl Iterator<Item = &'a Application> {
+    let is_route = |object: &Subject| object.kind == "Ingress" || object.kind.ends_with("Route");
+    let matches = move |application: &'a Application| {
+        application.objects.iter().filter(move |own| objects.contains(own))
     };
-    overview.applications.iter().filter(has_any).map(|own| describe(&overview, own)).collect()
+
+    let are_all_routes = applications.iter().flat_map(matches).all(is_route);
+    applications
+        .iter()
+        .filter(move |own| matches(own).any(|object| are_all_routes || !is_route(object)))
 }
 
 fn describe(overview: &Overview, application: &Application) -> String {
@@ -53,6 +67,23 @@ mod tests {
 
     use super::*;
     use crate::model::finding::Finding;
+
+    #[test]
+    fn a_shared_route_counts_only_if_nothing_else_is_asked_about() {
+        let object =
+            |kind: &str, name: &str| json!({"apiVersion": "v1", "kind": kind, "name": name});
+        let route = object("Ingress", "both");
+        let all = ["shop", "blog"]
+            .map(|name| json!({"name": name, "objects": [route, object("Service", name)]}));
+        let all = Vec::<Application>::deserialize(json!(all)).unwrap();
+
+        let names = |objects: Value| {
+            let objects = Vec::<Subject>::deserialize(objects).unwrap();
+            Vec::from_iter(owners(&all, &objects).map(|own| own.name.clone()))
+        };
+        assert_eq!(names(json!([route])), ["shop", "blog"]);
+        assert_eq!(names(json!([route, object("Service", "blog")])), ["blog"]);
+    }
 
     #[test]
     fn a_health_that_this_release_does_not_know_is_not_good() {

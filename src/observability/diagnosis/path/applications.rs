@@ -6,7 +6,7 @@ use super::facts::Facts;
 use super::trace::Trace;
 use super::{policies, routes, services};
 use crate::model::finding::{ApplicationKind, Outcome, Step, Subject};
-use crate::model::request_path::Served;
+use crate::model::request_path::{Backend, Served};
 use crate::observability::diagnosis::application::{self, Identity, Members};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::{objects, settings, workloads};
@@ -120,12 +120,16 @@ fn check_workload(facts: &Facts, workload: &Item, trace: &mut Trace) {
     trace.findings.extend(findings);
 }
 
-/// Leaves out the backends of other applications. A Service that does not exist may be anyone's.
+/// Leaves out the backends of other applications. A Service that does not exist may be anyone's, unless a
+/// workload has its name.
 fn own_part(facts: &Facts, served: &Served, members: &Members<'_>) -> Served {
     let mut own = served.clone();
-    own.backends.retain(|backend| {
-        members.has_service(&backend.namespace, &backend.service)
-            || facts.inventory.get(Kind::SERVICE, &backend.namespace, &backend.service).is_absent()
+    own.backends.retain(|Backend { namespace, service, .. }| {
+        if !facts.inventory.get(Kind::SERVICE, namespace, service).is_absent() {
+            return members.has_service(namespace, service);
+        }
+        members.is_backend(namespace, service)
+            || workloads::named(&facts.inventory, namespace, service).is_none()
     });
     own
 }

@@ -14,6 +14,7 @@ use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
 use crate::object::time;
 use crate::object::well_known::annotation::{ACME_ORDER_PREFIX, CERT_MANAGER_ISSUERS, TLS_ACME};
 use crate::observability::diagnosis::inventory::{Item, Kind};
+use crate::observability::diagnosis::sites;
 
 pub(super) const STEP: &str = crate::model::finding::CERTIFICATE_STEP;
 /// The time that an issuer has for a new object's certificate.
@@ -48,7 +49,14 @@ pub(super) fn check(facts: &Facts, route: &Item, offers: &[Offer], trace: &mut T
             Some(_) if is_pending => {
                 trace.skip(STEP, format!("The certificate for {host} has not been issued yet."));
             }
-            Some(fault) => trace.fail(STEP, explain(facts, route, offer, fault).evidence(error)),
+            Some(fault) => {
+                let failing =
+                    offers.iter().filter(|own| own.secret == *secret && own.fault.is_some());
+                let affects =
+                    sites::services_of(route, &failing.map(|own| own.host.as_str()).collect());
+                let finding = explain(facts, route, offer, fault).evidence(error);
+                trace.fail(STEP, Finding { affects, ..finding });
+            }
             None if error.is_empty() => {
                 trace.pass(STEP, route, format!("It is for {host}, and has not expired."));
             }

@@ -3,15 +3,19 @@
 //! Nodes count the responses. An error counts only while the process that gave it is still behind the route,
 //! so a repair ends the finding without another request, and an edit that repairs nothing does not.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use jiff::SignedDuration;
 
 use super::facts::{Facts, INGRESS, Purpose};
 use super::trace::Trace;
 use super::{routes, services, sockets, wording};
 use crate::model::finding::{ContainerLog, Finding, Severity, UNKNOWN_CAUSE};
-use crate::model::request_path::{FailingRule, Served, Traffic};
+use crate::model::request_path::{FailingRule, Served};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::workloads;
+use crate::stdx::sort::StableSort;
 
 pub(super) const STEP: &str = "Responses";
 /// From this share of failed requests, a route is broken and not only degraded.
@@ -20,9 +24,16 @@ const TLS_PORTS: [u16; 3] = [443, 8443, 9443];
 /// A container's start is stored in whole seconds, by the clock of its node.
 const SKEW_SECONDS: i64 = 2;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Symptom {
+    ServerErrors,
+    RedirectLoop,
+}
+
 /// A streak of failed requests on one node.
 struct Streak<'a> {
     node: &'a str,
+    symptom: Symptom,
     failing: &'a FailingRule,
     /// The pod to which the last of them went, if that is known.
     pod: Option<&'a Item>,
@@ -47,59 +58,84 @@ pub(super) fn check(
     worst: Severity,
     trace: &mut Trace,
 ) {
-    let failed = |streak: Streak<'_>, finding: Finding, outcome: &str| {
-        let FailingRule { percent, rule, .. } = streak.failing;
-        let severity = if *percent >= BROKEN_PERCENT { worst } else { Severity::Degraded };
-        let began = streak.failing.first_error_age.and_then(|age| {
-            facts.inventory.now.checked_sub(SignedDuration::from_secs(age.try_into().ok()?)).ok()
-        });
+    let streaks = worst_streaks(facts, served, rule);
+    let mut findings =
+        Vec::from_iter(streaks.iter().map(|streak| explain(facts, route, streak, worst)));
+    if findings.is_empty() {
+        findings.extend(only_not_found(facts, route, served, rule));
+    }
 
-        let finding = with_pod(facts, route, &streak, finding)
-            .evidence(format!(
-                "{percent}% of the recent requests for {rule} on node {} {outcome}.",
-                streak.node
-            ))
-            .evidence(routes::last_warning(facts, route))
-            .since(began);
-        Finding { severity, ..finding }
-    };
-
-    let finding = if let Some(streak) =
-        worst_streak(facts, served, rule, |traffic| &traffic.failing)
-    {
-        let finding = server_errors(route, &streak);
-        failed(streak, finding, "got 5xx")
-    } else if let Some(streak) = worst_streak(facts, served, rule, |traffic| &traffic.looping) {
-        let finding = redirect_loop(route, &streak.failing.rule);
-        Finding { log: None, ..failed(streak, finding, "were redirected to the same URL") }
-    } else if let Some(finding) = only_not_found(facts, route, served, rule) {
-        finding
-    } else {
-        return trace.pass(STEP, route, "No node sees lasting 5xx responses or a redirect loop.");
-    };
-    trace.fail(STEP, finding.about(route.subject()));
+    if findings.is_empty() {
+        trace.pass(STEP, route, "No node sees lasting 5xx responses or a redirect loop.");
+    }
+    for finding in findings {
+        trace.fail(STEP, finding.about(route.subject()));
+    }
 }
 
-fn worst_streak<'a>(
-    facts: &'a Facts,
+/// Checks the responses of the pods behind `served`, which is the part of a route that has no other fault.
+pub(super) fn check_pods(
+    facts: &Facts,
+    route: &Item,
     served: &Served,
     rule: Option<&String>,
-    select: fn(&Traffic) -> &Vec<FailingRule>,
-) -> Option<Streak<'a>> {
-    let all = facts
-        .traffic
-        .iter()
-        .flat_map(|(node, traffic)| select(traffic).iter().map(move |failing| (node, failing)));
-    let own = all.filter(|(_, failing)| {
-        failing.route == served.id && rule.is_none_or(|rule| *rule == failing.rule)
+    trace: &mut Trace,
+) {
+    for streak in worst_streaks(facts, served, rule).iter().filter(|streak| streak.pod.is_some()) {
+        trace.fail(STEP, explain(facts, route, streak, Severity::Broken).about(route.subject()));
+    }
+}
+
+fn explain(facts: &Facts, route: &Item, streak: &Streak<'_>, worst: Severity) -> Finding {
+    let FailingRule { percent, rule, is_one_path, .. } = streak.failing;
+    let is_down = *percent >= BROKEN_PERCENT && !is_one_path;
+    let began = streak.failing.first_error_age.and_then(|age| {
+        facts.inventory.now.checked_sub(SignedDuration::from_secs(age.try_into().ok()?)).ok()
     });
 
-    let current = own.filter_map(|(node, failing)| match locate(facts, served, failing) {
-        Endpoint::Pod(pod) => Some(Streak { node, failing, pod: Some(pod) }),
-        Endpoint::Unknown => Some(Streak { node, failing, pod: None }),
-        Endpoint::Gone => None,
+    let share = format!("{percent}% of the recent requests for {rule} on node {}", streak.node);
+    let finding = match streak.symptom {
+        Symptom::ServerErrors => with_pod(facts, route, streak, server_errors(route, streak))
+            .evidence(format!("{share} got 5xx.")),
+        Symptom::RedirectLoop => {
+            let finding = with_pod(facts, route, streak, redirect_loop(route, rule));
+            Finding { log: None, ..finding }
+                .evidence(format!("{share} were redirected to the same URL."))
+        }
+    };
+
+    let finding = finding.evidence(routes::last_warning(facts, route)).since(began);
+    Finding { severity: if is_down { worst } else { Severity::Degraded }, ..finding }
+}
+
+/// Returns the worst streak of each workload, because a route can lead to several applications.
+fn worst_streaks<'a>(facts: &'a Facts, served: &Served, rule: Option<&String>) -> Vec<Streak<'a>> {
+    let mut streaks = Vec::new();
+    for (node, traffic) in &facts.traffic {
+        let errors = traffic.failing.iter().map(|failing| (Symptom::ServerErrors, failing));
+        let loops = traffic.looping.iter().map(|failing| (Symptom::RedirectLoop, failing));
+        let own = errors.chain(loops).filter(|(_, failing)| {
+            failing.route == served.id && rule.is_none_or(|rule| *rule == failing.rule)
+        });
+
+        for (symptom, failing) in own {
+            let pod = match locate(facts, served, failing) {
+                Endpoint::Pod(pod) => Some(pod),
+                Endpoint::Unknown => None,
+                Endpoint::Gone => continue,
+            };
+            streaks.push(Streak { node, symptom, failing, pod });
+        }
+    }
+
+    streaks.sort_stable_by_key(|streak| {
+        (streak.failing.is_one_path, streak.symptom, Reverse(streak.failing.percent))
     });
-    current.max_by_key(|streak| streak.failing.percent)
+    let mut owners = BTreeSet::new();
+    streaks.retain(|streak| {
+        owners.insert(streak.pod.map(|pod| workloads::owner_of(&facts.inventory, pod)))
+    });
+    streaks
 }
 
 fn locate<'a>(facts: &'a Facts, served: &Served, failing: &FailingRule) -> Endpoint<'a> {
@@ -221,7 +257,8 @@ fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
         (Some(failure), _) => backend_failing(failure)
             .advice("Read the backend's log, and check that it speaks the route's protocol."),
         (None, Some(_)) => {
-            let summary = format!("The application itself answers {status} for {rule}.");
+            let part = if streak.failing.is_one_path { "one path below " } else { "" };
+            let summary = format!("The application itself answers {status} for {part}{rule}.");
             Finding::broken("ServerErrors", summary).advice("Read its log.")
         }
         (None, None) => {

@@ -136,19 +136,34 @@ pub(super) fn follow_backends(
     }
 
     let earlier = trace.findings.len();
+    let mut working = served.backends.clone();
     for backend in &served.backends {
         if trace.findings.len() - earlier >= BACKEND_FINDINGS_MAX {
             trace.not_checked.insert("further backends of routes with many faults".to_owned());
             break;
         }
+
+        let known = trace.findings.len();
         services::follow_backend(facts, route, backend, trace);
+        if trace.findings[known..].iter().any(|finding| finding.severity == Severity::Broken) {
+            working.remove(backend);
+        }
     }
 
-    let on_the_way = &trace.findings[earlier..];
-    if !on_the_way.iter().any(|finding| finding.severity == Severity::Broken) {
+    if working.len() == served.backends.len() {
         // A fault on the way is the better explanation, so it stays first.
-        let worst = if on_the_way.is_empty() { Severity::Broken } else { Severity::Degraded };
+        let worst =
+            if trace.findings.len() == earlier { Severity::Broken } else { Severity::Degraded };
         responses::check(facts, route, served, rule, worst, trace);
+    } else if !working.is_empty() {
+        // One application's fault must not hide the errors of another on the same route.
+        responses::check_pods(
+            facts,
+            route,
+            &Served { backends: working, ..served.clone() },
+            rule,
+            trace,
+        );
     }
 }
 

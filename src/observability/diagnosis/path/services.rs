@@ -142,7 +142,8 @@ pub(super) fn follow_port(
             .advice("Use one of the Service's ports, not its targetPort or nodePort.")
             .command(subject.command(if route.is_some() { "edit" } else { "get" })),
     };
-    trace.fail(STEP, finding.about(subject));
+    let affects = if route.is_some() { vec![service.subject()] } else { Vec::new() };
+    trace.fail(STEP, Finding { affects, ..finding }.about(subject));
 }
 
 fn port_name(port: &ServicePort) -> String {

@@ -18,6 +18,7 @@ use crate::stdx::net::DOCKER_RESOLVER;
 
 const STEP: &str = "Listening socket";
 const NAME_NOT_FOUND: &str = "TargetPortNameNotFound";
+const NOT_ACCEPTING: &str = "NotAccepting";
 /// How long a pod may take to open a port if it already listens on others. A pod that listens on none gets
 /// longer. Without a readiness probe, a pod is ready before its program has opened its ports.
 const SOME_PORTS_GRACE_SECONDS: i64 = 30;
@@ -124,7 +125,10 @@ fn blame_selector(facts: &Facts, finding: Finding, failing: &Item, serving: &Ite
     let server = workloads::owner_of(&facts.inventory, serving);
     let are_siblings =
         failing.controller().zip(serving.controller()).is_some_and(|(a, b)| a.uid == b.uid);
-    if stranger == server || are_siblings || finding.reason == "ListensOnLoopback" {
+    if stranger == server
+        || are_siblings
+        || ["ListensOnLoopback", NOT_ACCEPTING].contains(&&*finding.reason)
+    {
         return finding;
     }
 
@@ -207,14 +211,20 @@ fn judge(facts: &Facts, addressee: &Item, port: &ServicePort, pod: &Item) -> Ver
     let at_port =
         sockets.iter().filter(|it| it.address.port() == number && protocol == protocol_of(it));
     let best = at_port.min_by_key(|it| it.address.ip().is_loopback());
+    let since = pod.condition("Ready").and_then(|it| it.last_transition_time);
     if let Some(socket) = best.filter(|it| !it.address.ip().is_loopback()) {
+        // Some programs open their port first, and accept connections only when they have started.
+        let should_accept =
+            pod.is_ready() && facts.inventory.age(since) >= SOME_PORTS_GRACE_SECONDS;
+        if socket.is_stuck && should_accept {
+            return Verdict::Fails(Box::new(not_accepting(pod, number).about(addressee.subject())));
+        }
         return Verdict::Listens(*socket);
     }
     if protocol == "SCTP" || may_serve_unseen(pod) {
         return Verdict::Unknown("The pod may serve the port without a visible socket.".to_owned());
     }
 
-    let since = pod.condition("Ready").and_then(|it| it.last_transition_time);
     let is_quick = pod.is_ready() && !sockets.is_empty();
     let grace = if is_quick { SOME_PORTS_GRACE_SECONDS } else { NO_PORTS_GRACE_SECONDS };
     let listening = format!("Sockets of the {}: {}.", pod.subject(), list(&sockets));
@@ -254,6 +264,17 @@ fn judge(facts: &Facts, addressee: &Item, port: &ServicePort, pod: &Item) -> Ver
         finding = finding.evidence("If it is only slow to start, give it a readiness probe.");
     }
     Verdict::Fails(Box::new(finding.about(addressee.subject())))
+}
+
+fn not_accepting(pod: &Item, port: u16) -> Finding {
+    let summary = format!("The application does not accept the connections to port {port}.");
+    Finding::broken(NOT_ACCEPTING, summary)
+        .evidence(format!(
+            "The {} has the port open, but clients wait until they give up.",
+            pod.subject()
+        ))
+        .advice("The program hangs or is overloaded. Read its log, and then restart it.")
+        .command(pod.subject().command("logs"))
 }
 
 fn protocol_of(socket: &Socket) -> &'static str {

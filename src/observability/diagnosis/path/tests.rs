@@ -24,6 +24,7 @@ struct Site {
     traffic: Value,
     nodes: &'static [&'static str],
     socket: Option<&'static str>,
+    is_stuck: bool,
 }
 
 fn object(kind: Kind, name: &str, spec: Value, status: Value) -> Value {
@@ -57,6 +58,7 @@ impl Site {
             traffic: json!({}),
             nodes: &["a", "b"],
             socket: Some("0.0.0.0:8080"),
+            is_stuck: false,
         }
     }
 
@@ -79,11 +81,16 @@ impl Site {
             facts.traffic.insert((*node).to_owned(), traffic);
         }
         if let Some(address) = self.socket {
-            let socket = Socket { is_udp: false, address: address.parse().unwrap() };
+            let socket = Socket {
+                is_udp: false,
+                address: address.parse().unwrap(),
+                is_stuck: self.is_stuck,
+            };
             facts.sockets.insert("Pod".to_owned(), [socket].into());
         }
 
-        let database = Socket { is_udp: false, address: "0.0.0.0:3306".parse().unwrap() };
+        let database =
+            Socket { is_udp: false, address: "0.0.0.0:3306".parse().unwrap(), is_stuck: false };
         facts.sockets.insert("database".to_owned(), [database].into());
         follow(&facts, question).into_explanation()
     }
@@ -202,6 +209,55 @@ fn failed_requests_count_for_a_new_route_and_for_the_pod_behind_it() {
     assert_eq!(own.steps.len(), 1, "{own:?}");
     let other = analysis::in_front_of(&[Kind::POD.subject("shop", "db")], application);
     assert_eq!(other, Explanation::default());
+}
+
+#[test]
+fn a_program_that_accepts_no_connection_fails_with_or_without_a_route() {
+    let mut site = Site { is_stuck: true, ..Site::new() };
+    site.assert_cause("NotAccepting");
+    site.ingress = Value::Null;
+    assert_eq!(site.status(), ["NotAccepting"]);
+
+    site.pod["status"]["conditions"][0]["lastTransitionTime"] = json!(NOW);
+    assert_eq!(site.status(), NONE, "it may still be starting");
+}
+
+#[test]
+fn one_broken_path_only_degrades_a_site() {
+    let mut site = Site::new();
+    site.traffic = json!({"failing": [{"route": site.served["id"], "rule": "shop.test/",
+        "percent": 100, "status": 500, "endpoint": "10.42.0.2:8080", "is_one_path": true}]});
+
+    let finding = site.ask(Purpose::Status, &Question::Status).findings.remove(0);
+    assert_eq!(finding.severity, Severity::Degraded);
+    assert!(finding.summary.contains("one path below shop.test/"), "{finding:?}");
+}
+
+#[test]
+fn each_backend_of_a_shared_route_has_its_own_finding() {
+    let mut site = Site::new();
+    let mut service = site.service.clone();
+    service["metadata"]["name"] = json!("blog");
+    service["spec"]["selector"]["app"] = json!("blog");
+    let mut pod = site.pod.clone();
+    pod["metadata"]["name"] = json!("blog");
+    pod["metadata"]["labels"]["app"] = json!("blog");
+    pod["status"]["podIPs"][0]["ip"] = json!("10.42.0.3");
+    site.others.extend([service, pod]);
+
+    let mut backend = site.served["backends"][0].clone();
+    backend["service"] = json!("blog");
+    site.served["backends"].as_array_mut().unwrap().push(backend);
+    let failing = |rule: &str, endpoint: &str| {
+        json!({"route": site.served["id"], "rule": rule, "percent": 100, "status": 500,
+            "endpoint": endpoint})
+    };
+    site.traffic = json!({"failing": [failing("shop.test/", "10.42.0.2:8080"),
+        failing("blog.test/", "10.42.0.3:8080")]});
+    assert_eq!(site.status(), ["ServerErrors", "ServerErrors"]);
+
+    site.service = Value::Null;
+    assert_eq!(site.status(), ["ServiceNotFound", "ServerErrors"]);
 }
 
 #[test]

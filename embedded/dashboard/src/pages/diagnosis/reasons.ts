@@ -122,6 +122,7 @@ const REASONS: Titles = {
   AddressWithheld: "未在某个地址上提供服务",
   LoadBalancerPending: "负载均衡器没有地址",
   NoAddress: "没有地址",
+  NotAccepting: "应用不接受连接",
   NoCertificate: "没有证书",
   NoEndpoints: "没有可用端点",
   NoMatchingPath: "没有匹配的路径",
