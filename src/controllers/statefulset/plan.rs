@@ -207,8 +207,8 @@ impl Planner<'_> {
         !available
     }
 
-    /// Whether a pod is not ready, and has a template that a rollback has replaced. Upstream would wait for it
-    /// forever.
+    /// Whether a pod is not ready, and has a template that a rollback has replaced. Upstream would wait for
+    /// it forever.
     fn holds_up_rollback(&self, pod: &CachedPod, ordinal: i32) -> bool {
         let restored = Some(self.update.name());
         self.set.annotation(RESTORED_REVISION) == restored

@@ -107,12 +107,7 @@ impl Telemetry {
             trusted_namespaces: cluster_flags.monitoring_trusted_namespaces.clone(),
         };
 
-        if !settings.has_monitoring && options.monitoring.remote_write.remote_write_url.is_some() {
-            tracing::warn!("--remote-write-url has no effect with --disable monitoring");
-        }
-        if !settings.has_logging && options.logging.has_export() {
-            tracing::warn!("--log-export-url has no effect with --disable logging");
-        }
+        warn_of_unused_exports(master, &settings);
 
         let admin = component_client_factory(api)(&apiserver_user().name, None);
         let informers = Informers::new(master.store_health.admin_detour.around(admin), tasks);
@@ -278,6 +273,15 @@ impl Telemetry {
                 logs.clone().collect_events(client.clone(), fan_out.clone())
             });
         }
+    }
+}
+
+fn warn_of_unused_exports(Master { options, .. }: &Master, settings: &TelemetrySettings) {
+    if !settings.has_monitoring && options.monitoring.remote_write.remote_write_url.is_some() {
+        tracing::warn!("--remote-write-url has no effect with --disable monitoring");
+    }
+    if !settings.has_logging && options.logging.has_export() {
+        tracing::warn!("--log-export-url has no effect with --disable logging");
     }
 }
 

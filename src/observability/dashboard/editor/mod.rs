@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `show` | `object`, and `forDiff` to leave out the status and what the server maintains | `text` |
 //! | `read` | `text` | `manifests` |
-//! | `merge` | `base`, its edited `text`, a newer `current`, a custom kind's `schema` | `object`, `conflicts` |
+//! | `merge` | `base`, its edited `text`, a newer `current`, a CRD's `schema` | `object`, `conflicts` |
 
 mod secrets;
 #[cfg(test)]
