@@ -158,7 +158,7 @@ pub(super) async fn in_use(inquiry: &Inquiry) -> Result<Vec<ImageUse>> {
 
     let shared = inventory.clone();
     let uses = compute(move || uses(&shared)).await?;
-    super::revisions::ensure_complete(inquiry, &inventory)?;
+    inquiry.ensure_complete(&inventory)?;
     Ok(uses)
 }
 

@@ -291,6 +291,13 @@ impl Inquiry {
         }
         Ok(answer.data)
     }
+
+    /// Fails if something could not be read, because an answer from a part of the objects would be wrong.
+    pub(super) fn ensure_complete(&self, inventory: &Inventory) -> Result<()> {
+        let mut gaps = inventory.failures.iter().cloned().chain(self.allowance.not_checked());
+        let Some(gap) = gaps.next() else { return Ok(()) };
+        Err(Status::failure(422, "DiagnosisIncomplete", format!("cannot read {gap}")))
+    }
 }
 
 /// Whether a caller may see all namespaces, and so has the larger limits.

@@ -139,17 +139,8 @@ async fn examine(inquiry: &Inquiry, kind: Kind, object: Value, wanted: Wanted) -
 
     let shared = Arc::clone(&inventory);
     let found = compute(move || Found::new(&shared, kind, object, wanted)).await?;
-    ensure_complete(inquiry, &inventory)?;
+    inquiry.ensure_complete(&inventory)?;
     found
-}
-
-/// Fails if something could not be read, because an answer from a part of the objects would be wrong.
-pub(super) fn ensure_complete(inquiry: &Inquiry, inventory: &Inventory) -> Result<()> {
-    let mut gaps = inventory.failures.iter().cloned().chain(inquiry.allowance.not_checked());
-    match gaps.next() {
-        Some(gap) => Err(Status::failure(422, "DiagnosisIncomplete", format!("cannot read {gap}"))),
-        None => Ok(()),
-    }
 }
 
 impl Found {
@@ -168,8 +159,27 @@ impl Found {
             stack::fill(inventory, &mut found, wanted)?;
         } else {
             let item = Item::new(kind, found.object.to_string().into());
-            Revisions::of(inventory, &item).fill(&mut found, wanted);
+            found.fill(Revisions::of(inventory, &item), wanted);
         }
         Ok(found)
+    }
+
+    fn fill(&mut self, revisions: Revisions<'_>, wanted: Wanted) {
+        let target = match wanted {
+            Wanted::Recommended => revisions.recommended(),
+            Wanted::Previous => revisions.previous(),
+            Wanted::Number(number) => revisions.numbered(number),
+        };
+
+        if let Some(target) = target {
+            target.item.with_json(|source| {
+                self.history.target = Some(target.revision.number);
+                self.history.template = workload::restorable_template(source);
+                self.target_annotations = source["metadata"]["annotations"].clone();
+            });
+        }
+
+        self.restarted_at = revisions.restarted_at();
+        self.history.revisions = revisions.into_list();
     }
 }

@@ -4,7 +4,6 @@
 
 use jiff::Timestamp;
 
-use super::{Found, Wanted};
 use crate::model::revisions::{Image, Revision};
 use crate::model::shared_images::UserKey;
 use crate::model::stack::images::{PINNED_IMAGES, pins_in};
@@ -108,23 +107,12 @@ impl<'a> Revisions<'a> {
         change.map_or(0, |index| index + 1)
     }
 
-    pub(super) fn fill(self, found: &mut Found, wanted: Wanted) {
-        let target = match wanted {
-            Wanted::Recommended => self.recommended(),
-            Wanted::Previous => self.previous(),
-            Wanted::Number(number) => self.0.iter().find(|entry| entry.revision.number == number),
-        };
+    pub(super) fn numbered(&self, number: i64) -> Option<&Entry<'a>> {
+        self.0.iter().find(|entry| entry.revision.number == number)
+    }
 
-        if let Some(Entry { item, revision }) = target {
-            item.with_json(|source| {
-                found.history.target = Some(revision.number);
-                found.history.template = restorable_template(source);
-                found.target_annotations = source["metadata"]["annotations"].clone();
-            });
-        }
-
-        found.restarted_at = self.restarted_at();
-        found.history.revisions = self.0.into_iter().map(|entry| entry.revision).collect();
+    pub(super) fn into_list(self) -> Vec<Revision> {
+        self.0.into_iter().map(|entry| entry.revision).collect()
     }
 }
 
@@ -212,7 +200,7 @@ fn template_in(source: &Value) -> &Value {
 }
 
 /// Returns a revision's template without what its controller has added.
-fn restorable_template(source: &Value) -> Value {
+pub(super) fn restorable_template(source: &Value) -> Value {
     let mut template = template_in(source).clone();
     if source.get("data").is_some() {
         meta::remove(&mut template, &["$patch"]);
