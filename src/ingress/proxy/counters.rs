@@ -12,6 +12,8 @@ use crate::stdx::metrics::{AtomicHistogram, HistogramSnapshot};
 
 /// The upper bounds of the duration histogram, in seconds.
 const BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 10.0];
+/// nginx's status for a request whose client left before the response.
+pub(super) const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// The status codes that have their own counter. Others are counted by their class.
 pub(super) const STATUS_CODES: [u16; 28] = [
     200, 201, 202, 204, 206, 301, 302, 303, 304, 307, 308, 400, 401, 403, 404, 405, 408, 409, 413,
@@ -130,8 +132,17 @@ impl Counters {
         (service.name.clone(), totals)
     }
 
-    pub(super) fn request_count(&self) -> u64 {
+    fn request_count(&self) -> u64 {
         let counters = self.by_status.iter().chain(&self.others_by_class);
+        counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Returns the number of requests that got a response. A visitor who gives up on a backend that hangs
+    /// must not pass for a success that ends a streak of errors.
+    pub(super) fn answered_count(&self) -> u64 {
+        let exact = STATUS_CODES.into_iter().zip(&self.by_status);
+        let answered = exact.filter(|(status, _)| *status != CLIENT_CLOSED_REQUEST);
+        let counters = answered.map(|(_, counter)| counter).chain(&self.others_by_class);
         counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
@@ -153,4 +164,20 @@ fn extend(streak: &mut Option<Box<ErrorStreak>>, error: ServerError) -> bool {
 
     *streak = Some(Box::new(ErrorStreak::new(error)));
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_its_client_gave_up_is_not_answered() {
+        let metrics = RouteMetrics(Counters::new(None));
+        for status in [200, 418, 504, CLIENT_CLOSED_REQUEST] {
+            metrics.observe(status, Duration::ZERO, 0);
+        }
+
+        assert_eq!(metrics.0.request_count(), 4);
+        assert_eq!(metrics.0.answered_count(), 3);
+    }
 }

@@ -40,7 +40,7 @@ impl PathHash {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServerError {
     pub at: Instant,
-    /// The route's request count, including this request.
+    /// The number of requests that the route has answered, including this one.
     pub ordinal: u64,
     pub status: u16,
     pub path: PathHash,

@@ -194,7 +194,7 @@ fn failing_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule
     // The Service tells better why it has no endpoint, and whether that is intended.
     let streak = streak.as_ref().filter(|it| it.last.failure != Some(Failure::NoEndpoint))?;
 
-    let percent = streak.failing_percent(Instant::now(), counters.request_count())?;
+    let percent = streak.failing_percent(Instant::now(), counters.answered_count())?;
     let is_one_path = streak.is_one_path(&labels.path);
     Some(FailingRule { is_one_path, ..describe_streak(labels, streak, percent) })
 }
@@ -204,7 +204,7 @@ fn looping_rule(labels: &RouteLabels, counters: &Counters) -> Option<FailingRule
     let streak = counters.redirect_loops.lock();
     let streak = streak.as_ref()?;
 
-    let percent = streak.current_percent(Instant::now(), counters.request_count())?;
+    let percent = streak.current_percent(Instant::now(), counters.answered_count())?;
     Some(describe_streak(labels, streak, percent))
 }
 

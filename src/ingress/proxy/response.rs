@@ -17,6 +17,7 @@ use super::BackendFailure;
 use super::access_log::LoggedRequest;
 use super::backend::BackendBody;
 use super::connection::Client;
+use super::counters::CLIENT_CLOSED_REQUEST;
 use super::error_streak::{PathHash, ServerError};
 use super::failure::Failure;
 use super::forwarded::Forwarded;
@@ -24,9 +25,6 @@ use super::gzip::Gzip;
 use super::site::SiteRequest;
 use crate::ingress::filters::Exchange;
 use crate::ingress::table::Route;
-
-/// nginx's status for a request whose client left before the response.
-const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 pub(super) fn plain_text(status: StatusCode, body: Bytes) -> Response<Bytes> {
     let mut response = Response::new(body);
@@ -167,7 +165,7 @@ impl RequestRecord {
 
         let error = ServerError {
             at: Instant::now(),
-            ordinal: counters.request_count(),
+            ordinal: counters.answered_count(),
             status: self.status_code(),
             path: self.path,
             endpoint: self.endpoint,
