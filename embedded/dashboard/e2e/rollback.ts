@@ -124,6 +124,11 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     await button(page, "Restart").click();
     await dialog(page).getByText(`from ${good} to ${bad}`).waitFor();
+
+    const unseen = push("builds", "unseen");
+    await dialogButton(page, "Restart").click();
+    await dialog(page).getByText("Nothing was restarted").waitFor();
+    await dialog(page).getByText(`from ${good} to ${unseen}`).waitFor();
     await dialogButton(page, "Cancel").click();
     await leave(page, "builds");
   },
@@ -208,6 +213,10 @@ export const ROLLBACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
     ctl("stack rollback undone --detach");
     await until("it is restored", () => !scriptOf("deployment/web", "undone").includes("later"));
     assert.match(scriptOf("deployment/web", "undone"), /httpd/);
+
+    await visit(page, "/ui/resources/stacks.stack.clusterd.io/undone/undone");
+    await button(page, "Delete").click();
+    await dialog(page).getByText("Its volumes and their data stay").waitFor();
     await leave(page, "undone");
   },
 

@@ -35,7 +35,7 @@ import { type ActionProps, Confirm } from "./Confirm";
 import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
 import { DeleteDialog } from "./Delete";
 import { DrainDialog } from "./Drain";
-import { RESTARTED_AT, RestartNotice, isPaused } from "./history";
+import { RESTARTED_AT, RestartNotice, ensureSameBuilds, isPaused, useHistory } from "./history";
 import { RollBackDialog } from "./RollBack";
 
 const m = defineMessages({
@@ -125,21 +125,32 @@ function ScaleDialog(props: ActionProps) {
 }
 
 export function RestartDialog({ children, ...props }: ActionProps & { children?: ReactNode }) {
-  const run = () => {
+  // A user who may not read the revisions can still restart.
+  const history = useHistory(props.object);
+
+  const run = async () => {
+    if (history.data) {
+      await ensureSameBuilds(history.data).catch((error: unknown) => {
+        history.reload();
+        throw error;
+      });
+    }
+
     const annotations = { [RESTARTED_AT]: new Date(serverNow()).toISOString() };
-    return patchObject(props, { spec: { template: { metadata: { annotations } } } });
+    await patchObject(props, { spec: { template: { metadata: { annotations } } } });
   };
+
   return (
     <Confirm
       {...props}
       label={m.restart}
       done={m.restarted}
-      disabled={isPaused(props.object)}
+      disabled={history.loading || isPaused(props.object)}
       run={run}
     >
       {children}
       <p>{m.restartHint}</p>
-      <RestartNotice object={props.object} />
+      <RestartNotice object={props.object} history={history.data} />
     </Confirm>
   );
 }

@@ -10,6 +10,7 @@ import { listPath, navigate } from "@/router";
 import { Checkbox, Notice, TextField } from "@/ui";
 import { boundClaim, claimsDeletedWith } from "../claims/deletion";
 import { DeletionWarning, useClaimsAtRisk } from "../claims/DeletionWarning";
+import { STACKS } from "../stacks";
 import { type ActionProps, Confirm } from "./Confirm";
 
 const MASTER_LABEL = "node-role.kubernetes.io/control-plane";
@@ -23,6 +24,10 @@ const m = defineMessages({
   claimHint: [
     "The PVC is deleted as soon as no pod uses it.",
     "没有 Pod 使用此存储声明后，它将被删除。",
+  ],
+  stackHint: [
+    "All services of the stack are stopped and removed, with their routes, as by clusterd ctl stack rm. Its volumes and their data stay.",
+    "与 clusterd ctl stack rm 相同，应用栈的所有服务及其路由都将被停止并移除。其存储卷和数据会保留。",
   ],
   volumeHint: [
     (claim: string) =>
@@ -62,6 +67,7 @@ function MasterNotice({ node }: { node: Node }) {
 function hintOf({ resource, object }: ActionProps): string {
   if (isOneOf(resource, PVCS)) return m.claimHint;
   if (isOneOf(resource, NODES)) return m.nodeHint;
+  if (isOneOf(resource, STACKS)) return m.stackHint;
 
   const claim = isOneOf(resource, PVS) && boundClaim(object);
   return claim ? m.volumeHint(`${claim.namespace}/${claim.name}`) : m.hint;

@@ -24,6 +24,10 @@ const m = defineMessages({
     (name: string, from: string, to: string) =>
       `重启会将 ${name} 的构建从 ${from} 更换为最近推送的 ${to}。`,
   ],
+  pushedMeanwhile: [
+    "Nothing was restarted, because another build has just been pushed. Check it, and confirm again.",
+    "刚刚推送了另一个构建，因此未执行重启。请检查后再次确认。",
+  ],
   imageRemoved: [
     (name: string) =>
       `The image ${name} was removed from the cluster, so new containers may not start. Push it again first.`,
@@ -80,6 +84,16 @@ export function useHistory(object: KubeObject, { to, whole }: Question = {}, ref
   );
 }
 
+/** Fails if a restart would bring other builds than those in `shown`, which the user has confirmed. */
+export async function ensureSameBuilds(shown: History): Promise<void> {
+  const { namespace, kind, name } = shown.subject;
+  const now = await requestJson<History>(REVISIONS_API, { query: { namespace, kind, name } });
+
+  const newerBuilds = ({ revisions }: History) =>
+    String(revisions.at(-1)?.images.flatMap(({ newerBuild }) => newerBuild ?? []) ?? []);
+  if (newerBuilds(now) !== newerBuilds(shown)) throw new Error(m.pushedMeanwhile);
+}
+
 export const imagesOf = ({ images }: Revision) =>
   images.map(({ name, build }) => (build ? `${name} (${build})` : name)).join(", ");
 
@@ -109,8 +123,8 @@ export function RemovedImages({ revision }: { revision?: Revision }) {
 }
 
 /** Says what a restart does besides replacing the pods, and why it cannot work. */
-export function RestartNotice({ object }: { object: KubeObject }) {
-  const current = useHistory(object).data?.revisions.at(-1);
+export function RestartNotice({ object, history }: { object: KubeObject; history?: History }) {
+  const current = history?.revisions.at(-1);
 
   return (
     <>
