@@ -129,6 +129,9 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
     await page.locator(".xterm-rows").getByText("#").waitFor();
     await page.keyboard.type("echo $((6 * 7)) on $(hostname)\n");
     await page.locator(".xterm-rows").getByText("42 on web-").waitFor();
+
+    await page.keyboard.type("exit\n");
+    await page.getByText("Disconnected").waitFor();
   },
 
   "find a line of the deleted pod": async (page) => {

@@ -1,6 +1,7 @@
 // Edits and creates objects, also while somebody else changes them.
 // The first step creates the namespace studio, and the last one deletes it.
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import type { Page } from "playwright-core";
 import { ctl, newPage, screenshot } from "./browser";
 import { button, dialogButton, field, openPage, visit } from "./page";
@@ -333,6 +334,10 @@ export const EDITING_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     ctl("delete configmap notes -n studio");
     await page.getByText("This ConfigMap does not exist").waitFor();
+    const started = page.waitForEvent("download");
+    await button(page, "Download").click();
+    assert.match(readFileSync(await (await started).path(), "utf8"), /port: 8080/);
+
     ctl(`${create} --from-literal=other=kept`);
     await button(page, "Review changes").click();
     await inDialog(page, "data.port must be text. Put the value in quotes.");

@@ -147,6 +147,10 @@ export const GRANT_STEPS: Record<string, (page: Page) => Promise<void>> = {
       assert.ok(await field(page, "Address of the API").isVisible());
 
       release();
+      await dialogButton(page, "Download").waitFor();
+      const asked = page.waitForEvent("dialog").then((question) => question.dismiss());
+      await page.keyboard.press("Escape");
+      await asked;
       await download(page);
     }),
 
@@ -154,7 +158,7 @@ export const GRANT_STEPS: Record<string, (page: Page) => Promise<void>> = {
     inNamespaces(["grant-one", "grant-two"], async () => {
       grantWithCtl("grant-one", "view");
       grantWithCtl("grant-two", "edit");
-      await seeOnPhone(page, "/ui/access?namespace=grant-two", /^lee$/);
+      await seeOnPhone(page, "/ui/access?namespace=grant-two", /^edit · /);
 
       await visit(page, "/ui/access?namespace=");
       await button(page, "Revoke the access of lee to grant-two").click();

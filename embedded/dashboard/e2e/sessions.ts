@@ -129,6 +129,17 @@ export const SESSION_STEPS: Record<string, (page: Page) => Promise<void>> = {
     assert.doesNotMatch(await field(page, "Pod").innerText(), /backup-job/);
   },
 
+  "sessions: a terminal that was used is closed only after a question": async (page) => {
+    const summary = page.getByRole("tab", { name: "Summary" });
+    page.once("dialog", (question) => void question.dismiss());
+    await summary.click();
+    await inTerminal(page, "on web-");
+
+    page.once("dialog", (question) => void question.accept());
+    await summary.click();
+    await page.locator(".xterm").waitFor({ state: "detached" });
+  },
+
   "sessions: a terminal does not move to another pod": async (page) => {
     ctl("rollout status statefulset/db -n desk --timeout=120s");
     let connections = 0;
@@ -172,6 +183,7 @@ export const SESSION_STEPS: Record<string, (page: Page) => Promise<void>> = {
       await page.keyboard.type("echo still $answer\n");
       await inTerminal(page, "still 42");
 
+      page.once("dialog", (question) => void question.accept());
       await visit(page, WEB);
       await button(page, "Scale").click();
       await field(page, "Replicas").fill("7");

@@ -1,11 +1,13 @@
 // What users have typed and not yet saved. A draft is kept outside its page, so it survives a new sign-in and
 // the deletion of its object. It may contain Secrets, so it is only in memory.
-import { useState } from "react";
+import { useEffect, useState } from "react";
 import { Store, useStore } from "./store";
 
 /** The drafts by user and page. */
 const drafts = new Store<ReadonlyMap<string, unknown>>(new Map());
 let user = "";
+/** The question about other work, such as a terminal, which ends when the user leaves its page. */
+let leaveQuestion: string | undefined;
 
 function keyOf(pathname: string): string {
   return JSON.stringify([user, pathname]);
@@ -34,6 +36,19 @@ export function hasAnyDraft(): boolean {
 
 export function discardDraft(pathname: string): void {
   setDraft(keyOf(pathname), undefined);
+}
+
+export function currentLeaveQuestion(): string | undefined {
+  return leaveQuestion;
+}
+
+/** Makes the dashboard ask `question` before the user leaves the page. */
+export function useLeaveQuestion(question: string | undefined): void {
+  useEffect(() => {
+    if (!question) return;
+    leaveQuestion = question;
+    return () => (leaveQuestion = undefined);
+  }, [question]);
 }
 
 /** Like `useState`, for the one draft of the current page. `undefined` means that there is none. */

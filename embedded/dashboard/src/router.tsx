@@ -2,7 +2,7 @@
 import { type ComponentProps, type MouseEvent, useCallback, useSyncExternalStore } from "react";
 import { member } from "./api/cluster";
 import { type Resource, findKind, resourceId } from "./api/resources";
-import { discardDraft, hasAnyDraft, hasDraft } from "./drafts";
+import { currentLeaveQuestion, discardDraft, hasAnyDraft, hasDraft } from "./drafts";
 import { defineMessages } from "./i18n";
 import { Store } from "./store";
 
@@ -22,13 +22,14 @@ addEventListener("popstate", () => {
   else history.pushState(null, "", currentUrl.get());
 });
 addEventListener("beforeunload", (event) => {
-  if (hasAnyDraft()) event.preventDefault();
+  if (hasAnyDraft() || currentLeaveQuestion()) event.preventDefault();
 });
 
-/** Discards the page's draft, unless the user wants to stay. */
+/** Asks before work is lost, and discards the page's draft unless the user wants to stay. */
 export function confirmLeaving(): boolean {
   const { pathname } = currentUrl.get();
-  if (hasDraft(pathname) && !confirm(m.discard)) return false;
+  const question = hasDraft(pathname) ? m.discard : currentLeaveQuestion();
+  if (question && !confirm(question)) return false;
 
   discardDraft(pathname);
   return true;

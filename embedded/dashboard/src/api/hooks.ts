@@ -115,7 +115,7 @@ export function useOperation() {
       (error) => setState({ busy: false, error: toApiError(error) }),
     );
   };
-  return { ...state, run };
+  return { ...state, run, clearError: () => setState({ busy: state.busy }) };
 }
 
 export interface Scope {

@@ -32,7 +32,7 @@ import { Actions } from "./actions/Actions";
 import { RevisionsTab } from "./actions/revisions";
 import { refTo, rowStatus } from "./cells";
 import { NodeDrains } from "./drains/NodeDrains";
-import { YamlTab } from "./editor/YamlTab";
+import { OrphanedDraft, YamlTab } from "./editor/YamlTab";
 import { ObjectEvents } from "./Events";
 import { kindTitle } from "./names";
 import { useOwned } from "./pods/useOwned";
@@ -92,6 +92,7 @@ export function ObjectPage({ resource, namespace, name }: Props) {
       }
       actions={object && <Actions resource={resource} object={object} />}
     >
+      {object === null && <OrphanedDraft />}
       <Async state={state}>
         {(found) =>
           found ? (

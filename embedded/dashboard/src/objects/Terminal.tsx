@@ -9,8 +9,9 @@ import { clusterPath } from "@/api/cluster";
 import { useCan, useLatest } from "@/api/hooks";
 import { PODS, resourceUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
+import { useLeaveQuestion } from "@/drafts";
 import { defineMessages } from "@/i18n";
-import { setParams, useParam } from "@/router";
+import { confirmLeaving, setParams, useParam } from "@/router";
 import { cssVariable } from "@/theme";
 import { Button, Empty, Notice, Select, Spinner, Status, Toolbar } from "@/ui";
 
@@ -29,6 +30,10 @@ const m = defineMessages({
   closed: ["Disconnected", "已断开"],
   reconnect: ["Reconnect", "重新连接"],
   leave: ["Shift+Esc moves the focus out of the terminal", "按 Shift+Esc 将焦点移出终端"],
+  close: [
+    "Close the terminal? A command that is running in it may be ended.",
+    "关闭终端吗？其中正在运行的命令可能会被终止。",
+  ],
   none: ["No container is running", "没有正在运行的容器"],
   forbidden: ["You may not open a terminal here", "你无权在此打开终端"],
   forbiddenHint: [
@@ -50,6 +55,8 @@ const m = defineMessages({
 interface Connection {
   phase: "connecting" | "connected" | "closed";
   error?: string;
+  /** The user has entered a line, so a command may be running. */
+  isUsed?: boolean;
 }
 
 function openSocket(path: string): WebSocket {
@@ -76,7 +83,11 @@ function attach(terminal: Terminal, path: string, report: (state: Connection) =>
   const sendSize = () =>
     send(CHANNEL.resize, JSON.stringify({ Width: terminal.cols, Height: terminal.rows }));
   let error: string | undefined = m.refused;
-  terminal.onData((text) => send(CHANNEL.input, text));
+  terminal.onData((text) => {
+    send(CHANNEL.input, text);
+    if (text.includes("\r") && socket.readyState === WebSocket.OPEN)
+      report({ phase: "connected", isUsed: true });
+  });
   terminal.onResize(sendSize);
   socket.onopen = () => {
     error = undefined;
@@ -188,6 +199,7 @@ export function TerminalTab({ namespace, pods }: { namespace: string | undefined
   const best = candidates.find(({ metadata }) => !metadata.deletionTimestamp) ?? candidates[0];
   const { name, uid, container, running, isGone } = useChosenPod(pods, best);
   const mayExec = useCan("create", PODS, { namespace, name, subresource: "exec" });
+  useLeaveQuestion(connection.isUsed && !isGone ? m.close : undefined);
 
   if (!container && !isGone) return <Empty title={m.none} icon={SquareTerminal} />;
   if (mayExec === undefined) return <Spinner />;
@@ -201,7 +213,8 @@ export function TerminalTab({ namespace, pods }: { namespace: string | undefined
   const query = { container, command: SHELL, stdin: true, stdout: true, tty: true };
   const options = (values: string[]) =>
     [...new Set(values)].map((value) => ({ value, label: value }));
-  const choosePod = (pod: string) => setParams({ pod, uid: null, container: null });
+  const choosePod = (pod: string) =>
+    confirmLeaving() && setParams({ pod, uid: null, container: null });
   const { phase, error }: Connection = isGone
     ? { phase: "closed", error: m.gone(name) }
     : connection;
@@ -218,7 +231,7 @@ export function TerminalTab({ namespace, pods }: { namespace: string | undefined
         <Select
           label={m.container}
           value={container}
-          onChange={(value) => setParams({ container: value })}
+          onChange={(value) => confirmLeaving() && setParams({ container: value })}
           options={options([...running, container])}
         />
         <Status tone={phase === "connected" ? "ok" : "muted"}>{m[phase]}</Status>

@@ -2,6 +2,7 @@
 import { X } from "lucide-react";
 import { type ReactNode, useLayoutEffect, useRef } from "react";
 import { isReachable } from "@/api/connection";
+import { useLeaveQuestion } from "@/drafts";
 import { defineMessages } from "@/i18n";
 import { useStore } from "@/store";
 import { Button } from "./controls";
@@ -22,16 +23,25 @@ interface DialogProps {
   onSubmit?: () => void;
   /** A request is under way. It cannot be taken back, so the dialog cannot be changed or closed. */
   busy?: boolean;
+  /** What to ask before the dialog is closed or left, if it has something that would be lost. */
+  question?: string;
   footer?: ReactNode;
   wide?: boolean;
   children?: ReactNode;
 }
 
-export function Dialog({ title, onClose, onSubmit, busy, footer, wide, children }: DialogProps) {
+export function Dialog(props: DialogProps) {
+  const { title, onClose, onSubmit, busy, question, footer, wide, children } = props;
   const element = useRef<HTMLDialogElement>(null);
   const submitter = useRef<Element>(null);
   // A server that hangs must not hold the user in the dialog.
   const isLocked = useStore(isReachable) && busy;
+
+  useLeaveQuestion(question);
+  const close = () => {
+    if (isLocked || (question && !confirm(question))) element.current?.showModal();
+    else onClose();
+  };
 
   useLayoutEffect(() => {
     const dialog = element.current;
@@ -52,7 +62,7 @@ export function Dialog({ title, onClose, onSubmit, busy, footer, wide, children 
       aria-label={title}
       onCancel={(event) => isLocked && event.preventDefault()}
       // Browsers do not let a page refuse a second Escape.
-      onClose={() => (isLocked ? element.current?.showModal() : onClose())}
+      onClose={close}
     >
       <form
         onSubmit={(event) => {
@@ -64,7 +74,7 @@ export function Dialog({ title, onClose, onSubmit, busy, footer, wide, children 
         <fieldset disabled={isLocked}>
           <header>
             <h2>{title}</h2>
-            <Button variant="ghost" icon={X} title={m.close} onClick={onClose} />
+            <Button variant="ghost" icon={X} title={m.close} onClick={close} />
           </header>
           <div className="dialog-body stack">
             {children}

@@ -135,11 +135,16 @@ export function Review({ plan, onApplied, onClose }: ReviewProps) {
     onApplied(finished.flatMap(({ applied }) => applied ?? []));
   };
 
+  const checkAgain = () => {
+    operation.clearError();
+    state.reload();
+  };
+
   const footer = (
     <>
       <Button onClick={onClose}>{m.back}</Button>
       {(hasErrors || state.error?.code === 0) && (
-        <Button busy={state.loading} onClick={state.reload}>
+        <Button busy={state.loading} onClick={checkAgain}>
           {m.again}
         </Button>
       )}

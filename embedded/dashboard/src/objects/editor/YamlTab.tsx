@@ -7,7 +7,7 @@ import { SECRETS, type ServedResource, isOneOf, objectUrl } from "@/api/resource
 import type { KubeObject } from "@/api/types";
 import { useDraft } from "@/drafts";
 import { defineMessages } from "@/i18n";
-import { Async, Button, Toolbar, toast } from "@/ui";
+import { Async, Button, Notice, Toolbar, toast } from "@/ui";
 import { type Change, send } from "./changes";
 import { Editor } from "./Editor";
 import { Review, reviewText } from "./Review";
@@ -26,6 +26,10 @@ const m = defineMessages({
   unsaved: ["Unsaved changes", "有未保存的更改"],
   discard: ["Discard", "放弃"],
   download: ["Download", "下载"],
+  orphaned: [
+    "Your unsaved changes are kept. Download them, or review them here once an object has this name again.",
+    "未保存的更改仍然保留。你可以下载它们，或在同名对象再次出现后在此预览。",
+  ],
   saved: [(name: string) => `${name}: saved`, (name: string) => `${name}：已保存`],
 });
 
@@ -56,6 +60,30 @@ function planEdit(path: string, { base, text }: Draft): Change {
       return { ...(await send(path, { method: "PUT", body: object }, isDryRun)), conflicts };
     },
   };
+}
+
+function DownloadButton({ draft: { base, text } }: { draft: Draft }) {
+  const save = () =>
+    download(`${base.metadata.name}.yaml`, new Blob([text], { type: "application/yaml" }));
+
+  return (
+    <Button variant="ghost" icon={Download} onClick={save}>
+      {m.download}
+    </Button>
+  );
+}
+
+/** Offers the draft of an object that has been deleted, if there is one. */
+export function OrphanedDraft() {
+  const [draft] = useDraft<Draft>();
+  if (!draft) return null;
+
+  return (
+    <Notice tone="warn">
+      <p>{m.orphaned}</p>
+      <DownloadButton draft={draft} />
+    </Notice>
+  );
 }
 
 interface YamlTabProps {
@@ -107,13 +135,7 @@ function ObjectEditor({ resource, draft, setDraft }: ObjectEditorProps) {
         <span className="muted grow">
           {readOnly ? m.readOnly : isDirty ? m.unsaved : m.editable}
         </span>
-        <Button
-          variant="ghost"
-          icon={Download}
-          onClick={() => download(`${name}.yaml`, new Blob([text], { type: "application/yaml" }))}
-        >
-          {m.download}
-        </Button>
+        <DownloadButton draft={draft} />
         {isDirty && <Button onClick={() => setDraft(undefined)}>{m.discard}</Button>}
         {!readOnly && (
           <Button variant="primary" disabled={!isDirty} onClick={() => setReviewing(true)}>

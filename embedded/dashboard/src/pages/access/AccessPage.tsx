@@ -49,6 +49,17 @@ function Expiry({ time }: { time: string }) {
   return Date.parse(time) < now ? <Status tone="muted">{m.expired}</Status> : formatTime(time);
 }
 
+function NameCell({ name, role, expires }: Grant) {
+  return (
+    <>
+      {name}
+      <div className="only-on-phone muted">
+        {role ?? "–"} · <Expiry time={expires} />
+      </div>
+    </>
+  );
+}
+
 export function AccessPage() {
   const selected = useNamespace();
   const grants = useAsync((signal) => listGrants(selected, signal), [selected], REFRESH_MS);
@@ -83,10 +94,18 @@ export function AccessPage() {
                 </Empty>
               }
               columns={[
-                { title: common.name, cell: ({ name }) => name },
+                { title: common.name, cell: (row) => <NameCell {...row} />, wrap: true },
                 { title: common.namespace, cell: ({ namespace }) => namespace },
-                { title: grantText.role, cell: ({ role }) => role ?? "–" },
-                { title: m.expires, cell: ({ expires }) => <Expiry time={expires} /> },
+                {
+                  title: grantText.role,
+                  cell: ({ role }) => role ?? "–",
+                  className: "not-on-phone",
+                },
+                {
+                  title: m.expires,
+                  cell: ({ expires }) => <Expiry time={expires} />,
+                  className: "not-on-phone",
+                },
                 {
                   title: "",
                   align: "right",

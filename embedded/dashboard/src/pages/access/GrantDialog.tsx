@@ -53,6 +53,10 @@ export const grantText = defineMessages({
       `有效期至 ${time}。它不会被保存，请立即下载。其中的令牌也可用于登录此控制台。`,
   ],
   download: ["Download", "下载"],
+  notSaved: [
+    "You have not downloaded the kubeconfig, and it cannot be shown again. Discard it?",
+    "你尚未下载 kubeconfig，且它无法再次显示。确定放弃吗？",
+  ],
 });
 
 const ROLE_NAMES = ["view", "edit", "admin"] as const;
@@ -171,11 +175,16 @@ export function HandoutDialog({
   onClose,
 }: Handout & { onClose: () => void }) {
   const file = `${grantee.namespace}.${grantee.name}.yaml`;
-  const save = () => download(file, new Blob([kubeconfig], { type: "application/yaml" }));
+  const [isSaved, setSaved] = useState(false);
+  const save = () => {
+    download(file, new Blob([kubeconfig], { type: "application/yaml" }));
+    setSaved(true);
+  };
 
   return (
     <Dialog
       title={grantText.issued(grantee.name)}
+      question={isSaved ? undefined : grantText.notSaved}
       onClose={onClose}
       footer={
         <Button variant="primary" icon={Download} onClick={save}>
