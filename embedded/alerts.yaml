@@ -121,6 +121,7 @@ groups:
   # unless an earlier burst shows that the site keeps failing.
   # The third keeps a pause in the requests, or a reload, from passing for a recovery.
   # The errors of a stopped service are no failure, for as long as they are in the window of a part.
+  # The route's Service is looked up in that window too, because a route has no series after a restart until it is visited.
   - alert: SiteFailing
     expr: >-
       (
@@ -135,7 +136,7 @@ groups:
       sum by (namespace, kind, name, host) (changes(clusterd_ingress_requests_total{name!="", code="5xx"}[15m])) >= 2
       unless sum by (namespace, kind, name, host) (rate(clusterd_ingress_requests_total{code!="5xx"}[15m])) > 0
       unless on (namespace, kind, name, host) (
-      clusterd_ingress_route_service and on (namespace, service)
+      max_over_time(clusterd_ingress_route_service[16m]) and on (namespace, service)
       (max_over_time(kube_deployment_stopped[16m]) or max_over_time(kube_daemonset_stopped[16m]))
       )
       ) or (

@@ -111,6 +111,11 @@ async fn a_stopped_service_and_its_site_raise_no_alert() {
     assert!(firing_minutes(&[&errors, &service, &started_again]).await.is_empty());
     assert!(firing_minutes(&[&errors, &service, &(stopped("db") + " 1x20")]).await.contains(&5));
 
+    // clusterd restarts after five minutes, and nobody visits the site afterwards.
+    let errors = errors.replace("0+9x10 90x10", "0+9x5");
+    let service = service.replace("1x20", "1x5");
+    assert!(firing_minutes(&[&errors, &service, &started_again]).await.is_empty());
+
     let wanted = r#"kube_deployment_spec_replicas{namespace="n", deployment="web"} 1x20"#;
     let ready =
         r#"kube_deployment_status_replicas_available{namespace="n", deployment="web"} 0x20"#;
