@@ -52,7 +52,7 @@ impl Cluster {
     }
 
     async fn stop_controller(&mut self) {
-        std::mem::replace(&mut self.tasks, Tasks::new()).shutdown().await;
+        std::mem::take(&mut self.tasks).shutdown().await;
     }
 
     /// Stores a pod that ends at once, and returns its uid.

@@ -294,7 +294,7 @@ fn at_start(text: &str) -> String {
 async fn resume(series: &[&str], chat: &str, ledger: &str, alerts: &str) -> Cluster {
     let mut cluster = Cluster::start(series).await;
     cluster.rules.at(100).await;
-    std::mem::replace(&mut cluster.rules.leader, Tasks::new()).shutdown().await;
+    std::mem::take(&mut cluster.rules.leader).shutdown().await;
 
     let uid = cluster.add_chat(chat);
     cluster.put_state("clusterd-alert-messages", &uid, &at_start(ledger));
