@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::health::{Gaps, Judge};
 use super::inventory::{Inventory, Kind};
-use super::{application, next_step, path, workloads};
+use super::{listing, next_step, path, workloads};
 use crate::model::finding::{Application, Finding};
 
 const NOW: i64 = 1_800_000_000;
@@ -69,8 +69,7 @@ fn stacks_releases_and_labels_make_applications_that_can_share_a_route() {
     ];
 
     let inventory = inventory(&objects);
-    let listing =
-        application::list(&inventory, None, &Judge::new(&inventory, &[], &Gaps::default()));
+    let listing = listing::list(&inventory, None, &Judge::new(&inventory, &[], &Gaps::default()));
     assert_eq!(
         listing.applications.iter().map(describe).collect::<Vec<_>>(),
         [

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::inventory::views::pods::{ContainerSpec, PodVolume};
 use super::inventory::{Inventory, Item, Kind};
 use super::pods::{self, Stage};
-use super::{application, objects, settings, workloads};
+use super::{objects, settings, workloads};
 use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
 
 const RELATED_MAX: usize = 20;
@@ -157,7 +157,7 @@ fn related(inventory: &Inventory, item: &Item) -> Vec<Subject> {
 
 /// Returns the first few ConfigMaps, Secrets and PVCs that a workload's pods read.
 pub(super) fn references(item: &Item) -> Vec<Subject> {
-    let spec = application::pod_spec(item);
+    let spec = workloads::pod_spec(item);
     let containers = spec.all_containers().chain(&spec.ephemeral_containers);
     let references: BTreeSet<Subject> = containers
         .flat_map(references_of_container)

@@ -8,10 +8,9 @@ use std::collections::{BTreeSet, HashMap};
 use super::application::Members;
 use super::inventory::{Inventory, Item, Kind};
 use super::path::facts::INGRESS;
-use super::workloads::Replicas;
+use super::workloads::{Replicas, is_off, should_run};
 use super::{causes, path, sites, workloads};
 use crate::model::finding::{Finding, Health, Severity, Subject};
-use crate::model::stack::schedule::SCHEDULE;
 use crate::stdx::sort::StableSort;
 
 /// Whoever may not list one of these kinds cannot know that an application works.
@@ -151,22 +150,6 @@ fn is_of_neighbour(finding: &Finding, members: &Members<'_>) -> bool {
 
 fn is_named(item: &Item, subject: &Subject) -> bool {
     item.metadata.name == subject.name && item.subject() == *subject
-}
-
-/// Whether a workload has been told to stop, or is scaled to zero and has no schedule.
-pub(super) fn is_off(workload: &Item) -> bool {
-    let is_scaled_down = workload.mentions(r#""replicas":0"#)
-        && workload.workload().spec.replicas == Some(0)
-        && workload.annotation(SCHEDULE).is_none();
-    workload.is_stopped() || is_scaled_down
-}
-
-/// Whether a workload is meant to keep running, unlike a task or a workload that is off.
-pub(super) fn should_run(workload: &Item) -> bool {
-    let is_task = [Kind::JOB, Kind::CRON_JOB].contains(&workload.kind)
-        || workload.has_done_its_work()
-        || workload.is_run_by_hand();
-    !is_task && !is_off(workload)
 }
 
 /// Whether the whole application is off, or all workloads behind one of its entrances.

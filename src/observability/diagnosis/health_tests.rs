@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::health::{Gaps, Judge};
 use super::inventory::{Inventory, Kind};
 use super::path::facts::INGRESS;
-use super::{application, path, sites, workloads};
+use super::{listing, path, sites, workloads};
 use crate::model::finding::{Application, Finding, Health, Subject};
 
 const LONG_AGO: &str = "2026-01-01T00:00:00Z";
@@ -63,7 +63,7 @@ impl Shop {
         let inventory = inventory(&self.kinds, &Vec::from_iter(own.chain(&self.others).cloned()));
 
         let judge = Judge::new(&inventory, &self.findings, &self.gaps);
-        application::list(&inventory, None, &judge).applications.remove(0)
+        listing::list(&inventory, None, &judge).applications.remove(0)
     }
 
     fn health(&self) -> Health {

@@ -1,9 +1,9 @@
 //! Chooses the workload that stands for an application, such as the web server and not its database.
 
-use super::application::{Members, pod_spec};
-use super::health;
+use super::application::Members;
 use super::inventory::{Item, Kind};
 use super::sites;
+use super::workloads::{is_off, pod_spec, should_run};
 use crate::object::annotations::SERVICE_LABEL;
 
 /// The labels with which a stack or a chart names the part that an object belongs to.
@@ -48,7 +48,7 @@ fn prominence(name: &str, members: &Members<'_>, workload: &Item) -> Prominence 
     Prominence {
         has_site: entrances().any(|entrance| entrance.has_route),
         is_front: !is_backing(workload),
-        is_server: health::should_run(workload) || health::is_off(workload),
+        is_server: should_run(workload) || is_off(workload),
         is_published: entrances().next().is_some() || sites::host_ports(workload).next().is_some(),
         has_name_of_application: workload.metadata.name == name,
         is_stateless: workload.kind != Kind::STATEFUL_SET && !has_claims,

@@ -10,7 +10,7 @@
 //! | Find the symptoms | `workloads`, `pods`, `containers`, `objects`, `path`, `risks`, `alerts` |
 //! | Widen a question to its application | `analysis`, `application` |
 //! | Confirm suspicions with logs and measurements | `hints`, `causes` |
-//! | Judge each application by the findings | `health`, `main_workload` |
+//! | Judge each application by the findings | `listing`, `health`, `main_workload` |
 //! | Say what to do | `next_step` |
 //! | Choose a revision and roll back; find the users of pushed images | `revisions`, `images` |
 
@@ -29,6 +29,7 @@ mod hints;
 mod images;
 mod inquiry;
 mod inventory;
+mod listing;
 mod main_workload;
 mod messages;
 mod next_step;

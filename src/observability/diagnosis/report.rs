@@ -14,7 +14,7 @@ use super::inquiry::{Inquiry, compute};
 use super::inventory::views::monitoring::Data;
 use super::inventory::{Inventory, Kind};
 use super::why::known_kind;
-use super::{alerts, application, explain, objects, path, risks, workloads};
+use super::{alerts, explain, listing, objects, path, risks, workloads};
 use crate::client::Target;
 use crate::interfaces::service::Permission;
 use crate::model::finding::{Finding, Overview, Report, Severity};
@@ -46,7 +46,7 @@ pub(super) async fn overview(inquiry: &Inquiry) -> Result<Overview> {
 
     let findings = report.findings.clone();
     let listing = compute(move || {
-        application::list(&inventory, table.as_ref(), &Judge::new(&inventory, &findings, &gaps))
+        listing::list(&inventory, table.as_ref(), &Judge::new(&inventory, &findings, &gaps))
     })
     .await?;
 
@@ -109,7 +109,7 @@ async fn survey(inquiry: &Inquiry) -> Result<Survey> {
         add_part(&mut report, "risks", risks);
 
         set_accepted_apart(&shared, &mut report);
-        report.stopped = application::stopped_stacks(&shared);
+        report.stopped = listing::stopped_stacks(&shared);
         let firing = firing.map(|alerts| Report {
             findings: alerts::unexplained(&shared, &alerts, &report.findings),
             not_checked: alerts::left_out(&alerts),

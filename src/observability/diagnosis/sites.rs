@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::application::{Members, pod_spec};
+use super::application::Members;
 use super::inventory::{Item, Kind};
 use super::path::facts::{INGRESS, served_in};
+use super::workloads::pod_spec;
 use crate::model::finding::{PublishedPort, Site, Subject};
 use crate::model::request_path::{CertificateFault, Served, Table, rule_name};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;

@@ -4,6 +4,7 @@ use std::iter::successors;
 
 use serde_json::json;
 
+use super::inventory::views::pods::PodSpec;
 use super::inventory::views::workloads::WorkloadView;
 use super::inventory::{
     Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen,
@@ -11,6 +12,7 @@ use super::inventory::{
 use super::objects::shown_by;
 use super::{containers, messages, pods};
 use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command, shell_word};
+use crate::model::stack::schedule::SCHEDULE;
 use crate::object::queue::QUEUE_LABEL;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::REVISION;
@@ -517,4 +519,28 @@ fn missed_runs(inventory: &Inventory, cron_job: &Item) -> Option<Finding> {
         .evidence(&event.event().message)
         .advice("Check the schedule, its timeZone and startingDeadlineSeconds.");
     Some(finding)
+}
+
+/// Returns the spec of a pod, or that of a workload's pods.
+pub(super) fn pod_spec(item: &Item) -> &PodSpec {
+    match item.kind {
+        Kind::POD => &item.pod().spec,
+        _ => &item.workload().spec.pod_template().spec,
+    }
+}
+
+/// Whether a workload has been told to stop, or is scaled to zero and has no schedule.
+pub(super) fn is_off(workload: &Item) -> bool {
+    let is_scaled_down = workload.mentions(r#""replicas":0"#)
+        && workload.workload().spec.replicas == Some(0)
+        && workload.annotation(SCHEDULE).is_none();
+    workload.is_stopped() || is_scaled_down
+}
+
+/// Whether a workload is meant to keep running, unlike a task or a workload that is off.
+pub(super) fn should_run(workload: &Item) -> bool {
+    let is_task = [Kind::JOB, Kind::CRON_JOB].contains(&workload.kind)
+        || workload.has_done_its_work()
+        || workload.is_run_by_hand();
+    !is_task && !is_off(workload)
 }

@@ -18,7 +18,7 @@ use crate::observability::diagnosis::application::Identity;
 use crate::observability::diagnosis::inventory::views::common::{NumberOrName, Strings};
 use crate::observability::diagnosis::inventory::views::network::{ServicePort, ServiceView};
 use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
-use crate::observability::diagnosis::{health, hints, workloads};
+use crate::observability::diagnosis::{hints, workloads};
 
 pub(super) const STEP: &str = "Service";
 pub(super) const SCALED_TO_ZERO: &str = "ScaledToZero";
@@ -285,7 +285,7 @@ fn explain_no_pods(facts: &Facts, service: &Item, usage: Usage<'_>, trace: &mut 
     let all = WORKLOADS.iter().filter_map(|kind| inventory.list(*kind, namespace)).flatten();
     let candidates = all.filter(|workload| makes_pods_with(workload, selector));
     if !selector.is_empty()
-        && let Some(workload) = candidates.min_by_key(|workload| health::is_off(workload))
+        && let Some(workload) = candidates.min_by_key(|workload| workloads::is_off(workload))
     {
         if (usage.route.is_some() || service.service().spec.is_published())
             && is_left_at_zero(facts, workload)
@@ -337,14 +337,14 @@ fn is_left_at_zero(facts: &Facts, workload: &Item) -> bool {
     let inventory = &facts.inventory;
     let is_intended =
         workload.is_stopped() || workloads::stopped_by_autoscaler(inventory, workload).is_some();
-    if is_intended || !health::is_off(workload) {
+    if is_intended || !workloads::is_off(workload) {
         return false;
     }
 
     let identity = Identity::of(workload);
     let kinds = workloads::SERVER_KINDS.into_iter();
     let lists = kinds.filter_map(|kind| inventory.list(kind, &workload.metadata.namespace));
-    lists.flatten().any(|other| health::should_run(other) && Identity::of(other) == identity)
+    lists.flatten().any(|other| workloads::should_run(other) && Identity::of(other) == identity)
 }
 
 fn scaled_to_zero(workload: &Item) -> Finding {
