@@ -154,7 +154,7 @@ export const OPERATOR_STEPS: Record<string, (page: Page) => Promise<void>> = {
   "operator: remove a pushed image": async (page) => {
     ctlOnHost(`image push ${IMAGE} -n office`);
     await visit(page, "/ui/images?namespace=office");
-    await row(page, /^browser-test\/shell:v1 office/).waitFor();
+    await row(page, /^browser-test\/shell:v1 Used by .*office/).waitFor();
     await screenshot(page, "pushed images");
 
     await confirm(page, "Remove");
