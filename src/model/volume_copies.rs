@@ -73,9 +73,14 @@ pub(crate) enum Request {
     Inventory,
     /// Results in the [`LiveData`].
     Inspect { volume: Origin },
-    /// Backs up the live data between the pods' hooks, and results in a `Backup`. Fails if the data is
-    /// missing.
-    Backup { volume: Origin, repository: Repository, is_manual: bool },
+    /// Backs up the live data of the volumes in one pause, between the pods' hooks. It has the result of
+    /// `Job::Backup`, and fails if any data is missing.
+    BackupSet {
+        volumes: Vec<Origin>,
+        repository: Repository,
+        #[serde(flatten)]
+        options: BackupOptions,
+    },
     /// Fills [`Slot::Incoming`] from the backup `id`.
     Restore {
         volume: Origin,
@@ -103,15 +108,6 @@ pub(crate) enum Request {
     Retire(Keep),
     /// Turns a complete [`Slot::Replica`] into retained data, and removes an incomplete one.
     RetireReplica(Keep),
-
-    // Nodes of release 0.2.0 do not know the following requests.
-    /// A `Backup` of several volumes in one pause. It has the result of `Job::Backup`.
-    BackupSet {
-        volumes: Vec<Origin>,
-        repository: Repository,
-        #[serde(flatten)]
-        options: BackupOptions,
-    },
     /// A `Send` of several volumes in one pause.
     SendSet { volumes: Vec<Origin>, is_final: bool },
     /// Updates the [`Slot::Replica`] of all volumes of a `SendSet`, or of none.
@@ -134,8 +130,6 @@ pub(crate) enum Request {
     Measure { volume: Origin, copy: Option<Candidate> },
     /// Results in the bytes that copies may still take without evicting a pod or pushing out retained data.
     Room,
-
-    // Nodes of release 0.3.0 do not know the following requests.
     /// Erases retained data, if it exists. It first waits for any restore that is reading the data.
     Discard { id: String },
     /// Restores backups into scratch space, or only reads them. Results in a `TestEnd`.
@@ -269,7 +263,7 @@ pub(crate) struct Inventory {
     /// next, since they keep changing.
     pub standbys: Vec<StandbyCopy>,
     pub directories: Vec<Directory>,
-    /// False on a node of release 0.2.0, which has neither list.
+    /// True in every answer. A leader of release 0.4.0 ignores the lineages of a node that does not say so.
     pub knows_lineage: bool,
 }
 
@@ -283,6 +277,7 @@ pub(crate) struct LiveData {
     /// The volume's entries in the [`Inventory`].
     pub directory: Option<Directory>,
     pub standby: Option<StandbyCopy>,
+    /// As in the [`Inventory`].
     pub knows_lineage: bool,
     /// The mount points in a bound directory, whose files are in no copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

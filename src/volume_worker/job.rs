@@ -241,7 +241,8 @@ pub(crate) struct Backup {
     /// The full ID of the snapshot from which restic has derived this one. That is normally a provisional
     /// one.
     pub original: Option<String>,
-    /// Whether the job that made it has read it back. The repository does not store this.
+    /// Whether the job that made it has read it back. The repository does not store this. A leader of release
+    /// 0.4.0 requires it of a backup that is to prove a damaged repository usable.
     #[serde(default)]
     pub was_read_back: bool,
 }

@@ -54,7 +54,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     if let Some(plan) = recycle::remove_stale_recycler(state, volume, reclaim_policy(volume)) {
         return Some(plan);
     }
-    if let Some(change) = usage::update_record(state, volume).or_else(|| hand_to_driver(volume)) {
+    if let Some(change) = usage::update_record(volume).or_else(|| hand_to_driver(volume)) {
         return Some(ReconcilePlan::from_changes([change]));
     }
 

@@ -4,8 +4,8 @@
 //! rollback of a virtual machine. It is on the *other branch* of the cluster's history. Its name is recorded,
 //! because the running branch reaches that revision sooner or later.
 //!
-//! A snapshot is *expected* from the time that it is first listed, until retention deletes it. A leader of
-//! release 0.3.0 records no deletions, but it prunes only after a snapshot of its own, which is then found.
+//! A snapshot is *expected* from the time that it is first listed, until retention deletes it. A leader may
+//! fail to record its deletions, but it prunes only after a snapshot of its own, which is then found.
 
 use std::collections::BTreeSet;
 

@@ -22,6 +22,8 @@ pub(super) struct NodeCopies {
     pub digest: Option<String>,
     /// Whether the node cannot read its copies, as on a failed disk.
     pub is_failing: bool,
+    /// Whether the node has told this leader about any of its data.
+    pub has_answered: bool,
     pub inventory: Inventory,
     /// The namespaces that have had data on the node.
     pub namespaces: BTreeSet<String>,
@@ -138,8 +140,8 @@ impl Catalog {
         self.nodes.lock().get(node).is_some_and(|known| known.is_failing)
     }
 
-    pub fn knows_lineage(&self, node: &str) -> bool {
-        self.nodes.lock().get(node).is_some_and(|known| known.inventory.knows_lineage)
+    pub fn has_answered(&self, node: &str) -> bool {
+        self.nodes.lock().get(node).is_some_and(|known| known.has_answered)
     }
 
     pub fn update_node(&self, node: &str, change: &dyn Fn(&mut NodeCopies)) {

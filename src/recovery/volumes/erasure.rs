@@ -120,7 +120,7 @@ impl<'a> DataOnNode<'a> {
 
         match planner.find(handle, &Place::Standby, self.node.0) {
             Some(standby) => planner.reason_to_keep_standby(standby, is_deleted),
-            // The standby has never been complete, or its node runs release 0.2.0.
+            // The standby has never been complete.
             None => KeepReason::Standby,
         }
     }

@@ -44,8 +44,6 @@ pub(super) enum Error {
     Rehearsal,
     #[error("no complete backup could be made: {0}")]
     StillDamaged(Box<Error>),
-    #[error("node {0} runs a release that cannot read a backup back: upgrade it")]
-    CannotReadBack(String),
     #[error(
         "it needs {}, and scheduled tests have {} left to download this month. Raise the annotation {BUDGET} of \
          the namespace kube-system, or run `clusterd ctl volume verify`",

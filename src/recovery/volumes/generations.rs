@@ -125,7 +125,7 @@ pub(super) async fn settle(
     }
 
     let is_new =
-        facts.recorded.is_none() && origin.lineage.is_some() && !is_ephemeral(&volume.claim);
+        facts.recorded.is_none() && !is_ephemeral(&volume.claim);
     if let Some(earlier) = planner.namesakes(&facts).first().filter(|_| is_new) {
         let scope = if earlier.companions().is_empty() { "" } else { " --all-claims" };
         let message = format!(
@@ -161,12 +161,7 @@ async fn store(
     lineage: Lineage,
 ) -> Result<Origin> {
     let node = volume.node();
-    if !state.catalog.knows_lineage(node) {
-        record(state, volume, recorded_lineage(&volume.object).as_ref()).await?;
-        return Ok(volume.origin.clone());
-    }
-
-    let mut origin = description(state, volume, lineage);
+    let origin = description(state, volume, lineage);
     let live = planner.live_data(&survey::facts(state, volume));
     let request = Request::Describe {
         volume: origin.clone(),
@@ -174,16 +169,7 @@ async fn store(
         former_sequence: live.and_then(|live| live.origin.sequence()),
     };
     state.nodes.run(node, &request).await?;
-
-    // A node of release 0.3.0 stores neither the number nor the branches, so no copy may have them.
-    let answer = survey::ask(state, node, std::slice::from_ref(volume)).await?.pop();
-    let stored = answer.and_then(|answer| answer.directory?.origin.lineage);
-    if let Some(lineage) = &mut origin.lineage
-        && stored.is_some_and(|stored| stored.sequence.is_none())
-    {
-        lineage.sequence = None;
-        lineage.branches.clear();
-    }
+    survey::ask(state, node, std::slice::from_ref(volume)).await?;
 
     record(state, volume, origin.lineage.as_deref()).await?;
     Ok(origin)

@@ -154,8 +154,7 @@ fn by_volume<'a>(copies: &'a [DataCopy], identity: &Identity) -> Vec<Vec<&'a Dat
     by_volume.into_values().collect()
 }
 
-/// Returns the spec of a copy's VolumeBackup. It uses only the types that clients of release 0.2.0 know,
-/// because those clients fail on any other.
+/// Returns the spec of a copy's VolumeBackup.
 fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec {
     let origin = &copy.origin;
     let has_set = !copy.was_live() || copy.keep_reason() == Some(KeepReason::Deleted);

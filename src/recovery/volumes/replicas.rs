@@ -18,8 +18,7 @@ pub(super) async fn protect(state: &State, volumes: &[LocalVolume], node: &str) 
     survey::ask(state, node, volumes).await?;
     let planner = survey::cached(state, volumes);
 
-    // On a node of release 0.2.0, nothing tells one generation from the next.
-    for volume in volumes.iter().filter(|volume| state.catalog.knows_lineage(volume.node())) {
+    for volume in volumes {
         let standby = planner.find(&volume.origin.handle, &Place::Standby, node);
         if let Some(standby) = standby.filter(|standby| !planner.may_overwrite(standby)) {
             set_aside(state, volume, standby).await?;
@@ -41,13 +40,9 @@ async fn set_aside(state: &State, volume: &LocalVolume, standby: &DataCopy) -> R
     Ok(())
 }
 
-/// Splits volumes into those that can be copied to `target` in one pause.
-pub(super) fn batches(state: &State, volumes: &[Origin], target: &str) -> Vec<Vec<Origin>> {
-    let knows_sets = |node: &str| state.catalog.knows_lineage(node);
-    let batches =
-        volumes.chunk_by(|a, b| a.node == b.node && knows_sets(&a.node) && knows_sets(target));
-
-    batches.map(<[Origin]>::to_vec).collect()
+/// Splits volumes into those that can be copied in one pause, because they are on one node.
+pub(super) fn batches(volumes: &[Origin]) -> Vec<&[Origin]> {
+    volumes.chunk_by(|a, b| a.node == b.node).collect()
 }
 
 /// How one update of a replica is made.

@@ -18,7 +18,7 @@ pub(super) fn is_wanted(state: &State, volume: &LocalVolume) -> bool {
         && volume.has_held_data()
         && !is_held(&volume.object)
         && state.is_node_up(volume.node())
-        && state.catalog.knows_lineage(volume.node())
+        && state.catalog.has_answered(volume.node())
 }
 
 /// Whether the size decides about a volume's backups. One that has backups keeps them, however it grows.

@@ -127,27 +127,18 @@ impl State {
         Keep { origin: volume.clone(), reason, seconds, is_only_copy: false }
     }
 
-    /// Returns the bytes that a copy would need. A node of release 0.2.0 cannot tell.
+    /// Returns the bytes that a copy would need.
     pub async fn measure(
         &self,
         node: &str,
         volume: &Origin,
         copy: Option<Candidate>,
     ) -> Result<u64> {
-        if !self.catalog.knows_lineage(node) {
-            return Ok(0);
-        }
-
         self.nodes.call(node, &Request::Measure { volume: volume.clone(), copy }, &|_| ()).await
     }
 
     pub async fn reserve(&self, node: &str, bytes: u64) -> Result<Option<Reservation<'_>>> {
-        // A node without any volume announces no inventory.
-        if !self.catalog.knows_lineage(node) {
-            super::survey::read_inventory(self, node).await?;
-        }
-
-        if bytes == 0 || !self.catalog.knows_lineage(node) {
+        if bytes == 0 {
             return Ok(None);
         }
 

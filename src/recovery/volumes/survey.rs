@@ -71,10 +71,10 @@ pub(super) fn planner(
     mut copies: Vec<DataCopy>,
     volumes: &[LocalVolume],
 ) -> Planner {
-    // The node runs release 0.2.0, or has not answered this leader.
+    // Until a standby's node answers this leader, only the volume's annotation tells of that standby.
     for volume in volumes {
         if let Some(Standby { node, time: Some(time), .. }) = volume.standby()
-            && !state.catalog.knows_lineage(&node)
+            && !state.catalog.has_answered(&node)
         {
             copies.push(DataCopy::standby(
                 &node,
@@ -144,6 +144,7 @@ pub(super) async fn ask(
     // In one step, or the standbys of a pod would seem to differ in time.
     update(state, node, &|copies| {
         for (volume, answer) in volumes.iter().zip(&answers) {
+            copies.has_answered = true;
             merge(&mut copies.inventory, &volume.origin, answer);
         }
     });
@@ -155,7 +156,6 @@ fn merge(inventory: &mut Inventory, volume: &Origin, answer: &LiveData) {
         Directory { origin: volume.clone(), modified: Default::default(), stale_lineage: None };
     let directory = answer.directory.clone().unwrap_or(undescribed);
 
-    inventory.knows_lineage = answer.knows_lineage;
     inventory.directories.retain(|it| it.origin.handle != volume.handle);
     inventory.directories.extend(answer.is_present.then_some(directory));
     inventory.standbys.retain(|it| it.origin.handle != volume.handle);
@@ -165,7 +165,10 @@ fn merge(inventory: &mut Inventory, volume: &Origin, answer: &LiveData) {
 /// Reads all copies of a node, without waiting for it to announce a change.
 pub(super) async fn read_inventory(state: &State, node: &str) -> Result<()> {
     let inventory = state.nodes.inventory(node).await?;
-    update(state, node, &|copies| copies.inventory = inventory.clone());
+    update(state, node, &|copies| {
+        copies.has_answered = true;
+        copies.inventory = inventory.clone();
+    });
     Ok(())
 }
 

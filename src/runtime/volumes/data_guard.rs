@@ -108,7 +108,7 @@ pub(super) async fn check(
     ensure!(was_mounted || !is_held(&volume), HELD_MESSAGE);
 
     let first_revision = first_revision(kubelet).await;
-    let usage = usage_on_node(&volume, &model.pod, &kubelet.config.name, first_revision);
+    let usage = usage_on_node(&volume, &kubelet.config.name, first_revision);
     let is_lost = was_mounted || is_data_lost(usage, contents, record);
     let is_accepted = is_empty_volume_accepted(&volume);
 
@@ -131,8 +131,7 @@ pub(super) async fn check(
         record_claim_event(kubelet, &volume, "EmptyVolumeAccepted", message);
     }
 
-    // Every other record already protects the data, so the pod need not wait for its update, which a master
-    // of an earlier release refuses.
+    // Every other record already protects the data, so the pod need not wait for its update.
     let must_record = is_lost || stored_usage(&volume) == Some(Usage::Unused);
     Ok(Some(Clearance {
         location,
@@ -213,10 +212,9 @@ fn stored_usage(volume: &core::PersistentVolume) -> Option<Usage> {
     volume.annotation(HAS_HELD_DATA).map(Usage::parse).or(is_new.then_some(Usage::Unused))
 }
 
-/// Decides whether the volume may have held data on this node before `pod`.
+/// Decides whether the volume may have held data on this node.
 fn usage_on_node(
     volume: &core::PersistentVolume,
-    pod: &core::Pod,
     node: &str,
     first_revision: u64,
 ) -> Usage {
@@ -236,17 +234,8 @@ fn usage_on_node(
         // Unlike a static volume, a local-path volume cannot be older than its node for an innocent reason.
         Some(Usage::Unused) if is_local_path && !is_current => Usage::Unknown,
         Some(usage) => usage,
-        // The leader runs an earlier release, and has bound the volume for this very pod.
-        None if is_current && predates_binding(pod, volume) => Usage::Unused,
         None => Usage::Unknown,
     }
-}
-
-fn predates_binding(pod: &core::Pod, volume: &core::PersistentVolume) -> bool {
-    let status = volume.status.as_ref();
-    let bound = status.and_then(|status| status.last_phase_transition_time.as_ref());
-
-    pod.metadata.creation_timestamp.as_ref().zip(bound).is_some_and(|(pod, bound)| pod.0 <= bound.0)
 }
 
 fn is_empty_volume_accepted(volume: &core::PersistentVolume) -> bool {
@@ -352,36 +341,31 @@ mod tests {
     use super::*;
 
     const FIRST_REVISION: u64 = 100;
-    const BEFORE_BINDING: &str = "2026-01-01T00:00:00Z";
-    const AFTER_BINDING: &str = "2026-01-03T00:00:00Z";
 
-    fn usage_of(spec: &Value, annotations: Value, revision: u64, pod_created: &str) -> Usage {
+    fn usage_of(spec: &Value, annotations: Value, revision: u64) -> Usage {
         let volume = json!({
             "metadata": {"resourceVersion": revision.to_string(), "annotations": annotations},
             "spec": spec,
-            "status": {"phase": "Bound", "lastPhaseTransitionTime": "2026-01-02T00:00:00Z"},
+            "status": {"phase": "Bound"},
         });
         let volume = serde_json::from_value(volume).unwrap();
-        let pod = json!({"metadata": {"creationTimestamp": pod_created}});
-        let pod = serde_json::from_value(pod).unwrap();
 
-        usage_on_node(&volume, &pod, "n1", FIRST_REVISION)
+        usage_on_node(&volume, "n1", FIRST_REVISION)
     }
 
     #[test]
     fn a_local_path_volume_is_unused_only_by_a_record_that_the_node_can_vouch_for() {
         let spec = json!({"csi": {"driver": "d", "volumeHandle": "h"}});
-        for (record, revision, pod_created, expected) in [
-            (json!({HAS_HELD_DATA: "false"}), 101, AFTER_BINDING, Usage::Unused),
-            (json!({HAS_HELD_DATA: "false"}), 100, BEFORE_BINDING, Usage::Unknown),
-            (json!({HAS_HELD_DATA: "unknown"}), 101, BEFORE_BINDING, Usage::Unknown),
-            (json!({HAS_HELD_DATA: "no"}), 101, BEFORE_BINDING, Usage::Used),
-            (json!({}), 101, BEFORE_BINDING, Usage::Unused),
-            (json!({}), 101, AFTER_BINDING, Usage::Unknown),
-            (json!({}), 100, BEFORE_BINDING, Usage::Unknown),
+        for (record, revision, expected) in [
+            (json!({HAS_HELD_DATA: "false"}), 101, Usage::Unused),
+            (json!({HAS_HELD_DATA: "false"}), 100, Usage::Unknown),
+            (json!({HAS_HELD_DATA: "unknown"}), 101, Usage::Unknown),
+            (json!({HAS_HELD_DATA: "no"}), 101, Usage::Used),
+            (json!({}), 101, Usage::Unknown),
+            (json!({}), 100, Usage::Unknown),
         ] {
-            let found = usage_of(&spec, record.clone(), revision, pod_created);
-            assert_eq!(found, expected, "{record} at {revision}, pod of {pod_created}");
+            let found = usage_of(&spec, record.clone(), revision);
+            assert_eq!(found, expected, "{record} at {revision}");
         }
     }
 
@@ -394,7 +378,7 @@ mod tests {
         ] {
             let spec = json!({"hostPath": {"path": "/data"}, "accessModes": [mode]});
             let record = json!({HAS_HELD_DATA: "true", DATA_NODE: node});
-            assert_eq!(usage_of(&spec, record, 1, AFTER_BINDING), expected, "{mode} on {node}");
+            assert_eq!(usage_of(&spec, record, 1), expected, "{mode} on {node}");
         }
     }
 

@@ -51,7 +51,7 @@ enum Error {
 struct State {
     version: u32,
     copied: Copied,
-    /// The data's lineage. Release 0.2.0 ignores it, and drops it with the data that it describes.
+    /// The data's lineage. Release 0.2.0 stored none.
     #[serde(skip_serializing_if = "Option::is_none")]
     lineage: Option<Lineage>,
 }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use crate::stdx::encoding::varint;
 
-/// The protocol for one volume, which is the only one of release 0.2.0.
+/// The protocol for one volume.
 const SINGLE_PROTOCOL: u64 = 1;
 const SET_PROTOCOL: u64 = 2;
 pub(super) const RECORD_BYTES_MAX: usize = 16 << 20;

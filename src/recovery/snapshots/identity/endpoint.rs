@@ -36,7 +36,7 @@ async fn take_over(lookout: &Lookout, request: &EndpointRequest) -> Result<()> {
     let mut record = record_in(&view, store.cluster_id());
 
     if !is_settled(&view) {
-        return refuse("the leader has not recorded the cluster's identity: upgrade all masters");
+        return refuse("the leader has not recorded the cluster's identity: see its log");
     }
     if record.identity.ancestors.is_empty() {
         return refuse(

@@ -45,7 +45,7 @@ fn record_in(view: &View, raft_id: &str) -> Record {
         return Record { identity, ..Record::default() };
     };
 
-    // Release 0.2.0 restores the original's record as it is.
+    // A cluster that release 0.2.0 has restored has the original's record as it was.
     let is_own = is_settled(view) || record.identity.id == raft_id;
     if is_own { record } else { record.restored_as(raft_id) }
 }

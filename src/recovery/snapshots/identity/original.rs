@@ -1,4 +1,4 @@
-//! Looks for a restored cluster's original, with requests that only read and that release 0.2.0 answers.
+//! Looks for a restored cluster's original, with requests that only read.
 //!
 //! Only a master with a certificate of the cluster's CA counts. Agents do not: after a real loss, they are
 //! waiting for the restored master.
@@ -151,17 +151,9 @@ impl Lookout {
                 }
                 answer.has_leader
             }
-            // It runs release 0.2.0.
-            Err(status) if status.code == 404 => {
-                let body = get(&http, "/clusterd/v1/members?passed=true").await?;
-                let list: Value = serde_json::from_slice(&body)?;
-                if list["clusterId"] == self.store.cluster_id() {
-                    return Ok(Sighting::Nothing);
-                }
-                list["members"].as_array().into_iter().flatten().any(|it| it["leader"] == true)
-            }
-            // It has rotated its CA since the snapshot, and has shown a cross-signed certificate.
-            Err(status) if status.code == 401 => {
+            // A master that will not say who it is still counts as the original. It may have rotated its CA
+            // since the snapshot and shown a cross-signed certificate, or it may not know the path.
+            Err(status) if matches!(status.code, 401 | 404) => {
                 let http = Http::new(&anonymous, USER_AGENT, tasks.clone())?;
                 matches!(tokio::time::timeout(TIMEOUT / 2, get(&http, "/readyz")).await, Ok(Ok(_)))
             }

@@ -150,11 +150,11 @@ async fn reserve_space<'a>(switch: &Switch<'a>) -> Result<Option<Reservation<'a>
 
 async fn copy(switch: &Switch<'_>, origins: &[Origin], step: &str, round: Round) -> Result<()> {
     let Switch { run, target, .. } = switch;
-    for batch in replicas::batches(&run.state, origins, target) {
+    for batch in replicas::batches(origins) {
         let claims: Vec<_> = batch.iter().map(|origin| origin.claim.as_str()).collect();
         run.step(format!("{step} PVC {} to node {target}", claims.join(", ")));
 
-        replicas::copy(&run.state, &batch, target, round, &|it| run.set_progress(it)).await?;
+        replicas::copy(&run.state, batch, target, round, &|it| run.set_progress(it)).await?;
     }
 
     Ok(())

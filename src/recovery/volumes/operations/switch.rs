@@ -42,7 +42,7 @@ impl<'a> Switch<'a> {
         let status = run.status();
         let Some(target) = status.node else { return Ok(None) };
 
-        // Release 0.2.0 listed the PVCs only for a move.
+        // A status that release 0.2.0 has stored lists the PVCs only for a move.
         let claims = if status.claims.is_empty() { vec![run.claim().name] } else { status.claims };
         let volumes = LocalVolume::fetch_all(&run.state.client, &run.keys(&claims)).await?;
         Ok(Some(Self { run, volumes, target }))

@@ -117,7 +117,7 @@ impl Planner {
         let in_use = data.lineage().filter(|live| is_in_use(volume, live));
         let Some(live) = in_use.or(data.stale_lineage.as_deref()) else { return Vec::new() };
 
-        // Without a number, the node may run release 0.3.0, which could not store a list of branches.
+        // Release 0.3.0 stored no number, without which nothing shows that a copy is ahead of the data.
         if live.sequence.is_none() {
             return Vec::new();
         }

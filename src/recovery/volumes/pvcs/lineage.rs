@@ -42,9 +42,8 @@ pub(super) fn plan(plan: &mut Plan) {
         plan.request(OperationSpec { kind, only_if_missing: true, ..OperationSpec::default() });
     }
 
-    let endangered = plan.planner.to_preserve(&facts);
     let is_needed = !is_surveyed
-        || endangered.iter().any(|copy| state.catalog.knows_lineage(&copy.node))
+        || !plan.planner.to_preserve(&facts).is_empty()
         || (!is_blocked && !has_successor && needs_review(plan, &facts));
     if is_needed
         && reviewed.is_none_or(|last| plan.has_passed(REPEAT_INTERVAL, last))
@@ -75,9 +74,7 @@ fn needs_review(plan: &Plan, facts: &Volume) -> bool {
         Verdict::Outdated => false,
         _ if facts.is_unverified => true,
         Verdict::Missing => facts.has_held_data && facts.recorded.is_none(),
-        Verdict::NeedsGeneration => {
-            facts.has_held_data && plan.state.catalog.knows_lineage(&facts.node)
-        }
+        Verdict::NeedsGeneration => facts.has_held_data,
         Verdict::Current => {
             plan.volume.object.annotation(DISCARD_BRANCHES).is_some()
                 || !planner.to_discard(facts).is_empty()
@@ -184,11 +181,9 @@ pub(super) async fn review(state: &State, claim: &ObjectKey) -> Result<()> {
     }
 
     for copy in planner.to_preserve(&facts) {
-        if state.catalog.knows_lineage(&copy.node) {
-            tracing::info!(%claim, %copy, "removing the time limit of retained data");
-            state.nodes.run(&copy.node, &Request::Preserve { id: copy.id.clone() }).await?;
-            survey::read_inventory(state, &copy.node).await?;
-        }
+        tracing::info!(%claim, %copy, "removing the time limit of retained data");
+        state.nodes.run(&copy.node, &Request::Preserve { id: copy.id.clone() }).await?;
+        survey::read_inventory(state, &copy.node).await?;
     }
 
     for copy in planner.to_discard(&facts) {

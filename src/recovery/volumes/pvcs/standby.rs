@@ -222,9 +222,9 @@ pub(super) async fn update(state: &State, claims: &[ObjectKey]) -> Result<()> {
     let round = if is_due { Round::Thorough } else { Round::Changes };
     let compared = Some(if is_due { now } else { compared });
 
-    for batch in replicas::batches(state, &origins, &node) {
+    for batch in replicas::batches(&origins) {
         let started = state.clock.now();
-        replicas::copy(state, &batch, &node, round, &|_| ()).await?;
+        replicas::copy(state, batch, &node, round, &|_| ()).await?;
         survey::ask(state, &node, &volumes).await?;
 
         for volume in &volumes {

@@ -116,9 +116,6 @@ async fn back_up_together(
         .retain(|handle, _| origins.iter().all(|origin| origin.handle != *handle));
 
     if let Some(discovery) = doubt {
-        if !backups.iter().all(|backup| backup.was_read_back) {
-            return Err(Error::StillDamaged(Box::new(Error::CannotReadBack(node.clone()))));
-        }
         state.damage.prove(&origins, discovery);
     }
     Ok(backups)
@@ -134,24 +131,12 @@ async fn run(
     let _shared = state.repository_use.read().await;
     let repository = access(state).await?;
 
-    if state.catalog.knows_lineage(node) {
-        if !options.is_manual && !options.read_back {
-            options.previous = reusable(state, volumes).unwrap_or_default();
-        }
-        let request = Request::BackupSet { volumes: volumes.to_vec(), repository, options };
-        return state.nodes.call(node, &request, on_progress).await;
+    if !options.is_manual && !options.read_back {
+        options.previous = reusable(state, volumes).unwrap_or_default();
     }
 
-    let mut backups = Vec::new();
-    for volume in volumes {
-        let request = Request::Backup {
-            volume: volume.clone(),
-            repository: repository.clone(),
-            is_manual: options.is_manual,
-        };
-        backups.push(state.nodes.call(node, &request, on_progress).await?);
-    }
-    Ok(backups)
+    let request = Request::BackupSet { volumes: volumes.to_vec(), repository, options };
+    state.nodes.call(node, &request, on_progress).await
 }
 
 /// Returns the backups that stand for a new one if the node finds the volumes unchanged.

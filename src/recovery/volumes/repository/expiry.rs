@@ -57,13 +57,8 @@ pub(super) async fn expired(
     for (namespace, copies) in by_namespace {
         let planner = survey::planner(state, copies, &[]);
         let claims = state.caches.claims.list(&namespace);
-        let mut local: Vec<_> =
+        let local: Vec<_> =
             claims.iter().filter_map(|claim| state.cached_volume(&claim.key())).collect();
-
-        // A node of release 0.2.0 lists no live data, although its volumes get new backups.
-        local.retain(|volume| {
-            state.catalog.knows_lineage(volume.node()) || recorded_lineage(&volume.object).is_some()
-        });
 
         for backup in planner.expired(retention, &survey::facts_of_all(state, &local), &deleted) {
             tracing::debug!(namespace, claim = backup.origin.claim, %backup, "a backup has expired");

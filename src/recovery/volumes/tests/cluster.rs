@@ -30,13 +30,10 @@ pub const SECOND: Duration = Duration::from_secs(1);
 pub struct Setup {
     /// Each has a volume and a class of the same name.
     pub claims: &'static [&'static str],
-    /// False for nodes of release 0.2.0.
-    pub knows_lineage: bool,
 }
 
-pub const ONE_CLAIM: Setup = Setup { claims: &["data"], knows_lineage: true };
-pub const TWO_CLAIMS: Setup = Setup { claims: &["data", "log"], ..ONE_CLAIM };
-pub const OLD_NODES: Setup = Setup { knows_lineage: false, ..ONE_CLAIM };
+pub const ONE_CLAIM: Setup = Setup { claims: &["data"] };
+pub const TWO_CLAIMS: Setup = Setup { claims: &["data", "log"] };
 
 pub struct Cluster {
     pub server: FakeServer,
@@ -128,10 +125,7 @@ impl Cluster {
 
     /// Gives a node one true condition. It answers only if that is `Ready`.
     pub fn set_node(&self, name: &str, condition: &str, taints: &[&str]) {
-        self.change_disk(name, |disk| {
-            disk.is_down = condition != "Ready";
-            disk.knows_lineage = self.setup.knows_lineage;
-        });
+        self.change_disk(name, |disk| disk.is_down = condition != "Ready");
 
         let taints: Vec<_> =
             taints.iter().map(|it| json!({"key": it, "effect": "NoExecute"})).collect();

@@ -58,16 +58,20 @@ async fn a_rewind_is_noticed_by_a_leader_that_has_never_reached_the_standby() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_goes_to_the_last_release_and_back_forks_nothing() {
+async fn data_that_was_stored_without_a_number_gets_one_and_forks_nothing() {
     let mut cluster = Cluster::with_standby(ONE_CLAIM, "manual").await;
     let first = generation(&cluster);
 
-    for drops_numbers in [true, false] {
-        cluster.change_disk("a", |disk| disk.drops_numbers = drops_numbers);
-        cluster.run_for(SECOND * 120).await;
-
-        assert_eq!(cluster.disk("b").replicas["data"].origin.sequence().is_none(), drops_numbers);
-        assert_eq!(generation(&cluster), first);
-        assert_eq!(cluster.disk("b").kept(), []);
+    for node in ["a", "b"] {
+        cluster.change_disk(node, |disk| {
+            for data in disk.live.values_mut().chain(disk.replicas.values_mut()) {
+                data.origin = data.origin.unnumbered();
+            }
+        });
     }
+    cluster.run_for(SECOND * 120).await;
+
+    assert!(cluster.disk("b").replicas["data"].origin.sequence().is_some());
+    assert_eq!(generation(&cluster), first);
+    assert_eq!(cluster.disk("b").kept(), []);
 }

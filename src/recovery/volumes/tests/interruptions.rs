@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use super::cluster::{Cluster, OLD_NODES, SECOND, Setup, TWO_CLAIMS};
+use super::cluster::{Cluster, ONE_CLAIM, SECOND, Setup, TWO_CLAIMS};
 use super::nodes::TICK;
 use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::model::volume_copies::KeepReason;
@@ -104,8 +104,8 @@ async fn a_move_loses_no_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_move_between_old_nodes_loses_no_write() {
-    interrupt_at_every_step(OLD_NODES, OperationKind::Move).await;
+async fn a_move_of_one_claim_loses_no_write() {
+    interrupt_at_every_step(ONE_CLAIM, OperationKind::Move).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
 
-use self::cluster::{Cluster, OLD_NODES, ONE_CLAIM, SECOND, TWO_CLAIMS};
+use self::cluster::{Cluster, ONE_CLAIM, SECOND, TWO_CLAIMS};
 use self::nodes::{Data, TICK};
 use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::model::volume_copies::KeepReason;
@@ -100,8 +100,8 @@ async fn a_standby_is_never_an_interval_behind_and_each_copy_costs_three_writes(
 
 #[tokio::test(start_paused = true)]
 async fn a_returning_host_overwrites_nothing_whenever_the_leader_changes_in_a_failover() {
-    for (setup, ticks) in (0..4).flat_map(|ticks| [(ONE_CLAIM, ticks), (OLD_NODES, ticks)]) {
-        let mut cluster = Cluster::with_standby(setup, "automatic").await;
+    for ticks in 0..4 {
+        let mut cluster = Cluster::with_standby(ONE_CLAIM, "automatic").await;
         let lost_with = cluster.writes;
         let copied = cluster.disk("b").replicas["data"].writes;
 

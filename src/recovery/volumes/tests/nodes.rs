@@ -1,4 +1,4 @@
-//! Nodes on which a volume's data is the number of its writes. They speak this protocol or that of 0.2.0.
+//! Nodes on which a volume's data is the number of its writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,9 +61,6 @@ pub struct Disk {
     pub replicas: BTreeMap<String, Data>,
     incoming: BTreeMap<String, Data>,
     kept: Vec<(RetainedData, u64)>,
-    pub knows_lineage: bool,
-    /// Whether it stores a lineage as release 0.3.0 does.
-    pub drops_numbers: bool,
     pub is_down: bool,
     pub refuses_promotion: bool,
     /// Whether its Node needs a new digest of the inventory.
@@ -153,7 +150,6 @@ impl Disk {
                 return Some(vec![Frame::done(&self.inspect(&volume.handle)).unwrap()]);
             }
             Request::Send { volume, .. } => vec![copy(volume)?],
-            _ if !self.knows_lineage => return None,
             Request::Measure { .. } => return Some(vec![Frame::done(&1_u64).unwrap()]),
             Request::Room => return Some(vec![Frame::done(&100_u64).unwrap()]),
             Request::SendSet { volumes, .. } => volumes.iter().map(copy).collect::<Option<_>>()?,
@@ -170,35 +166,31 @@ impl Disk {
     }
 
     fn inventory(&self) -> Inventory {
-        let knows_lineage = self.knows_lineage;
         Inventory {
             kept: self.kept.iter().map(|(copy, _)| copy.clone()).collect(),
             replicas: self.replicas.values().map(|data| data.origin.clone()).collect(),
             standbys: self
                 .replicas
                 .values()
-                .filter(|_| knows_lineage)
                 .map(Data::as_standby)
                 .collect(),
             directories: self
                 .live
                 .values()
-                .filter(|_| knows_lineage)
                 .map(Data::as_directory)
                 .collect(),
-            knows_lineage,
+            knows_lineage: true,
         }
     }
 
     fn inspect(&self, handle: &str) -> LiveData {
-        let knows_lineage = self.knows_lineage;
         let live = self.live.get(handle);
         LiveData {
             is_present: live.is_some(),
             token: live.and_then(|data| data.token.clone()),
-            directory: live.filter(|_| knows_lineage).map(Data::as_directory),
-            standby: self.replicas.get(handle).filter(|_| knows_lineage).map(Data::as_standby),
-            knows_lineage,
+            directory: live.map(Data::as_directory),
+            standby: self.replicas.get(handle).map(Data::as_standby),
+            knows_lineage: true,
             mounted_inside: Vec::new(),
         }
     }
@@ -218,16 +210,11 @@ impl Disk {
                     self.keep(keep, Some(data.time), data);
                 }
             }
-            _ if !self.knows_lineage => return None,
             Request::ReceiveSet { volumes, .. } => {
                 return self.receive(volumes, Slot::Replica, received);
             }
             Request::PromoteSet { members, token } => self.promote(members, &token)?,
-            Request::Describe { mut volume, former, .. } => {
-                if self.drops_numbers {
-                    volume = volume.unnumbered();
-                }
-
+            Request::Describe { volume, former, .. } => {
                 let data = self.live.get_mut(&volume.handle)?;
                 let id =
                     |origin: &Origin| origin.lineage.as_ref().map(|it| it.generation.id.clone());
@@ -300,7 +287,7 @@ impl Disk {
             reason: keep.reason,
             time: self.now,
             expires: keep.seconds.map(|seconds| self.now + Duration::from_secs(seconds)),
-            copied: copied.filter(|_| self.knows_lineage),
+            copied,
             is_only_copy: keep.is_only_copy,
         };
         self.kept.push((copy, data.writes));

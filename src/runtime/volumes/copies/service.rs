@@ -21,7 +21,7 @@ use crate::object::Status;
 use crate::runtime::images::shared;
 use crate::runtime::{Kubelet, SharedKubelet};
 use crate::volume_worker::frames::{self, Frame, Frames};
-use crate::volume_worker::job::{Backup, BackupOptions, Origin};
+use crate::volume_worker::job::Origin;
 
 pub(in crate::runtime) struct VolumeService(pub SharedKubelet);
 
@@ -89,13 +89,6 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
             None => reading::measure(kubelet, call, &volume).await,
         }),
 
-        Request::Backup { volume, repository, is_manual } => {
-            let options = BackupOptions { is_manual, ..BackupOptions::default() };
-            let purpose = Purpose::Backup { repository, options };
-            let json = reading::read(kubelet, call, &[volume], purpose).await?;
-            let [backup]: [Backup; 1] = serde_json::from_slice(&json)?;
-            to_json(Ok(backup))
-        }
         Request::BackupSet { volumes, repository, options } => {
             reading::read(kubelet, call, &volumes, Purpose::Backup { repository, options }).await
         }
@@ -221,7 +214,6 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         | Request::RestoreImage { .. }
         | Request::Discard { .. } => None,
         Request::Inspect { volume }
-        | Request::Backup { volume, .. }
         | Request::BackUpImage { volume, .. }
         | Request::Restore { volume, .. }
         | Request::Send { volume, .. }

@@ -76,12 +76,7 @@ impl Provenance {
     /// be older, so the lineage in `keep` never counts.
     pub fn into_retained(self, keep: &Keep, now: Timestamp) -> RetainedData {
         let mut origin = Origin { lineage: None, ..keep.origin.clone() };
-        // A leader of release 0.2.0 has stored none of the three.
-        if let Some(stored) = self.origin
-            && (stored.lineage.is_some()
-                || !stored.labels.is_empty()
-                || !stored.annotations.is_empty())
-        {
+        if let Some(stored) = self.origin {
             origin.lineage = stored.lineage;
             origin.labels = stored.labels;
             origin.annotations = stored.annotations;

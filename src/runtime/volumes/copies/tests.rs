@@ -84,7 +84,7 @@ fn a_description_counts_only_for_the_data_that_it_was_written_for() {
     fill(&live, "written by a pod");
     assert!(description::read(&store, &volume).unwrap().is_some());
 
-    // Release 0.2.0 has retired this very directory and promoted it again.
+    // This very directory has been retired and promoted again.
     super::store::write_record(&dir.path().join(".copies/promoted/pvc-1"), &promotion).unwrap();
     assert_eq!(description::read(&store, &volume).unwrap(), None);
 

@@ -46,9 +46,8 @@ pub(crate) async fn create(
     ensure_unused(&storage)?;
     remove_unfinished(data_dir)?;
 
-    // Release 0.2.0 ignores the lock, and someone may start a container by hand.
+    // The lock keeps a node from starting during the copy, but someone may start a container by hand.
     let built = build(&storage, &unfinished, size, &lock).await;
-    let built = built.and_then(|()| ensure_stopped(data_dir));
     if let Err(error) = built.and_then(|()| ensure_unused(&storage)) {
         remove_unfinished(data_dir).with_context(|| format!("{error:#}"))?;
         return Err(error.context("no pool was created, and the volumes are as they were"));

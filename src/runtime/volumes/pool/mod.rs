@@ -1,6 +1,6 @@
 //! The volume pool: Btrfs in one file, whose snapshots keep the pause of a backup short on any disk.
 //!
-//! The pool is mounted on the storage directory, so to all other code, and to release 0.2.0, it is a disk of
+//! The pool is mounted on the storage directory, so to all other code it is a disk of
 //! its own. Its image is the only entry of the directory that the mount covers.
 //!
 //! # Guarantees

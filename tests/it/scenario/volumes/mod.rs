@@ -351,14 +351,8 @@ async fn node_local_volumes_record_whether_they_may_have_held_data() {
     world.command("patch persistentvolumes host", ERASE).await;
     assert_eq!(world.field(VOLUMES, "host", RECORD), "unknown");
 
-    // A node of an earlier release starts a pod without recording it.
     let local = world.local("db").await;
     assert_eq!(world.field(VOLUMES, &local, RECORD), "false");
-    let mut pod = world.server.all(&gvr("pods")).remove(0);
-    pod["status"]["phase"] = json!("Running");
-    world.server.put(&gvr("pods"), pod);
-    world.assert_at_rest().await;
-    assert_eq!(world.field(VOLUMES, &local, RECORD), "unknown");
 }
 
 #[tokio::test(start_paused = true)]

@@ -230,7 +230,7 @@ impl World {
     pub fn replicate(&mut self, sources: &[DataCopy], node: &str) {
         for live in sources {
             if let Some(old) = self.planner.find(&live.origin.handle, &Place::Standby, node) {
-                let may_overwrite = self.runs_old_release || self.planner.may_overwrite(old);
+                let may_overwrite = self.planner.may_overwrite(old);
                 let old = self.remove(&old.id.clone());
                 if may_overwrite {
                     self.check_redundant(&old);

@@ -9,7 +9,7 @@ use crate::model::volume_copies::{KeepReason, RetainedData};
 use crate::recovery::volumes::planner::copy::Place;
 use crate::recovery::volumes::planner::facts::{NodeState, Volume};
 
-/// What release 0.2.0 does with each PVC during a rollback.
+/// What release 0.2.0 has done with each PVC before a history begins.
 #[derive(Clone, Copy)]
 enum OldAction {
     Backup,
@@ -213,12 +213,10 @@ impl World {
         Some(())
     }
 
-    /// Runs release 0.2.0 for a while. It treats each PVC alone, and neither writes nor updates a lineage.
-    pub fn roll_back(&mut self) -> Option<()> {
-        self.mounted().filter(|_| self.cluster.identity.ancestors.is_empty())?;
-        self.note("rollback");
+    /// Makes the copies that release 0.2.0 has left. It treated each PVC alone, and wrote no lineage.
+    pub fn start_without_lineage(&mut self) -> Option<()> {
+        self.note("start without lineage");
 
-        self.runs_old_release = true;
         for _ in 0..3 {
             let action = match self.random.random_range(0..7_u32) {
                 0 | 1 => OldAction::Backup,
@@ -237,7 +235,6 @@ impl World {
             }
         }
 
-        self.runs_old_release = false;
         self.change_leader()
     }
 
@@ -246,7 +243,8 @@ impl World {
         match action {
             OldAction::Backup => self.store_backup(&live),
             OldAction::StandbyCopy => {
-                self.replicate(&[live], node);
+                self.take(volume, &Place::Standby, node);
+                self.store(origin_of(volume), Place::Standby, node, self.data(&live));
                 self.record_standby(&volume.claim, node);
             }
             OldAction::Failover => {
@@ -258,9 +256,11 @@ impl World {
             OldAction::Restore => {
                 let backup =
                     self.reachable().find(|it| it.is_backup() && it.origin.claim == volume.claim);
-                self.promote(volume, &live.node, self.data(backup?), KeepReason::Replaced);
-                self.commit(&volume.claim, &live.node, KeepReason::Replaced);
+                let restored = self.data(backup?);
+
                 self.give_up(volume, self.data(&live).writes);
+                self.promote(volume, &live.node, restored, KeepReason::Replaced);
+                self.commit(&volume.claim, &live.node, KeepReason::Replaced);
                 self.accept(&volume.claim, 0, true);
             }
         }

@@ -4,7 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`world`] | clusters, nodes and copies, and the writes that each copy really has |
-//! | [`events`] | what pods, hardware, administrators and release 0.2.0 do |
+//! | [`events`] | what pods, hardware and administrators do, and the copies that release 0.2.0 has left |
 //! | [`background`], [`operations`] | ask the planner and act on its answers, as the controllers do |
 //! | [`setbacks`] | a second kind of history, with wrong clocks, rollbacks and a repository that loses data |
 //! | [`oracle`] | the checks, which never read a lineage, and what no planner can know |
@@ -50,9 +50,7 @@ const WEIGHTED_STEPS: &[(u32, &[Step])] = &[
     (3, &[World::take_snapshot]),
     (3, &[World::restore_snapshot]),
     (4, &[World::turn_to_other_cluster]),
-    (1, &[World::roll_back]),
     (2, &[World::update_standbys, World::stop_node, World::fail_over]),
-    (1, &[World::roll_back, World::fail_over]),
     (1, &[World::delete_claims, World::create_claims, World::back_up, World::request_restore]),
     (
         2,
@@ -107,14 +105,14 @@ const COVERAGE: &[(&str, u64)] = &[
     ("verified volume", 60),
     ("volume followed its data", 3),
     ("rehearsal", 15),
-    ("rollback", 20),
+    ("start without lineage", 15),
 ];
 
 fn run(seed: u64, is_traced: bool) -> Vec<&'static str> {
     let mut world = World::new(seed, is_traced);
     world.create_claims();
-    if world.one_in(8) {
-        world.roll_back();
+    if world.one_in(4) {
+        world.start_without_lineage();
     }
 
     // Each seed favours other steps, so that rare ones also follow each other.

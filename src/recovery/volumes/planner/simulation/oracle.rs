@@ -12,7 +12,7 @@
 //! - Whether another cluster from the same snapshot was a rehearsal or the successor.
 //! - How new the data is that an interrupted move has left, since no lineage tells of that move. After a
 //!   later loss, it may be passed over, and expire once a person has chosen other data.
-//! - Which cluster made a backup by release 0.2.0. So only an original cluster is rolled back here.
+//! - Which cluster made a backup by release 0.2.0. So only an original cluster has made any here.
 //! - That retained data has become the newest, until the leader has seen the loss. Here, it does in time.
 //!
 //! No pod writes on a node that is down. Clocks are wrong only in [`super::setbacks`].
@@ -160,7 +160,7 @@ impl World {
         let covered = others.fold(given_up, |all, other| all | self.data(other).writes);
 
         assert!(
-            self.data(copy).writes & !covered == 0 || self.runs_old_release,
+            self.data(copy).writes & !covered == 0,
             "the only copy of a write is given up: {copy}"
         );
     }

@@ -81,7 +81,6 @@ pub struct World {
     /// The planner, with the copies that the current cluster's leader knows. All others are in `unseen`.
     pub planner: Planner,
     pub unseen: Vec<DataCopy>,
-    pub runs_old_release: bool,
     /// How wrong the times of new backups and standbys are.
     pub clock_error: SignedDuration,
 
@@ -113,7 +112,6 @@ impl World {
             snapshots: Vec::new(),
             planner: Planner { identity: Identity::default(), now, copies: Vec::new() },
             unseen: Vec::new(),
-            runs_old_release: false,
             clock_error: SignedDuration::ZERO,
             truths: BTreeMap::new(),
             write_count: 0,
@@ -241,7 +239,7 @@ impl World {
         self.planner.copies.iter_mut().find(|copy| copy.id == id).unwrap()
     }
 
-    pub fn store(&mut self, mut origin: Origin, place: Place, node: &str, data: Data) {
+    pub fn store(&mut self, origin: Origin, place: Place, node: &str, data: Data) {
         let id = format!("#{}", self.truths.len());
         let cluster = self.cluster.identity.id.clone();
 
@@ -250,7 +248,6 @@ impl World {
             Truth { data, cluster, site: self.cluster.site, is_leftover: false },
         );
 
-        origin.lineage.take_if(|_| self.runs_old_release);
         let error = if place == Place::Directory { SignedDuration::ZERO } else { self.clock_error };
         let time = self.planner.now + error;
         let copy = DataCopy {
@@ -285,7 +282,6 @@ impl World {
         if !is_point_in_time {
             copy.time = self.planner.now;
         }
-        copy.origin.lineage.take_if(|_| self.runs_old_release);
 
         self.trace(format_args!("  + {copy}"));
         self.check_retained(&copy);
