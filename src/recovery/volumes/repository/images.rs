@@ -12,6 +12,7 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 
 use super::{access, check_ready};
+use crate::model::cluster_identity::Identity;
 use crate::model::saved_namespace::RESTORING;
 use crate::model::shared_images::catalog::{bring_back, deleted_namespace, listed};
 use crate::model::shared_images::{ImageId, SharedImage};
@@ -232,7 +233,17 @@ pub(super) async fn expired(state: &State, hidden: &[Backup]) -> Result<Vec<Stri
                 later.origin.handle == *handle && later.time > backup.time && !later.is_damaged
             })
     };
-    Ok(backups.iter().filter(is_expired).map(|backup| backup.id.clone()).collect())
+
+    let identity = (state.identity)();
+    let removable = backups.iter().filter(|backup| may_remove(&identity, backup));
+    Ok(removable.filter(is_expired).map(|backup| backup.id.clone()).collect())
+}
+
+/// Whether this cluster may remove a backup. Until a restored cluster has taken over, its original may still
+/// need the backups that the original has made.
+fn may_remove(identity: &Identity, backup: &Backup) -> bool {
+    let Some(maker) = backup.origin.annotations.get(CLUSTER) else { return false };
+    *maker == identity.id || (identity.has_taken_over && identity.ancestors.contains(maker))
 }
 
 /// Gives a namespace the images with these IDs again, or else all that it had. Describes the result.
@@ -294,4 +305,33 @@ pub(in crate::recovery::volumes) async fn restore(
         downloaded += usize::from(holders.provide(state, image).await?);
     }
     Ok(format!("pushed images: {} are there, {downloaded} of them from a backup", files.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster_identity::Record;
+
+    #[test]
+    fn a_restored_cluster_removes_the_backups_of_its_original_only_after_a_take_over() {
+        let backups = ["restored", "original", "other"].map(|maker| {
+            let mut backup = Backup::default();
+            backup.origin.annotations.insert(CLUSTER.to_owned(), maker.to_owned());
+            backup
+        });
+        let mut original = Record::default();
+        original.identity.id = "original".to_owned();
+
+        let mut identity = original.restored_as("restored").identity;
+        assert_eq!(
+            backups.each_ref().map(|backup| may_remove(&identity, backup)),
+            [true, false, false]
+        );
+
+        identity.has_taken_over = true;
+        assert_eq!(
+            backups.each_ref().map(|backup| may_remove(&identity, backup)),
+            [true, true, false]
+        );
+    }
 }
