@@ -45,6 +45,8 @@ impl<'a> DataOnNode<'a> {
             _ => return Err(self.changed()),
         };
 
+        // The node erases the data when its time limit ends. So the planner sets no limit if the volume now
+        // lacks its data, or if this data is not the generation right before the live one.
         let reason = planner.reason_to_keep_former(&survey::facts(state, &volume), node, planned);
         tracing::info!(claim = %self.pvc, node, ?reason, "retiring a volume's former data");
         self.send(state, &Request::Retire(state.keep(&volume.origin, reason))).await?;
@@ -64,6 +66,8 @@ impl<'a> DataOnNode<'a> {
         }
 
         survey::read_inventory(state, self.node.0).await?;
+
+        // The standby gets a time limit only if another copy has all its writes, or its PVC was deleted.
         self.retire_standby(state, self.reason_to_keep_standby(state)).await
     }
 
@@ -80,6 +84,7 @@ impl<'a> DataOnNode<'a> {
             return Err(self.changed());
         }
 
+        // These writes may exist nowhere else. An administrator has given them up with `discard-branch`.
         tracing::info!(claim = %self.pvc, %retained, "erasing retained data of a discarded branch");
         self.send(state, &Request::Discard { id: retained.id.clone() }).await
     }
@@ -120,8 +125,9 @@ impl<'a> DataOnNode<'a> {
 
         match planner.find(handle, &Place::Standby, self.node.0) {
             Some(standby) => planner.reason_to_keep_standby(standby, is_deleted),
-            // The standby has never been complete.
-            None => KeepReason::Standby,
+            // A node lists neither an incomplete standby nor one whose state it has failed to read. It
+            // removes the first kind whatever the reason, and the second kind may have any writes.
+            None => KeepReason::SetAside,
         }
     }
 

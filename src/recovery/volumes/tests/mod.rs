@@ -190,6 +190,20 @@ async fn a_standby_is_ready_only_while_the_whole_pod_could_follow() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unneeded_standby_gets_a_time_limit_only_if_its_node_says_what_it_holds() {
+    for (is_omitted, expected) in [(false, KeepReason::Standby), (true, KeepReason::SetAside)] {
+        let mut cluster = Cluster::with_standby(ONE_CLAIM, "manual").await;
+        let copied = cluster.disk("b").replicas["data"].writes;
+        cluster.change_disk("b", |disk| disk.omits_standbys = is_omitted);
+
+        cluster.patch::<StorageClass>("", "data", json!({"parameters": null})).await;
+        cluster.run_for(SECOND * 70).await;
+        assert_eq!(cluster.disk("b").kept(), [(expected, copied)]);
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_cannot_offer_data_to_a_namespace_that_has_had_none_on_it() {
     let mut cluster = Cluster::start(ONE_CLAIM, json!({})).await;
     let mut stray = Data::undescribed("stray");

@@ -63,6 +63,8 @@ pub struct Disk {
     kept: Vec<(RetainedData, u64)>,
     pub is_down: bool,
     pub refuses_promotion: bool,
+    /// Whether its inventory lacks the standbys, as when their state cannot be read.
+    pub omits_standbys: bool,
     /// Whether its Node needs a new digest of the inventory.
     pub has_news: bool,
     now: Timestamp,
@@ -166,19 +168,16 @@ impl Disk {
     }
 
     fn inventory(&self) -> Inventory {
+        let mut standbys: Vec<_> = self.replicas.values().map(Data::as_standby).collect();
+        if self.omits_standbys {
+            standbys.clear();
+        }
+
         Inventory {
             kept: self.kept.iter().map(|(copy, _)| copy.clone()).collect(),
             replicas: self.replicas.values().map(|data| data.origin.clone()).collect(),
-            standbys: self
-                .replicas
-                .values()
-                .map(Data::as_standby)
-                .collect(),
-            directories: self
-                .live
-                .values()
-                .map(Data::as_directory)
-                .collect(),
+            standbys,
+            directories: self.live.values().map(Data::as_directory).collect(),
             knows_lineage: true,
         }
     }
