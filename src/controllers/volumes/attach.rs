@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::attach_requests::{self, AttachRequest, VOLUMES_BY_UNIQUE_NAME, requests_for};
 use super::{
-    ControllerDefinition, EventHandlers, NAMED_PODS_MAX, ReconcilePlan, VolumeControllerState,
-    normal_event, warning_event,
+    ControllerDefinition, EventHandlers, IrreversibleStep, NAMED_PODS_MAX, ReconcilePlan,
+    VolumeControllerState, normal_event, warning_event,
 };
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::node_name;
@@ -247,11 +247,15 @@ fn grant(attachment: &VolumeAttachment, id: &VolumeId) -> Option<Change> {
     })
 }
 
-/// Whether the node reports the volume as mounted and has not been declared out of service.
+/// Whether the node reports the volume as mounted.
 fn is_mounted(node: &Node, volume: &str) -> bool {
     let mut in_use = node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten());
+    in_use.any(|name| name == volume)
+}
+
+fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    in_use.any(|name| name == volume) && !taints.any(|taint| taint.key == taint::OUT_OF_SERVICE)
+    taints.any(|taint| taint.key == taint::OUT_OF_SERVICE)
 }
 
 fn plan_detach(
@@ -260,9 +264,14 @@ fn plan_detach(
     volume: &str,
     plan: &mut ReconcilePlan,
 ) {
-    if let Some(node) =
-        state.nodes.get_by_key(&node_key(attachment)).filter(|it| is_mounted(it, volume))
-    {
+    let node = state.nodes.get_by_key(&node_key(attachment));
+    let Some(node) = node.filter(|node| is_mounted(node, volume)) else {
+        return plan.changes.push(Change::delete(attachment));
+    };
+
+    let reason = if is_out_of_service(&node) {
+        "is out of service"
+    } else {
         let now = state.clock.monotonic();
         let since = *state.unneeded_since.lock().entry(attachment.uid().to_owned()).or_insert(now);
         let mut conditions = node.status.iter().flat_map(|it| it.conditions.iter().flatten());
@@ -275,9 +284,17 @@ fn plan_detach(
         if !left.is_zero() {
             return plan.requeue_within(left);
         }
-    }
+        "is not ready, and has not unmounted the volume in time"
+    };
 
+    // No pod on the node needs the volume. As in Kubernetes, the node is taken for dead: if it still runs,
+    // it loses the writes that it has not flushed.
     plan.changes.push(Change::delete(attachment));
+    plan.irreversible.push(IrreversibleStep {
+        volume: volume.to_owned(),
+        action: "detaching a mounted volume by force",
+        reason: format!("node {} {reason}", node.name()),
+    });
 }
 
 fn plan_node_volume_status(

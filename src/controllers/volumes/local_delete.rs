@@ -133,6 +133,8 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
                     .extend(error.map(|error| warning_event(volume, "VolumeFailedDelete", error)));
             }
             None if room > 0 => {
+                // No PVC and no other PersistentVolume has this data. One write carries both annotations, so
+                // the node never sees the request without the order to retain the data.
                 room -= 1;
                 patch.insert(format!("{KEEP_PREFIX}{handle}"), keep_request(state, volume).into());
                 patch.insert(format!("{DELETE_PREFIX}{handle}"), DELETE_REQUESTED.into());

@@ -111,7 +111,16 @@ struct ReconcilePlan {
     changes: Vec<Change>,
     /// An event to record if a write fails; the error is appended to its message.
     on_failure: Option<Change>,
+    /// What to log once the writes have been made.
+    irreversible: Vec<IrreversibleStep>,
     requeue_after: Option<Duration>,
+}
+
+/// A write that erases a volume's data, or takes a volume from a node.
+struct IrreversibleStep {
+    volume: String,
+    action: &'static str,
+    reason: String,
 }
 
 impl ReconcilePlan {
@@ -219,7 +228,12 @@ impl Controller for VolumeController {
         }
 
         match pass.apply_all(plan.changes).await {
-            Ok(()) => Ok(plan.requeue_after.map_or(Action::Await, Action::After)),
+            Ok(()) => {
+                for IrreversibleStep { volume, action, reason } in &plan.irreversible {
+                    tracing::info!(volume, reason, "{action}");
+                }
+                Ok(plan.requeue_after.map_or(Action::Await, Action::After))
+            }
             Err(status) if status.is_not_found() => Ok(Action::After(STALE_RETRY)),
             Err(status) => {
                 if let Some(Change::Event { regarding, kind, reason, message }) = plan.on_failure {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use serde_json::{Value, json};
 
-use super::{ReconcilePlan, VolumeControllerState, annotate, warning_event};
+use super::{IrreversibleStep, ReconcilePlan, VolumeControllerState, annotate, warning_event};
 use crate::client::Target;
 use crate::model::storage::{PvcOrVolume, claim_key, claim_uid};
 use crate::object::volume_usage::{DATA_NODE, HAS_HELD_DATA, Usage};
@@ -118,9 +118,15 @@ pub(super) fn next_step(
         pod["spec"]["volumes"][0]["hostPath"] = json!({"path": path, "type": "Directory"});
     }
 
+    // The pod erases all files. The PVC is gone and its pods have ended, and the volume stays `Released`.
     let create = Change::Create { target: Target::all(&Pod::gvr(), NAMESPACE), object: pod };
     let mut plan = ReconcilePlan::from_changes([create]);
     plan.on_failure = Some(warning_event(volume, FAILURE_REASON, "cannot create the recycler pod"));
+    plan.irreversible.push(IrreversibleStep {
+        volume: volume.name().to_owned(),
+        action: "started a pod that erases a released volume",
+        reason: "its reclaim policy is Recycle".to_owned(),
+    });
     Ok(Step::Start(Box::new(plan)))
 }
 

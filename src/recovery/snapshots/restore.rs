@@ -69,7 +69,10 @@ pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
     let staging = data.join(RESTORING);
     if data.join(STORE).exists() {
         // The operator abandoned the restore for the old store. Remove the staged files, which contain
-        // secrets.
+        // secrets. They are only a copy of the snapshot.
+        if staging.exists() {
+            tracing::info!(path = %staging.display(), "removing an abandoned restore");
+        }
         return remove_dir(&staging);
     }
 
@@ -128,6 +131,8 @@ pub fn restore(
     make_dir(data)?;
     let staging = data.join(RESTORING);
     let committed = data.join(RESTORED);
+
+    // These are left by an interrupted restore. No master has run on them, so they hold only a snapshot.
     remove_dir(&committed)?;
     remove_dir(&staging)?;
     let built =
@@ -197,6 +202,8 @@ fn install_committed_restore(data: &Path) -> anyhow::Result<()> {
     );
 
     tracing::info!(data = %data.display(), "moving a committed restore into place");
+
+    // This replaces the files of an earlier master in the directory. The check above protects its store.
     files::remove_peer_state(data)?;
     for entry in std::fs::read_dir(&committed)? {
         let name = entry?.file_name();

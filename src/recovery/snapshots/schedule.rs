@@ -343,6 +343,7 @@ async fn apply_retention(
     let listed = ledger.scheduled(&plan.storage.list().await?);
     let other_branch = ledger.other_branch(&listed).await?;
 
+    // `newest` has been stored whole, and neither rule deletes it, a manual snapshot or another cluster's.
     // The size limit protects the disk even if a snapshot cannot be deleted by count.
     let by_count = plan.storage.prune_except(plan.keep, Some(newest), &other_branch).await;
     let mut deleted = BTreeSet::new();

@@ -177,6 +177,12 @@ impl Storage {
         }
     }
 
+    async fn delete_surplus(&self, name: &Name, reason: &str) -> anyhow::Result<()> {
+        self.delete(name).await?;
+        tracing::info!(%name, storage = %self, reason, "deleted a cluster snapshot");
+        Ok(())
+    }
+
     /// Deletes all but the newest `keep` snapshots of each cluster and returns the deleted names. After a
     /// scheduled snapshot, `taken` names it: then only automatic snapshots of its cluster are pruned, and
     /// never `taken` itself.
@@ -203,7 +209,7 @@ impl Storage {
             // Never delete the new snapshot: at equal revisions the order depends on the clock, so it may
             // sort before older ones.
             for name in old.iter().filter(|name| taken != Some(*name)) {
-                self.delete(name).await?;
+                self.delete_surplus(name, "newer snapshots take up the count to keep").await?;
                 deleted.push(name.clone());
             }
         }
@@ -229,7 +235,7 @@ impl Storage {
             let mut total: u64 = branch.iter().map(|(_, size)| size).sum();
             for (name, size) in branch {
                 if total > max_bytes && name != *newest && other_branch.last() != Some(&name) {
-                    self.delete(&name).await?;
+                    self.delete_surplus(&name, "the snapshots exceed their size limit").await?;
                     total -= size;
                     deleted.push(name);
                 }

@@ -70,11 +70,16 @@ impl Decision {
     async fn commit_one(&self, state: &State, volume: &LocalVolume) -> Result<()> {
         // The scheduler may have bound a pod to the former node before it saw the hold.
         if volume.node() != self.node {
+            let is_trusted = !self.is_forced && state.is_node_up(volume.node());
+            let deletion =
+                if is_trusted { PodDeletion::Graceful } else { PodDeletion::Unconfirmed };
             for pod in scheduled_pods(state, volume).await? {
-                delete_pod(state, &pod, self.is_forced || !state.is_node_up(volume.node())).await?;
+                delete_pod(state, &pod, deletion).await?;
             }
         }
 
+        // From this write on, pods use the promoted data. The former node's data is not touched: the same
+        // write lists that node, and `erasure` decides later for how long its data is retained.
         let current = volume.refresh(&state.client).await?;
         current.patch(&state.client, self.patch(state, &current)?).await?;
 
@@ -137,14 +142,28 @@ pub(super) async fn scheduled_pods(state: &State, volume: &LocalVolume) -> Resul
     Ok(pods)
 }
 
-/// Deletes a pod, without a grace period if it `is_abandoned`. A lost node never confirms a deletion, and a
-/// StatefulSet would otherwise wait for that confirmation.
-pub(super) async fn delete_pod(state: &State, pod: &CachedPod, is_abandoned: bool) -> Result<()> {
-    let options = DeleteOptions {
-        uid: Some(pod.uid().to_owned()),
-        grace_period_seconds: is_abandoned.then_some(0),
-        ..DeleteOptions::default()
-    };
+/// How the pod of a volume that is switched goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PodDeletion {
+    /// The pod's object stays until its node has stopped the containers.
+    Graceful,
+    /// The object goes at once. A lost node never confirms a deletion, and a StatefulSet would wait for that.
+    Unconfirmed,
+}
+
+pub(super) async fn delete_pod(
+    state: &State,
+    pod: &CachedPod,
+    deletion: PodDeletion,
+) -> Result<()> {
+    let mut options = DeleteOptions { uid: Some(pod.uid().to_owned()), ..DeleteOptions::default() };
+
+    // The containers may still run. They can write only to their own node's data, which the volume leaves.
+    if deletion == PodDeletion::Unconfirmed {
+        let node = pod.node_name.as_str();
+        tracing::info!(pod = %pod.key(), node, "deleting a pod at once, because its volume goes on without its node");
+        options.grace_period_seconds = Some(0);
+    }
 
     match state.client.delete(&pod.target(), &options).await {
         Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status.into()),

@@ -4,8 +4,8 @@
 //! verification has found damage, no volume counts as backed up until a new backup of it has been read back.
 //! A new leader begins without any such proof.
 //!
-//! Damage that a restore meets puts only that volume in doubt, and brings the next verifications forward.
-//! The repository's maintenance saves these [`Suspicions`] for the next leader.
+//! Damage that a restore meets affects only that volume, and brings the next verifications forward.
+//! The repository's maintenance saves these [`Reports`] for the next leader.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,100 +15,117 @@ use tokio::sync::Notify;
 
 use crate::volume_worker::job::Origin;
 
-/// Identifies one verification or restore that found damage. A backup that began before it proves nothing.
+/// Counts how often damage has been found. A backup that began in an earlier epoch proves nothing.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Discovery(u64);
+pub(super) struct Epoch(u64);
 
 #[derive(Default)]
 pub(super) struct Damage {
     known: Mutex<Known>,
-    on_suspicion: Notify,
+    on_report: Notify,
 }
 
 #[derive(Default)]
 struct Known {
-    is_damaged: bool,
-    latest: Discovery,
-    /// The handles of the volumes whose backups have been read back since the latest discovery.
-    proven: HashSet<String>,
-    suspicions: Suspicions,
+    repository: Condition,
+    epoch: Epoch,
+    reports: Reports,
 }
 
-/// The damage that has been met outside a verification.
+/// What the verifications have found.
+#[derive(Default)]
+enum Condition {
+    #[default]
+    Sound,
+    /// `read_back` has the handles of the volumes whose backups have been read back since.
+    Damaged { read_back: HashSet<String> },
+}
+
+/// The damage that restores and repairs have met outside a verification.
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Suspicions {
-    /// The handles of the volumes of which a restore has met damage.
+pub(super) struct Reports {
+    /// The handles of the volumes that have a damaged backup.
     volumes: BTreeSet<String>,
     /// How many verifications are still to look for that damage.
     early_checks: u32,
 }
 
 impl Damage {
-    pub fn discover(&self) {
+    /// Notes that a verification has found damage, so that every volume's next backup is read back.
+    pub fn mark_repository_damaged(&self) {
         let mut known = self.known.lock();
-        known.is_damaged = true;
-        known.latest.0 += 1;
-        known.proven.clear();
-        known.suspicions.early_checks = 0;
+        known.repository = Condition::Damaged { read_back: HashSet::new() };
+        known.epoch.0 += 1;
+        known.reports.early_checks = 0;
     }
 
-    /// Puts one volume in doubt, and asks for `checks` early verifications.
-    pub fn suspect(&self, volume: &Origin, checks: u32) {
+    /// Notes that a verification has passed. It has read only a part of the data, so the reports stay.
+    pub fn mark_repository_sound(&self) {
+        self.known.lock().repository = Condition::Sound;
+    }
+
+    /// Reports damage in a backup of one volume, and asks for `checks` early verifications.
+    pub fn report(&self, volume: &Origin, checks: u32) {
         let mut known = self.known.lock();
-        known.latest.0 += 1;
-        known.suspicions.volumes.insert(volume.handle.clone());
-        known.suspicions.early_checks = checks;
-        self.on_suspicion.notify_one();
+        known.epoch.0 += 1;
+        known.reports.volumes.insert(volume.handle.clone());
+        known.reports.early_checks = checks;
+        self.on_report.notify_one();
     }
 
-    /// Waits for a suspicion. One that came while nobody was waiting counts too.
-    pub async fn next_suspicion(&self) {
-        self.on_suspicion.notified().await;
+    /// Waits for a report. One that came while nobody was waiting counts too.
+    pub async fn next_report(&self) {
+        self.on_report.notified().await;
     }
 
-    pub fn suspicions(&self) -> Suspicions {
-        self.known.lock().suspicions.clone()
+    pub fn reports(&self) -> Reports {
+        self.known.lock().reports.clone()
     }
 
-    /// Adds the suspicions that an earlier leader has saved.
-    pub fn recall(&self, saved: Suspicions) {
+    /// Adds the reports that an earlier leader has saved.
+    pub fn add_saved_reports(&self, saved: Reports) {
         let mut known = self.known.lock();
-        known.suspicions.volumes.extend(saved.volumes);
-        known.suspicions.early_checks = known.suspicions.early_checks.max(saved.early_checks);
+        known.reports.volumes.extend(saved.volumes);
+        known.reports.early_checks = known.reports.early_checks.max(saved.early_checks);
     }
 
     /// Whether a verification should run before its time. Each `true` uses one of the requested checks up.
     pub fn take_early_check(&self) -> bool {
         let mut known = self.known.lock();
-        let is_wanted = known.suspicions.early_checks > 0;
-        known.suspicions.early_checks -= u32::from(is_wanted);
+        let is_wanted = known.reports.early_checks > 0;
+        known.reports.early_checks -= u32::from(is_wanted);
         is_wanted
     }
 
     /// Whether damage has been reported for which the verifications have not finished looking.
     pub fn awaits_check(&self) -> bool {
-        self.known.lock().suspicions.early_checks > 0
+        self.known.lock().reports.early_checks > 0
     }
 
-    pub fn clear(&self) {
-        self.known.lock().is_damaged = false;
-    }
-
-    /// Returns the discovery that puts a volume's backups in doubt, if there is one.
-    pub fn doubt_about(&self, volume: &Origin) -> Option<Discovery> {
+    /// Returns the current epoch if the volume's next backup must be read back.
+    pub fn needs_read_back(&self, volume: &Origin) -> Option<Epoch> {
         let known = self.known.lock();
-        let is_unproven = known.is_damaged && !known.proven.contains(&volume.handle);
-        (is_unproven || known.suspicions.volumes.contains(&volume.handle)).then_some(known.latest)
+        let is_needed = match &known.repository {
+            _ if known.reports.volumes.contains(&volume.handle) => true,
+            Condition::Damaged { read_back } => !read_back.contains(&volume.handle),
+            Condition::Sound => false,
+        };
+
+        is_needed.then_some(known.epoch)
     }
 
-    /// Notes that backups of these volumes, which began after `discovery`, have been read back.
-    pub fn prove(&self, volumes: &[Origin], discovery: Discovery) {
+    /// Notes that backups of these volumes, which began in `epoch`, have been read back.
+    pub fn mark_read_back(&self, volumes: &[Origin], epoch: Epoch) {
         let mut known = self.known.lock();
-        if known.latest == discovery {
-            for volume in volumes {
-                known.suspicions.volumes.remove(&volume.handle);
-                known.proven.insert(volume.handle.clone());
+        if known.epoch != epoch {
+            return;
+        }
+
+        for volume in volumes {
+            known.reports.volumes.remove(&volume.handle);
+            if let Condition::Damaged { read_back } = &mut known.repository {
+                read_back.insert(volume.handle.clone());
             }
         }
     }
@@ -119,44 +136,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_backup_since_the_latest_discovery_is_a_proof() {
+    fn only_a_backup_of_the_current_epoch_is_a_proof() {
         let damage = Damage::default();
         let volumes = [Origin::default()];
-        assert!(damage.doubt_about(&volumes[0]).is_none());
+        assert!(damage.needs_read_back(&volumes[0]).is_none());
 
-        damage.discover();
-        let earlier = damage.doubt_about(&volumes[0]).unwrap();
-        damage.discover();
-        damage.prove(&volumes, earlier);
+        damage.mark_repository_damaged();
+        let earlier = damage.needs_read_back(&volumes[0]).unwrap();
+        damage.mark_repository_damaged();
+        damage.mark_read_back(&volumes, earlier);
 
-        damage.prove(&volumes, damage.doubt_about(&volumes[0]).expect("an outdated proof counts"));
-        assert!(damage.doubt_about(&volumes[0]).is_none());
+        damage.mark_read_back(
+            &volumes,
+            damage.needs_read_back(&volumes[0]).expect("an outdated proof counts"),
+        );
+        assert!(damage.needs_read_back(&volumes[0]).is_none());
     }
 
     #[test]
     fn a_verification_of_other_data_does_not_clear_what_a_restore_has_met() {
         let damage = Damage::default();
         let volumes = [Origin::default()];
-        damage.suspect(&volumes[0], 1);
+        damage.report(&volumes[0], 1);
         assert!(damage.take_early_check());
         assert!(!damage.take_early_check());
 
-        damage.clear();
-        damage.prove(&volumes, damage.doubt_about(&volumes[0]).expect("the doubt has ended"));
-        assert!(damage.doubt_about(&volumes[0]).is_none());
+        damage.mark_repository_sound();
+        damage.mark_read_back(
+            &volumes,
+            damage.needs_read_back(&volumes[0]).expect("the report is gone"),
+        );
+        assert!(damage.needs_read_back(&volumes[0]).is_none());
     }
 
     #[tokio::test]
-    async fn a_suspicion_wakes_the_maintenance_and_reaches_the_next_leader() {
+    async fn a_report_wakes_the_maintenance_and_reaches_the_next_leader() {
         let damage = Damage::default();
         let volume = Origin::default();
-        damage.suspect(&volume, 1);
-        damage.next_suspicion().await;
+        damage.report(&volume, 1);
+        damage.next_report().await;
 
-        let saved = serde_json::to_string(&damage.suspicions()).unwrap();
+        let saved = serde_json::to_string(&damage.reports()).unwrap();
         let next = Damage::default();
-        next.recall(serde_json::from_str(&saved).unwrap());
-        assert!(next.doubt_about(&volume).is_some());
+        next.add_saved_reports(serde_json::from_str(&saved).unwrap());
+        assert!(next.needs_read_back(&volume).is_some());
         assert!(next.take_early_check());
         assert!(!next.take_early_check());
     }

@@ -114,8 +114,12 @@ pub(super) async fn settle(
         },
     };
 
+    // The copies of a discarded branch are erased. The annotation names the generation that the administrator
+    // has seen, and a later fork begins another, so it gives up no branch that has appeared since.
     let discarded_in = volume.object.annotation(DISCARD_BRANCHES);
     if discarded_in == Some(&lineage.generation.id) {
+        let claim = volume.claim.key();
+        tracing::info!(%claim, generation = discarded_in, "discarding a volume's other branches on request");
         lineage.branches.iter_mut().for_each(|branch| branch.is_discarded = true);
     }
 
@@ -124,8 +128,7 @@ pub(super) async fn settle(
         volume.annotate_current(&state.client, json!({DISCARD_BRANCHES: null})).await?;
     }
 
-    let is_new =
-        facts.recorded.is_none() && !is_ephemeral(&volume.claim);
+    let is_new = facts.recorded.is_none() && !is_ephemeral(&volume.claim);
     if let Some(earlier) = planner.namesakes(&facts).first().filter(|_| is_new) {
         let scope = if earlier.companions().is_empty() { "" } else { " --all-claims" };
         let message = format!(

@@ -55,7 +55,7 @@ pub(super) enum Round {
     Final,
 }
 
-/// Updates the replicas of one batch.
+/// Updates the replicas of one batch, which overwrites their data. The caller must have called [`protect`].
 pub(super) async fn copy(
     state: &State,
     batch: &[Origin],

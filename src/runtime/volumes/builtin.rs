@@ -71,6 +71,10 @@ pub(super) async fn mount_device(
 
         let kind = wanted.unwrap_or("ext4");
         ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
+
+        // The device is readable, and blkid knows nothing on it. If its PersistentVolume has held data,
+        // `data_guard` has stopped the mount unless an administrator has accepted an empty volume.
+        tracing::info!(volume = record.name, device = %device.display(), kind, "formatting a blank device");
         run(host_command(&format!("mkfs.{kind}")).arg(device), &[0]).await?;
     }
 

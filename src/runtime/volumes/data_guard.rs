@@ -49,6 +49,17 @@ struct DataMissing {
     volume: String,
 }
 
+/// What a pod that is about to get a volume would find in it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    /// The volume has its data, or has never had any.
+    NothingLost,
+    /// The data is missing, so the pod waits.
+    Missing,
+    /// The data is missing, and an administrator has accepted an empty volume.
+    LossAccepted,
+}
+
 /// The permission to set up a volume. [`Clearance::record_use`] must succeed before a container gets it.
 pub(super) struct Clearance {
     location: Location,
@@ -110,10 +121,14 @@ pub(super) async fn check(
     let first_revision = first_revision(kubelet).await;
     let usage = usage_on_node(&volume, &kubelet.config.name, first_revision);
     let is_lost = was_mounted || is_data_lost(usage, contents, record);
-    let is_accepted = is_empty_volume_accepted(&volume);
+    let finding = match is_lost {
+        false => Finding::NothingLost,
+        true if is_empty_volume_accepted(&volume) => Finding::LossAccepted,
+        true => Finding::Missing,
+    };
 
-    let has_changed = guard.set_missing(model, record, is_lost && !is_accepted);
-    if is_lost && !is_accepted {
+    let has_changed = guard.set_missing(model, record, finding == Finding::Missing);
+    if finding == Finding::Missing {
         if has_changed {
             record_claim_event(kubelet, &volume, "VolumeDataMissing", missing.to_string());
         }
@@ -121,7 +136,12 @@ pub(super) async fn check(
     }
 
     lineage_guard::check(kubelet, model, record, &volume).await?;
-    if is_lost {
+    if finding == Finding::LossAccepted {
+        // The empty volume must not keep the lost data's lineage, or it would overwrite the standby.
+        tracing::info!(
+            volume = record.name,
+            "giving up a volume's missing data, as its annotation accepts"
+        );
         if let VolumeBackend::LocalPath { handle, .. } = record.source.clone() {
             let store = &kubelet.volumes.copies;
             store.with_lock(move |store| description::forget(store, &handle)).await?;
@@ -213,11 +233,7 @@ fn stored_usage(volume: &core::PersistentVolume) -> Option<Usage> {
 }
 
 /// Decides whether the volume may have held data on this node.
-fn usage_on_node(
-    volume: &core::PersistentVolume,
-    node: &str,
-    first_revision: u64,
-) -> Usage {
+fn usage_on_node(volume: &core::PersistentVolume, node: &str, first_revision: u64) -> Usage {
     let spec = volume.spec.as_ref();
     let is_local_path = spec.is_some_and(|spec| spec.csi.is_some());
     let is_pinned = spec.is_some_and(|spec| spec.node_affinity.is_some());

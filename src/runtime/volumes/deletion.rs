@@ -59,5 +59,6 @@ async fn delete_volume(kubelet: &Kubelet, node: &core::Node, handle: &str) -> Re
     let users = kubelet.volumes.records.filter(|record| record.id() == id);
     ensure!(users.is_empty(), live::IN_USE);
 
+    // The volume was released with the reclaim policy `Delete`. Without `keep`, its data is erased at once.
     live::remove(kubelet, volume, keep).await
 }

@@ -51,6 +51,7 @@ fn remove(repository: &Repository, owner: &Owner, ids: &[String], prune: bool) -
     let (named, others): (Vec<_>, Vec<_>) =
         snapshots::load(&restic)?.into_iter().partition(|it| ids.contains(&it.id));
 
+    // The leader has chosen `named`. A provisional snapshot is no backup, and only speeds up the next one.
     let parents: HashSet<_> = snapshots::parents(&others).into_iter().map(|it| &it.id).collect();
     let remains = others.iter().filter(|it| it.is_provisional() && !parents.contains(&it.id));
     let remains = remains.filter(|it| is_left_over(it, owner, prune));
@@ -62,6 +63,8 @@ fn remove(repository: &Repository, owner: &Owner, ids: &[String], prune: bool) -
     if !prune {
         return Ok(());
     }
+
+    // A prune erases only data that no snapshot refers to. Its exclusive lock keeps out running backups.
     match run_locked(&restic, &["prune"]) {
         // Removing only the wholly unused packs needs hardly any space.
         Err(error) if error.is(Cause::Full) => {

@@ -83,6 +83,8 @@ fn update(
         updates.push(update);
     }
 
+    // The update overwrites the replica in place. All new data is durable in the journal, so after the commit
+    // the next job can finish an interrupted update without the sender.
     replica::commit(replicas, copied)?;
     for (update, replica) in updates.iter().zip(replicas) {
         update.apply()?;

@@ -60,6 +60,8 @@ async fn take_over(lookout: &Lookout, request: &EndpointRequest) -> Result<()> {
     // This comes first, because a repeated take-over does nothing once the record is written.
     release_cron_jobs(store).await.map_err(|error| Status::internal(format!("{error:#}")))?;
 
+    // From now on, the original's backups expire and its addresses are taken. An administrator has declared
+    // it gone, and unless that was forced, none of its masters has reported a leader.
     record.identity.has_taken_over = true;
     record.addresses = Addresses::All;
     record.original_masters.clear();

@@ -17,7 +17,7 @@ use crate::model::storage::is_ephemeral;
 use crate::model::volume_copies::{Candidate, KeepReason, Promotion, Request};
 use crate::model::volume_operations::{HELD_BY, OperationKind, is_held};
 use crate::reconcile::{CachedPod, Object};
-use crate::recovery::volumes::commit::{Decision, delete_pod, scheduled_pods};
+use crate::recovery::volumes::commit::{Decision, PodDeletion, delete_pod, scheduled_pods};
 use crate::recovery::volumes::error::{Error, Result};
 use crate::recovery::volumes::planner::copy::Place;
 use crate::recovery::volumes::planner::live::Arrival;
@@ -130,9 +130,9 @@ impl<'a> Switch<'a> {
 
         for pod in &pods {
             self.run.step(format!("stopping pod {}", pod.name()));
-            let is_abandoned =
-                pod.node_name != self.target && !self.state().is_node_up(&pod.node_name);
-            delete_pod(self.state(), pod, is_abandoned).await?;
+            let is_lost = pod.node_name != self.target && !self.state().is_node_up(&pod.node_name);
+            let deletion = if is_lost { PodDeletion::Unconfirmed } else { PodDeletion::Graceful };
+            delete_pod(self.state(), pod, deletion).await?;
         }
         for pod in &pods {
             self.wait_until_stopped(pod).await?;
@@ -193,6 +193,8 @@ impl<'a> Switch<'a> {
         self.run.step(format!("putting the data in place on node {}", self.target));
         self.run.save().await?;
 
+        // A promotion erases no data. What it displaces on a node other than the volume's own may have writes
+        // that exist nowhere else, and so is retained without a time limit.
         let mut members = Vec::new();
         for (volume, from) in self.volumes.iter().zip(candidates) {
             let reason = if volume.node() == self.target { replaced } else { KeepReason::SetAside };

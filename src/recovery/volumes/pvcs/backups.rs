@@ -170,7 +170,7 @@ fn follow(plan: &mut Plan, schedule: &BackupSchedule, problem: Option<Health>) {
 /// Returns why the newest backup does not count, whatever its age. The next one is then due at once.
 fn loss(plan: &Plan) -> Option<Health> {
     let volume = plan.volume;
-    if volume.has_held_data() && plan.state.damage.doubt_about(&volume.origin).is_some() {
+    if volume.has_held_data() && plan.state.damage.needs_read_back(&volume.origin).is_some() {
         let message =
             "the repository is damaged, and no backup of this PVC has been read back since";
         return Some(Health::Bad { reason: "RepositoryDamaged", message: message.to_owned() });

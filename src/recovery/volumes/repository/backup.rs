@@ -93,11 +93,12 @@ async fn back_up_together(
         tracing::debug!(%error, "failed to record the handles of the volumes to back up");
     }
 
-    let doubt = origins.iter().find_map(|origin| state.damage.doubt_about(origin));
-    let options = BackupOptions { is_manual, read_back: doubt.is_some(), previous: Vec::new() };
+    let damage_epoch = origins.iter().find_map(|origin| state.damage.needs_read_back(origin));
+    let options =
+        BackupOptions { is_manual, read_back: damage_epoch.is_some(), previous: Vec::new() };
     let work = Box::pin(run(state, node, &origins, options, on_progress));
     let mut backups = match state.nodes.in_turn(node, Work::Backup, namespace, work).await {
-        Err(error @ Error::Job { .. }) if doubt.is_some() => {
+        Err(error @ Error::Job { .. }) if damage_epoch.is_some() => {
             Err(Error::StillDamaged(Box::new(error)))
         }
         result => result,
@@ -115,8 +116,8 @@ async fn back_up_together(
         .lock()
         .retain(|handle, _| origins.iter().all(|origin| origin.handle != *handle));
 
-    if let Some(discovery) = doubt {
-        state.damage.prove(&origins, discovery);
+    if let Some(epoch) = damage_epoch {
+        state.damage.mark_read_back(&origins, epoch);
     }
     Ok(backups)
 }

@@ -14,13 +14,13 @@ use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::recovery::volumes::catalog::IMAGES;
 use crate::recovery::volumes::error::Result;
-use crate::recovery::volumes::planner::copy::DataCopy;
+use crate::recovery::volumes::planner::copy::{DataCopy, short_id};
 use crate::recovery::volumes::planner::facts::ownership;
 use crate::recovery::volumes::planner::retention::Retention;
 use crate::recovery::volumes::state::State;
 use crate::recovery::volumes::{records, survey};
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
-use crate::volume_worker::job::Backup;
+use crate::volume_worker::job::{Backup, Origin};
 
 /// Returns the full IDs of the expired backups. `hidden` are those that have expired before, and so are in
 /// the repository but not in the catalog. `report` is a failing job for as long as there are unknown volumes.
@@ -66,6 +66,19 @@ pub(super) async fn expired(
         }
     }
     Ok(ids)
+}
+
+/// Logs that an expired backup has been removed from the repository, and under which rule.
+pub(super) fn log_removal(state: &State, backup: &Backup) {
+    let Origin { namespace, claim, handle, .. } = &backup.origin;
+    let reason = match state.volume_with_handle(handle) {
+        _ if namespace == IMAGES => "its image has a newer backup, or was removed long ago",
+        Some(_) => "no retention rule keeps it, or its branch was discarded",
+        None => "its PVC was deleted, and the retention's deleted-days have passed",
+    };
+
+    let backup = short_id(&backup.id);
+    tracing::info!(namespace, claim, backup, reason, "removed a volume backup");
 }
 
 /// Returns the handle of every volume that has backups but does not exist, with the time of its deletion. A
@@ -150,7 +163,6 @@ fn report_unknown(unknown: &BTreeMap<String, String>, report: &mut Option<Backgr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volume_worker::job::Origin;
     use crate::volume_worker::lineage::Lineage;
 
     #[test]

@@ -26,7 +26,7 @@ use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Object, ObjectKey};
 use crate::recovery::volumes::calls::run_here;
-use crate::recovery::volumes::damage::Suspicions;
+use crate::recovery::volumes::damage::Reports;
 use crate::recovery::volumes::error::Result;
 use crate::recovery::volumes::lanes::Lane;
 use crate::recovery::volumes::settings::{BackupSettings, time_between};
@@ -79,8 +79,16 @@ struct Record {
     damaged_at: Option<Timestamp>,
     pruned_at: Timestamp,
     repaired: Repaired,
-    /// The damage that restores have met. Every save writes the current suspicions here.
-    suspicions: Suspicions,
+    /// The damage that restores have met. Every save writes the current reports here.
+    suspicions: Reports,
+}
+
+/// The result of verifying one part of the repository.
+enum Verification {
+    Passed,
+    Damaged(String),
+    /// The part could not be read, which shows neither that it is sound nor that it is damaged.
+    Failed(String),
 }
 
 struct Maintenance {
@@ -132,7 +140,7 @@ impl Maintenance {
             match result {
                 Ok(next_round) => {
                     retry.reset();
-                    _ = timeout_at(next_round, self.state.damage.next_suspicion()).await;
+                    _ = timeout_at(next_round, self.state.damage.next_report()).await;
                 }
                 Err(error) => {
                     self.state.catalog.fail_listing(&error);
@@ -196,11 +204,11 @@ impl Maintenance {
             None => self.begin_record(repository, location).await?,
         };
 
-        // Backups wait for the first listing, so none of them misses an earlier leader's suspicions.
+        // Backups wait for the first listing, so none of them misses an earlier leader's reports of damage.
         if self.repaired.is_none() {
-            self.state.damage.recall(record.suspicions.clone());
+            self.state.damage.add_saved_reports(record.suspicions.clone());
         }
-        if record.suspicions != self.state.damage.suspicions() {
+        if record.suspicions != self.state.damage.reports() {
             self.save(&record).await?;
         }
 
@@ -287,24 +295,31 @@ impl Maintenance {
         let result =
             run_here(&Job::Check { repository: repository.clone(), part, parts: PARTS }).await;
         let result = result.and_then(|json| Ok(serde_json::from_slice::<Option<String>>(&json)?));
-        let has_found_damage = matches!(result, Ok(Some(_)));
+        let outcome = match result {
+            Ok(None) => Verification::Passed,
+            Ok(Some(damage)) => Verification::Damaged(damage),
+            Err(error) => Verification::Failed(error.to_string()),
+        };
 
         let now = self.state.clock.now();
         record.verified_at = now;
-        record.verification_error = result.unwrap_or_else(|error| Some(error.to_string()));
-        if record.verification_error.is_none() {
-            record.passed_verifications += 1;
-            record.damaged_at = None;
-        } else if has_found_damage
-            && record.damaged_at.is_none_or(|last| self.is_due_since(last, now))
-        {
-            record.damaged_at = Some(now);
+        match &outcome {
+            Verification::Passed => {
+                record.verification_error = None;
+                record.passed_verifications += 1;
+                record.damaged_at = None;
+            }
+            Verification::Damaged(damage) => {
+                record.verification_error = Some(damage.clone());
+                if record.damaged_at.is_none_or(|last| self.is_due_since(last, now)) {
+                    record.damaged_at = Some(now);
+                }
+            }
+            Verification::Failed(error) => record.verification_error = Some(error.clone()),
         }
         self.save(record).await?;
 
-        if let Some(damage) = &record.verification_error
-            && has_found_damage
-        {
+        if let Verification::Damaged(damage) = &outcome {
             self.verification.failed(damage);
             self.rebuild_index(record).await?;
         }
@@ -326,8 +341,8 @@ impl Maintenance {
         }
 
         match record.damaged_at {
-            Some(_) => self.state.damage.discover(),
-            None => self.state.damage.clear(),
+            Some(_) => self.state.damage.mark_repository_damaged(),
+            None => self.state.damage.mark_repository_sound(),
         }
 
         // After a new index or a repair, the backups that failed need not wait for their long backoff.
@@ -380,7 +395,7 @@ impl Maintenance {
             return Ok(());
         }
 
-        tracing::info!(count = ids.len(), "volume backups have expired");
+        tracing::debug!(count = ids.len(), "volume backups have expired");
         self.expired = ids;
         self.list(repository).await
     }
@@ -389,7 +404,7 @@ impl Maintenance {
     /// another cluster was using it, or if one of those backups is needed after all.
     async fn remove_expired(&mut self, record: &mut Record, deadline: Instant) -> Result<bool> {
         let identity = (self.state.identity)();
-        let is_copy = !identity.ancestors.is_empty() && !identity.has_taken_over;
+        let is_copy = identity.is_copy();
 
         let now = self.state.clock.now();
         let prune =
@@ -411,6 +426,8 @@ impl Maintenance {
             return Ok(false);
         }
 
+        // This removes the backups for good. The planner has just confirmed each of them from a new listing,
+        // and no backup or restore of this cluster can begin while the lock is held.
         let predecessors = if is_copy { Vec::new() } else { identity.ancestors };
         let job = Job::Forget {
             repository,
@@ -426,8 +443,9 @@ impl Maintenance {
             return Ok(false);
         }
 
-        tracing::info!(count = self.expired.len(), prune, "removed expired volume backups");
+        self.hidden.iter().for_each(|backup| super::expiry::log_removal(&state, backup));
         if prune {
+            tracing::info!("pruned the data that no volume backup needs");
             record.pruned_at = now;
             self.save(record).await?;
         }
@@ -443,7 +461,7 @@ impl Maintenance {
     }
 
     async fn save(&self, record: &Record) -> Result<()> {
-        let record = Record { suspicions: self.state.damage.suspicions(), ..record.clone() };
+        let record = Record { suspicions: self.state.damage.reports(), ..record.clone() };
         let map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",

@@ -77,7 +77,7 @@ async fn run_alone(access: RepositoryAccess, job: fn(Repository) -> Job) -> anyh
 
 /// Notes that a restore or a repair has met damage in a backup of this volume.
 pub(super) fn report_damage(state: &State, volume: &Origin) {
-    state.damage.suspect(volume, maintenance::PARTS);
+    state.damage.report(volume, maintenance::PARTS);
     state.lanes.wake(&ObjectKey::new(&volume.namespace, &volume.claim), Duration::ZERO);
 }
 

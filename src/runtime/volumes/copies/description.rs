@@ -182,7 +182,12 @@ pub(super) fn forget_orphans(store: &Store) -> Result<()> {
             if places
                 .all(|path| !is_linked(&path) && matches!(presence::is_intact(&path), Ok(false)))
             {
+                // A disk that cannot be read does not count as empty, and keeps its records.
                 forget(store, handle)?;
+                tracing::info!(
+                    volume = handle,
+                    "forgot the lineage of a volume whose data is gone"
+                );
             }
         }
     }

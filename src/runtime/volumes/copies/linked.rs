@@ -225,6 +225,8 @@ pub(in crate::runtime::volumes) async fn finish_replacement(
         retain_former_files(kubelet, &plan).await?;
     }
 
+    // The former files are retained by now, here or with a directory above this one. If the plan never became
+    // ready, the user's files have not moved, and the work directory has only a copy of the restore's source.
     let handle = handle.to_owned();
     let work = plan.work.clone();
     run_on_blocking_thread(move || Ok(host::remove(&work)?)).await?;
@@ -233,6 +235,7 @@ pub(in crate::runtime::volumes) async fn finish_replacement(
             presence::mark_restored(&store.storage.join(&handle))?;
             description::forget(store, &handle)?;
             promotion::record_linked(store, &handle, plan.token)?;
+            tracing::info!(volume = handle, path = %plan.target.display(), "restored a path of the host");
         }
         system::remove_file(&file)?;
         store::sync_parent(&file)

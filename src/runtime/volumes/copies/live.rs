@@ -162,13 +162,19 @@ pub(in crate::runtime::volumes) async fn remove(
         for place in description::places(&handle) {
             let data = store.live_path(&place);
             // The host's own directory stays where it is, and only the link to it goes.
-            if !presence::is_link(&data)
-                && presence::is_intact(&data)?
-                && let Some(keep) = &keep
-            {
-                let copy = description::provenance(store, &place)?.into_retained(keep, now);
-                store.keep_if_room(&data, copy)?;
-                tracing::info!(volume = handle, reason = ?keep.reason, "retired the volume's data");
+            if presence::is_link(&data) || !presence::is_intact(&data)? {
+                continue;
+            }
+
+            match &keep {
+                Some(keep) => {
+                    let copy = description::provenance(store, &place)?.into_retained(keep, now);
+                    store.keep_if_room(&data, copy)?;
+                }
+                None => tracing::info!(
+                    volume = handle,
+                    "erasing a volume's data, which is not to be retained"
+                ),
             }
         }
 
@@ -181,5 +187,6 @@ pub(in crate::runtime::volumes) async fn remove(
     });
     kept.await?;
 
+    // No pod has the volume, and whatever is to be retained has been renamed away. This erases the rest.
     volume.delete().await
 }

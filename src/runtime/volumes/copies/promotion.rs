@@ -64,6 +64,7 @@ impl Promotion {
     }
 
     pub fn finish(&self, store: &Store) -> Result<()> {
+        // Every copy of the set is the live data by now, by a rename or as a synced image of its files.
         store.discard(&store.storage.join(&self.copy_dir))?;
         remove_file(&self.record_in(store, LIVE))?;
         store::rename(&self.plan_path(store), &self.record_in(store, PROMOTED))

@@ -163,7 +163,8 @@ impl Replacement {
         let live = store.live_path(&self.member.volume);
         presence::mark_restored(&self.copy.data)?;
 
-        // An empty directory that stands for missing data must not become a copy that can be restored.
+        // Data is always retained, and the promotion fails if that is impossible. Only an empty directory
+        // that stands for missing data is discarded, because it must not become a copy that can be restored.
         let mut displaced = None;
         if presence::is_intact(&live)? {
             let provenance = description::provenance(store, &self.member.volume)?;

@@ -168,6 +168,8 @@ fn destination(directory: PathBuf, volume: &Origin) -> Destination {
 
 fn prepare_replica(store: &Store, dir: &Path, record: &SlotRecord) -> Result<()> {
     let path = dir.join(RECORD);
+
+    // A slot gets its record before any data, so what is here without one was being erased.
     if !path.try_exists()? {
         store.discard(dir)?;
     }
@@ -189,6 +191,7 @@ async fn fill_incoming(
     let dir = store.slot_dir(Slot::Incoming, &origin.handle);
     let reserved = reserve_to_fill(kubelet, call, dir.clone()).await?;
 
+    // An earlier restore may have left a copy of its source here, which no pod has used.
     store.with_lock(move |store| store.discard(&dir)).await?;
     call.wait(space::erase_discarded(kubelet)).await?;
     let keep_free = space::reserve_with_images(kubelet, std::slice::from_ref(origin)).await?;
@@ -267,14 +270,22 @@ pub(super) async fn retire_replica(kubelet: &Kubelet, call: &Call, keep: Keep) -
             let origin = inventory::standby_in(&dir).map(|standby| standby.origin);
             let provenance = Provenance { origin, copied: copy.time };
             store.keep_if_room(&copy.data, provenance.into_retained(&keep, now))?;
-            tracing::info!(volume = keep.origin.handle, "retired the volume's standby");
+        } else if dir.try_exists()? {
+            let reason = match keep.seconds {
+                Some(0) => "it is not to be retained",
+                _ => "it has never been complete",
+            };
+            tracing::info!(volume = keep.origin.handle, reason, "erasing a standby");
         }
+
+        // The leader has decided in `keep` whether the data may go. If it may not, it has left this slot.
         store.discard(&dir)
     });
     retired.await
 }
 
-/// Erases the retained data with this ID.
+/// Erases the retained data with this ID, which an administrator has given up. It first waits for any request
+/// that is reading the data.
 pub(super) async fn discard(kubelet: &Kubelet, call: &Call, id: &str) -> Result<()> {
     let store = &kubelet.volumes.copies;
     let dir = store.retained_dir(id);

@@ -247,9 +247,11 @@ async fn remove_while(kubelet: &Kubelet, needs_space: &(dyn Fn() -> bool + Sync)
     Ok(())
 }
 
+/// Discards the oldest retained data that gives way. That is never data without a time limit, data that a
+/// restore has replaced, or the only copy of a deleted PVC.
 fn discard_oldest(store: &Store) -> Result<Option<RetainedData>> {
     let Some(oldest) = expendable(store)?.into_iter().next() else { return Ok(None) };
-    store.discard(&store.retained_dir(&oldest.id))?;
+    store.discard_retained(&oldest, "the disk needs the space")?;
     Ok(Some(oldest))
 }
 

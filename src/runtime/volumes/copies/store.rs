@@ -222,13 +222,29 @@ impl Store {
     /// next to go, so its data stays in its place for the caller to erase.
     pub(super) fn keep_if_room(&self, data: &Path, copy: RetainedData) -> Result<()> {
         let gives_way = copy.gives_way();
+        let RetainedData { reason, expires, .. } = copy;
+        let volume = copy.origin.handle.clone();
+
         match self.prepare_retained(data, copy).and_then(|kept| rename(data, &kept)) {
             Err(error) if is_disk_full(&error) && gives_way => {
                 tracing::warn!(path = %data.display(), "the disk is too full to keep unused data");
-                Ok(())
             }
-            kept => kept,
+            Err(error) => return Err(error),
+            Ok(()) => tracing::info!(volume, ?reason, ?expires, "retained a volume's data"),
         }
+        Ok(())
+    }
+
+    /// Discards retained data, and logs why.
+    pub(super) fn discard_retained(&self, copy: &RetainedData, reason: &str) -> Result<()> {
+        self.discard(&self.retained_dir(&copy.id))?;
+        tracing::info!(
+            copy = copy.id,
+            volume = copy.origin.handle,
+            reason,
+            "removed retained data"
+        );
+        Ok(())
     }
 
     /// Takes a copy's directory away, if it exists. [`Self::erase_discarded`] frees its space.
@@ -253,6 +269,7 @@ impl Store {
         let mut dirs = self.with_lock(Self::scratch_dirs).await?;
         dirs.retain(|dir| !self.is_pinned(dir));
 
+        // What is left has been discarded, or belongs to a request that has ended.
         let mut result = Ok(());
         for dir in dirs {
             result = result.and(run_on_blocking_thread(move || erase(&dir)).await);

@@ -107,11 +107,13 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
     promotion::recover(store)?;
     description::forget_orphans(store)?;
 
+    // The data of a restore that was never promoted is only a copy of its source, and no pod has used it.
     let incoming = store::entries(&store.area(INCOMING))?;
     for dir in incoming.iter().filter(|dir| !store.is_pinned(dir)) {
         let record = or_log(store::read_record::<SlotRecord>(&dir.join(RECORD)), dir);
         if record.is_none_or(|record| now.duration_since(record.time) >= INCOMING_LIFETIME) {
             store.discard(dir)?;
+            tracing::info!(path = %dir.display(), "removed the data of an abandoned restore");
         }
     }
 
@@ -129,10 +131,15 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
     current.retain(RetainedData::gives_way);
     store.has_expendable.store(!current.is_empty(), Ordering::Relaxed);
 
+    // A time limit is a loss that a person or a class has accepted. The leader removes the limit when it sees
+    // that the data has become a volume's newest.
+    for copy in &expired {
+        store.discard_retained(copy, "its time limit has passed")?;
+    }
+
     let surplus = surplus(current);
-    for copy in expired.iter().chain(&surplus) {
-        store.discard(&store.retained_dir(&copy.id))?;
-        tracing::info!(copy = copy.id, volume = copy.origin.handle, "removed retained data");
+    for copy in &surplus {
+        store.discard_retained(copy, "its namespace has too many on this node")?;
     }
 
     Ok(Swept { surplus, digest: inventory::digest(store)?, is_readable: true })

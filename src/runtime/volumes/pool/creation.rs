@@ -53,6 +53,7 @@ pub(crate) async fn create(
         return Err(error.context("no pool was created, and the volumes are as they were"));
     }
 
+    // The exchange erases nothing. The original stays as `former`, which is removed only if it is empty.
     release(data_dir, UNFINISHED)?;
     fs::rename(&unfinished, &former)
         .with_context(|| format!("cannot rename {}", unfinished.display()))?;
@@ -124,6 +125,7 @@ fn ensure_unused(storage: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Erases a pool that was never put in place. It has only copies of the volumes.
 fn remove_unfinished(data_dir: &Path) -> Result<()> {
     let pool = data_dir.join(UNFINISHED);
     if !pool.try_exists()? {

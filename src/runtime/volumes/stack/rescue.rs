@@ -271,6 +271,7 @@ async fn move_in(
             return Ok(false);
         }
 
+        // The copy is synced and in the PVC. The rename keeps a half-erased original from being copied again.
         let copied = parked.ancestors().nth(3).unwrap_or(parked).with_extension("copied");
         let parked = parked.to_owned();
         run_on_blocking_thread(move || {
