@@ -155,18 +155,9 @@ struct ServedResources<'a> {
 }
 
 impl ServedResources<'_> {
-    fn kinds_in(&self, group: &str, version: &str) -> Vec<&Kind> {
-        self.registry.advertised(group, version, self.remote.cluster_version)
-    }
-
     /// Returns the groups and their versions, including groups with only virtual resources.
     fn groups(&self) -> Vec<(String, Vec<String>)> {
         let mut groups = self.registry.groups();
-        groups.retain_mut(|(group, versions)| {
-            versions.retain(|version| !self.kinds_in(group, version).is_empty());
-            !versions.is_empty()
-        });
-
         for one in self.virtuals {
             let (group, version, _) = one.gvk;
             match groups.iter_mut().find(|(name, _)| name == group) {
@@ -202,7 +193,7 @@ impl ServedResources<'_> {
     }
 
     fn resource_list(&self, group: &str, version: &str) -> Option<Value> {
-        let kinds = self.kinds_in(group, version);
+        let kinds = self.registry.in_version(group, version);
         let mut resources: Vec<(String, Value)> = Vec::new();
         for kind in kinds {
             resources.push((kind.resource.clone(), api_resource_entry(kind)));
@@ -251,7 +242,7 @@ impl ServedResources<'_> {
 
     fn aggregated_resources(&self, group: &str, version: &str) -> Vec<Value> {
         let mut all: Vec<(String, Value)> = Vec::new();
-        for kind in self.kinds_in(group, version) {
+        for kind in self.registry.in_version(group, version) {
             let mut one = aggregated_resource_entry(
                 &kind.resource,
                 &kind.singular,
@@ -386,7 +377,7 @@ mod tests {
         let all = ServedResources {
             registry: &registry,
             virtuals: crate::api::resources::VIRTUAL,
-            remote: DiscoverySnapshot { cluster_version: u32::MAX, ..Default::default() },
+            remote: DiscoverySnapshot::default(),
         };
         for kind in registry.all() {
             let list = all.resource_list(&kind.gvk.group, &kind.gvk.version).unwrap();

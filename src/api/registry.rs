@@ -9,7 +9,6 @@ use std::sync::Arc;
 use super::context::Attributes;
 use super::custom::Definitions;
 use super::kind::{Kind, Subresource, version_rank};
-use crate::object::schema::decisions::awaited_version;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Gvr};
 
@@ -73,18 +72,6 @@ impl Registry {
     pub fn in_version(&self, group: &str, version: &str) -> &[Arc<Kind>] {
         let at = (group.to_owned(), version.to_owned());
         self.groups.get(&at).map(Vec::as_slice).unwrap_or_default()
-    }
-
-    /// The kinds of one group and version that discovery lists. A client that finds a kind there expects
-    /// to be able to create it, so those that wait for a later cluster version are left out.
-    pub(super) fn advertised(
-        &self,
-        group: &str,
-        version: &str,
-        cluster_version: u32,
-    ) -> Vec<&Kind> {
-        let kinds = self.in_version(group, version).iter().map(Arc::as_ref);
-        kinds.filter(|kind| awaited_version(&kind.gvk, cluster_version).is_none()).collect()
     }
 
     /// Returns the API groups in discovery order, each with its versions, the preferred one first.

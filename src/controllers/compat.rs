@@ -67,5 +67,4 @@ pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
     let context = manager_context(context);
     run_with_options(&context, ALL_ENABLED, ControllerOptions::default(), tasks);
-    super::volumes::start_unused(&context, tasks);
 }

@@ -253,6 +253,7 @@ fn credential_controllers(context: &ManagerContext, options: ControllerOptions) 
         entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
         entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
         entry("podcertificaterequestcleaner", "", pod_requests),
+        certificates::trust_bundle::publisher(context),
         entry("bootstrap-signer", "", cluster_info::ClusterInfo::new(context)),
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
         entry("legacy-service-account-token-cleaner", "", unused_tokens),
@@ -313,11 +314,4 @@ pub(crate) fn run_with_options(
         entry.start(context, tasks);
     }
     device_claims::start(context, tasks);
-}
-
-/// Starts the controllers that need cluster version 2. After a rollback, nothing would update the
-/// condition `Unused`, and a script might delete a claim that is in use again.
-pub(crate) fn start_version_2(context: &ManagerContext, tasks: &Tasks) {
-    certificates::trust_bundle::start(context, tasks);
-    volumes::start_unused(context, tasks);
 }

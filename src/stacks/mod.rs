@@ -66,6 +66,7 @@ use self::shared_networks::SharedNetworks;
 use self::takeover::TakeoverController;
 use crate::reconcile::definitions::watch_when_defined;
 use crate::reconcile::{Executor, Informers, Recorder, driver};
+use crate::stdx::migrations;
 use crate::stdx::tasks::Tasks;
 
 pub(crate) const DEFINITION_NAME: &str = "stacks.stack.clusterd.io";
@@ -84,8 +85,10 @@ pub(crate) fn start(context: Context, informers: &Informers, tasks: &Tasks) -> E
     keep::start(context.nodes.clone(), stacks.clone(), tasks);
 
     driver::start(tasks, Arc::new(SharedNetworks::new(informers)), executor.clone());
-    let takeover = TakeoverController::new(context.clone(), stacks.clone(), informers);
-    driver::start(tasks, Arc::new(takeover), executor.clone());
+    if migrations::is_enabled("StackTakeover") {
+        let takeover = TakeoverController::new(context.clone(), stacks.clone(), informers);
+        driver::start(tasks, Arc::new(takeover), executor.clone());
+    }
     let controller = StackController::new(context, stacks, informers, tasks);
     driver::start(tasks, Arc::new(controller), executor.clone());
     executor

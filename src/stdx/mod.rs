@@ -12,6 +12,7 @@
 //! | `clock`, `ids` | time that tests can control; UIDs and generated names |
 //! | `cluster_time` | the time on which the masters agree, for metrics and alerts |
 //! | `metrics`, `progress` | the Prometheus text format; progress bars |
+//! | `migrations` | the list of what converts a data directory of an earlier release |
 //! | `log_targets` | the names under which modules appear in the log |
 //! | `build_info`, `sort` | this executable's version; sorts that add little code |
 //! | `testing` | the fuzzer, and the record of skipped tests |
@@ -27,6 +28,7 @@ pub mod ids;
 pub mod limits;
 pub(crate) mod log_targets;
 pub(crate) mod metrics;
+pub(crate) mod migrations;
 pub(crate) mod net;
 pub(crate) mod os;
 pub(crate) mod progress;

@@ -1,9 +1,9 @@
 //! The cluster version: the newest format that members may put in the log, in rows and in snapshots.
 //!
-//! It is an ordinary key, so releases that do not know it replicate and hash it like any other. It
-//! rises only on request, after every member has confirmed support in a fresh poll: an earlier report
-//! may come from a member that has been rolled back since. A new cluster starts at the newest version,
-//! and a restored one at that of its snapshot.
+//! It is an ordinary key, so releases that do not know it replicate and hash it like any other. A new
+//! cluster starts at the newest version, and a restored one at that of its snapshot. The masters raise it to
+//! 3 by themselves, because every release that can connect to them supports 3. A higher version needs every
+//! member's support in a fresh poll: an earlier report may come from a member that has been rolled back.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -70,21 +70,6 @@ impl Store {
     /// The cluster version as applied on this member.
     pub(crate) fn cluster_version(&self) -> u32 {
         stored_cluster_version(&self.shared.state.load())
-    }
-
-    /// Waits until this member has applied at least this cluster version.
-    pub(crate) async fn wait_for_cluster_version(&self, version: u32) -> Result<(), Error> {
-        loop {
-            let mut changes = self.watch(SPACE, KeyRange::key(CLUSTER_KEY), 0)?;
-            if self.cluster_version() >= version {
-                return Ok(());
-            }
-
-            match changes.next().await.ok_or(Error::Closed)? {
-                Ok(_) | Err(Error::Compacted { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
     }
 
     /// Fails unless the cluster version allows an encoding that was introduced in `version`.
@@ -172,17 +157,17 @@ impl Store {
         self.txn(Txn::new(SPACE).then(Op::put(CLUSTER_KEY, version.to_string()))).await.unwrap();
     }
 
-    /// Raises the cluster version to the newest one that all members have reported.
-    pub(crate) async fn raise_cluster_version(&self, reports: &Reports) -> Result<(), Error> {
+    /// Raises the cluster version to `target`, which every member must support. Returns false if the version
+    /// is that high already, or if another call has changed it at the same time.
+    pub(crate) async fn raise_cluster_version(&self, target: u32) -> Result<bool, Error> {
         let current = self.linearizable_view(SPACE).await?.get(CLUSTER_KEY.as_bytes());
-        let target = self.common_version(reports);
-
-        if target > self.cluster_version() {
-            let equals = current.map_or(0, |entry| entry.mod_revision);
-            let unchanged = Compare::ModRevision { key: CLUSTER_KEY.into(), equals };
-            let raise = Op::put(CLUSTER_KEY, target.to_string());
-            self.txn(Txn::new(SPACE).when(unchanged).then(raise)).await?;
+        if target <= self.cluster_version() {
+            return Ok(false);
         }
-        Ok(())
+
+        let equals = current.map_or(0, |entry| entry.mod_revision);
+        let unchanged = Compare::ModRevision { key: CLUSTER_KEY.into(), equals };
+        let raise = Op::put(CLUSTER_KEY, target.to_string());
+        Ok(self.txn(Txn::new(SPACE).when(unchanged).then(raise)).await?.succeeded)
     }
 }

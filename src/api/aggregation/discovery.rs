@@ -25,14 +25,12 @@ impl DiscoverySnapshot {
             services: super::list_api_services(api),
             discovered: api.aggregator.discovered.load_full(),
             computed: super::computed::served_groups(api),
-            cluster_version: api.data.store().cluster_version(),
         }
     }
 
     /// Returns whether two snapshots have the same APIServices and discovery data.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.services, &other.services)
-            && self.cluster_version == other.cluster_version
             && Arc::ptr_eq(&self.discovered, &other.discovered)
     }
 

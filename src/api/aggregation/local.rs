@@ -83,13 +83,7 @@ fn served_versions(api: &Api) -> BTreeSet<GroupVersion> {
     let virtuals = virtuals.filter(|version| version.group != metrics::GROUP);
 
     let registry = custom::refresh_registry(api);
-    let cluster_version = api.data.store().cluster_version();
-    registry
-        .versions()
-        .filter(|it| !registry.advertised(&it.group, &it.version, cluster_version).is_empty())
-        .chain(virtuals)
-        .filter(|it| it.group != GROUP)
-        .collect()
+    registry.versions().chain(virtuals).filter(|it| it.group != GROUP).collect()
 }
 
 fn local_api_service(GroupVersion { group, version }: &GroupVersion) -> Value {

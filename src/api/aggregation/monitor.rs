@@ -24,7 +24,6 @@ use crate::api::{authn, body, storage};
 use crate::certificates::Pki;
 use crate::client::User;
 use crate::object::{GroupVersion, Status, Value, meta};
-use crate::stdx::encoding::format;
 use crate::stdx::tasks::RESTART;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
@@ -90,12 +89,8 @@ fn log_ended_watch(error: &impl std::fmt::Display) {
 
 async fn run_auto_registration(api: Arc<Api>) -> anyhow::Result<()> {
     let definitions = storage::prefix("customresourcedefinitions", "apiextensions.k8s.io");
-    let changes =
+    let mut changes =
         watch_prefixes_and_leader(&api, vec![storage::prefix(RESOURCE, GROUP), definitions])?;
-
-    // Raising the cluster version to 2 adds a group.
-    let raised = api.data.store().wait_for_cluster_version(format::KUBERNETES_1_37);
-    let mut changes = stream::select(changes, stream::once(raised).map(drop).boxed());
 
     loop {
         local::sync_local_api_services(&api, &super::list_api_services(&api)).await?;

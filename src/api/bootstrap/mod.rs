@@ -18,7 +18,7 @@ use jiff::tz::TimeZone;
 use serde_json::json;
 
 pub use self::table::{rbac_objects, rules_of_default};
-use crate::api::authz::rbac::rule::{Rule, missing, rules_of};
+use crate::api::authz::rbac::rule::{missing, rules_of};
 use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
 use crate::api::network_settings::SECONDARY_SERVICE_CIDR;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
@@ -434,21 +434,32 @@ fn reconcile_role(wanted: &Value, new: &mut Value) {
         return;
     }
 
-    let old_rules = rules_of(new);
-    let mut rules = old_rules.clone();
-    rules.retain(|rule| !is_withdrawn(meta::name(wanted), rule));
-
+    let mut rules = rules_of(new);
     let missing_rules = missing(&rules, &rules_of(wanted));
-    rules.extend(missing_rules);
-    if rules != old_rules {
+    if !missing_rules.is_empty() {
+        rules.extend(missing_rules);
         new["rules"] = json!(rules);
     }
 }
 
-/// Release 0.2.0 let all nodes read what only the serving nodes of the ingress need.
-fn is_withdrawn(role: &str, rule: &Rule) -> bool {
-    role == "clusterd:node-networking"
-        && (rule.api_groups == ["gateway.networking.k8s.io"] || rule.api_groups == ["traefik.io"])
+/// Release 0.2.0 let all nodes read the routes and Middlewares that only the serving nodes of the ingress
+/// need. This takes those rules out of the nodes' role, because [`run`] only ever adds rules.
+pub(crate) async fn withdraw_node_rights(client: &dyn Client) -> Result<()> {
+    let roles = Gvr::new("rbac.authorization.k8s.io", "v1", "clusterroles");
+    let target = Target::object(&roles, "", "clusterd:node-networking");
+    let mut role = client.get(&target).await?;
+
+    let mut rules = rules_of(&role);
+    let count = rules.len();
+    rules.retain(|rule| {
+        rule.api_groups != ["gateway.networking.k8s.io"] && rule.api_groups != ["traefik.io"]
+    });
+
+    if rules.len() < count && !is_opted_out(&role) {
+        role["rules"] = json!(rules);
+        client.update(&target, role, &write_options()).await?;
+    }
+    Ok(())
 }
 
 /// Appends the items of `wanted` that are missing from the list at `path`.

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use super::*;
 use crate::api::authz::node::{Graph, NODES, NodeAuthorizer};
 use crate::api::authz::rbac::Rbac;
+use crate::api::authz::rbac::rule::Rule;
 use crate::api::authz::tests::{resource, user};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::objects::{MemoryObjects, SharedObjects};
+use crate::client::fake::FakeServer;
+use crate::stdx::clock::SystemClock;
 
 const EXPECTED: &str = include_str!("node_rights.txt");
 
@@ -87,8 +90,8 @@ async fn a_node_has_exactly_the_listed_rights() {
     );
 }
 
-#[test]
-fn an_upgrade_withdraws_routes_and_middlewares_from_the_role_of_all_nodes() {
+#[tokio::test]
+async fn an_upgrade_withdraws_routes_and_middlewares_from_the_role_of_all_nodes() {
     let mut roles = rbac_objects().unwrap().into_iter();
     let wanted = roles.find(|role| meta::name(role) == "clusterd:node-networking").unwrap();
     assert_eq!(plan_reconcile(&wanted, &wanted), ReconcileAction::Nothing);
@@ -99,6 +102,12 @@ fn an_upgrade_withdraws_routes_and_middlewares_from_the_role_of_all_nodes() {
         role["rules"].as_array_mut().unwrap().push(rule);
     }
 
-    reconcile_role(&wanted, &mut role);
+    let server = FakeServer::new(SystemClock::shared());
+    let client = server.client();
+    let roles = gvr_of_object(&role).unwrap();
+    client.create(&Target::all(&roles, ""), role, &write_options()).await.unwrap();
+
+    withdraw_node_rights(&*client).await.unwrap();
+    let role = client.get(&Target::object(&roles, "", meta::name(&wanted))).await.unwrap();
     assert_eq!(rules_of(&role), rules_of(&wanted));
 }

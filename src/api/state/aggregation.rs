@@ -68,8 +68,6 @@ impl Resource {
 /// A snapshot of the APIServices and their discovered resources.
 #[derive(Clone, Default)]
 pub(crate) struct DiscoverySnapshot {
-    /// It decides which built-in kinds are listed.
-    pub(crate) cluster_version: u32,
     pub(crate) services: Arc<[Arc<ApiService>]>,
     pub(crate) discovered: Arc<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
     /// The groups that this process computes, with their versions. They change only with `services`.

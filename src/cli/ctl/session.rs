@@ -23,11 +23,9 @@ use crate::client::credentials::CredentialSource;
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
-use crate::object::schema::decisions::{awaited_version, version_advice};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};
 use crate::stdx::build_info::{Commit, RELEASE};
-use crate::stdx::encoding::format;
 
 /// Page size of list requests, as in kubectl.
 pub(super) const PAGE_SIZE: u64 = 500;
@@ -260,11 +258,8 @@ impl Session {
             .ok_or_else(|| anyhow::anyhow!("an object has no apiVersion or no kind"))?;
         let found = self.kinds().await?.iter().find(|kind| kind.gvk() == gvk);
         found.ok_or_else(|| {
-            let advice = awaited_version(&gvk, format::INITIAL)
-                .map(|needed| format!(". In clusterd, it {}", version_advice(needed)))
-                .unwrap_or_default();
             let version = gvk.api_version();
-            anyhow::anyhow!("no matches for kind {:?} in version {version:?}{advice}", gvk.kind)
+            anyhow::anyhow!("no matches for kind {:?} in version {version:?}", gvk.kind)
         })
     }
 

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::encryption::Cipher;
 use super::journal::{self, Changes, Journal};
 use crate::client::WatchEvent;
+use crate::stdx::migrations::LocalMigration;
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -227,7 +228,9 @@ impl CacheFile {
         let Some(clear_text) = &self.clear_text_path else { return Ok(None) };
 
         let cipher = Cipher::load_or_create(self.path.parent().unwrap_or(Path::new("")))?;
-        cipher.encrypt_file(clear_text, &self.path)?;
+        if LocalMigration::CachedSecrets.is_enabled() {
+            cipher.encrypt_file(clear_text, &self.path)?;
+        }
         Ok(Some(cipher))
     }
 

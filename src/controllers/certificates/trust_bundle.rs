@@ -12,7 +12,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::controllers::context::ManagerContext;
-use crate::controllers::registration::entry;
+use crate::controllers::registration::{Entry, entry};
 use crate::object::Value;
 use crate::object::status::Result;
 use crate::object::well_known::signer::API_SERVING;
@@ -21,7 +21,6 @@ use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue, custom_kind};
 use crate::stdx::ids::hex;
-use crate::stdx::tasks::Tasks;
 
 const NAME: &str = "kube-apiserver-serving-clustertrustbundle-publisher";
 
@@ -39,10 +38,8 @@ custom_kind!(
     ClusterResourceScope
 );
 
-/// Runs the publisher until `tasks` shut down. The cluster version must allow the kind.
-pub(crate) fn start(context: &ManagerContext, tasks: &Tasks) {
-    let publisher = TrustBundlePublisher::new(&context.informers, &context.root_ca);
-    entry(NAME, "", publisher).start(context, tasks);
+pub(in crate::controllers) fn publisher(context: &ManagerContext) -> Entry {
+    entry(NAME, "", TrustBundlePublisher::new(&context.informers, &context.root_ca))
 }
 
 struct TrustBundlePublisher {

@@ -41,7 +41,6 @@ use crate::reconcile::{
     Action, Change, Controller, EventType, Informer, InformerEvent, Object, ObjectKey, Queue,
 };
 use crate::stdx::clock::SharedClock;
-use crate::stdx::tasks::Tasks;
 
 /// The PVC annotation that names the provisioner that should create its volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
@@ -261,22 +260,9 @@ pub(super) fn all_volume_controllers(context: &ManagerContext, local_storage: bo
         local_class::LOOP,
         local_provision::LOOP,
         local_delete::LOOP,
+        unused::LOOP,
     ];
-    entries(context, local_storage, loops)
-}
 
-/// Starts the controller of the condition `Unused`.
-pub(super) fn start_unused(context: &ManagerContext, tasks: &Tasks) {
-    for entry in entries(context, false, vec![unused::LOOP]) {
-        entry.start(context, tasks);
-    }
-}
-
-fn entries(
-    context: &ManagerContext,
-    local_storage: bool,
-    loops: Vec<ControllerDefinition>,
-) -> Vec<Entry> {
     let state = Arc::new(VolumeControllerState {
         caches: StorageInformers::new(&context.informers),
         attributes_classes: context.informers.of(),

@@ -14,12 +14,11 @@ const TEXT: &str =
 
 static INDEX: LazyLock<Index> = LazyLock::new(Index::new);
 
-/// What a write does with a kind or a field. The numbers are cluster versions.
+/// What a write does with a kind or a field. The number is a cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     Stored,
     Dropped,
-    DroppedBefore(u32),
     RefusedBefore(u32),
 }
 
@@ -28,7 +27,6 @@ impl Decision {
         match word.split_once("-before-").unwrap_or((word, "")) {
             ("stored", "") => Some(Self::Stored),
             ("dropped", "") => Some(Self::Dropped),
-            ("dropped", version) => version.parse().ok().map(Self::DroppedBefore),
             ("refused", version) => version.parse().ok().map(Self::RefusedBefore),
             _ => None,
         }
@@ -38,7 +36,7 @@ impl Decision {
         match self {
             Self::Stored => true,
             Self::Dropped => false,
-            Self::DroppedBefore(needed) | Self::RefusedBefore(needed) => needed <= cluster_version,
+            Self::RefusedBefore(needed) => needed <= cluster_version,
         }
     }
 }
@@ -50,8 +48,6 @@ pub(crate) struct Rule {
     owner: u32,
     /// The field's name, or "" if the rule is about a kind.
     field: &'static str,
-    /// The only value that the rule is about.
-    pub(crate) value: Option<Value>,
     pub(crate) decision: Decision,
 }
 
@@ -62,24 +58,15 @@ impl Rule {
         let decision = Decision::parse(words.next()?)?;
 
         if let Some(kind) = builtin().root_by_name(subject) {
-            let rule = Self { owner: kind.id, field: "", value: None, decision };
+            let rule = Self { owner: kind.id, field: "", decision };
             return matches!(decision, Decision::Stored | Decision::RefusedBefore(_))
                 .then_some(rule);
         }
 
-        let (name, value) = match subject.split_once('=') {
-            Some((name, json)) => (name, Some(serde_json::from_str(json).ok()?)),
-            None => (subject, None),
-        };
-        let (owner, field) = name.rsplit_once('.')?;
+        let (owner, field) = subject.rsplit_once('.')?;
         let owner = builtin().root_by_name(owner)?;
         owner.get().field(field)?;
-        Some(Self { owner: owner.id, field, value, decision })
-    }
-
-    fn holds_back(&self, value: &Value, cluster_version: u32) -> bool {
-        !self.decision.allows(cluster_version)
-            && self.value.as_ref().is_none_or(|only| only == value)
+        Some(Self { owner: owner.id, field, decision })
     }
 }
 
@@ -144,15 +131,6 @@ pub(crate) fn awaited_version(kind: &Gvk, cluster_version: u32) -> Option<u32> {
     }
 }
 
-/// Returns the text that tells a user how to reach a cluster version. In a message, it follows the name of a
-/// kind or a field.
-pub(crate) fn version_advice(needed: u32) -> String {
-    format!(
-        "needs cluster version {needed}: upgrade all hosts, then run `clusterd member version \
-         --raise`, which rules out a rollback"
-    )
-}
-
 /// A field of an object that may not be stored.
 pub(crate) struct HeldBack {
     /// The path of the field's first occurrence. Only one is reported for each rule, so that the result is
@@ -161,7 +139,7 @@ pub(crate) struct HeldBack {
     pub(crate) rule: &'static Rule,
 }
 
-/// Removes the fields that are dropped at this cluster version. Returns them and the refused ones.
+/// Removes the dropped fields. Returns them, and those that are refused at this cluster version.
 pub(crate) fn hold_back(kind: &Gvk, object: &mut Value, cluster_version: u32) -> Vec<HeldBack> {
     let mut walk = Walk { cluster_version, found: Vec::new() };
     if let Some(root) = builtin().root(kind) {
@@ -199,11 +177,11 @@ impl Walk {
         let Value::Object(fields) = value else { return };
 
         for rule in &rules.own {
-            if !fields.get(rule.field).is_some_and(|it| rule.holds_back(it, self.cluster_version)) {
+            if rule.decision.allows(self.cluster_version) || !fields.contains_key(rule.field) {
                 continue;
             }
 
-            if !matches!(rule.decision, Decision::RefusedBefore(_)) {
+            if rule.decision == Decision::Dropped {
                 fields.remove(rule.field);
             }
             if self.found.iter().all(|earlier| earlier.rule != rule) {
@@ -239,6 +217,13 @@ mod tests {
             let decision = Rule::parse(line).expect(line).decision;
             assert!(decision == Decision::Dropped || decision.allows(SUPPORTED), "{line}");
         }
+    }
+
+    #[test]
+    fn a_refusal_ends_at_its_cluster_version() {
+        let decision = Rule::parse("core.v1.PodSpec.hostname refused-before-4").unwrap().decision;
+        assert!(!decision.allows(3));
+        assert!(decision.allows(4));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 
-use super::ca_rotation;
+use super::{ca_rotation, migrations};
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::masters::records;
@@ -133,7 +133,8 @@ pub enum Placement {
     Node,
 }
 
-type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
+pub(super) type Start =
+    for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
 const ALL: [(&str, Placement, Start); 30] = [
@@ -142,11 +143,7 @@ const ALL: [(&str, Placement, Start); 30] = [
         Box::pin(create_default_objects(deps, tasks))
     }),
     ("join token", Placement::Leader, |deps, tasks| Box::pin(ensure_join_token(deps, tasks))),
-    ("closed by the upgrade", Placement::Leader, |deps, tasks| {
-        let client = deps.client(&bootstrap::apiserver_user().name);
-        super::closings::start(client, deps.informers.of(), tasks);
-        Box::pin(async { Ok(()) })
-    }),
+    ("migrations", Placement::Leader, |deps, tasks| Box::pin(migrations::run(deps, tasks))),
     ("aggregated roles", Placement::Leader, |deps, tasks| {
         Box::pin(start_role_aggregation(deps, tasks))
     }),
@@ -227,7 +224,7 @@ impl Dependencies {
         self.defaults.service_cidr = self.options.service_cidr.to_string();
     }
 
-    fn client(&self, user: &str) -> SharedClient {
+    pub(super) fn client(&self, user: &str) -> SharedClient {
         (self.clients)(user, self.term)
     }
 
@@ -335,7 +332,6 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     }
     controllers::token_secrets::start(&context, deps.sign_token.clone(), tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
-    super::version_2::start_when_raised(context, deps.store.clone(), tasks);
     Ok(())
 }
 

@@ -11,10 +11,10 @@ pub(super) mod components;
 mod etcd;
 mod identity;
 mod listeners;
+mod migrations;
 mod open;
 mod quorum;
 mod telemetry;
-mod version_2;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -303,6 +303,7 @@ async fn start(
     tracing::info!(elapsed = ?started_at.elapsed(), "serving the API");
     check_join_in_reload(&master).await?;
     start_store_check(&master, &deps.informers, tasks);
+    migrations::spawn_version_raise(store.clone(), open::snapshot_saver(&master), tasks);
 
     let for_clients = options_for_clients(&master);
     keep_kubeconfig(&for_clients, pki, slice, tasks)?;

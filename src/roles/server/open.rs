@@ -163,7 +163,7 @@ pub(super) fn upgrade_endpoint(master: &Master) -> UpgradeEndpoint {
     }
 }
 
-fn snapshot_saver(master: &Master) -> SaveSnapshot {
+pub(super) fn snapshot_saver(master: &Master) -> SaveSnapshot {
     let snapshots = upgrade_snapshots(master);
     Box::new(move || {
         let snapshots = snapshots.clone();

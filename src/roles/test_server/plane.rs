@@ -192,7 +192,6 @@ fn start_controllers(base: &Base, context: &ManagerContext, tasks: &Tasks) -> an
 
     if selected == TestControllers::All {
         controllers::token_secrets::start(context, token_signer(&base.pki)?, tasks);
-        controllers::start_version_2(context, tasks);
 
         let client = client_for(scheduler::run::USER);
         let context =

@@ -474,12 +474,9 @@ fn status_changed(old: &Value, new: &Value) -> bool {
         "capacity" | "allocatable" => value
             .as_object()
             .is_some_and(|list| list.iter().any(|(name, text)| old[field].get(name) != Some(text))),
-        // The API drops this field until cluster version 2. The periodic report then brings it.
-        "nodeInfo" => value
-            .as_object()
-            .into_iter()
-            .flatten()
-            .any(|(name, text)| name != "runningInUserNamespace" && old[field][name] != *text),
+        "nodeInfo" => {
+            value.as_object().into_iter().flatten().any(|(name, text)| old[field][name] != *text)
+        }
         _ => old.get(field) != Some(value),
     })
 }

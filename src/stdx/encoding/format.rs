@@ -10,9 +10,8 @@ use crate::stdx::os::files;
 
 /// The data format version assumed for data and peers that do not declare one.
 pub(crate) const INITIAL: u32 = 1;
-/// The version from which the kinds and fields of Kubernetes 1.37 may be stored.
-pub(crate) const KUBERNETES_1_37: u32 = 2;
-/// The version from which nodes may store each layer of the pushed images once.
+/// The version from which nodes may store each layer of the pushed images once. Version 2 added the
+/// kinds and fields of Kubernetes 1.37.
 pub(crate) const LAYERED_IMAGES: u32 = 3;
 /// The newest data format version that this release reads and writes.
 pub(crate) const SUPPORTED: u32 = LAYERED_IMAGES;

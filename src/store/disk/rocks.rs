@@ -14,6 +14,7 @@ use rocksdb::{
 
 use super::journal::{self, Journal};
 use super::{Batch, Change, Engine, RowLocation, ScanVisitor, TABLES};
+use crate::stdx::migrations::LocalMigration;
 use crate::store::encoding::rows::Table;
 use crate::store::error::{Error, IoContext};
 
@@ -169,7 +170,9 @@ fn scan_options() -> ReadOptions {
 
 fn open_log(dir: &Path) -> Result<Journal, Error> {
     let log = Journal::open(&dir.join(JOURNAL_DIR))?;
-    migrate_legacy_log(&dir.join(OLD_LOG_DIR), &log)?;
+    if LocalMigration::RaftLog.is_enabled() {
+        migrate_legacy_log(&dir.join(OLD_LOG_DIR), &log)?;
+    }
     Ok(log)
 }
 

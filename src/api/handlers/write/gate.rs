@@ -5,7 +5,7 @@
 //! its informers report no errors, and need no restart when the version is raised.
 
 use crate::api::state::Call;
-use crate::object::schema::decisions::{self, Decision, HeldBack, Rule, version_advice};
+use crate::object::schema::decisions::{self, Decision, HeldBack, Rule};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 
@@ -21,12 +21,7 @@ pub(super) fn check_kind(call: &Call, object: &Value) -> Result<()> {
 /// Drops or refuses the fields that may not be stored. Call it after mutating admission, which can add
 /// them, and before the generation is counted.
 pub(super) fn check_fields(call: &Call, new: &mut Value, old: Option<&Value>) -> Result<()> {
-    for HeldBack { path, rule } in hold_back(call, new) {
-        let field = match &rule.value {
-            Some(value) => format!("{path}: {value}"),
-            None => path,
-        };
-
+    for HeldBack { path: field, rule } in hold_back(call, new) {
         match rule.decision {
             Decision::RefusedBefore(needed) if !is_in_use(call, rule, old) => {
                 return Err(refusal(call, new, &field, needed));
@@ -34,9 +29,6 @@ pub(super) fn check_fields(call: &Call, new: &mut Value, old: Option<&Value>) ->
             Decision::RefusedBefore(_) | Decision::Stored => {}
             // A status comes from a program, which would log the warning at every write.
             _ if field.starts_with("status") => {}
-            Decision::DroppedBefore(needed) => {
-                call.warn(format!("{field} is dropped, because it {}", version_advice(needed)));
-            }
             Decision::Dropped => {
                 call.warn(format!("{field} is dropped, because Kubernetes has it off by default"));
             }
@@ -55,6 +47,9 @@ fn is_in_use(call: &Call, rule: &Rule, old: Option<&Value>) -> bool {
 }
 
 fn refusal(call: &Call, object: &Value, subject: &str, needed: u32) -> Status {
-    let detail = format!("{subject} {}", version_advice(needed));
+    let detail = format!(
+        "{subject} needs cluster version {needed}: upgrade all hosts, then run `clusterd member \
+         version --raise`, which rules out a rollback"
+    );
     Status::forbidden(&call.kind.gvr(), meta::name(object), &detail)
 }

@@ -37,7 +37,8 @@ impl VersionEndpoint {
     /// Raises the cluster version if all masters support a newer one. Returns the path of the snapshot
     /// that was saved before.
     async fn raise(&self, reports: &BTreeMap<u64, Option<u32>>) -> Result<Option<PathBuf>> {
-        if self.store.common_version(reports) <= self.store.cluster_version() {
+        let target = self.store.common_version(reports);
+        if target <= self.store.cluster_version() {
             return Ok(None);
         }
 
@@ -46,7 +47,7 @@ impl VersionEndpoint {
                 "the cluster version is unchanged, because no snapshot could be saved: {error:#}"
             ))
         })?;
-        self.store.raise_cluster_version(reports).await.map_err(failure)?;
+        self.store.raise_cluster_version(target).await.map_err(failure)?;
         Ok(Some(snapshot))
     }
 }

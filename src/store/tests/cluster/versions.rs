@@ -17,7 +17,7 @@ fn set_supported_version(cluster: &Cluster, id: u64, version: u32) {
 
 async fn poll_and_raise_version(store: &Store, timeout: Duration) -> u32 {
     let reports = store.poll_versions(timeout).await.unwrap();
-    store.raise_cluster_version(&reports).await.unwrap();
+    store.raise_cluster_version(store.common_version(&reports)).await.unwrap();
     store.cluster_version()
 }
 
