@@ -16,7 +16,7 @@ use super::credentials::{CredentialSource, ExecPlugin};
 use crate::object::Value;
 use crate::object::meta::text;
 use crate::object::schema::decode::{self, Validation};
-use crate::stdx::encoding::text::to_utf8;
+use crate::stdx::encoding::text::decode;
 
 /// Where a server writes the administrator's kubeconfig by default.
 pub(crate) const ADMIN_PATH: &str = "/etc/clusterd/kubeconfig.yaml";
@@ -259,7 +259,8 @@ impl NamedEntry<'_> {
         } else {
             return Ok(None);
         };
-        Ok(Some(to_utf8(&bytes).into_owned()))
+        let pem = decode(&bytes).map_err(|error| self.error(format!("{field}: {error}")))?;
+        Ok(Some(pem.as_bytes().to_vec()))
     }
 }
 

@@ -36,6 +36,7 @@ use crate::recovery::snapshots::format::read_passphrase_file;
 use crate::recovery::snapshots::storage::Storage;
 use crate::runtime::options::KubeletOptions;
 use crate::scheduler::options::SchedulerOptions;
+use crate::stdx::encoding::text::shell_word;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.
@@ -257,9 +258,7 @@ impl ServerOptions {
 
     /// Returns the URL that other machines should join, for a command line.
     pub(crate) fn quoted_join_url(&self) -> String {
-        let url = self.floating_url().unwrap_or_else(|| self.advertised_url());
-        // A shell takes brackets for a pattern.
-        if url.contains('[') { format!("'{url}'") } else { url }
+        shell_word(&self.floating_url().unwrap_or_else(|| self.advertised_url()))
     }
 
     /// Returns the ClusterIP of the `kubernetes` Service.

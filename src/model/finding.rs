@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::restore_testing::LastRestore;
 use crate::object::time;
+pub(crate) use crate::stdx::encoding::text::shell_word;
 
 /// The prefix of `GET /status[?namespace=]`, which returns a [`Report`], and of
 /// `GET /why?kind=&namespace=&name=` and `GET /why?url=`, which return an [`Explanation`].
@@ -77,15 +78,6 @@ pub(crate) fn ctl_command(arguments: &str, namespace: &str) -> String {
         return format!("clusterd ctl {arguments}");
     }
     format!("clusterd ctl {arguments} -n {}", shell_word(namespace))
-}
-
-/// Quotes `text` for a shell if necessary, and drops its control characters.
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:=,@".contains(it));
-    if is_plain && !text.is_empty() {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace(char::is_control, "").replace('\'', r"'\''"))
 }
 
 fn shorten(text: &str) -> String {

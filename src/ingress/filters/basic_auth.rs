@@ -113,7 +113,7 @@ struct Users {
 
 impl Users {
     fn parse(data: &SecretData, format: SecretFormat) -> Self {
-        let decode = |bytes: &[u8]| String::from_utf8_lossy(&text::to_utf8(bytes)).into_owned();
+        let decode = |bytes: &[u8]| text::decode_lossy(bytes).into_owned();
         let lines: Vec<String> = match format {
             SecretFormat::File => {
                 let file = data.get("auth").map(|file| decode(file)).unwrap_or_default();
@@ -141,7 +141,8 @@ impl Users {
         let lines = lines.iter().map(|line| line.trim());
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             // A third field is a comment.
-            let mut fields = line.split(':');
+            let mut fields =
+                line.split(':').take_while(|field| !field.contains(char::REPLACEMENT_CHARACTER));
             match (fields.next(), fields.next().and_then(PasswordHash::parse)) {
                 (Some(name), Some(hash)) => {
                     let user = Arc::new(User { hash, accepted: Mutex::new(None) });
@@ -186,7 +187,8 @@ impl BasicAuth {
 
     /// Describes what is wrong with the Secret's content, which is `None` if the Secret does not exist.
     pub(super) fn check_secret(&self, data: Option<&SecretData>) -> Option<String> {
-        const ADVICE: &str = "use bcrypt (htpasswd -B, cost 14 or less), MD5 or SHA hashes";
+        const ADVICE: &str =
+            "use bcrypt (htpasswd -B, cost 14 or less), MD5 or SHA hashes, in UTF-8";
         let name = self.secret_name();
 
         let problem = match data.map(|data| (data, Users::parse(data, self.format))) {

@@ -3,7 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
-use ring::digest::{self, Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
+use ring::digest::{self, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use sha_crypt::{Params, sha256_crypt, sha512_crypt};
 
 /// These limits keep one check near a second of CPU time.
 const BCRYPT_COST_MAX: u32 = 14;
@@ -25,7 +26,8 @@ const SHA512_ORDER: &[u8] = &[
 pub(super) enum PasswordHash {
     Bcrypt(String),
     Md5Crypt { prefix: &'static str, salt: String, encoded: String },
-    ShaCrypt { is_sha512: bool, rounds: u32, salt: String, encoded: String },
+    Sha256Crypt { rounds: Params, salt: String, encoded: String },
+    Sha512Crypt { rounds: Params, salt: String, encoded: String },
     Sha1 { digest: Vec<u8>, salt: Vec<u8> },
     Plain(String),
 }
@@ -56,15 +58,18 @@ impl PasswordHash {
             _ => return None,
         };
 
+        if salt.len() > 16 || rounds > SHA_CRYPT_ROUNDS_MAX {
+            return None;
+        }
+
+        let rounds = Params::new(rounds).ok()?;
         let salt = salt.to_owned();
         let encoded = encoded.to_owned();
         match (scheme, encoded.len()) {
-            _ if salt.len() > 16 || rounds > SHA_CRYPT_ROUNDS_MAX => None,
             ("apr1", 22) => Some(Self::Md5Crypt { prefix: "$apr1$", salt, encoded }),
             ("1", 22) => Some(Self::Md5Crypt { prefix: "$1$", salt, encoded }),
-            ("5", 43) | ("6", 86) => {
-                Some(Self::ShaCrypt { is_sha512: scheme == "6", rounds, salt, encoded })
-            }
+            ("5", 43) => Some(Self::Sha256Crypt { rounds, salt, encoded }),
+            ("6", 86) => Some(Self::Sha512Crypt { rounds, salt, encoded }),
             _ => None,
         }
     }
@@ -77,11 +82,14 @@ impl PasswordHash {
                 let digest = md5_crypt(password, prefix.as_bytes(), salt.as_bytes());
                 secrets_equal(&encode(&digest, MD5_ORDER), encoded.as_bytes())
             }
-            Self::ShaCrypt { is_sha512, rounds, salt, encoded } => {
-                let (algorithm, order) =
-                    if *is_sha512 { (&SHA512, SHA512_ORDER) } else { (&SHA256, SHA256_ORDER) };
-                let digest = sha_crypt(algorithm, password, salt.as_bytes(), *rounds);
-                secrets_equal(&encode(&digest, order), encoded.as_bytes())
+            // The crate's own verifier refuses salts such as `a_b!`, which openssl and Terraform write.
+            Self::Sha256Crypt { rounds, salt, encoded } => {
+                let digest = sha256_crypt(password, salt.as_bytes(), *rounds);
+                secrets_equal(&encode(&digest, SHA256_ORDER), encoded.as_bytes())
+            }
+            Self::Sha512Crypt { rounds, salt, encoded } => {
+                let digest = sha512_crypt(password, salt.as_bytes(), *rounds);
+                secrets_equal(&encode(&digest, SHA512_ORDER), encoded.as_bytes())
             }
             Self::Sha1 { digest: expected, salt } => {
                 let input = [password, salt].concat();
@@ -97,54 +105,22 @@ fn secrets_equal(left: &[u8], right: &[u8]) -> bool {
     digest::digest(&SHA256, left).as_ref() == digest::digest(&SHA256, right).as_ref()
 }
 
-fn repeat_to_length(bytes: &[u8], length: usize) -> Vec<u8> {
-    bytes.iter().copied().cycle().take(length).collect()
-}
-
-/// The bits of `number` from the lowest to the highest one that is set.
-fn bits(number: usize) -> impl Iterator<Item = bool> {
-    (0..usize::BITS - number.leading_zeros()).map(move |bit| (number >> bit) & 1 == 1)
-}
-
+/// Computes the digest of MD5-crypt. The crates that know `$apr1$` refuse some salts, or lack `$1$`.
 fn md5_crypt(password: &[u8], prefix: &[u8], salt: &[u8]) -> Vec<u8> {
-    let hash = |input: &[u8]| Md5::digest(input).to_vec();
-    let alternate = hash(&[password, salt, password].concat());
+    let alternate = Md5::digest([password, salt, password].concat());
     let mut input = [password, prefix, salt].concat();
-    input.extend(repeat_to_length(&alternate, password.len()));
-    input.extend(bits(password.len()).map(|is_set| if is_set { 0 } else { password[0] }));
-
-    stretch(hash(&input), password, salt, 1000, hash)
-}
-
-fn sha_crypt(algorithm: &'static Algorithm, password: &[u8], salt: &[u8], rounds: u32) -> Vec<u8> {
-    let hash = |input: &[u8]| digest::digest(algorithm, input).as_ref().to_vec();
-    let alternate = hash(&[password, salt, password].concat());
-    let mut input = [password, salt].concat();
-    input.extend(repeat_to_length(&alternate, password.len()));
-    for is_set in bits(password.len()) {
-        input.extend_from_slice(if is_set { &alternate } else { password });
+    input.extend(alternate.iter().cycle().take(password.len()));
+    for bit in 0..usize::BITS - password.len().leading_zeros() {
+        input.push(if (password.len() >> bit) & 1 == 1 { 0 } else { password[0] });
     }
 
-    let digest = hash(&input);
-    let password = repeat_to_length(&hash(&password.repeat(password.len())), password.len());
-    let salt = repeat_to_length(&hash(&salt.repeat(16 + usize::from(digest[0]))), salt.len());
-    stretch(digest, &password, &salt, rounds, hash)
-}
-
-/// The rounds that MD5-crypt and SHA-crypt have in common.
-fn stretch(
-    mut digest: Vec<u8>,
-    password: &[u8],
-    salt: &[u8],
-    rounds: u32,
-    hash: impl Fn(&[u8]) -> Vec<u8>,
-) -> Vec<u8> {
-    for round in 0..rounds {
+    let mut digest = Md5::digest(input).to_vec();
+    for round in 0..1000 {
         let (first, last) =
             if round % 2 == 1 { (password, &digest[..]) } else { (&digest[..], password) };
         let second = if round % 3 == 0 { &[][..] } else { salt };
         let third = if round % 7 == 0 { &[][..] } else { password };
-        digest = hash(&[first, second, third, last].concat());
+        digest = Md5::digest([first, second, third, last].concat()).to_vec();
     }
     digest
 }
@@ -175,6 +151,8 @@ mod tests {
                 "$6$rounds=1000$salt$T9nxckYI1UOy8LBiplmuNyiqTCri4Zc3bywQYT8JfwmhNl7fhRkL/X4KV2euM0opmqmue2In57JNpxxTOqyKq0",
                 "pässword that is longer than the sixty-four bytes of one SHA-512 digest",
             ),
+            ("$apr1$a+b_c!#%$U.IlpX/7UWeP/Ih0U.uJ50", "secret"),
+            ("$5$a+b_c!#%$J0cmG1.5QcXsxhcTYGt5Amf2g4LiKeAlHKOtLxH7aHC", "secret"),
             ("$2y$04$fHYKmkPb6diOvxT.n8mT7OOSfiGFDfdWauWRh.lYmy14Mvvn.w25C", "secret"),
             ("{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=", "secret"),
             ("{SSHA}gVK8WC9YyFT1gMsQHTGCgT3sSv5zYWx0", "secret"),

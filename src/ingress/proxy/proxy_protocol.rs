@@ -1,19 +1,15 @@
 //! The PROXY protocol, versions 1 and 2, by which a load balancer passes on a connection's addresses.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
+use ppp::{v1, v2};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 /// The length of `PROXY UNKNOWN\r\n`, the shortest header of either version.
 const HEADER_BYTES_MIN: usize = 15;
 const V1_BYTES_MAX: usize = 107;
-const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-const V2_LOCAL: u8 = 0x20;
-const V2_PROXY: u8 = 0x21;
-const V2_TCP_IPV4: u8 = 0x11;
-const V2_TCP_IPV6: u8 = 0x21;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum ProxyHeader {
@@ -30,11 +26,12 @@ pub(super) async fn read_header(socket: &mut TcpStream) -> io::Result<ProxyHeade
     let mut header = vec![0; HEADER_BYTES_MIN];
     socket.read_exact(&mut header).await?;
 
-    let parsed = if header.starts_with(V2_SIGNATURE) {
-        let length = u16::from_be_bytes([header[14], socket.read_u8().await?]);
-        let mut payload = vec![0; usize::from(length)];
-        socket.read_exact(&mut payload).await?;
-        parse_v2(header[12], header[13], &payload)
+    let parsed = if header.starts_with(v2::PROTOCOL_PREFIX) {
+        // The 15th and 16th bytes have the length of the rest.
+        header.push(socket.read_u8().await?);
+        header.resize(16 + usize::from(u16::from_be_bytes([header[14], header[15]])), 0);
+        socket.read_exact(&mut header[16..]).await?;
+        parse_v2(&header)
     } else {
         while header.starts_with(b"PROXY ")
             && !header.ends_with(b"\n")
@@ -54,38 +51,28 @@ pub(super) async fn read_header(socket: &mut TcpStream) -> io::Result<ProxyHeade
 }
 
 fn parse_v1(line: &[u8]) -> Option<ProxyHeader> {
-    let fields = str::from_utf8(line).ok()?.strip_prefix("PROXY ")?.strip_suffix("\r\n")?;
-    match fields.split(' ').collect::<Vec<_>>()[..] {
-        ["UNKNOWN", ..] => Some(ProxyHeader::Local),
-        ["TCP4" | "TCP6", source, destination, source_port, destination_port] => {
-            let source = SocketAddr::new(source.parse().ok()?, source_port.parse().ok()?);
-            let destination =
-                SocketAddr::new(destination.parse().ok()?, destination_port.parse().ok()?);
-            Some(ProxyHeader::Forwarded {
-                source: source.ip(),
-                destination_port: destination.port(),
-            })
-        }
-        _ => None,
-    }
+    Some(match v1::Header::try_from(line).ok()?.addresses {
+        v1::Addresses::Tcp4(tcp) => forwarded(tcp.source_address, tcp.destination_port),
+        v1::Addresses::Tcp6(tcp) => forwarded(tcp.source_address, tcp.destination_port),
+        v1::Addresses::Unknown => ProxyHeader::Local,
+    })
 }
 
-/// The payload has both addresses, both ports, and then extensions, which are ignored.
-fn parse_v2(command: u8, family: u8, payload: &[u8]) -> Option<ProxyHeader> {
-    let (source, ports) = match (command, family) {
-        (V2_PROXY, V2_TCP_IPV4) => {
-            (IpAddr::from(*payload.first_chunk::<4>()?), payload.get(8..12)?)
-        }
-        (V2_PROXY, V2_TCP_IPV6) => {
-            (IpAddr::from(*payload.first_chunk::<16>()?), payload.get(32..36)?)
-        }
-        (V2_PROXY | V2_LOCAL, _) => return Some(ProxyHeader::Local),
-        _ => return None,
-    };
-    Some(ProxyHeader::Forwarded {
-        source,
-        destination_port: u16::from_be_bytes([ports[2], ports[3]]),
+fn parse_v2(bytes: &[u8]) -> Option<ProxyHeader> {
+    let header = v2::Header::try_from(bytes).ok()?;
+    if header.command == v2::Command::Local || header.protocol != v2::Protocol::Stream {
+        return Some(ProxyHeader::Local);
+    }
+
+    Some(match header.addresses {
+        v2::Addresses::IPv4(tcp) => forwarded(tcp.source_address, tcp.destination_port),
+        v2::Addresses::IPv6(tcp) => forwarded(tcp.source_address, tcp.destination_port),
+        v2::Addresses::Unix(_) | v2::Addresses::Unspecified => ProxyHeader::Local,
     })
+}
+
+fn forwarded(source: impl Into<IpAddr>, destination_port: u16) -> ProxyHeader {
+    ProxyHeader::Forwarded { source: source.into(), destination_port }
 }
 
 #[cfg(test)]
@@ -119,6 +106,15 @@ mod tests {
 
     #[test]
     fn parses_version_2() {
+        const V2_LOCAL: u8 = 0x20;
+        const V2_PROXY: u8 = 0x21;
+        const V2_TCP_IPV4: u8 = 0x11;
+        const V2_TCP_IPV6: u8 = 0x21;
+        let parse_v2 = |command: u8, family: u8, payload: &[u8]| {
+            let fixed = [command, family, 0, payload.len() as u8];
+            super::parse_v2(&[v2::PROTOCOL_PREFIX, &fixed, payload].concat())
+        };
+
         let payload = [192, 0, 2, 7, 192, 0, 2, 1, 0x13, 0x88, 1, 0xbb, 4, 0, 0];
         assert_eq!(parse_v2(V2_PROXY, V2_TCP_IPV4, &payload), forwarded("192.0.2.7", 443));
         assert_eq!(

@@ -9,6 +9,7 @@ use super::traffic::ANY_PORT;
 use crate::net::conntrack::UNPUBLISHED_MARK;
 use crate::net::nft::family_keyword;
 use crate::net::options::PodNetworkBackend;
+use crate::stdx::encoding::text::shell_word;
 use crate::stdx::limits::TUNNEL_PORT;
 use crate::stdx::net::ip::{Family, IpCidr};
 
@@ -38,7 +39,7 @@ pub(super) struct DroppedPacket {
 
 impl DroppedPacket {
     fn zone_flag(&self) -> String {
-        self.zone.as_ref().map(|zone| format!(" --zone={}", quote(zone))).unwrap_or_default()
+        self.zone.as_ref().map(|zone| format!(" --zone={}", shell_word(zone))).unwrap_or_default()
     }
 }
 
@@ -234,13 +235,5 @@ fn is_vxlan(packet: &Packet, needs: &Requirements) -> bool {
 }
 
 fn insert_nft_rule(family: &str, table: &str, chain: &str, matches: &str) -> String {
-    format!("nft insert rule {family} {} {} {matches} accept", quote(table), quote(chain))
-}
-
-/// Quotes a name for the shell if it needs that.
-fn quote(name: &str) -> String {
-    match name.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
-    }
+    format!("nft insert rule {family} {} {} {matches} accept", shell_word(table), shell_word(chain))
 }

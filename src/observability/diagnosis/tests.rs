@@ -354,7 +354,7 @@ fn rules_never_see_the_values_of_a_secret() {
 
 #[test]
 fn commands_quote_what_users_wrote() {
-    assert_eq!(shell_word("a'$(b)\n"), r"'a'\''$(b)'");
+    assert_eq!(shell_word("a'$(b)\n"), r#""a'"'$(b)'"#);
 }
 
 #[test]

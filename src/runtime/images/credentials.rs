@@ -66,7 +66,7 @@ pub(super) fn matching_logins(logins: &[Login], image: &Reference) -> Vec<Login>
 pub(super) fn secret_logins(secret: &core::Secret) -> Vec<Login> {
     let data = |key: &str| {
         let bytes = &secret.data.as_ref()?.get(key)?.0;
-        serde_json::from_slice::<Value>(&text::to_utf8(bytes)).ok()
+        serde_json::from_str::<Value>(&text::decode(bytes).ok()?).ok()
     };
     let entries = data(".dockerconfigjson").and_then(|config| config.get("auths").cloned());
     parse_logins(&entries.or_else(|| data(".dockercfg")).unwrap_or_default(), Some(secret.uid()))

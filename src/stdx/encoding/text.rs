@@ -1,5 +1,5 @@
-//! Reads text in the encodings that editors and shells on Windows write: UTF-8 with a byte order mark,
-//! and UTF-16 with or without one. Also finds the name that a user misspelled.
+//! Decodes users' text by its byte order mark, or else as UTF-8. Also quotes words for a shell, and finds
+//! the name that a user misspelled.
 
 use std::borrow::Cow;
 use std::io::{self, Read as _};
@@ -8,23 +8,26 @@ use std::path::Path;
 /// Maximum size of a text file. It keeps a wrong path, such as a device, from filling the memory.
 const TEXT_BYTES_MAX: u64 = 256 << 20;
 
-/// Converts text to UTF-8 and strips its byte order mark. Invalid UTF-16 is returned unchanged.
-///
-/// As in YAML, UTF-16 without a byte order mark is recognized by its first character, which must be ASCII.
-pub(crate) fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let (unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => return rest.into(),
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        [1..=0x7f, 0, ..] => (u16::from_le_bytes, bytes),
-        [0, 1..=0x7f, ..] => (u16::from_be_bytes, bytes),
-        _ => return bytes.into(),
-    };
-    let (pairs, odd) = rest.as_chunks::<2>();
-    match char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>() {
-        Ok(text) if odd.is_empty() && !text.contains('\0') => text.into_bytes().into(),
-        _ => bytes.into(),
+/// A text has bytes that its encoding forbids, or a NUL, as UTF-16 without a byte order mark has.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line} is neither UTF-8 nor UTF-16 with a byte order mark: save the file as UTF-8")]
+pub(crate) struct InvalidText {
+    line: usize,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, and strips the mark. Line endings are not changed.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, InvalidText> {
+    let (text, _encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    match text.find(if is_malformed { char::REPLACEMENT_CHARACTER } else { '\0' }) {
+        Some(at) => Err(InvalidText { line: text[..at].split('\n').count() }),
+        None => Ok(text),
     }
+}
+
+/// Like [`decode`], but puts U+FFFD in place of invalid bytes. It is for a list of users or certificates, in
+/// which a bad comment must not disable the entries. The caller must refuse an entry with that character.
+pub(crate) fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    encoding_rs::UTF_8.decode(bytes).0
 }
 
 /// Reads the whole input as text in UTF-8 or UTF-16. Line endings are not changed.
@@ -35,16 +38,18 @@ pub(crate) fn read_utf8_or_utf16(input: impl io::Read) -> io::Result<String> {
     if bytes.len() as u64 > TEXT_BYTES_MAX {
         return Err(invalid(format!("the text is larger than {} MiB", TEXT_BYTES_MAX >> 20)));
     }
-    String::from_utf8(to_utf8(&bytes).into_owned()).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        invalid(format!("line {line} is neither UTF-8 nor UTF-16: save the file as UTF-8"))
-    })
+    decode(&bytes).map(Cow::into_owned).map_err(|error| invalid(error.to_string()))
 }
 
 /// Reads a text file that a user supplied, in UTF-8 or UTF-16. Line endings are not changed.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_utf8_or_utf16(std::fs::File::open(path)?)
+}
+
+/// Quotes `text` for a shell if necessary. Drops its control characters, on which a terminal would act.
+pub(crate) fn shell_word(text: &str) -> String {
+    // Quoting fails only for a NUL, which is a control character.
+    shlex::try_quote(&text.replace(char::is_control, "")).unwrap_or_default().into_owned()
 }
 
 /// Names a cause of an error in YAML that is hard to see, after a colon, or returns nothing. The parser may
@@ -74,29 +79,15 @@ pub(crate) fn pasting_hint(line: &str) -> Option<&'static str> {
 
 /// Returns the name that `key` most likely misspells, if any is close.
 pub(crate) fn closest_name<'a>(key: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let letters = |text: &str| -> Vec<char> {
+    let letters = |text: &str| -> String {
         text.to_lowercase().chars().filter(|letter| letter.is_alphanumeric()).collect()
     };
     let key = letters(key);
-    let distances = names.map(|name| (edit_distance(&key, &letters(name)), name));
+    let distances = names.map(|name| (strsim::levenshtein(&key, &letters(name)), name));
     distances
-        .filter(|(distance, _)| *distance <= (key.len() / 2).min(2))
+        .filter(|(distance, _)| *distance <= (key.chars().count() / 2).min(2))
         .min()
         .map(|(_, name)| name)
-}
-
-/// Returns the Levenshtein distance.
-fn edit_distance(left: &[char], right: &[char]) -> usize {
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (index, letter) in left.iter().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
-        for (column, other) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[right.len()]
 }
 
 /// Returns the character that a JSON escape at the start of `text` stands for, and the escape's length.
@@ -127,8 +118,6 @@ mod tests {
             b"\xef\xbb\xbfa\xc3\xa9",
             b"\xff\xfea\0\xe9\0",
             b"\xfe\xff\0a\0\xe9",
-            b"a\0\xe9\0",
-            b"\0a\0\xe9",
         ] {
             assert_eq!(read_utf8_or_utf16(bytes).unwrap(), "aé");
         }
@@ -140,5 +129,22 @@ mod tests {
         let error = read_utf8_or_utf16(&b"a: b\nc: caf\xe9\n"[..]).unwrap_err().to_string();
         assert!(error.contains("line 2") && error.contains("UTF-8"), "{error}");
         assert!(read_utf8_or_utf16(&b"\xff\xfe\0\0a\0\0\0"[..]).is_err(), "UTF-32");
+    }
+
+    #[test]
+    fn utf16_without_a_byte_order_mark_is_refused() {
+        for bytes in [&b"a\0b\0"[..], b"\0a\0b", b"a\0\xe9\0"] {
+            let error = decode(bytes).unwrap_err().to_string();
+            assert!(error.contains("line 1") && error.contains("byte order mark"), "{error}");
+        }
+        assert_eq!(decode("\u{fffd}".as_bytes()).unwrap(), "\u{fffd}");
+    }
+
+    #[test]
+    fn a_quoted_word_is_one_argument_without_control_characters() {
+        assert_eq!(shell_word("pod/web-1.a:v_2"), "pod/web-1.a:v_2");
+        assert_eq!(shell_word(""), "''");
+        assert_eq!(shell_word("a $(b)\n\0\x1b\u{9b}"), "'a $(b)'");
+        assert_eq!(shell_word("a'$(b)"), r#""a'"'$(b)'"#);
     }
 }

@@ -16,16 +16,15 @@ use crate::support::process::{CLUSTERD, Process, test_command};
 use crate::support::wait::eventually;
 
 /// Returns `text` with CRLF line endings, in each encoding that tools on Windows write.
-fn windows_forms(text: &str) -> [Vec<u8>; 5] {
+fn windows_forms(text: &str) -> [Vec<u8>; 4] {
     let text = text.replace('\n', "\r\n");
     let marked = format!("\u{feff}{text}");
     let utf16 = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
     [
-        text.clone().into_bytes(),
+        text.into_bytes(),
         marked.clone().into_bytes(),
         utf16(&marked, u16::to_le_bytes),
         utf16(&marked, u16::to_be_bytes),
-        utf16(&text, u16::to_le_bytes),
     ]
 }
 
@@ -72,7 +71,7 @@ fn files_saved_on_windows_are_read_as_the_plain_files() {
         ("template", "{.data.a}{.data.b}\n".to_owned()),
         ("config.yaml", "node-name: a\nhttps-port: 0\n".to_owned()),
     ];
-    for form in 0..5 {
+    for form in 0..4 {
         for (name, text) in &files {
             fs::write(host.path(name), &windows_forms(text)[form]).unwrap();
         }

@@ -20,6 +20,7 @@ use crate::cluster::membership::agent::identity::read_token;
 use crate::cluster::membership::token::JoinToken;
 use crate::config::{self, ServerOptions, interfaces};
 use crate::stdx::build_info;
+use crate::stdx::encoding::text::shell_word;
 use crate::stdx::net::ip::Family;
 use config_file::ConfigUpdate;
 use options::Role;
@@ -211,7 +212,7 @@ fn next_steps(role: RoleOptions, checks: &CheckOptions) -> String {
          To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
          clusterd install agent --join {url} --token-file token\n\
          {logs}",
-        shell_quote(&server.write_kubeconfig.to_string_lossy())
+        shell_word(&server.write_kubeconfig.to_string_lossy())
     )
 }
 
@@ -224,13 +225,6 @@ fn private_network_advice(server: &ServerOptions) -> Option<String> {
              first run:\n    clusterd install server --node-ip {private}\n"
         )
     })
-}
-
-fn shell_quote(text: &str) -> String {
-    match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter)) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }
 
 /// Prints the commands that open the host's firewall. They are left to the user, who owns its policy.

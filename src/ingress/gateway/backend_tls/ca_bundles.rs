@@ -130,13 +130,14 @@ impl BundleSink {
         let as_text = config_map.data.as_ref().and_then(|data| data.get(CA_KEY));
         let as_binary = config_map.binary_data.as_ref().and_then(|data| data.get(CA_KEY));
         let pem = as_text.map(String::as_bytes).or(as_binary.map(|it| &it.0[..]));
-        let pem = text::to_utf8(pem.ok_or(CaError::NoKey)?);
+        let pem = text::decode_lossy(pem.ok_or(CaError::NoKey)?);
 
         // Each certificate is held as a whole and as a trust anchor.
         let tenant = Tenant::namespace(config_map.namespace());
         let charge = self.memory.charge(&tenant, 2 * pem.len())?;
 
-        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+        let certificates: Result<Vec<_>, _> =
+            CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let trusted = TrustedCertificates::new(certificates.map_err(|_| CaError::NoCertificate)?);
         if trusted.is_empty() {
             return Err(CaError::NoCertificate);

@@ -12,7 +12,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visit
 
 use super::scan::{self, Node};
 use super::{yaml_guard, yaml11};
-use crate::stdx::encoding::text::{syntax_hint, to_utf8};
+use crate::stdx::encoding::text::{InvalidText, decode, syntax_hint};
 use crate::stdx::limits::{BODY_DEPTH_MAX, REQUEST_BODY_BYTES_MAX, YAML_ALIAS_NODES_MAX};
 
 /// A YAML document's scalars may total this many bytes after alias expansion, or twice the input size if
@@ -25,6 +25,8 @@ const BODY_TOKENS_MAX: usize = 500_000;
 /// The reason that a YAML text was refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
+    #[error(transparent)]
+    Encoding(#[from] InvalidText),
     #[error(transparent)]
     Limit(#[from] yaml_guard::LimitExceeded),
     #[error(transparent)]
@@ -48,7 +50,8 @@ pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, Error> {
         return Ok(node);
     }
 
-    let text = &*to_utf8(text);
+    let decoded = decode(text)?;
+    let text = decoded.as_bytes();
     yaml_guard::check_depth_and_token_limits(text, BODY_TOKENS_MAX)?;
 
     let text = &*yaml_guard::rename_duplicate_anchors(text);
@@ -81,7 +84,8 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
 
 /// Parses every document of a YAML stream.
 pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, Error> {
-    let text = &*to_utf8(text);
+    let decoded = decode(text)?;
+    let text = decoded.as_bytes();
     yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
 
     let text = &*yaml_guard::rename_duplicate_anchors(text);
@@ -123,7 +127,8 @@ fn add_hint(error: Error, text: &[u8]) -> Error {
 /// Parses a stream that has at most one document that is not empty. That may have `tokens_max` tokens, and
 /// as many nodes after alias expansion.
 pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'static>, Error> {
-    let text = &*to_utf8(text);
+    let decoded = decode(text)?;
+    let text = decoded.as_bytes();
     if yaml_guard::check_depth_and_token_limits(text, tokens_max).is_err() {
         yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
         return Err(Error::TooManyTokens(tokens_max));

@@ -1,7 +1,7 @@
 //! Generates generic, TLS and registry Secrets.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -137,10 +137,17 @@ impl SecretName {
     }
 }
 
+fn read_pem(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let bytes = read_file(path)?;
+    let pem =
+        text::decode(&bytes).with_context(|| format!("cannot read {} as PEM", path.display()))?;
+    Ok(pem.as_bytes().to_vec())
+}
+
 impl TlsFiles {
     fn read(&self) -> anyhow::Result<Entries> {
-        let certificate = text::to_utf8(&read_file(&self.cert)?).into_owned();
-        let key = text::to_utf8(&read_file(&self.key)?).into_owned();
+        let certificate = read_pem(&self.cert)?;
+        let key = read_pem(&self.key)?;
         self.check_pair(&certificate, &key)?;
 
         let mut entries = Entries::default();

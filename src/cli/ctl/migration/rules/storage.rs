@@ -11,6 +11,7 @@ use crate::object::csi_migration::Plugin;
 use crate::object::storage_class::{BUILT_IN, PROVISIONER};
 use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
+use crate::stdx::encoding::text::shell_word;
 
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
 
@@ -179,13 +180,4 @@ fn import_command(id: &ObjectId, claim: &PvcSpecView, volume: &Value) -> Finding
     let step =
         format!("Before you apply it, run: clusterd ctl volume import {}", arguments.join(" "));
     NeedsStep.because(format!("its data is on {}", node_of(&volume)), step)
-}
-
-/// Root pastes the command into a shell.
-fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it));
-    match is_plain && !text.is_empty() {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }
