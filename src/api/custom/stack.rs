@@ -29,7 +29,8 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
     // `ctl` writes new private data for each of its requests.
     let data = &old["spec"]["privateData"];
     if data.is_object() && new["spec"]["privateData"] == *data {
-        let single_use = ["variablesOnly", "newVolumes", "forceRecreate", "noStart"];
+        let single_use =
+            ["variablesOnly", "newVolumes", "renewAnonymousVolumes", "forceRecreate", "noStart"];
         for field in single_use.into_iter().filter(|field| old["spec"][field] == true) {
             meta::remove(new, &["spec", field]);
         }
@@ -82,4 +83,23 @@ pub(super) fn prepare_removal(write: &Write<'_>, stack: &mut Value) {
 
     record_submission(write, stack, meta::generation(stack));
     meta::set(stack, &["status", "state"], REMOVING);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patch_does_not_empty_the_anonymous_volumes_again() {
+        let stack = |data: &str, request: &str| json!({"spec": {"privateData": {"name": data}, "request": request, "renewAnonymousVolumes": true}});
+        let old = stack("first", "a");
+
+        let mut patched = stack("first", "b");
+        drop_earlier_request(&mut patched, &old);
+        assert_eq!(patched["spec"], json!({"privateData": {"name": "first"}, "request": "b"}));
+
+        let mut deployed = stack("second", "b");
+        drop_earlier_request(&mut deployed, &old);
+        assert_eq!(deployed, stack("second", "b"));
+    }
 }
