@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::hooks::StopHooks;
-use super::objects::{Stack, WORKLOADS};
+use super::objects::{Stack, WORKLOADS, empty_if_unreadable};
 use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, notice};
@@ -126,7 +126,7 @@ pub(super) async fn start_dependencies(stack: &Stack<'_>, service: &str) -> Resu
 
 /// Carries out an operation that stops containers, and names their hooks that fail.
 async fn interrupt(stack: &Stack<'_>, wanted: Operation) -> Result<()> {
-    let hooks = StopHooks::watch(stack).await;
+    let hooks = StopHooks::watch(stack, &empty_if_unreadable(stack.pods().await)).await;
     let result = follow(stack, &submit(stack, wanted).await?).await;
     result.and(hooks.check(stack).await)
 }

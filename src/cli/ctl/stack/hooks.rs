@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, ensure};
-use k8s_openapi::api::core::v1::Event;
+use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::api::core::v1::{Event, Pod};
 
 use super::SERVICE_LABEL;
 use super::objects::{Stack, empty_if_unreadable};
@@ -31,12 +31,9 @@ async fn failures(stack: &Stack<'_>) -> Result<Vec<Event>> {
 }
 
 impl StopHooks {
-    pub(super) async fn watch(stack: &Stack<'_>) -> Self {
+    pub(super) async fn watch(stack: &Stack<'_>, pods: &[Pod]) -> Self {
         let mut services = BTreeMap::new();
-        for pod in empty_if_unreadable(stack.pods().await)
-            .iter()
-            .filter(|pod| !stop_hook_time(pod).is_zero())
-        {
+        for pod in pods.iter().filter(|pod| !stop_hook_time(pod).is_zero()) {
             services
                 .insert(pod.uid().to_owned(), pod.label(SERVICE_LABEL).unwrap_or("").to_owned());
         }
@@ -54,14 +51,18 @@ impl StopHooks {
         !self.services.is_empty()
     }
 
-    /// Fails if a hook has failed since [`Self::watch`].
+    /// Fails if a hook has failed since [`Self::watch`], or if that is unknown.
     pub(super) async fn check(&self, stack: &Stack<'_>) -> Result<()> {
         if !self.exist() {
             return Ok(());
         }
 
+        let events = failures(stack).await;
+        let events =
+            events.context("cannot read the events that tell whether a pre_stop hook failed")?;
+
         let mut lines = BTreeSet::new();
-        for event in empty_if_unreadable(failures(stack).await) {
+        for event in events {
             let service = event.involved_object.uid.as_ref().and_then(|uid| self.services.get(uid));
             if let Some(service) =
                 service.filter(|_service| !self.earlier.contains(&event.revision()))

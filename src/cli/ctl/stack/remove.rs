@@ -21,6 +21,30 @@ const OTHERS: [&str; 5] = [
     "persistentvolumeclaims",
 ];
 
+/// What becomes of the stack's PVCs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Volumes {
+    Keep,
+    Delete,
+    /// As in Compose, the data stays if a hook fails, because that may have been its last dump.
+    DeleteIfHooksSucceed,
+}
+
+impl Volumes {
+    /// Returns what `--volumes` does.
+    fn deletion(has_hooks: bool, wait: Duration) -> Result<Self> {
+        if !has_hooks {
+            return Ok(Self::Delete);
+        }
+        ensure!(
+            !wait.is_zero(),
+            "--volumes deletes the data only once the pre_stop hooks have succeeded, so it must wait; \
+             leave out --timeout 0"
+        );
+        Ok(Self::DeleteIfHooksSucceed)
+    }
+}
+
 fn describe(objects: &[Value], fate: &str) -> String {
     objects
         .iter()
@@ -46,13 +70,13 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
         "there is no stack {name:?} in the namespace {namespace}"
     );
 
-    let hooks = StopHooks::watch(stack).await;
+    let hooks = StopHooks::watch(stack, &stack.pods().await?).await;
+    let volumes =
+        if with_volumes { Volumes::deletion(hooks.exist(), wait)? } else { Volumes::Keep };
     if let Some(object) = &object {
         session.http.delete(&object.target(), &only(object.uid())).await?;
     }
-    // As in Compose, the data stays if a hook fails, because that may have been its last dump.
-    let awaits_hooks = hooks.exist() && !wait.is_zero();
-    if with_volumes && !awaits_hooks {
+    if volumes == Volumes::Delete {
         delete_claims(stack, &claims).await?;
     }
 
@@ -65,17 +89,22 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
     output::print(&describe(&others, if wait.is_zero() { "is being deleted" } else { "deleted" }))?;
 
     let hook_result = hooks.check(stack).await;
-    let deletes_data = with_volumes && !(awaits_hooks && hook_result.is_err());
-    if deletes_data && awaits_hooks {
-        delete_claims(stack, &claims).await?;
-    }
-    let fate = match deletes_data {
-        true => "deleted",
-        false if with_volumes => "kept, because a hook failed; run the command again to delete it",
-        false => "kept; --volumes deletes it",
+    let mut keeps_data = !claims.is_empty();
+    let fate = match volumes {
+        Volumes::Keep => "kept; --volumes deletes it",
+        Volumes::DeleteIfHooksSucceed if hook_result.is_err() => {
+            "kept, because a hook has not succeeded; run the command again to delete it"
+        }
+        Volumes::DeleteIfHooksSucceed | Volumes::Delete => {
+            if volumes == Volumes::DeleteIfHooksSucceed {
+                delete_claims(stack, &claims).await?;
+            }
+            keeps_data = false;
+            "deleted"
+        }
     };
     output::print(&describe(&claims, fate))?;
-    output::print(&sites::describe_removed(&others, !claims.is_empty() && !deletes_data))?;
+    output::print(&sites::describe_removed(&others, keeps_data))?;
     hook_result
 }
 
@@ -83,6 +112,7 @@ fn only(uid: &str) -> DeleteOptions {
     DeleteOptions { uid: Some(uid.to_owned()), ..DeleteOptions::default() }
 }
 
+/// Deletes the PVCs that had the stack's label when the user asked, and none that has taken such a name since.
 /// A PVC stays until its pods are gone.
 async fn delete_claims(stack: &Stack<'_>, claims: &[Value]) -> Result<()> {
     for claim in claims {
@@ -99,4 +129,19 @@ async fn wait_until_gone(stack: &Stack<'_>, object: Option<&StackObject>) -> Res
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_is_not_deleted_before_the_result_of_its_hooks_is_known() {
+        let wait = Duration::from_secs(1);
+        assert_eq!(Volumes::deletion(false, Duration::ZERO).unwrap(), Volumes::Delete);
+        assert_eq!(Volumes::deletion(true, wait).unwrap(), Volumes::DeleteIfHooksSucceed);
+
+        let error = Volumes::deletion(true, Duration::ZERO).unwrap_err();
+        assert!(error.to_string().contains("leave out --timeout 0"), "{error}");
+    }
 }
