@@ -15,7 +15,7 @@ use super::objects::{
 };
 use super::scope::{Author, Scope, if_found};
 use super::takeover::HISTORY_TYPE;
-use crate::client::{DeleteOptions, ListOptions, Propagation, Target};
+use crate::client::{ListOptions, Propagation};
 use crate::model::shared_images::{RBAC_GROUP, RBAC_RESOURCE};
 use crate::model::stack::images::{PINNED_IMAGES, familiar_name, pins_in, repository_of_build};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
@@ -123,6 +123,7 @@ async fn lacks_room_for_secrets(scope: &Scope, status: &StackStatus) -> Result<b
 }
 
 /// Deletes the earlier ReplicaSets that have no pods, because each keeps the Secrets of its version.
+/// A stack's rollback does not need them: it uses the records.
 async fn delete_idle_sets(author: &Author) -> Result<()> {
     let live = Live::read(&author.scope, &[]).await?;
     for workload in live.workloads() {
@@ -130,7 +131,7 @@ async fn delete_idle_sets(author: &Author) -> Result<()> {
         for set in live.sets_of(workload).iter().filter(|set| meta::uid(set) != meta::uid(current))
         {
             if set["spec"]["replicas"] == 0 && live.owned_pods(set).is_empty() {
-                author.delete(set, Propagation::Background).await?;
+                author.delete(set, Propagation::Background, "a quota of Secrets is full").await?;
             }
         }
     }
@@ -138,7 +139,8 @@ async fn delete_idle_sets(author: &Author) -> Result<()> {
 }
 
 /// Deletes the records and the private data that are not `referenced`, unless a client has written them for a
-/// later generation.
+/// later generation. This is what makes a revision unrecoverable, so `referenced` must come from the stored
+/// status: a status that has not been stored yet may still be lost to a conflict.
 pub(super) async fn delete_parts(
     scope: &Scope,
     referenced: &[&Parts],
@@ -150,8 +152,7 @@ pub(super) async fn delete_parts(
         let is_pending =
             annotation(&secret, FOR_GENERATION).parse().is_ok_and(|own: i64| own > generation);
         if secret["type"] == SECRET_TYPE && !is_pending && !names.contains(meta::name(&secret)) {
-            let target = Target::object(&SECRET.gvr(), &scope.namespace, meta::name(&secret));
-            if_found(scope.client().delete(&target, &DeleteOptions::default()).await)?;
+            scope.delete(SECRET, &secret, "no revision in the history refers to it").await?;
         }
     }
     Ok(())
@@ -182,7 +183,7 @@ async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()>
     for data in
         old.iter().filter(|data| data["type"] == HISTORY_TYPE || !used.contains(meta::name(data)))
     {
-        author.delete(data, Propagation::Background).await?;
+        author.delete(data, Propagation::Background, "no version of a service uses it").await?;
     }
     Ok(())
 }
@@ -225,6 +226,8 @@ async fn sweep_builds(
         let is_old = status.known_builds.contains(name) && Some(image.pushed_at) < submitted;
         if is_old && !used.contains(name) {
             if_found(scope.context.pushed_images.remove(&scope.namespace, &image.name).await)?;
+            let Scope { namespace, name: stack, .. } = scope;
+            tracing::info!(namespace, stack, image = name, "removed an unused build of a stack");
         } else {
             left.insert(name.to_owned());
         }
@@ -253,10 +256,7 @@ async fn delete_revealing_revisions(scope: &Scope) -> Result<()> {
                 && annotation(workload, EXPOSED_VARIABLES).is_empty();
             if is_idle && (had_private_label || reveals(&old["spec"], &template(workload)["spec"]))
             {
-                let target = Target::object(&kind.gvr(), &scope.namespace, meta::name(&revision));
-                let uid = Some(meta::uid(&revision).to_owned());
-                let options = DeleteOptions { uid, ..DeleteOptions::default() };
-                if_found(scope.client().delete(&target, &options).await)?;
+                scope.delete(kind, &revision, "it shows a value that is now private").await?;
             }
         }
     }

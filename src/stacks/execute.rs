@@ -33,7 +33,9 @@ pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) 
     for step in steps {
         match step {
             Step::Apply(object) => apply(author, object).await?,
-            Step::Delete(object) => delete(author, object).await?,
+            Step::Delete(object) => {
+                delete(author, object, "a deployment replaces or drops it").await?
+            }
             Step::Deploy { service, manifest } => {
                 let progress = rollout.services.entry(service.clone()).or_default();
                 let applied = deploy(author, manifest, progress).await?;
@@ -54,11 +56,10 @@ pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) 
     Ok(())
 }
 
-pub(super) async fn delete(author: &Author, object: &Value) -> Result<()> {
+pub(super) async fn delete(author: &Author, object: &Value, reason: &str) -> Result<()> {
     let has_pods = is_among(object, &WORKLOADS);
-    author
-        .delete(object, if has_pods { Propagation::Foreground } else { Propagation::Background })
-        .await
+    let propagation = if has_pods { Propagation::Foreground } else { Propagation::Background };
+    author.delete(object, propagation, reason).await
 }
 
 /// Returns the live object of the same kind and name. Fails if it belongs to somebody else.
@@ -74,7 +75,8 @@ pub(super) async fn get_own(author: &Author, object: &Value) -> Result<Option<Va
 async fn apply(author: &Author, object: &Value) -> Result<()> {
     let mut live = get_own(author, object).await?;
     if let Some(old) = live.take_if(|live| needs_replacement(live, object)) {
-        delete(author, &old).await?;
+        // This erases no data: it is a Service, or an object that somebody has deleted already.
+        delete(author, &old, "it cannot be updated").await?;
         if author.get(object).await?.is_some() {
             return Err(Error::passing(format!(
                 "waiting until {} is deleted",

@@ -6,8 +6,8 @@ use super::data::merge;
 use super::error::Result;
 use super::live::Live;
 use super::objects::{PVC, SECRET};
-use super::scope::{Scope, if_found};
-use crate::client::{DeleteOptions, Target};
+use super::scope::Scope;
+use crate::client::Target;
 use crate::model::stack::kind::StackStatus;
 use crate::model::stack::parts::{DATA_OF, LEFT_BY, Parts, REFERENCE, SECRET_TYPE};
 use crate::object::meta;
@@ -39,13 +39,13 @@ pub(super) async fn leave(scope: &Scope, live: &Live, status: &StackStatus) -> R
     forget_all_but(scope, parts).await
 }
 
-/// Deletes what earlier stacks of this name have left, now that `current` has the variables.
+/// Deletes what earlier stacks of this name have left, now that `current` has the variables. `ctl`
+/// reads the variables that were left, and copies them into the private data of the next deployment.
 pub(super) async fn forget_all_but(scope: &Scope, current: &Parts) -> Result<()> {
     for secret in scope.select(&[SECRET], &format!("{LEFT_BY}={}", scope.name)).await? {
         let name = meta::name(&secret);
         if secret["type"] == SECRET_TYPE && current.secret_names().all(|kept| kept != name) {
-            let target = Target::object(&SECRET.gvr(), &scope.namespace, name);
-            if_found(scope.client().delete(&target, &DeleteOptions::default()).await)?;
+            scope.delete(SECRET, &secret, "a later revision has the variables").await?;
         }
     }
     Ok(())

@@ -22,6 +22,7 @@ use crate::object::stack::FINALIZER;
 use crate::reconcile::Object;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REASON: &str = "the stack is being removed";
 
 /// Takes the next steps, and returns when to look again. `status` is not stored if the Stack is gone.
 pub(super) async fn run(
@@ -71,14 +72,14 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
     let mut routes = Vec::from_iter(live.of_kinds(&ROUTES));
     routes.sort_by_cached_key(|route| specificity(route));
     for route in routes {
-        execute::delete(&author, route).await?;
+        execute::delete(&author, route, REASON).await?;
     }
 
     // The garbage collector would take the Jobs of `stack run` only once the Stack is gone.
     for job in scope.select(&WORKLOADS, ONE_OFF).await? {
         let is_own = meta::owners(&job).iter().any(|owner| owner["uid"] == stack.uid());
         if is_own && !meta::is_deleting(&job) {
-            execute::delete(&author, &job).await?;
+            execute::delete(&author, &job, REASON).await?;
         }
     }
 
@@ -86,14 +87,14 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
     let now = scope.context.clock.now();
     let stopping = stopping::next(&Vec::from_iter(live.workloads()), live, now);
     for workload in stopping.due {
-        execute::delete(&author, workload).await?;
+        execute::delete(&author, workload, REASON).await?;
     }
     if !stopping.is_done || live.one_offs.iter().any(|pod| stopping::is_stopping(pod, now)) {
         return Ok(false);
     }
 
     for object in live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA)) {
-        execute::delete(&author, object).await?;
+        execute::delete(&author, object, REASON).await?;
     }
     Ok(true)
 }
@@ -103,6 +104,8 @@ async fn release(
     stack: &Stack,
     finalizers: &mut Vec<String>,
 ) -> Result<Option<Duration>> {
+    // The history ends with the Stack. If PVCs stay, the variables belong to them by now, and are not among
+    // these parts.
     collect::delete_parts(scope, &[], i64::MAX).await?;
 
     finalizers.retain(|finalizer| finalizer != FINALIZER);

@@ -21,7 +21,7 @@ use crate::model::stack::kind::Stack;
 use crate::model::stack::parts::{self, Parts, PartsError};
 use crate::model::volume_operations::VolumeOperation;
 use crate::object::annotations::STACK_LABEL;
-use crate::object::stack::{FIELD_MANAGER, Submission};
+use crate::object::stack::{CONTROLLER, FIELD_MANAGER, Submission};
 use crate::object::{Status, Value, meta, status};
 use crate::reconcile::Object;
 use crate::stdx::clock::SharedClock;
@@ -99,6 +99,27 @@ impl Scope {
 
     fn selector(&self) -> String {
         format!("{STACK_LABEL}={}", self.name)
+    }
+
+    /// Deletes a live object as the controller, unless another one has taken its name.
+    pub(super) async fn delete(&self, kind: Kind, object: &Value, reason: &str) -> Result<()> {
+        let target = Target::object(&kind.gvr(), &self.namespace, meta::name(object));
+        let uid = Some(meta::uid(object).to_owned());
+        let options = DeleteOptions { uid, ..DeleteOptions::default() };
+
+        if if_found(self.client().delete(&target, &options).await)?.is_some() {
+            self.log_deletion(object, CONTROLLER, reason);
+        }
+        Ok(())
+    }
+
+    fn log_deletion(&self, object: &Value, user: &str, reason: &str) {
+        // Each pass repeats the request until the object is gone.
+        if !meta::is_deleting(object) {
+            let Self { namespace, name: stack, .. } = self;
+            let object = display_name(object);
+            tracing::info!(namespace, stack, object, user, reason, "deleted an object of a stack");
+        }
     }
 
     /// Lists the objects that have the stack's label.
@@ -278,13 +299,21 @@ impl Author {
         }
     }
 
-    /// Deletes a live object, unless another one has taken its name.
-    pub(super) async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
+    /// Deletes a live object, unless another one has taken its name. `reason` is for the log.
+    pub(super) async fn delete(
+        &self,
+        object: &Value,
+        propagation: Propagation,
+        reason: &str,
+    ) -> Result<()> {
         let uid = Some(meta::uid(object).to_owned());
         let options = DeleteOptions { uid, propagation: Some(propagation), ..Default::default() };
 
         let deleted = if_found(self.client.delete(&self.target(object)?, &options).await);
-        deleted.map(drop).map_err(|status| Error::of_request(&display_name(object), status))
+        if deleted.map_err(|status| Error::of_request(&display_name(object), status))?.is_some() {
+            self.scope.log_deletion(object, &self.user.name, reason);
+        }
+        Ok(())
     }
 
     /// Whether the user has a permission in the stack's namespace.

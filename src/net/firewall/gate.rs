@@ -51,6 +51,28 @@ const LEGACY_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest time between two updates. Changes of an ipset have no notification, and take this long.
 const SLOW_INTERVAL: Duration = Duration::from_secs(60);
 
+/// What the cluster uses an IP family for on this node, and thus what its table must guard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FamilyUse {
+    Pods,
+    /// The tunnel uses the other family if the node has no address in the cluster's first.
+    OnlyTunnel,
+    Unused,
+}
+
+impl FamilyUse {
+    fn of(config: &NetworkConfig, family: Family) -> Self {
+        let primary = config.stacks.primary().family();
+        if config.stacks.get(family).is_some() {
+            Self::Pods
+        } else if config.node_ip(family).is_some() && config.node_ip(primary).is_none() {
+            Self::OnlyTunnel
+        } else {
+            Self::Unused
+        }
+    }
+}
+
 pub(in crate::net) struct Gate {
     config: NetworkConfig,
     nodes: Informer<Node>,
@@ -170,19 +192,18 @@ impl Gate {
         let mut socket = Socket::open()?;
         let mut links = Links::open()?;
         let mut closed = Vec::new();
-        let primary = self.config.stacks.primary().family();
 
         for family in Family::ALL {
             let node_ip = self.config.node_ip(family);
-            let has_pods = self.config.stacks.get(family).is_some();
-            // The tunnel uses the other family if the node has no address in the cluster's first.
-            let carries_tunnel = node_ip.is_some() && self.config.node_ip(primary).is_none();
-            if !has_pods && !carries_tunnel {
+            let usage = FamilyUse::of(&self.config, family);
+            if usage == FamilyUse::Unused {
                 continue;
             }
 
             let mut rules = self.plan(&mut socket, &mut links, family)?;
-            if has_pods {
+            if usage == FamilyUse::Pods {
+                // If the host's rules cannot be read, the table stays as it is. A table without their copies
+                // would open every published port.
                 let firewall = HostFirewall::read(&mut links, family)?;
                 closed.extend(firewall.closed_ports(&mut links, node_ip)?);
                 if self.config.stacks.get(Family::V6).is_none() {
@@ -195,6 +216,8 @@ impl Gate {
         }
 
         if *self.closed_ports.borrow() != closed {
+            let ports = Vec::from_iter(closed.iter().map(|entry| (&entry.protocol, &entry.ports)));
+            tracing::info!(closed = ?ports, "changed the ports that the host's firewall closes");
             self.closed_ports.send_replace(closed);
         }
         Ok(())
@@ -207,6 +230,7 @@ impl Gate {
             Vec::new()
         });
         if *self.ipv6_ports.borrow() != ports {
+            tracing::info!(?ports, "changed the TCP ports that may also answer over IPv6");
             self.ipv6_ports.send_replace(ports);
         }
     }
@@ -256,6 +280,7 @@ impl Gate {
 
         let id = TableId::of(family, TABLE);
         if !id.exists(socket)? || !id.set_names(socket)?.iter().any(|name| name == NODES) {
+            // An empty set would cut the node off from the others, so it has no rule about nodes yet.
             return Ok(None);
         }
         let elements = id.elements(socket, NODES)?;
@@ -290,6 +315,9 @@ fn apply(socket: &mut Socket, rules: &GateRules) -> Result<()> {
     if outline(found) == outline(replacement().into_chains()) {
         return Ok(());
     }
+
+    // One transaction deletes the table and writes the new one, so no packet meets the host without it. This
+    // happens at each ban of a program such as fail2ban, and so only a change of the closed ports is logged.
     replacement().commit(socket, "create table `clusterd-firewall`")
 }
 
@@ -303,7 +331,8 @@ pub(in crate::net) fn inventory() -> Result<Vec<String>> {
     Ok(tables.iter().map(|table| format!("nftables table {table}")).collect())
 }
 
-/// Deletes the tables that exist. Blocks.
+/// Deletes the tables that exist. Blocks. Call it only after the rules that publish ports are gone, or those
+/// ports would admit the clients that the host's firewall keeps out.
 pub(in crate::net) fn remove() -> Result<()> {
     let mut socket = Socket::open()?;
     let mut transaction = Transaction::on(TABLE);

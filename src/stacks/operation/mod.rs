@@ -130,7 +130,7 @@ async fn take(
                 stop_marks::resume(&author.scope, pod, Some(request)).await?;
             }
         }
-        Step::Delete(job) => execute::delete(author, job).await?,
+        Step::Delete(job) => execute::delete(author, job, "its service starts again").await?,
         Step::Create(job) => {
             execute::get_own(author, job).await?;
             author.apply(job, false).await?;

@@ -180,6 +180,10 @@ impl Planner<'_> {
                 self.steps.push(Step::Delete(task.clone()));
             }
         }
+
+        // No other step of a rollout deletes a PVC. Either the user has asked for empty anonymous volumes, or
+        // the PVC stands for a bound path, whose files its deletion leaves alone. The UIDs keep a repeated
+        // step from deleting the new PVC of the same name.
         for claim in &live.claims {
             if self.rollout.renewed_claims.contains(meta::uid(claim)) {
                 self.delete_claim(claim);
@@ -304,6 +308,8 @@ impl Planner<'_> {
         None
     }
 
+    /// Deletes what the earlier version alone needs. Every new service has settled by now. No PVC is deleted,
+    /// and a rollback creates the other objects again from its record.
     fn retire(&mut self) {
         let Facts { record, live, now, .. } = self.facts;
         let (removed, _) = obsolete(record, live, self.rollout.prune);

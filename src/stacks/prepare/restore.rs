@@ -168,6 +168,14 @@ impl Preparation<'_> {
 
         let mut notes = Vec::new();
         for operation in operations {
+            // From here on, the operation replaces the data. Its copy is complete, the workloads are deleted,
+            // and the node retains the data that is replaced.
+            tracing::info!(
+                namespace = scope.namespace,
+                stack = scope.name,
+                operation = operation.name(),
+                "releasing a restore of a stack's data"
+            );
             data::merge(
                 scope,
                 &operation.target(),
@@ -180,10 +188,12 @@ impl Preparation<'_> {
         }
 
         // The node gives such a path a new PVC, whose history begins with the files that are there.
+        // Deleting the PVC of a bound path leaves those files alone.
         for claim in &live.claims {
             if is_host_path(meta::name(claim)) && restore.accepted_paths.contains(meta::name(claim))
             {
-                self.author.delete(claim, Propagation::Background).await?;
+                let reason = "the restore keeps the files at its path";
+                self.author.delete(claim, Propagation::Background, reason).await?;
             }
         }
         Ok(notes)
@@ -200,7 +210,8 @@ impl Preparation<'_> {
                 }));
             let stopping = stopping::next(&running, &live, scope.context.clock.now());
             for workload in stopping.due {
-                execute::delete(&self.author, workload).await?;
+                execute::delete(&self.author, workload, "the stack's data is being restored")
+                    .await?;
             }
 
             if stopping.is_done {

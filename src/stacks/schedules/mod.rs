@@ -101,6 +101,8 @@ async fn execute(
     plan: Plan<'_>,
     schedule: &mut ScheduleStatus,
 ) -> Result<()> {
+    // These runs have ended, cannot start, or belong to a service that the user has stopped. Their volumes
+    // stay, and the status has the latest result.
     for pod in plan.delete {
         let options = DeleteOptions { uid: Some(pod.uid().to_owned()), ..Default::default() };
         if_found(scope.client().delete(&pod.target(), &options).await)?;

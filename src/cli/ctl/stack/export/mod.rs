@@ -88,6 +88,7 @@ impl Export {
         })?;
 
         if let Err(error) = source.write(&folder.canonicalize()?, &draft).await {
+            // This command has created the folder, so it holds nothing but the unfinished copy.
             fs::remove_dir_all(&folder).ok();
             return Err(error);
         }

@@ -182,6 +182,8 @@ impl Containers {
             }
         }
 
+        // Swarm deletes a task's anonymous volumes with its container, unless another container refers to
+        // them. Those that were just created do.
         notice!("Removing the Swarm stack {project}, except for its volumes");
         docker(&["stack", "rm", "--", project]).await?;
         let filter = format!("--filter=label={SWARM_STACK}={project}");

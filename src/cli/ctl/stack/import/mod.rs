@@ -255,6 +255,7 @@ impl Destination<'_> {
         parts: &[Part],
     ) -> Result<PersistentVolumeClaim> {
         if let Some(earlier) = self.unfinished_claim().await? {
+            // It is still Pending, so no pod has ever written to it.
             self.delete(&earlier).await?;
             staging::wait_until_gone(self.session, &earlier.target(), earlier.uid()).await?;
         }
