@@ -84,9 +84,7 @@ fn new_image_service(
     informers: &Informers,
     directory: Arc<ClusterDirectory>,
 ) -> ImageService {
-    let store = master.store.clone();
-    let cluster_version = Arc::new(move || store.cluster_version());
-    ImageService::new(informers.client(), directory, master.clock.clone(), cluster_version)
+    ImageService::new(informers.client(), directory, master.clock.clone())
 }
 
 impl Telemetry {

@@ -5,9 +5,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
-use flate2::Compression;
 use flate2::bufread::GzDecoder;
-use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 
 use super::node::BUFFER_BYTES;
@@ -42,7 +40,7 @@ pub(super) enum ArchiveError {
 /// How an archive is compressed, and how it names its layers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
-    /// One gzip stream, with layers named by their index. Clients send it, and release 0.3.0 knows no other.
+    /// One gzip stream, with layers named by their index. Clients send it, and earlier releases stored it.
     Whole,
     /// The joined files of a layered image, with layers named by their digest; see [`super::layers`].
     Layered,
@@ -159,17 +157,6 @@ pub(super) fn write_for_docker(
     output: impl Write,
 ) -> Result<(), ArchiveError> {
     convert(archive, Some(id), Some(Loading { name, present_layers }), output).map(drop)
-}
-
-/// Verifies an archive, and writes it again as [`Format::Whole`].
-pub(super) fn write_whole(
-    archive: impl Read,
-    id: &ImageId,
-    output: impl Write,
-) -> Result<(), ArchiveError> {
-    let mut output = GzEncoder::new(output, Compression::fast());
-    convert(archive, Some(id), None, &mut output)?;
-    Ok(output.finish()?.flush()?)
 }
 
 /// Returns the configuration at the start of an archive, if it is that of `id`.
@@ -297,6 +284,8 @@ fn next_config(
 
 #[cfg(test)]
 pub(super) mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
     use serde_json::json;
 
     use super::*;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
@@ -17,20 +17,26 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::{self, ArchiveError, Config, Format};
 use super::layers::{Joined, write_entry};
-use super::node::BUFFER_BYTES;
 use super::scratch::Scratch;
 use super::store::{Store, if_exists};
 use crate::model::shared_images::{CONFIG_ENTRY, ImageId, LAYERS_MAX, LayerDigest, layer_entry};
 use crate::stdx::ids;
 
-/// What a master allows for the commit of an upload. The default is what release 0.3.0 does.
-#[derive(Default, Serialize, Deserialize)]
+/// What a master allows for the commit of an upload.
+#[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Terms {
     /// The images whose layers the upload may leave out, the newest first.
-    pub bases: Vec<ImageId>,
-    /// Whether the cluster version allows the layered format.
-    pub is_layered: bool,
+    bases: Vec<ImageId>,
+    /// Only a node of release 0.4.0 reads this, and requires it.
+    #[serde(default)]
+    is_layered: bool,
+}
+
+impl Terms {
+    pub(super) fn new(bases: Vec<ImageId>) -> Self {
+        Self { bases, is_layered: true }
+    }
 }
 
 /// Where a node has a layer.
@@ -67,22 +73,13 @@ impl Store {
         let upload = Temporary(self.partial_path(key)?);
         ensure!(upload.format()? == Format::Whole, "the image's archive is not a gzipped file");
 
-        if !terms.is_layered {
-            match archive::verify(upload.open()?, id) {
-                Ok(()) => return Ok(self.publish(&upload, &self.path(id))?),
-                Err(ArchiveError::Missing(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-
         let mut draft = Draft::new(self, &upload, id)?;
         drop(upload);
         draft.complete_from(&self.sources(&terms.bases)?)?;
-        if terms.is_layered { draft.store_layered() } else { draft.store_whole() }
+        draft.store_layered()
     }
 
-    /// Stores another node's copy in the format that it has there, which the cluster version must have
-    /// allowed.
+    /// Stores another node's copy in the format that it has there.
     ///
     /// Returns the indexes of the layers that neither the archive nor this node has. If there are any,
     /// nothing is stored.
@@ -238,14 +235,5 @@ impl<'a> Draft<'a> {
         }
         self.store.publish(&self.config_file, &self.store.config_path(&self.config.id))?;
         Ok(bytes)
-    }
-
-    fn store_whole(self) -> Result<u64> {
-        let id = &self.config.id;
-        let whole = Temporary::write(self.store, |file| {
-            let output = BufWriter::with_capacity(BUFFER_BYTES, file);
-            Ok(archive::write_whole(Joined::new(self.files()), id, output)?)
-        })?;
-        Ok(self.store.publish(&whole, &self.store.path(id))?)
     }
 }

@@ -33,20 +33,15 @@ use crate::reconcile::Object;
 use crate::reconcile::get;
 use crate::runtime::images::reference::{canonical_name, with_tag};
 use crate::stdx::clock::SharedClock;
-use crate::stdx::encoding::format::LAYERED_IMAGES;
 use crate::stdx::ids;
 
 const NAME_BYTES_MAX: usize = 255;
-
-/// Returns the current cluster version.
-type ClusterVersion = Arc<dyn Fn() -> u32 + Send + Sync>;
 
 #[derive(Clone)]
 pub(crate) struct ImageService {
     client: SharedClient,
     peers: Peers,
     clock: SharedClock,
-    cluster_version: ClusterVersion,
 }
 
 /// The name and ID of an image that the caller may push.
@@ -64,9 +59,8 @@ impl ImageService {
         client: SharedClient,
         nodes: Arc<dyn NodeDirectory>,
         clock: SharedClock,
-        cluster_version: ClusterVersion,
     ) -> Self {
-        Self { client, peers: Peers(nodes), clock, cluster_version }
+        Self { client, peers: Peers(nodes), clock }
     }
 
     async fn catalog(&self) -> Result<Catalog> {
@@ -117,8 +111,7 @@ impl ImageService {
         let catalog = self.catalog().await?;
         let archive_bytes = match upload {
             Some(Upload { node, key, .. }) => {
-                let is_layered = (self.cluster_version)() >= LAYERED_IMAGES;
-                let terms = Terms { bases: bases(&catalog, &push), is_layered };
+                let terms = Terms::new(bases(&catalog, &push));
                 self.peers.commit(&node, &key, &push.id, &terms).await?
             }
             None => known_size(&catalog, &push)
@@ -344,12 +337,8 @@ fn repository(name: &str) -> &str {
     name.rsplit_once(':').map_or(name, |(repository, _)| repository)
 }
 
-/// Parses the layers of the image to push. A client of release 0.3.0 names none.
+/// Parses the layers of the image to push.
 fn parse_layers(body: &[u8]) -> Result<Vec<LayerDigest>> {
-    if body.is_empty() {
-        return Ok(Vec::new());
-    }
-
     let layers: Vec<LayerDigest> = serde_json::from_slice(body).map_err(|error| {
         Status::bad_request(format!("the body must be a list of the layers' digests: {error}"))
     })?;

@@ -1,6 +1,5 @@
 //! A node's part in sharing images: it takes uploads, and serves and fetches copies.
 
-use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,9 @@ use http_body_util::BodyExt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, SetOnce};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::io::{ReaderStream, SyncIoBridge};
+use tokio_util::io::ReaderStream;
 
-use super::archive;
 use super::commit::Terms;
-use super::layers::Joined;
 use super::placement::COPIES;
 use super::source::ArchiveSource;
 use super::store::Store;
@@ -30,7 +27,6 @@ use crate::object::Status;
 use crate::reconcile::informer::CacheSync;
 use crate::runtime::images::manager::NamedLocks;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::stdx::tasks::blocking::spawn_blocking;
 
 pub(super) const NODE_SERVICE: &str = "images";
 pub(super) const PULLED_SERVICE: &str = "pulled-images";
@@ -94,7 +90,7 @@ impl SharedImages {
         }
     }
 
-    /// The wait is limited, because masters of earlier releases never send the catalog.
+    /// The wait is limited, because a node may start while no master is reachable.
     pub(super) async fn wait_for_catalog(&self) {
         timeout_at(self.catalog_deadline, self.catalog.0.synced()).await.ok();
     }
@@ -192,10 +188,8 @@ impl SharedImages {
         Ok(())
     }
 
-    /// Commits an upload. A master of release 0.3.0 sends no `terms`.
     async fn commit(&self, key: &str, id: ImageId, terms: &[u8]) -> Result<u64> {
-        let terms =
-            if terms.is_empty() { Terms::default() } else { serde_json::from_slice(terms)? };
+        let terms: Terms = serde_json::from_slice(terms)?;
         let key = key.to_owned();
         self.with_store(move |store| store.commit(&key, &id, &terms)).await
     }
@@ -207,16 +201,12 @@ impl SharedImages {
         Ok(layers)
     }
 
-    /// Streams an image. `layers` is a JSON list of indexes, or empty for a node of release 0.3.0, which
-    /// reads only whole archives.
+    /// Streams an image. `layers` is a JSON list of indexes. An image that is stored whole is sent whole.
     async fn read(&self, id: ImageId, layers: &[u8]) -> Result<NodeBody> {
         let wanted = id.clone();
         let layered = self.with_store(move |store| Ok(store.complete_config(&wanted)?)).await?;
         let Some(config) = layered else { return Ok(stream_files(vec![self.store.path(&id)])) };
 
-        if layers.is_empty() {
-            return Ok(stream_whole(Joined::new(self.store.files(&config, |_| true)), id));
-        }
         let layers: Vec<usize> = serde_json::from_slice(layers)?;
         Ok(stream_files(self.store.files(&config, |index| layers.contains(&index))))
     }
@@ -248,19 +238,6 @@ impl NodeService for SharedImages {
 fn stream_files(paths: Vec<PathBuf>) -> NodeBody {
     let files = stream::iter(paths).then(tokio::fs::File::open);
     stream_body(files.map_ok(|file| ReaderStream::with_capacity(file, BUFFER_BYTES)).try_flatten())
-}
-
-/// Streams a layered image as one whole archive.
-fn stream_whole(layered: Joined, id: ImageId) -> NodeBody {
-    let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
-    let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
-    let writing = spawn_blocking(move || archive::write_whole(layered, &id, output));
-
-    let outcome = stream::once(async move {
-        writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        Ok(Bytes::new())
-    });
-    stream_body(ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(outcome))
 }
 
 pub(super) fn to_json(value: impl Serialize) -> Result<NodeBody> {

@@ -106,9 +106,11 @@ impl Peers {
             return Ok(destination);
         }
 
-        let first = self.responding(id).next().await.ok_or_else(|| {
-            node_error("no node can store the image: none is connected, or they need an upgrade")
-        })?;
+        let first = self
+            .responding(id)
+            .next()
+            .await
+            .ok_or_else(|| node_error("no node can store the image: none is connected"))?;
         Ok(Destination { node: first.node, known_layers: BTreeSet::new() })
     }
 
@@ -154,13 +156,13 @@ impl Peers {
         keepers
     }
 
-    /// Returns `None` if the node is down, or runs a release that needs whole archives.
+    /// Returns `None` if the node is down.
     async fn ask_for_layers(&self, node: String, query: Bytes) -> Option<Destination> {
         let response = timeout(PROBE_TIMEOUT, self.call(&node, "/layers", query)).await;
         Some(Destination { known_layers: response.ok()?.ok()?, node })
     }
 
-    /// Streams an image. `layers` is passed to the node, and is empty for a whole archive.
+    /// Streams an image. `layers` is passed to the node.
     pub(super) async fn read(&self, id: &ImageId, skip: usize, layers: Bytes) -> Result<NodeBody> {
         let node = self.find_holder(id, skip).await.ok_or_else(|| {
             node_error(

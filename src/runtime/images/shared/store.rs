@@ -1,9 +1,8 @@
 //! A node's copies of pushed images. They are outside Docker, so neither image garbage collection nor
 //! `docker image prune` removes the last one.
 //!
-//! An image is either one whole archive that is named by its ID, as in release 0.3.0, or
-//! [layered](super::layers). That release ignores the files of a layered image. Every file but a partial one
-//! has been verified. The methods block.
+//! An image is [layered](super::layers), or one whole archive that an earlier release has stored under its
+//! ID. Every file but a partial one has been verified. The methods block.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -217,11 +216,12 @@ mod tests {
         store.write_part("a", 0, &archive[..20]).unwrap();
         assert!(store.write_part("a", 21, &archive[21..]).is_err());
         assert!(store.write_part("../a", 0, &archive).is_err());
-        assert!(store.commit("a", &id, &Terms::default()).is_err() && !store.path(&id).exists());
+        let terms = Terms::new(Vec::new());
+        assert!(store.commit("a", &id, &terms).is_err() && !store.has(&id).unwrap());
 
         store.write_part("a", 0, &archive[..20]).unwrap();
         store.write_part("a", 20, &archive[20..]).unwrap();
-        assert_eq!(store.commit("a", &id, &Terms::default()).unwrap(), archive.len() as u64);
+        assert!(store.commit_copy("a", &id).unwrap().is_empty());
         assert!(!store.remove_if_damaged(&id).unwrap());
 
         store.write_part("abandoned", 0, b"x").unwrap();

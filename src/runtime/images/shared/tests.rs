@@ -6,7 +6,6 @@ use std::io::Read;
 use std::time::Duration;
 
 use anyhow::Result;
-use flate2::read::GzDecoder;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -47,22 +46,33 @@ impl Image {
 
 struct Node {
     store: Store,
-    is_layered: bool,
     _dir: TempDir,
 }
 
 impl Node {
-    /// Returns a node that has the image [`FIRST`].
-    fn with_first(is_layered: bool) -> Self {
+    fn empty() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let node = Self { store: Store::new(dir.path()), is_layered, _dir: dir };
+        Self { store: Store::new(dir.path()), _dir: dir }
+    }
+
+    /// Returns a node that has the image [`FIRST`].
+    fn with_first() -> Self {
+        let node = Self::empty();
         node.push(&FIRST, 0, &[]).unwrap();
+        node
+    }
+
+    /// Returns a node that has [`FIRST`] as one archive, as earlier releases stored it.
+    fn with_whole_first() -> Self {
+        let node = Self::empty();
+        node.store.create_directory().unwrap();
+        fs::write(node.store.path(&FIRST.id()), FIRST.upload(0)).unwrap();
         node
     }
 
     fn commit(&self, id: &ImageId, upload: &[u8], bases: &[ImageId]) -> Result<u64> {
         self.store.write_part("key", 0, upload)?;
-        self.store.commit("key", id, &Terms { bases: bases.to_vec(), is_layered: self.is_layered })
+        self.store.commit("key", id, &Terms::new(bases.to_vec()))
     }
 
     fn push(&self, image: &Image, omitted: usize, bases: &[ImageId]) -> Result<u64> {
@@ -94,7 +104,7 @@ impl Node {
 
 #[test]
 fn a_shared_layer_is_stored_once_and_goes_with_its_last_image() {
-    let node = Node::with_first(true);
+    let node = Node::with_first();
     node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
     assert_eq!(node.layers(), ["base", "one", "two"].map(digest).into());
     assert_eq!(node.file_count(), 5);
@@ -113,33 +123,15 @@ fn a_shared_layer_is_stored_once_and_goes_with_its_last_image() {
 
 #[test]
 fn nothing_is_swept_during_a_commit() {
-    let node = Node::with_first(true);
+    let node = Node::with_first();
     let _commit = node.store.commits.read();
     assert!(node.store.sweep(Some(&BTreeSet::new()), Duration::ZERO).unwrap());
     assert!(node.is_intact(&FIRST));
 }
 
 #[test]
-fn before_the_version_is_raised_a_small_upload_becomes_a_whole_archive() {
-    let node = Node::with_first(false);
-    node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
-    assert_eq!(node.file_count(), 2);
-
-    // This is how release 0.3.0 reads it.
-    let file = fs::File::open(node.store.path(&SECOND.id())).unwrap();
-    let mut archive = tar::Archive::new(GzDecoder::new(file));
-    let mut found = Vec::new();
-    for entry in archive.entries().unwrap().raw(true).skip(1) {
-        let entry = entry.unwrap();
-        let name = entry.path().unwrap().display().to_string();
-        found.push(format!("{name}: {}", std::io::read_to_string(entry).unwrap()));
-    }
-    assert_eq!(found, ["layer-0.tar: base", "layer-1.tar: two"]);
-}
-
-#[test]
-fn after_the_version_is_raised_whole_archives_stay_and_give_their_layers() {
-    let node = Node { is_layered: true, ..Node::with_first(false) };
+fn whole_archives_stay_and_give_their_layers() {
+    let node = Node::with_whole_first();
     node.push(&SECOND, 1, &[FIRST.id()]).unwrap();
 
     assert_eq!(node.layers(), ["base", "two"].map(digest).into());
@@ -149,8 +141,7 @@ fn after_the_version_is_raised_whole_archives_stay_and_give_their_layers() {
 #[test]
 fn a_digest_gives_nothing_of_an_image_that_is_not_a_base() {
     let unknown = Image(&["unknown", "two"]);
-    for is_layered in [false, true] {
-        let node = Node::with_first(is_layered);
+    for node in [Node::with_whole_first(), Node::with_first()] {
         let files_before = node.file_count();
         let refusal = |image, omitted| node.push(image, omitted, &[]).unwrap_err().to_string();
 
@@ -166,8 +157,7 @@ fn a_wrong_layer_neither_passes_for_a_stored_one_nor_replaces_it() {
     let config = SECOND.config();
     let wrong = pack(&[(CONFIG_ENTRY, &config), ("layer-0.tar", "wrong"), ("layer-1.tar", "two")]);
 
-    for is_layered in [false, true] {
-        let node = Node::with_first(is_layered);
+    for node in [Node::with_whole_first(), Node::with_first()] {
         let error = node.commit(&SECOND.id(), &wrong, &[]).unwrap_err();
         assert!(error.to_string().contains("does not match"), "{error}");
         assert!(node.is_intact(&FIRST) && !node.store.has(&SECOND.id()).unwrap());
@@ -176,7 +166,7 @@ fn a_wrong_layer_neither_passes_for_a_stored_one_nor_replaces_it() {
 
 #[test]
 fn a_damaged_layer_is_not_reused_and_the_next_push_repairs_it() {
-    let node = Node::with_first(true);
+    let node = Node::with_first();
     fs::write(node.store.layer_path(&digest("base")), "damaged").unwrap();
 
     assert!(node.push(&SECOND, 1, &[FIRST.id()]).is_err());
@@ -188,10 +178,10 @@ fn a_damaged_layer_is_not_reused_and_the_next_push_repairs_it() {
 
 #[test]
 fn a_node_fetches_only_the_layers_that_it_lacks_or_that_are_damaged() {
-    let holder = Node::with_first(true);
+    let holder = Node::with_first();
     holder.push(&SECOND, 1, &[FIRST.id()]).unwrap();
 
-    let node = Node::with_first(true);
+    let node = Node::with_first();
     assert_eq!(node.copy_from(&holder, &SECOND, &[]), [1]);
     assert!(node.copy_from(&holder, &SECOND, &[1]).is_empty());
     assert!(node.is_intact(&SECOND) && !node.store.remove_if_damaged(&SECOND.id()).unwrap());
@@ -203,7 +193,7 @@ fn a_node_fetches_only_the_layers_that_it_lacks_or_that_are_damaged() {
 
 #[test]
 fn docker_is_spared_the_layers_of_a_relative() {
-    let node = Node::with_first(true);
+    let node = Node::with_first();
     let repeating = Image(&["base", "two", "two"]);
     node.push(&repeating, 1, &[FIRST.id()]).unwrap();
 

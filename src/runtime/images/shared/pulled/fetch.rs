@@ -41,7 +41,6 @@ pub(in crate::runtime::images) async fn stage(
 
     let response = timeout(MASTER_TIMEOUT, source.open_pulled(wanted)).await;
     let body = match response.context("no master responds")? {
-        // It is also the response of an earlier release.
         Err(status) if status.code == 404 => return Ok(None),
         body => body?,
     };

@@ -36,7 +36,7 @@ impl Candidate {
         self.peers.open_service(&self.node, PULLED_SERVICE, path, self.request.clone()).await
     }
 
-    /// The call fails on a node without the flag, or of an earlier release.
+    /// The call fails on a node without the flag.
     async fn has_image(&self) -> bool {
         let Ok(body) = self.call(HAS).await else { return false };
         read_message(body).await.is_ok_and(|answer| answer == "true")
