@@ -96,7 +96,7 @@ pub(super) struct Selection {
     /// Unix nanoseconds. `end` is exclusive.
     pub start: i64,
     pub end: i64,
-    /// Whose turns the nodes use. It is absent for administrators, and from masters of earlier releases.
+    /// Whose turns the nodes use. It is absent for administrators.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payer: Option<String>,
 }

@@ -20,8 +20,7 @@ use line::{MessageField, ValueTest};
 use pattern::Pattern;
 use text::Term;
 
-use crate::observability::logging::entry::{Fields, Level, MODULE_FIELD};
-use crate::stdx::log_targets;
+use crate::observability::logging::entry::{Fields, Level};
 
 /// Maximum number of alternative values that are looked up in the index.
 const INDEXED_VALUES_MAX: usize = 32;
@@ -130,13 +129,6 @@ impl Condition {
         let all =
             |terms: Vec<Term>| Expression::combine(true, terms.into_iter().map(Expression::Leaf));
         match self {
-            // The index has only the name under which a line was stored.
-            Self::Field(name, ValueTest::Pattern(pattern))
-                if name == MODULE_FIELD
-                    && pattern.literal().is_some_and(log_targets::is_former_name) =>
-            {
-                Expression::constant(true)
-            }
             Self::Field(name, ValueTest::Pattern(pattern)) => {
                 all(Vec::from_iter(pattern.literal().map(|value| text::field_term(name, value))))
             }
@@ -235,13 +227,9 @@ impl Query {
     }
 }
 
-/// Whether a stream has a field that passes a test. A module also passes under the name that it had earlier.
+/// Whether a stream has a field that passes a test.
 fn field_matches(fields: &Fields, name: &str, test: &ValueTest) -> bool {
-    let Some(value) = fields.get(name) else { return false };
-
-    test.matches_whole(&text::lower_case(value))
-        || (name == MODULE_FIELD
-            && log_targets::former_name(value).is_some_and(|former| test.matches_whole(&former)))
+    fields.get(name).is_some_and(|value| test.matches_whole(&text::lower_case(value)))
 }
 
 /// A query for the entries of one stream.

@@ -201,9 +201,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_module_is_also_found_by_its_former_name() {
-    for module in ["clusterd::snapshots::s3", "clusterd::backup::s3", "clusterd::backup*"] {
-        assert!(matches(&format!("module:{module}"), "saved"), "{module}");
-    }
-    assert!(!matches("module:clusterd::volume_data", "saved"));
+fn a_module_is_found_by_its_name() {
+    assert!(matches("module:clusterd::snapshots::s3", "saved"));
+    assert!(!matches("module:clusterd::volume_worker", "saved"));
 }
