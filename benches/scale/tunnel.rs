@@ -18,9 +18,8 @@ use crate::client::{Access, back_off, read_all};
 use crate::scan;
 use crate::tally::Tally;
 
-const ALPN: &[u8] = b"clusterd-node/1";
 /// The protocol of `membership::tunnel::sessions`, and the kinds of its records.
-const SESSIONS_ALPN: &[u8] = b"clusterd-node/2";
+const ALPN: &[u8] = b"clusterd-node/2";
 const OPEN: u8 = 0;
 const DATA: u8 = 1;
 const CLOSE: u8 = 2;
@@ -31,7 +30,7 @@ const SESSION_BUFFER_BYTES: usize = 32 * 1024;
 const NO_SERIES: &[u8] = &[1, 0];
 
 pub async fn maintain(mut access: Access, master: SocketAddr, tally: Rc<Tally>) {
-    Arc::make_mut(&mut access.tls).alpn_protocols = vec![SESSIONS_ALPN.to_vec(), ALPN.to_vec()];
+    Arc::make_mut(&mut access.tls).alpn_protocols = vec![ALPN.to_vec()];
     let mut failures = 0;
     loop {
         if let Err(error) = serve(&access, master, &tally, &mut failures).await {
@@ -50,10 +49,7 @@ async fn serve(
 ) -> Result<()> {
     let stream = access.connect(master).await?;
     *failures = 0;
-    match stream.get_ref().1.alpn_protocol() == Some(SESSIONS_ALPN) {
-        true => serve_sessions(stream, tally).await,
-        false => Box::pin(serve_http2(stream, tally.clone())).await,
-    }
+    serve_sessions(stream, tally).await
 }
 
 fn record(kind: u8, id: u32, payload: &[u8]) -> Vec<u8> {

@@ -29,10 +29,6 @@ pub(crate) const SUPPORT_PATH: &str = "/clusterd/v1/confinement";
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct HostSupport {
-    /// The hosts whose release does not know confinement.
-    pub(crate) outdated: Vec<String>,
-    /// The hosts that did not say which release they run.
-    pub(crate) unreachable: Vec<String>,
     /// Whether the masters run with `--disable network-policy`.
     pub(crate) ignores_policies: bool,
 }

@@ -27,12 +27,9 @@ pub const DELETE_DONE: &str = "done";
 /// it.
 pub const DELETE_FAILED: &str = "failed: ";
 
-/// The node's directory with a file for each container that keeps an image's `VOLUME` on a PVC. The file
-/// names the last such pod, and outlasts it. Release 0.3.0 would hide that data, so a rollback looks here.
-pub(crate) const DECLARED_VOLUMES_MARKS: &str = "declared-volumes";
-
-/// The same for the anonymous volumes of stacks, which release 0.4.0 would hide. Each file has the name of a
-/// volume's handle.
+/// The node's directory with a file for each PVC that holds the anonymous volumes of a stack. The file has
+/// the name of the volume's handle, and names the last pod. Release 0.4.0 would hide that data, so a
+/// rollback looks here.
 pub(crate) const ANONYMOUS_VOLUMES_MARKS: &str = "anonymous-volumes";
 
 /// Whether `handle` is a DNS label, and so safe as a file name and in an annotation key.

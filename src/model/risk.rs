@@ -100,6 +100,6 @@ impl Risk {
 pub(crate) struct HostReport {
     pub observations: Vec<Observation>,
     pub not_checked: Vec<String>,
-    /// Whether the host's release enforces the confinement of a namespace.
+    /// Only a master of release 0.4.0 reads this. It reports `UnconfinedTenant` without it.
     pub confines_namespaces: bool,
 }

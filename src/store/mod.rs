@@ -114,7 +114,6 @@ pub use txn::{
     Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
     TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,
 };
-pub(crate) use version::MemberTooOld;
 pub use view::View;
 pub use watcher::Watcher;
 

@@ -237,6 +237,7 @@ async fn run_filters(
     authorize_and_audit(api, &attributes).await?;
 
     let agent = parts.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
+    old_client::refuse_old_host(agent.unwrap_or(""), &attributes, peer.address)?;
     old_client::refuse_stack_commands(agent.unwrap_or(""), &attributes, &query)?;
     let context = RequestContext {
         id: id.to_owned(),

@@ -193,7 +193,7 @@ impl RotationEndpoint {
         state::update(store, id, |rotation| order.apply_to(&mut rotation.choices)).await
     }
 
-    /// The leader does this too, unless it is the one whose release is too old.
+    /// Ends a rotation whose hosts have not all answered its check in time. The leader does this too.
     async fn refuse_if_overdue(&self, hosts: &[Host]) -> Result<()> {
         let store = &self.master.store;
         let Some(rotation) = state::read_running(store)? else { return Ok(()) };

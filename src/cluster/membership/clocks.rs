@@ -3,7 +3,6 @@
 //! The cluster's time is that of the masters that most other masters agree with. Agents have no vote. A slow
 //! answer is ignored, and a correction is a difference and not a time, so a delay never looks like skew. A
 //! leader whose own clock is skewed hands the lead to another master, because the controllers use its clock.
-//! A host of an earlier release refuses the request, and is not measured.
 
 use std::sync::Arc;
 use std::time::Duration;

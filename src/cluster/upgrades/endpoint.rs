@@ -25,6 +25,7 @@ use crate::api::masters::ca_rotation;
 use crate::api::object_store::failure;
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::cluster::membership::endpoints::version::SaveSnapshot;
+use crate::model::oldest_release::{self, OLDEST};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
 use crate::stdx::clock::SharedClock;
@@ -50,21 +51,9 @@ pub(crate) enum Command {
     /// The response is the [`Upgrade`].
     Rollback {
         policy: Policy,
-        #[serde(flatten)]
-        accepted: AcceptedLosses,
+        #[serde(default, rename = "allowHiddenData")]
+        allow_hidden_data: bool,
     },
-}
-
-/// What the operator accepts to lose by going back to an earlier release.
-#[derive(clap::Args, Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct AcceptedLosses {
-    /// Go on although the earlier release would hide anonymous volumes, or data below an image's VOLUME
-    #[arg(long)]
-    allow_hidden_data: bool,
-    /// Go on although the earlier release would not enforce the confinement of namespaces
-    #[arg(long)]
-    allow_unconfined: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -126,8 +115,8 @@ impl Endpoint for UpgradeEndpoint {
             Command::Start { release, policy } => {
                 to_value(self.start(release, policy, user).await?)
             }
-            Command::Rollback { policy, accepted } => {
-                to_value(self.roll_back(policy, accepted, user).await?)
+            Command::Rollback { policy, allow_hidden_data } => {
+                to_value(self.roll_back(policy, allow_hidden_data, user).await?)
             }
         }
     }
@@ -256,7 +245,7 @@ impl UpgradeEndpoint {
     async fn roll_back(
         &self,
         policy: Policy,
-        accepted: AcceptedLosses,
+        allow_hidden_data: bool,
         user: &str,
     ) -> Result<Upgrade> {
         let store = &self.hosts.store;
@@ -272,11 +261,8 @@ impl UpgradeEndpoint {
             }
         }
         ca_rotation::check_not_running(store)?;
-        check_cluster_version(&latest, store.cluster_version())?;
-        if !accepted.allow_unconfined {
-            super::confinement::check_rollback(&self.hosts, &latest)?;
-        }
-        if !accepted.allow_hidden_data {
+        check_earlier_builds(&latest, store.cluster_version())?;
+        if !allow_hidden_data {
             super::hidden_data::check(&self.hosts, &latest).await?;
         }
 
@@ -316,17 +302,23 @@ fn inherit_builds(upgrade: &mut Upgrade, earlier: &Upgrade) {
     }
 }
 
-/// Fails if the cluster version was raised beyond what the hosts ran before the upgrade.
-fn check_cluster_version(upgrade: &Upgrade, cluster_version: u32) -> Result<()> {
-    let mut old = upgrade.hosts.iter().filter_map(|host| host.old.as_ref());
-    let Some(old) = old.find(|build| build.description.supports < cluster_version) else {
-        return Ok(());
-    };
+/// Fails if a host would go back to a release that is too old, or that cannot read the cluster's data.
+fn check_earlier_builds(upgrade: &Upgrade, cluster_version: u32) -> Result<()> {
+    for build in upgrade.hosts.iter().filter_map(|host| host.old.as_ref()) {
+        let version = &build.description.version;
+        let obstacle = if oldest_release::check(version).is_err() {
+            format!("is older than {OLDEST}, the oldest release that a rollback installs")
+        } else if build.description.supports < cluster_version {
+            format!("does not support the cluster version {cluster_version}")
+        } else {
+            continue;
+        };
 
-    let SavedSnapshot { master, path } = &upgrade.plan.snapshot;
-    Err(conflict(format!(
-        "clusterd {} does not support the cluster version {cluster_version}. To go back, restore the \
-         snapshot {path} on {master}, as docs/reference/upgrades.md describes",
-        old.description.version
-    )))
+        let SavedSnapshot { master, path } = &upgrade.plan.snapshot;
+        return Err(conflict(format!(
+            "clusterd {version} {obstacle}. To go back, restore the snapshot {path} on {master}, as \
+             docs/reference/upgrades.md describes"
+        )));
+    }
+    Ok(())
 }

@@ -18,6 +18,9 @@ use rustix::fs::{AtFlags, CWD};
 
 use crate::stdx::os::files::is_same_file;
 
+/// Ends the name of the new executable. The previous release uses it too.
+pub(super) const STAGED_SUFFIX: &str = ".staged";
+
 /// The state of the trial of a new executable.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Trial {
@@ -40,7 +43,7 @@ impl Executable {
     }
 
     pub(super) fn staged(&self) -> PathBuf {
-        self.sibling(".staged")
+        self.sibling(STAGED_SUFFIX)
     }
 
     fn fallback(&self) -> PathBuf {

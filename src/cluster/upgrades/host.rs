@@ -23,6 +23,7 @@ use super::protocol::{
 use super::release::{Architecture, Checksum, Release, ReleaseError};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
+use crate::model::oldest_release::{self, OLDEST};
 use crate::object::Status;
 use crate::stdx::os::files::{RUNNING_EXECUTABLE, is_same_file};
 use crate::stdx::tasks::Tasks;
@@ -45,8 +46,13 @@ enum HostError {
     Files(#[from] ArchiveError),
     #[error("there are no releases for {}", std::env::consts::ARCH)]
     UnknownArchitecture,
-    #[error("the new executable does not run here, or is older than `clusterd upgrade`: {0}")]
+    #[error("the new executable does not run here, or is older than {OLDEST}: {0}")]
     DoesNotRun(String),
+    #[error(
+        "clusterd {0} is older than {OLDEST}, the oldest release that can be installed. To go back to \
+         it, restore a cluster snapshot that it has saved"
+    )]
+    BeforeOldest(String),
     #[error("clusterd {version} does not support the cluster version {needed}")]
     TooOld { version: String, needed: u32 },
     #[error("{} is missing, or is not the executable that ran before the upgrade", .0.display())]
@@ -150,8 +156,7 @@ impl Host {
             is_installing,
             has_target,
             failure: installer::last_failure(data_dir).map_err(at(data_dir))?,
-            pods_with_declared_volumes: super::hidden_data::pods_in(data_dir),
-            pods_with_anonymous_volumes: super::hidden_data::stack_pods_in(data_dir),
+            pods_with_anonymous_volumes: super::hidden_data::pods_in(data_dir),
             confines_namespaces: true,
         })
     }
@@ -221,6 +226,9 @@ impl Host {
 
         let path = self.config.executable.staged();
         let description = describe(&path)?;
+        if oldest_release::check(&description.version).is_err() {
+            return Err(HostError::BeforeOldest(description.version));
+        }
         if description.supports < request.cluster_version {
             let version = description.version;
             return Err(HostError::TooOld { version, needed: request.cluster_version });

@@ -35,15 +35,14 @@ pub(crate) struct Description {
     pub(crate) version: String,
     /// The highest cluster version that it supports.
     pub(crate) supports: u32,
-    /// Whether it puts an image's `VOLUME` on the PVC that is mounted above it.
-    #[serde(default, rename = "mountsDeclaredVolumes")]
-    pub(crate) mounts_declared_volumes: bool,
     /// Whether it keeps the anonymous volumes of stacks in PVCs.
     #[serde(default)]
     pub(crate) keeps_anonymous_volumes: bool,
-    /// Whether it enforces the confinement of a namespace.
+    /// Only a master of release 0.4.0 reads this and the next field. It refuses a rollback without them.
+    #[serde(default, rename = "mountsDeclaredVolumes")]
+    mounts_declared_volumes: bool,
     #[serde(default, rename = "confinesNamespaces")]
-    pub(crate) confines_namespaces: bool,
+    confines_namespaces: bool,
 }
 
 impl Description {
@@ -88,13 +87,10 @@ pub(super) struct Report {
     pub(super) has_target: bool,
     /// The latest installation that failed.
     pub(super) failure: Option<Failure>,
-    /// The host's pods that have an image's `VOLUME` on a PVC.
-    #[serde(default)]
-    pub(super) pods_with_declared_volumes: Vec<String>,
     /// The pods whose anonymous volumes are in PVCs on this host.
     #[serde(default)]
     pub(super) pods_with_anonymous_volumes: Vec<String>,
-    /// Whether the running release enforces the confinement of a namespace.
+    /// Only a master of release 0.4.0 reads this. It confines no namespace without it.
     #[serde(default)]
     pub(super) confines_namespaces: bool,
 }

@@ -32,9 +32,6 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(45);
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 /// The length at which a host's explanation is cut, because it is stored.
 const REASON_CHARS_MAX: usize = 2000;
-/// The start of the error with which a host answers a call to a node service that it lacks. Released hosts
-/// send this text and no code of its own, so it has to be matched as text and must not change.
-const UNKNOWN_SERVICE_PREFIX: &str = "it does not serve";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
@@ -49,21 +46,10 @@ impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         if status.code == protocol::REFUSED {
             Self::Refused(shorten(&status.message))
-        } else if lacks_upgrade_service(&status) {
-            Self::Unavailable(
-                "its release has no `clusterd upgrade`; upgrade it by hand".to_owned(),
-            )
         } else {
             Self::Unavailable(shorten(&status.message))
         }
     }
-}
-
-/// Whether a host has answered that it does not know the upgrade service or the requested path. Both answers
-/// can come from earlier releases, so they are recognized by their texts.
-fn lacks_upgrade_service(status: &Status) -> bool {
-    status.message == Status::no_such_path().message
-        || status.message.starts_with(UNKNOWN_SERVICE_PREFIX)
 }
 
 pub(super) fn shorten(reason: &str) -> String {

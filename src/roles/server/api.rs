@@ -16,7 +16,7 @@ use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews}
 use crate::client::{SharedClient, User};
 use crate::cluster::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
 use crate::cluster::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
-use crate::cluster::membership::endpoints::{join, members, version};
+use crate::cluster::membership::endpoints::{confinement, join, members, version};
 use crate::cluster::membership::{encryption, endpoints};
 use crate::cluster::upgrades;
 use crate::config::cluster_settings::acme;
@@ -121,7 +121,7 @@ fn master_endpoints(
     let client = authentication::client_of(api.clone());
     let joining = join::JoinEndpoint { masters: state.clone(), client };
     let upgrade = super::open::upgrade_endpoint(master);
-    let confinement_support = upgrades::confinement::SupportEndpoint(upgrade.hosts.clone());
+    let confinement_support = confinement::SupportEndpoint(upgrade.hosts.objects.clone());
 
     [
         (ca_rotation::PATH, Arc::new(rotation)),

@@ -20,7 +20,6 @@ const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 const API_PROTOCOLS: &[&[u8]] = &[
     b"h2",
     b"http/1.1",
-    tunnel::SESSIONS_ALPN,
     tunnel::ALPN,
     tunnel::claims::ALPN,
     crate::cluster::membership::agent::late_renewal::ALPN,

@@ -323,7 +323,6 @@ fn protocols(
     let Master { store, nodes, peers, pki, clock, .. } = master;
     let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
     Ok(vec![
-        Arc::new(TunnelAcceptor::with_sessions(nodes.clone(), tasks.clone())),
         Arc::new(TunnelAcceptor::new(nodes.clone(), tasks.clone())),
         Arc::new(ClaimAcceptor(directory)),
         Arc::new(RenewalAcceptor::new(api, store, pki, clock, tasks)?),

@@ -6,16 +6,13 @@
 //! files.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use anyhow::{Context, Result};
-use serde_json::json;
-use sha2::{Digest as _, Sha256};
 
 use super::populate::fill_if_empty;
-use crate::model::local_path::DECLARED_VOLUMES_MARKS;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Kubelet;
 use crate::runtime::engine::{ContainerSpec, Mount};
@@ -26,7 +23,6 @@ use crate::runtime::volumes::host::{self, HostError};
 use crate::runtime::volumes::stack::anonymous;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::tree;
-use crate::stdx::ids;
 
 /// Adds a mount for each `VOLUME` of the container's image that lies below the mount of a PVC.
 pub(in crate::runtime) async fn mount_from_claims(
@@ -46,7 +42,6 @@ pub(in crate::runtime) async fn mount_from_claims(
     let hidden: Vec<_> =
         declared.iter().filter_map(|path| Hidden::find(path, &spec.mounts, &of_claims)).collect();
 
-    let mut has_data = false;
     let pod_dir = kubelet.config.pod_dir(model.pod.uid());
     for (number, directory) in hidden.into_iter().enumerate() {
         // No volume's name has a tilde.
@@ -79,14 +74,10 @@ pub(in crate::runtime) async fn mount_from_claims(
         // A check must see what the backup has, and nothing from the image.
         if !mount.read_only && !restore_test::is_check(model) {
             fill(kubelet, model, &spec.image, &mount).await.context(failure)?;
-            has_data = true;
         }
         spec.mounts.push(mount);
     }
-
-    let mark = kubelet.config.data_dir.join(DECLARED_VOLUMES_MARKS).join(mark_name(model, unit));
-    let pod = has_data.then(|| model.pod.key().to_string());
-    run_on_blocking_thread(move || Ok(set_mark(&mark, pod)?)).await
+    Ok(())
 }
 
 /// Gives an empty directory the image's files, and keeps it writable for the pod.
@@ -107,28 +98,6 @@ async fn fill(kubelet: &Kubelet, model: &PodModel, image: &str, mount: &Mount) -
         .await?;
     }
     tree::apply_fs_group(model, &directory).await
-}
-
-/// Returns a hash of the pod's namespace, its PVCs and the container's name. It is the same for the pod that
-/// replaces this one.
-fn mark_name(model: &PodModel, unit: &PodContainer) -> String {
-    let volumes = model.spec().volumes.iter().flatten();
-    let claims: BTreeSet<_> = volumes
-        .filter_map(|volume| Some(&volume.persistent_volume_claim.as_ref()?.claim_name))
-        .collect();
-
-    ids::hex(&Sha256::digest(json!([model.pod.namespace(), claims, unit.name()]).to_string()))
-}
-
-fn set_mark(path: &Path, pod: Option<String>) -> io::Result<()> {
-    match pod {
-        Some(pod) => {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            fs::write(path, pod)
-        }
-        None if path.exists() => fs::remove_file(path),
-        None => Ok(()),
-    }
 }
 
 /// Returns where a container mounts PVCs, or their restored files.

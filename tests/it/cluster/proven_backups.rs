@@ -77,10 +77,7 @@ fn start_database(site: &Site) {
                     "volumeMounts": [{"name": "data", "mountPath": "/db"}]}]}}}})]);
 
     assert_eq!(site.in_pod("cd /db/data; cat seed; echo own >seed; echo tea >row"), "seed\n");
-    assert_eq!(
-        site.on_host("cat data/storage/pvc-*/data/row data/node/declared-volumes/*"),
-        "tea\ndefault/db-0"
-    );
+    assert_eq!(site.on_host("cat data/storage/pvc-*/data/row"), "tea\n");
 
     site.in_pod(": >/other/shop.sqlite");
     site.wait_for_risk("container db on node host1 has data in /other");

@@ -16,6 +16,7 @@ use crate::cluster::upgrades::endpoint::{self, Command, PATH};
 use crate::cluster::upgrades::protocol::{CHUNK_BYTES, ChunkHeader, Received};
 use crate::cluster::upgrades::release::Archive;
 use crate::cluster::upgrades::state::Upgrade;
+use crate::model::oldest_release;
 use crate::object::Status;
 
 /// How long a command is repeated while a host is unavailable, as it is during a restart.
@@ -29,6 +30,17 @@ pub(super) struct UpgradeClient(Http);
 impl UpgradeClient {
     pub(super) fn new(flags: &GlobalFlags) -> anyhow::Result<Self> {
         Ok(Self(flags.client(concat!("clusterd-upgrade/", env!("CARGO_PKG_VERSION")))?))
+    }
+
+    /// Fails if the master is too old for an upgrade of one host at a time.
+    pub(super) async fn check_release(&self) -> anyhow::Result<()> {
+        let request = Request::get("/version").body(Full::default())?;
+
+        // A master that is restarting is left to `send`, which waits for it. Each host checks again.
+        if let Ok(Ok(version)) = tokio::time::timeout(PATIENCE, self.0.call(request)).await {
+            oldest_release::check_master(&version)?;
+        }
+        Ok(())
     }
 
     pub(super) async fn latest(&self) -> anyhow::Result<Option<Upgrade>> {
@@ -77,10 +89,6 @@ impl UpgradeClient {
         let request = request.body(Full::new(body)).map_err(Status::internal)?;
 
         match tokio::time::timeout(RESPONSE_TIMEOUT, self.0.call(request)).await {
-            Ok(Err(status)) if status.is_not_found() => Err(Status::bad_request(
-                "the master's release has no `clusterd upgrade`: upgrade each host by hand, as \
-                 docs/reference/upgrades.md describes",
-            )),
             Ok(response) => response,
             Err(_) => Err(Status::timeout("the master does not respond")),
         }

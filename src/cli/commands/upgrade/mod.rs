@@ -16,8 +16,9 @@ use self::client::UpgradeClient;
 use self::source::Source;
 use super::output::Output;
 use crate::cli::ctl::GlobalFlags;
-use crate::cluster::upgrades::endpoint::{AcceptedLosses, Checked, Command};
+use crate::cluster::upgrades::endpoint::{Checked, Command};
 use crate::cluster::upgrades::installer::Installer;
+use crate::cluster::upgrades::installing_host;
 use crate::cluster::upgrades::protocol::Description;
 use crate::cluster::upgrades::release::{Trust, parse_key};
 use crate::cluster::upgrades::state::{Phase, Policy, Upgrade};
@@ -48,7 +49,7 @@ pub(crate) struct UpgradeCommand {
 
 #[derive(Args, Debug)]
 struct PolicyFlags {
-    /// Leave out agents that are offline or too old, instead of stopping
+    /// Leave out agents that are offline, instead of stopping
     #[arg(long)]
     skip_unavailable: bool,
     /// How long each new process must stay up before the next host's turn
@@ -72,8 +73,9 @@ enum UpgradeSubcommand {
     Rollback {
         #[command(flatten)]
         flags: PolicyFlags,
-        #[command(flatten)]
-        accepted: AcceptedLosses,
+        /// Go on although the earlier release would hide the anonymous volumes of stacks
+        #[arg(long)]
+        allow_hidden_data: bool,
     },
     /// Print what another release must know to install this executable
     #[command(hide = true)]
@@ -107,6 +109,7 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
 
     match command.action.take() {
         Some(UpgradeSubcommand::Describe) => {
+            installing_host::check().await?;
             println!("{}", serde_json::to_string(&Description::of_this_executable())?);
         }
         Some(UpgradeSubcommand::Install(installer)) => installer.run().await?,
@@ -115,10 +118,11 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
             let latest = UpgradeClient::new(&command.global)?.latest().await?;
             status::print(latest.as_ref(), command.output)?;
         }
-        Some(UpgradeSubcommand::Rollback { flags, accepted }) => {
+        Some(UpgradeSubcommand::Rollback { flags, allow_hidden_data }) => {
             let client = UpgradeClient::new(&command.global)?;
-            let rollback =
-                client.send(&Command::Rollback { policy: flags.policy(), accepted }).await?;
+            let rollback = client
+                .send(&Command::Rollback { policy: flags.policy(), allow_hidden_data })
+                .await?;
             finish(&client, rollback, &flags, command.output).await?;
         }
         None => {
@@ -131,6 +135,8 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
 }
 
 async fn start(client: &UpgradeClient, command: &UpgradeCommand) -> anyhow::Result<Upgrade> {
+    client.check_release().await?;
+
     let trust = match &command.public_key {
         _ if command.unsigned => Trust::Unsigned,
         Some(key) => Trust::PublicKey(key.clone()),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine;
 use futures::StreamExt;
-use http::{Request, header};
-use http_body_util::Full;
+use http::{HeaderMap, Request, header};
+use http_body_util::{BodyExt as _, Full, Limited};
 use jiff::Timestamp;
 use rcgen::KeyPair;
 use serde_json::json;
@@ -23,6 +23,7 @@ use crate::client::servers::{Server, run_hedged_attempts};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
 use crate::cluster::membership::outage::MasterOutageTracker;
 use crate::cluster::membership::token::JoinToken;
+use crate::model::oldest_release;
 use crate::object::well_known::signer;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::net::connector;
@@ -38,6 +39,7 @@ const FAILOVER_DELAY: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// Maximum clock skew relative to the master. Certificates are backdated by five minutes.
 const CLOCK_SKEW_MAX_SECONDS: i64 = 4 * 60;
+const VERSION_BYTES_MAX: usize = 64 * 1024;
 /// How long a CertificateSigningRequest may be pending before a hint about manual approval is logged.
 const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 /// The User-Agent header of the requests made during TLS bootstrap.
@@ -120,7 +122,7 @@ async fn attempt_with_pinned_ca<T>(
     let tasks = Tasks::new();
     let http = Http::new(&access, USER_AGENT, tasks.clone())?;
     let result = async {
-        check_clock_skew(&http).await?;
+        check_master(&http).await?;
         what(&http).await
     };
     let result = result.await;
@@ -213,11 +215,20 @@ fn explain_tls_error(server: &str, error: std::io::Error) -> JoinError {
     JoinError::Permanent(anyhow::anyhow!(text))
 }
 
-/// Fails early on clock skew, which would otherwise cause obscure certificate errors.
-async fn check_clock_skew(http: &Http) -> anyhow::Result<()> {
+/// Fails if the master is too old, or if its clock differs from this host's.
+async fn check_master(http: &Http) -> anyhow::Result<()> {
     let request = Request::builder().uri("/version").body(Full::default())?;
-    let response = http.send(request).await?;
-    let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+    let (head, body) = http.send(request).await?.into_parts();
+    check_clock_skew(&head.headers)?;
+
+    let body = Limited::new(body, VERSION_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| Status::unavailable(error.to_string()))?;
+    oldest_release::check_master(&body.to_bytes()).context("cannot join this master")
+}
+
+/// Fails early on clock skew, which would otherwise cause obscure certificate errors.
+fn check_clock_skew(headers: &HeaderMap) -> anyhow::Result<()> {
+    let date = headers.get(header::DATE).and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
     let Some(masters) = date.map(|date| date.timestamp()) else { return Ok(()) };
 

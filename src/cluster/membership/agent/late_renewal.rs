@@ -45,7 +45,7 @@ pub(super) async fn renew(
             match ask(url, expired, &request).await {
                 Ok(Answer::Certificate(pem)) => return Ok(pem),
                 Ok(Answer::Refused(reason)) => refusal = Some(reason),
-                // The master runs an earlier release, belongs to another cluster or has another date.
+                // The master belongs to another cluster or has another date.
                 Err(error) if is_tls_error(&error) => refusal = Some(format!("{url}: {error}")),
                 Err(error) => outage.log("failed to renew the expired certificate", url, &error),
             }

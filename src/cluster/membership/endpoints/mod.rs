@@ -1,5 +1,6 @@
 //! The membership endpoints, served under `/clusterd/v1/` on the API port.
 
+pub(crate) mod confinement;
 pub mod join;
 pub mod members;
 pub mod version;

@@ -1,7 +1,6 @@
 //! Looks for signs of life of the hosts that miss the leader's probes, from every master.
 //!
-//! A broken link between the leader and one host therefore does not count as the host's death. A master of
-//! an earlier release refuses the request, and is treated like one that sees nothing.
+//! A broken link between the leader and one host therefore does not count as the host's death.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,10 +14,10 @@ use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::certificates::member;
 use crate::certificates::{self, ClientTlsOptions, Leaf};
+use crate::model::oldest_release;
 use crate::stdx::encoding::format;
 use crate::stdx::net::connector;
 use crate::stdx::net::ip::join_host_port;
-use crate::store::MemberTooOld;
 
 /// TCP connect timeout. It is short because masters are expected to be close to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -85,10 +85,15 @@ impl Peers {
         Hello { cluster, is_serving, supports: Some(format::SUPPORTED), record }
     }
 
-    /// Rejects a peer whose clusterd release is too old to read the cluster's data.
-    fn check_version(&self, peer: &Hello) -> Result<(), MemberTooOld> {
+    /// Rejects a peer whose release is too old to run beside this one, or to read the cluster's data.
+    fn check_version(&self, peer: &Hello) -> anyhow::Result<()> {
         let supports = peer.supports.unwrap_or(format::INITIAL);
-        self.started.get().map_or(Ok(()), |(store, _)| store.check_member_version(supports))
+        oldest_release::check_supported_version(supports)?;
+
+        if let Some((store, _)) = self.started.get() {
+            store.check_member_version(supports)?;
+        }
+        Ok(())
     }
 
     /// Connects to a peer and performs the handshake. `id` is the expected member ID, or `None` for any.

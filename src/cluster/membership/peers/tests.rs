@@ -217,3 +217,26 @@ async fn a_peer_stores_the_address_announced_in_the_handshake() {
     first.tasks.shutdown().await;
     second.tasks.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_peer_before_the_previous_release_is_refused_with_the_upgrade_step() {
+    let dir = tempfile::tempdir().unwrap();
+    let record =
+        MemberRecord { name: "m1".to_owned(), url: "https://m1".to_owned(), removed: false };
+    let own =
+        LocalMember { id: 1, cluster: "c".to_owned(), former_clusters: BTreeSet::new(), record };
+    let peers = Peers::new(own, Arc::new(AddressBook::open(dir.path()).unwrap()), &Tasks::new());
+
+    let respond = |supports: Option<u32>| {
+        let hello =
+            serde_json::json!({"cluster": "c", "supports": supports, "name": "m2", "url": "u"});
+        let hello = serde_json::from_value(hello).unwrap();
+        serde_json::to_value(peers.respond_to_hello(2, Ok(&hello))).unwrap()
+    };
+
+    for supports in [None, Some(1), Some(2)] {
+        let response = respond(supports);
+        assert!(response["refused"].to_string().contains("replace the executable"), "{response}");
+    }
+    assert_eq!(respond(Some(3))["greeting"]["name"], "m1");
+}

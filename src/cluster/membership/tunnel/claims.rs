@@ -3,8 +3,7 @@
 //! which of them stops (`membership::clones`).
 //!
 //! A process that is starting has no tunnel yet. It sends its claim on a connection of its own, as a line of
-//! JSON, and gets a line with the claims of those that have one. That needs no quorum. An earlier release
-//! refuses the protocol or the service, which counts as no answer.
+//! JSON, and gets a line with the claims of those that have one. That needs no quorum.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -19,7 +19,7 @@ use super::registry::NodeRegistry;
 use super::sessions::Sessions;
 use super::stream::NodeStream;
 use super::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES,
 };
 use crate::api::authz::node::node_of;
@@ -28,29 +28,26 @@ use crate::certificates::member;
 use crate::client::User;
 use crate::client::http::status_from_response;
 use crate::interfaces::node::{Connection, NodeBody, NodeStreams, full_body};
+use crate::model::oldest_release::TooOld;
 use crate::object::status::{Result, Status};
 use crate::stdx::net::relay::relay;
 use crate::stdx::tasks::Tasks;
 
 /// Maximum size of the body of a node's error response.
 const ERROR_BYTES_MAX: usize = 1024 * 1024;
+/// Where a node serves its clock. With the body `null`, the request changes nothing.
+const CLOCK_PATH: &str = "/clusterd/v1/node/clock/v1/measure";
 
 /// Accepts tunnel connections from nodes.
 pub struct TunnelAcceptor {
     nodes: Arc<NodeRegistry>,
     tasks: Tasks,
-    has_sessions: bool,
 }
 
 impl TunnelAcceptor {
     /// Creates the tunnel handler, which registers each connected node in `nodes`.
     pub fn new(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
-        Self { nodes, tasks, has_sessions: false }
-    }
-
-    /// Like [`Self::new`], for version 2 of the protocol.
-    pub(crate) fn with_sessions(nodes: Arc<NodeRegistry>, tasks: Tasks) -> Self {
-        Self { nodes, tasks, has_sessions: true }
+        Self { nodes, tasks }
     }
 
     /// A node's second tunnel may come from a copy of its machine.
@@ -85,7 +82,7 @@ fn start_http2(
 #[async_trait]
 impl Protocol for TunnelAcceptor {
     fn name(&self) -> &'static [u8] {
-        if self.has_sessions { SESSIONS_ALPN } else { ALPN }
+        ALPN
     }
 
     async fn serve(&self, user: User, stream: Connection, from: SocketAddr) {
@@ -95,30 +92,33 @@ impl Protocol for TunnelAcceptor {
         let Some(node) = node.or(master).map(str::to_owned) else {
             return tracing::warn!(%from, user = %user.name, "rejected tunnel without a node certificate");
         };
+        let is_node = master.is_none();
         drop(user);
         let node = node.as_str();
 
-        let (requests, connection) = if self.has_sessions {
-            let sessions = Arc::<Sessions>::default();
-            let requests = Requests::Sessions(sessions.clone());
-            (requests, async move { sessions.run(stream, None).await }.boxed())
-        } else {
-            let (sender, dispatcher) = match start_http2(stream).await {
-                Ok(started) => started,
-                Err(error) => {
-                    return tracing::debug!(node, %from, %error, "tunnel handshake failed");
-                }
-            };
-            (Requests::Shared(sender), dispatcher.map(|end| end.map_err(io::Error::other)).boxed())
-        };
+        let sessions = Arc::<Sessions>::default();
+        let remote =
+            Arc::new(TunnelledNode { sessions: sessions.clone(), tasks: self.tasks.clone() });
+        let mut connection = async move { sessions.run(stream, None).await }.boxed();
+        let stop = self.tasks.stop_token();
 
-        let remote = Arc::new(TunnelledNode { requests, tasks: self.tasks.clone() });
+        // The release of a master without a node is checked when it connects as a Raft peer.
+        if is_node {
+            let checked = tokio::select! {
+                checked = Box::pin(remote.check_release()) => checked,
+                _ = &mut connection => return,
+                () = stop.cancelled() => return,
+            };
+            if let Err(refusal) = checked {
+                return refusal.warn(node);
+            }
+        }
+
         let id = self.nodes.register(node, remote);
         self.nodes.set_address(node, from.ip());
         tracing::info!(node, %from, "tunnel from node established");
         self.introduce_tunnels(node);
 
-        let stop = self.tasks.stop_token();
         tokio::select! {
             end = connection => match end {
                 Ok(()) => tracing::info!(node, "tunnel from node closed"),
@@ -132,28 +132,8 @@ impl Protocol for TunnelAcceptor {
 
 /// A node reached through a tunnel.
 struct TunnelledNode {
-    requests: Requests,
+    sessions: Arc<Sessions>,
     tasks: Tasks,
-}
-
-enum Requests {
-    /// Protocol version 1.
-    Shared(http2::SendRequest<NodeBody>),
-    Sessions(Arc<Sessions>),
-}
-
-impl Requests {
-    async fn send(&self, request: Request<NodeBody>) -> anyhow::Result<Response<Incoming>> {
-        let session = match self {
-            Self::Shared(sender) => return Ok(sender.clone().send_request(request).await?),
-            Self::Sessions(sessions) => sessions.open()?,
-        };
-
-        let (mut sender, dispatcher) = start_http2(Box::new(session)).await?;
-        // Without its sender, the connection ends with the request's stream.
-        let response = async move { sender.send_request(request).await };
-        Ok(tokio::join!(biased; response, dispatcher).0?)
-    }
 }
 
 /// Why a CONNECT stream to a node could not be opened.
@@ -176,6 +156,11 @@ fn connection_failed(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the connection to the node failed: {error}"))
 }
 
+/// Whether the body of a node's response is a [`Status`].
+fn is_error_status(response: &Response<Incoming>) -> bool {
+    response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == STATUS_MEDIA_TYPE)
+}
+
 /// Removes hop-by-hop headers, which HTTP/2 does not allow.
 fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     for name in [header::CONNECTION, header::HOST, header::TRANSFER_ENCODING, header::UPGRADE] {
@@ -187,6 +172,28 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
 }
 
 impl TunnelledNode {
+    /// Fails if the node is too old. A tunnel does not name the node's release, but each node since 0.4.0
+    /// serves its clock before it opens a tunnel, and an older one answers that request with an error.
+    async fn check_release(&self) -> std::result::Result<(), TooOld> {
+        let mut request = Request::new(full_body("null"));
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = Uri::from_static(CLOCK_PATH);
+
+        match self.send(request).await {
+            Ok(response) if is_error_status(&response) => Err(TooOld { release: None }),
+            // A failed connection says nothing about the release, and its tunnel ends by itself.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Sends a request in a session of its own.
+    async fn exchange(&self, request: Request<NodeBody>) -> anyhow::Result<Response<Incoming>> {
+        let (mut sender, dispatcher) = start_http2(Box::new(self.sessions.open()?)).await?;
+        // Without its sender, the connection ends with the request's stream.
+        let response = async move { sender.send_request(request).await };
+        Ok(tokio::join!(biased; response, dispatcher).0?)
+    }
+
     async fn open_connect_stream(&self, to: &str) -> std::result::Result<Connection, ConnectError> {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
@@ -194,7 +201,7 @@ impl TunnelledNode {
             .parse()
             .map_err(|source| ConnectError::InvalidTarget { to: to.to_owned(), source })?;
 
-        let mut response = self.requests.send(request).await.map_err(ConnectError::Send)?;
+        let mut response = self.exchange(request).await.map_err(ConnectError::Send)?;
         if response.status().is_success() {
             let stream = hyper::upgrade::on(&mut response).await?;
             return Ok(Box::new(NodeStream::new(TokioIo::new(stream))));
@@ -215,7 +222,7 @@ impl TunnelledNode {
         *outgoing.method_mut() = parts.method;
         *outgoing.uri_mut() = uri;
         *outgoing.headers_mut() = parts.headers;
-        self.requests.send(outgoing).await.map_err(connection_failed)
+        self.exchange(outgoing).await.map_err(connection_failed)
     }
 
     /// Sends the request as HTTP/1.1 inside a CONNECT stream, so that it can be upgraded.
@@ -261,8 +268,7 @@ impl NodeStreams for TunnelledNode {
             false => self.send(request).await?,
         };
 
-        let kind = response.headers().get(header::CONTENT_TYPE);
-        if kind.is_some_and(|kind| kind == STATUS_MEDIA_TYPE) {
+        if is_error_status(&response) {
             let code = response.status().as_u16();
             let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
             return Err(status_from_response(code, &body.map_err(connection_failed)?.to_bytes()));

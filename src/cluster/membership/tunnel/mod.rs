@@ -9,8 +9,7 @@
 //! [`KUBELET`] and run HTTP/1.1 inside that stream. A CONNECT to an address opens a TCP connection from
 //! the node, usually to a pod. With HTTP/2 flow control, a slow reader stalls only its own stream.
 //!
-//! In version 1 of the protocol, all requests share one HTTP/2 connection. In version 2, each has its own in
-//! one of the tunnel's `sessions`. Both ends support both, and ALPN selects the newer one.
+//! Each request has an HTTP/2 connection of its own, in one of the tunnel's `sessions`.
 
 pub(crate) mod claims;
 pub mod directory;
@@ -22,10 +21,8 @@ mod stream;
 
 use std::time::Duration;
 
-/// The ALPN name of version 1 of the tunnel protocol.
-pub const ALPN: &[u8] = b"clusterd-node/1";
-/// The ALPN name of version 2.
-pub(crate) const SESSIONS_ALPN: &[u8] = b"clusterd-node/2";
+/// The ALPN name of the tunnel protocol.
+pub(crate) const ALPN: &[u8] = b"clusterd-node/2";
 /// The HTTP/2 CONNECT target (`:authority`) that selects the kubelet's streaming server.
 pub const KUBELET: &str = "kubelet:10250";
 /// The media type of an error Status from the node, as opposed to streamed content.

@@ -25,7 +25,7 @@ use crate::client::servers::Server;
 use crate::cluster::membership::outage::MasterOutageTracker;
 use crate::cluster::membership::tunnel::sessions::{Session, Sessions};
 use crate::cluster::membership::tunnel::{
-    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
+    ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET,
     STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
 };
 use crate::interfaces::node::{Connection, NodeBody, SharedNodeStreams, full_body};
@@ -157,15 +157,12 @@ async fn run(
     connected_at: &mut Option<Instant>,
 ) -> anyhow::Result<()> {
     let tls = credentials()?;
-    let connecting = connect_to_master(url, &tls, &[SESSIONS_ALPN, ALPN]);
+    let connecting = connect_to_master(url, &tls, &[ALPN]);
     let stream = tokio::time::timeout(MASTER_CONNECT_TIMEOUT, connecting).await??;
     tracing::info!(master = url, "tunnel to master established");
     *connected_at = Some(Instant::now());
 
-    if stream.get_ref().1.alpn_protocol() == Some(SESSIONS_ALPN) {
-        return Ok(serve_sessions(service, Box::new(stream)).await?);
-    }
-    Ok(serve_http2(service, Box::new(stream)).await?)
+    Ok(serve_sessions(service, Box::new(stream)).await?)
 }
 
 /// Serves HTTP/2 on each session until the connection closes.
@@ -313,8 +310,10 @@ mod tests {
     use super::*;
     use crate::api::server::Protocol;
     use crate::client::User;
+    use crate::cluster::membership::clocks;
     use crate::cluster::membership::tunnel::master::TunnelAcceptor;
     use crate::cluster::membership::tunnel::registry::NodeRegistry;
+    use crate::interfaces::fan_out::NodeServices;
     use crate::interfaces::node::NodeStreams;
     use crate::object::status::Result;
     use async_trait::async_trait;
@@ -358,28 +357,51 @@ mod tests {
         }
     }
 
-    /// Returns a master's registry with one node connected through a tunnel.
-    async fn registry_with_tunnelled_node(tasks: &Tasks, has_sessions: bool) -> Arc<NodeRegistry> {
-        let nodes = Arc::new(NodeRegistry::default());
+    /// Opens the tunnel of the node "a". Returns the master's end, which runs until the tunnel closes.
+    fn open_tunnel(
+        nodes: &Arc<NodeRegistry>,
+        streams: SharedNodeStreams,
+        tasks: &Tasks,
+    ) -> impl Future<Output = ()> + use<> {
         let (local, remote) = tokio::io::duplex(64 * 1024);
-        let streams = Arc::new(EchoNode(tasks.clone()));
         let service = TunnelRequestHandler { node: "a".into(), streams, tasks: tasks.clone() };
         tasks.spawn_once("agent", async move {
-            match has_sessions {
-                true => serve_sessions(service, Box::new(remote)).await.unwrap_or_default(),
-                false => serve_http2(service, Box::new(remote)).await.unwrap_or_default(),
-            }
+            serve_sessions(service, Box::new(remote)).await.unwrap_or_default();
         });
-        let new = if has_sessions { TunnelAcceptor::with_sessions } else { TunnelAcceptor::new };
-        let tunnels = new(nodes.clone(), tasks.clone());
+
+        let tunnels = TunnelAcceptor::new(nodes.clone(), tasks.clone());
         let groups = vec!["system:nodes".to_owned()];
         let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
         let from = "192.0.2.1:1".parse().unwrap();
-        tasks.spawn_once("master", async move { tunnels.serve(user, Box::new(local), from).await });
+        async move { tunnels.serve(user, Box::new(local), from).await }
+    }
+
+    /// Returns a master's registry with one node connected through a tunnel.
+    async fn registry_with_tunnelled_node(tasks: &Tasks) -> Arc<NodeRegistry> {
+        let nodes = Arc::new(NodeRegistry::default());
+        tasks.spawn_once("master", open_tunnel(&nodes, Arc::new(EchoNode(tasks.clone())), tasks));
         while !nodes.has("a") {
             tokio::task::yield_now().await;
         }
         nodes
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_node_that_serves_its_clock_keeps_its_tunnel() {
+        let tasks = Tasks::new();
+        let nodes = Arc::new(NodeRegistry::default());
+        let services = Arc::new(NodeServices::default());
+        let limit = Duration::from_secs(5);
+
+        let refused = open_tunnel(&nodes, services.clone(), &tasks);
+        tokio::time::timeout(limit, refused).await.expect("the master closes the tunnel");
+        assert!(!nodes.has("a"));
+
+        clocks::serve(&services);
+        tasks.spawn_once("master", open_tunnel(&nodes, services, &tasks));
+        tokio::time::sleep(limit).await;
+        assert!(nodes.has("a"));
+        tasks.shutdown().await;
     }
 
     fn get(path: &str) -> Request<NodeBody> {
@@ -388,13 +410,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_errors_and_tcp_connections_are_forwarded() {
-        check_forwarding(false).await;
-        check_forwarding(true).await;
-    }
-
-    async fn check_forwarding(has_sessions: bool) {
         let tasks = Tasks::new();
-        let nodes = registry_with_tunnelled_node(&tasks, has_sessions).await;
+        let nodes = registry_with_tunnelled_node(&tasks).await;
         let response = nodes.call("a", get("/stats/summary")).await.unwrap();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, "a /stats/summary");
@@ -419,13 +436,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_upgraded_connection_carries_more_than_any_window_both_ways() {
-        check_upgrade(false).await;
-        check_upgrade(true).await;
-    }
-
-    async fn check_upgrade(has_sessions: bool) {
         let tasks = Tasks::new();
-        let nodes = registry_with_tunnelled_node(&tasks, has_sessions).await;
+        let nodes = registry_with_tunnelled_node(&tasks).await;
         let (client, server) = tokio::io::duplex(64 * 1024);
         tasks.spawn_once("api", async move {
             let forward = service_fn(move |request: Request<Incoming>| {
@@ -464,7 +476,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_session_ends_with_its_request_and_a_stalled_one_blocks_no_other() {
         let tasks = Tasks::new();
-        let nodes = registry_with_tunnelled_node(&tasks, true).await;
+        let nodes = registry_with_tunnelled_node(&tasks).await;
         let count_tasks = async || {
             tokio::time::sleep(Duration::from_secs(1)).await;
             tokio::runtime::Handle::current().metrics().num_alive_tasks()
@@ -485,13 +497,13 @@ mod tests {
     /// Starts a master on loopback and returns its URL and node registry.
     async fn start_test_master(
         tls: &tokio_rustls::TlsAcceptor,
-        new: fn(Arc<NodeRegistry>, Tasks) -> TunnelAcceptor,
         tasks: &Tasks,
     ) -> (String, Arc<NodeRegistry>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let nodes = Arc::new(NodeRegistry::default());
-        let (tunnels, tls) = (new(nodes.clone(), tasks.clone()), tls.clone());
+        let tunnels = TunnelAcceptor::new(nodes.clone(), tasks.clone());
+        let tls = tls.clone();
         tasks.spawn_once("master", async move {
             let groups = vec!["system:nodes".to_owned()];
             let user = User { name: "system:node:a".to_owned(), groups, ..User::default() };
@@ -505,7 +517,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnels_follow_the_list_of_masters_of_either_version() {
+    async fn tunnels_follow_the_list_of_masters() {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap();
@@ -517,14 +529,11 @@ mod tests {
             .with_single_cert(vec![certificate.der().clone()], key);
         let mut config = config.unwrap();
         config.alpn_protocols = vec![ALPN.to_vec()];
-        let released = tokio_rustls::TlsAcceptor::from(Arc::new(config.clone()));
-        config.alpn_protocols.insert(0, SESSIONS_ALPN.to_vec());
-        let current = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+        let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
 
         let tasks = Tasks::new();
-        let (first, of_first) = start_test_master(&released, TunnelAcceptor::new, &tasks).await;
-        let (second, of_second) =
-            start_test_master(&current, TunnelAcceptor::with_sessions, &tasks).await;
+        let (first, of_first) = start_test_master(&tls, &tasks).await;
+        let (second, of_second) = start_test_master(&tls, &tasks).await;
         let (sender, masters) =
             watch::channel(vec!["https://127.0.0.1:1".to_owned(), first.clone()]);
         let credentials: Credentials =

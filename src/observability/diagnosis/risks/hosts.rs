@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::interfaces::fan_out::NodeCall;
 use crate::interfaces::service::Permission;
-use crate::model::risk::{HostReport, NODE_SERVICE, Observation, Risk};
+use crate::model::risk::{HostReport, NODE_SERVICE, Observation};
 use crate::object::well_known::label::CONTROL_PLANE;
 use crate::observability::diagnosis::inquiry::Inquiry;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
@@ -84,13 +84,7 @@ pub(super) fn add(all: &mut HostReport, host: &str, body: &[u8]) {
         ..HostReport::default()
     });
 
-    let mut observations = report.observations;
-    if !report.confines_namespaces {
-        observations
-            .push(Risk::UnconfinedTenant.seen("a host's release does not enforce confinement"));
-    }
-
-    for observation in observations {
+    for observation in report.observations {
         all.observations.push(Observation { place: host.to_owned(), ..observation });
     }
     for note in report.not_checked {

@@ -173,7 +173,6 @@ fn a_confined_namespace_is_at_risk_while_a_rule_does_not_hold() {
         limits("ResourceQuota"),
     ];
     assert_eq!(evidence(&confined), [""; 0]);
-    assert_eq!(reasons(1, &[], &confined), "UnconfinedTenant", "the host has an earlier release");
     assert!(evidence(&confined[..3])[0].starts_with("the ResourceQuota clusterd-confinement is"));
 
     for (kind, spec, expected) in [

@@ -320,34 +320,15 @@ fn total_request(specs: &[&Value], resource: &str, default: &str) -> Quantity {
 
 /// Fails unless every host would enforce a confinement.
 async fn require_support(session: &Session) -> Result<()> {
-    const REFUSAL: &str = "nothing was confined, because";
-
-    let support: HostSupport = match session.bytes(SUPPORT_PATH, "application/json").await {
-        Ok(answer) => serde_json::from_slice(&answer).context("cannot read the master's answer")?,
-        Err(status) if status.is_not_found() => {
-            bail!("{REFUSAL} the master's release cannot enforce it; upgrade every host first")
-        }
-        Err(status) => {
-            return Err(status)
-                .context("only an administrator of the cluster can confine a namespace");
-        }
-    };
+    let answer = session.bytes(SUPPORT_PATH, "application/json").await;
+    let answer = answer.context("only an administrator of the cluster can confine a namespace")?;
+    let support: HostSupport =
+        serde_json::from_slice(&answer).context("cannot read the master's answer")?;
 
     ensure!(
         !support.ignores_policies,
-        "{REFUSAL} the masters run with --disable network-policy, so no node would limit the \
-         namespace's connections. Remove that setting first"
-    );
-    ensure!(
-        support.outdated.is_empty(),
-        "{REFUSAL} these hosts run a release that cannot enforce it: {}. Upgrade them first",
-        support.outdated.join(", ")
-    );
-    ensure!(
-        support.unreachable.is_empty(),
-        "{REFUSAL} these hosts do not say whether they can enforce it: {}. Start or upgrade them, or \
-         delete their Nodes",
-        support.unreachable.join(", ")
+        "nothing was confined, because the masters run with --disable network-policy, so no node would \
+         limit the namespace's connections. Remove that setting first"
     );
     Ok(())
 }
