@@ -267,14 +267,11 @@ impl FanOut {
     async fn send(&self, node: &str, call: &NodeCall) -> Result<NodeBody> {
         let request = Request::post(format!("{NODE_SERVICE_PREFIX}{}{}", call.service, call.path));
         let request = request.body(full_body(call.body.clone())).map_err(Status::internal)?;
-        match self.directory.call(node, request).await {
-            Ok(response) if response.status().is_success() => Ok(response.into_body()),
-            Ok(response) => Err(Status::unavailable(format!("HTTP {}", response.status()))),
-            Err(status) if status.message == Status::no_such_path().message => {
-                Err(Status::unavailable("it runs an older release of clusterd"))
-            }
-            Err(status) => Err(status),
+        let response = self.directory.call(node, request).await?;
+        if !response.status().is_success() {
+            return Err(Status::unavailable(format!("HTTP {}", response.status())));
         }
+        Ok(response.into_body())
     }
 
     /// Returns when `node` has missed a ping, and otherwise never.
@@ -406,7 +403,6 @@ mod tests {
                     Ok(stream_body(stream::iter(chunks).map(Ok)))
                 }
                 0 => std::future::pending().await,
-                404 => Err(Status::no_such_path()),
                 code => Err(Status::failure(code, "", "refused")),
             }
         }
@@ -464,16 +460,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unreachable_slow_older_and_busy_nodes_make_the_result_partial() {
-        let nodes =
-            vec![("a", node(0)), ("b", node(200)), ("c", None), ("d", node(404)), ("e", node(429))];
+    async fn unreachable_slow_and_busy_nodes_make_the_result_partial() {
+        let nodes = vec![("a", node(0)), ("b", node(200)), ("c", None), ("e", node(429))];
         let gathered = local_fan_out("echo", nodes).gather(&call(100)).await.unwrap();
         assert_eq!(gathered.responses, [("b".to_owned(), Bytes::from("/say!"))]);
         let warnings = partial_warnings(&gathered.failures);
         let expected = [
             "partial result: node \"a\": no response within 5s",
             "partial result: node \"c\" is not connected",
-            "partial result: node \"d\": it runs an older release of clusterd",
             "partial result: node \"e\": refused",
         ];
         assert_eq!(warnings, expected);

@@ -89,7 +89,7 @@ pub(crate) struct FailingRule {
     pub route: RouteId,
     pub rule: String,
     pub percent: u64,
-    /// The seconds since the first and the last failed request. Nodes of release 0.3.0 send neither.
+    /// The seconds since the first and the last failed request.
     pub first_error_age: Option<u64>,
     pub last_error_age: Option<u64>,
     /// Whether the application has failed for a single path, which is not the rule's front page.

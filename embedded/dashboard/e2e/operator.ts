@@ -172,9 +172,9 @@ export const OPERATOR_STEPS: Record<string, (page: Page) => Promise<void>> = {
       route.fulfill({ status: 404, json }),
     );
     await visit(page, "/ui/");
-    await page.getByText("No diagnosis is available").waitFor();
+    await page.getByText(json.message).first().waitFor();
     await openPage(page, "Overview");
-    await problems(page).getByText("runs an older release").waitFor();
+    await problems(page).getByText(json.message).waitFor();
     assert.equal(await page.getByText("No problems found").count(), 0);
     await page.unrouteAll();
   },

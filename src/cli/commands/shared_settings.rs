@@ -25,10 +25,6 @@ pub(super) async fn send<T: DeserializeOwned>(
     let request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
     match client.call(request.body(Full::new(serde_json::to_vec(command)?.into()))?).await {
         Ok(response) => Ok(serde_json::from_slice(&response)?),
-        Err(status) if status.is_not_found() => {
-            let name = path.rsplit('/').next().unwrap_or(path);
-            bail!("this master runs a release without `clusterd {name}`: upgrade it")
-        }
         Err(status) if status.code >= 500 => Err(status.into()),
         Err(status) => bail!(status.message),
     }
@@ -51,10 +47,9 @@ pub(super) async fn wait_for_masters(
 
 fn require_reports(masters: Vec<MasterState>) -> anyhow::Result<Vec<MasterState>> {
     match masters.iter().find(|master| !master.has_reported) {
-        Some(master) => bail!(
-            "master {} is down, or runs an earlier release. It takes the settings once it runs this release",
-            master.name
-        ),
+        Some(master) => {
+            bail!("master {} is down. It takes the settings once it runs again", master.name)
+        }
         None => Ok(masters),
     }
 }

@@ -6,7 +6,6 @@ use super::session::Session;
 use crate::client::http::with_query;
 use crate::model::stack_variables::is_credential;
 use crate::object::changes::{Action, Change, ChangeList, Difference, DifferenceType, PATH};
-use crate::object::status::Status;
 use crate::object::time;
 
 const RECENT_CHANGES: usize = 5;
@@ -34,12 +33,8 @@ pub(super) async fn fetch(session: &Session, filter: &Filter<'_>) -> anyhow::Res
     ];
     parameters.extend(filter.objects.iter().map(|object| ("object", object.as_str())));
 
-    match session.bytes(&with_query(PATH.to_owned(), &parameters), "application/json").await {
-        Err(status) if status == Status::no_such_path() => {
-            anyhow::bail!("the change history is not available: the server runs an older release")
-        }
-        response => Ok(serde_json::from_slice(&response?)?),
-    }
+    let path = with_query(PATH.to_owned(), &parameters);
+    Ok(serde_json::from_slice(&session.bytes(&path, "application/json").await?)?)
 }
 
 /// Returns the latest changes of `objects` as indented text. It is empty without a history.

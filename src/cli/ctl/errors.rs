@@ -14,6 +14,10 @@ const LOGIN_HINT: &str = "hint: the credentials may have expired or been withdra
                           administrator can issue new ones with `clusterd ctl access grant`. A \
                           copy of a master's own kubeconfig lasts a year at most: copy it again";
 
+/// Follows the error of a request that the server does not know.
+const UNKNOWN_PATH_HINT: &str = "hint: the server may be a test server, another Kubernetes, or an \
+                                 earlier release of clusterd; see `clusterd ctl version`";
+
 /// An API error about an object from a manifest file.
 #[derive(Debug, thiserror::Error)]
 #[error("error when {verb} {source_name:?}: {status}")]
@@ -58,6 +62,9 @@ pub fn format_status(status: &Status, message: &str) -> String {
         "Invalid" if message == status.message => format_invalid(status),
         "Unauthorized" => {
             format!("error: You must be logged in to the server ({message})\n{LOGIN_HINT}")
+        }
+        "NotFound" if status.message == Status::no_such_path().message => {
+            format!("Error from server (NotFound): {message}\n{UNKNOWN_PATH_HINT}")
         }
         "" => format!("Error from server: {message}"),
         reason => format!("Error from server ({reason}): {message}"),

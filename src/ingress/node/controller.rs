@@ -93,9 +93,8 @@ pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) 
         context: context.clone(),
         router: router.clone(),
         tasks: tasks.clone(),
-        // A master of an older release does not let nodes read these.
-        ingresses: context.informers.optional(),
-        classes: context.informers.optional(),
+        ingresses: context.informers.of(),
+        classes: context.informers.of(),
         nodes: context.informers.of(),
         services: context.informers.of(),
         pending: Arc::default(),

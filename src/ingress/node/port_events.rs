@@ -62,7 +62,7 @@ pub(super) async fn report_bind_errors(
 
 pub(super) fn source_reference(source: &Source, context: &NodeContext) -> ObjectReference {
     let is_ingress = source.kind == INGRESS_KIND;
-    let ingresses = context.informers.optional::<Ingress>();
+    let ingresses = context.informers.of::<Ingress>();
     if is_ingress && let Some(ingress) = ingresses.get(&source.namespace, &source.name) {
         return reference_to(&*ingress);
     }

@@ -103,7 +103,7 @@ pub(crate) struct Assignments {
     /// Tells this cluster from another on the same network.
     pub(crate) cluster: u32,
     pub(crate) addresses: Vec<Assignment>,
-    /// Release 0.2.0 neither writes nor reads this.
+    /// `None` in what release 0.2.0 has stored, until the leader writes it again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) contacts: Option<Contacts>,
 }

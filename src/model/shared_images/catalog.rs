@@ -53,8 +53,7 @@ pub(crate) struct Watched(pub Informer<ConfigMap>);
 impl Watched {
     pub(crate) fn start(client: SharedClient, tasks: &Tasks) -> Self {
         let by_name = format!("metadata.name={NAME}");
-        // Masters of earlier releases refuse this watch.
-        Self(Informer::start_optional(tasks, client, SYSTEM_NAMESPACE, "", &by_name))
+        Self(Informer::start(tasks, client, SYSTEM_NAMESPACE, "", &by_name))
     }
 
     /// Returns `None` until an image has been pushed.

@@ -25,8 +25,7 @@ use crate::reconcile::{Informer, Informers, Object as _};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily as _, to_octets};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// How long after startup queries wait for the overrides. A master of an older release never sends the
-/// ConfigMaps.
+/// How long after startup queries wait for the overrides. A node may start while no master is reachable.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The name servers that replace those of the host.
@@ -199,7 +198,7 @@ pub(in crate::net) fn start(
 
 fn watch_config_map(name: &str, informers: &Informers, tasks: &Tasks) -> Informer<ConfigMap> {
     let by_name = format!("metadata.name={name}");
-    Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name)
+    Informer::start(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name)
 }
 
 /// Returns a node's internal addresses in the families that pods have.

@@ -425,7 +425,7 @@ impl Speaker {
 
 fn open_unicast(port: u16, all: &Assignments) -> std::result::Result<UnicastSocket, Problem> {
     let contacts = all.contacts.as_ref().ok_or_else(|| Problem::Failed {
-        message: "the leader is too old for --floating-address-hook: upgrade the masters".into(),
+        message: "the leader has not listed the other hosts for --floating-address-hook yet".into(),
     })?;
 
     UnicastSocket::open(port, contacts).map_err(|error| Problem::Failed {

@@ -86,8 +86,6 @@ pub(super) struct Enforcer {
     has_table: AtomicBool,
     /// The netlink port ID of our own transactions.
     own_port: AtomicU32,
-    /// Whether the master refused the last list of policies, as one of an older release does.
-    is_forbidden: AtomicBool,
     startup_deadline: Instant,
     wake: Arc<Notify>,
     _subscriptions: [Subscription; 4],
@@ -155,7 +153,6 @@ impl Enforcer {
             applied: Mutex::default(),
             has_table: AtomicBool::new(has_table),
             own_port: AtomicU32::new(0),
-            is_forbidden: AtomicBool::new(false),
             startup_deadline: Instant::now() + STARTUP_TIMEOUT,
             wake,
             _subscriptions: subscriptions,
@@ -208,8 +205,7 @@ impl PolicyHooks for Enforcer {
             !self.policies.list(namespace).is_empty() || self.may_be_confined(namespace);
         if !self.are_caches_synced() {
             // The table shows that the cluster had policies when the previous process ended.
-            let may_have_policies =
-                has_policies || (self.has_table() && !self.is_forbidden.load(Ordering::Relaxed));
+            let may_have_policies = has_policies || self.has_table();
             anyhow::ensure!(
                 !may_have_policies || self.is_disabled(),
                 "the network policies have not been loaded from a master yet"
@@ -258,18 +254,10 @@ impl Enforcer {
     async fn wait_for_listed_policies(&self, namespace: &str) -> anyhow::Result<()> {
         let target = Target::all(&NetworkPolicy::gvr(), namespace);
         let options = ListOptions::default();
-        let list = match timeout(LIST_TIMEOUT, self.client.list(&target, &options)).await {
-            Ok(Ok(list)) => list,
-            Ok(Err(status)) if status.code == 403 => {
-                self.is_forbidden.store(true, Ordering::Relaxed);
-                return Ok(());
-            }
-            Ok(Err(_)) | Err(_) => {
-                timeout_at(self.startup_deadline, self.caches_synced()).await.ok();
-                return Ok(());
-            }
+        let Ok(Ok(list)) = timeout(LIST_TIMEOUT, self.client.list(&target, &options)).await else {
+            timeout_at(self.startup_deadline, self.caches_synced()).await.ok();
+            return Ok(());
         };
-        self.is_forbidden.store(false, Ordering::Relaxed);
 
         let policies = list.items.iter().filter_map(|item| NetworkPolicy::from_json(item).ok());
         let newest = policies.map(|policy| policy.revision()).max();

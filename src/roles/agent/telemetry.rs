@@ -37,9 +37,7 @@ impl Telemetry {
 
         let client = self.monitoring.informers.client();
         let by_name = format!("metadata.name={CONFIG_MAP}");
-        // Masters of earlier releases refuse this watch, and could not query the data either.
-        let config =
-            Informer::<ConfigMap>::start_optional(tasks, client, "kube-system", "", &by_name);
+        let config = Informer::<ConfigMap>::start(tasks, client, "kube-system", "", &by_name);
 
         let served = services.clone();
         let parent = tasks.clone();

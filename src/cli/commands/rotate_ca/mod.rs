@@ -149,11 +149,6 @@ async fn call(path: &Path, uri: &str, order: Option<&Order>) -> anyhow::Result<O
     drop(http);
     tasks.shutdown().await;
 
-    match response.context("no master has answered")? {
-        Ok(body) => Ok(serde_json::from_slice(&body)?),
-        Err(status) if status.is_not_found() => {
-            bail!("the master's release cannot replace the CAs: upgrade all hosts first")
-        }
-        Err(status) => Err(status.into()),
-    }
+    let body = response.context("no master has answered")??;
+    Ok(serde_json::from_slice(&body)?)
 }

@@ -80,8 +80,8 @@ impl fmt::Display for Progress {
             ),
             Self::Refused(hosts) => write!(
                 out,
-                "nothing was changed, because these hosts are offline or run an older release: \
-                 {hosts}. Start or upgrade them; or go on without an agent (--leave-behind) or a \
+                "nothing was changed, because these hosts are offline: \
+                 {hosts}. Start them; or go on without an agent (--leave-behind) or a \
                  master (`clusterd member remove`)"
             ),
             Self::Complete => out.write_str(

@@ -1,7 +1,6 @@
 //! `clusterd snapshot take-over`: declares that the original cluster is gone, and warns of the data that the
 //! original has and the restored cluster lacks.
 
-use anyhow::ensure;
 use http::Request;
 use http_body_util::Full;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -24,12 +23,8 @@ pub(super) async fn run(global: &GlobalFlags, force: bool, output: Output) -> an
         if force { "?force=true" } else { "" }
     );
     let client = global.client(USER_AGENT)?;
-    let answer = client.call(Request::post(path).body(Full::default())?).await;
-    ensure!(
-        !answer.as_ref().is_err_and(|status| status.code == 404),
-        "this master runs an earlier release: use the restored master's kubeconfig, or upgrade it"
-    );
-    let answer: Value = serde_json::from_slice(&answer?)?;
+    let answer = client.call(Request::post(path).body(Full::default())?).await?;
+    let answer: Value = serde_json::from_slice(&answer)?;
 
     match unrestored_backups(&client).await {
         Ok(warnings) => warnings.iter().for_each(|warning| eprintln!("warning: {warning}")),

@@ -16,7 +16,6 @@ use crate::cli::ctl::view;
 use crate::client::http::with_query;
 use crate::object::Value;
 use crate::object::selector::{Operator, Selector};
-use crate::object::status::Status;
 
 const API: &str = "/clusterd/v1/logs";
 /// The most entries that the server returns at once.
@@ -124,13 +123,6 @@ fn time_of(entry: &Value) -> String {
     view::read::<Entry>(entry).time
 }
 
-fn explain(status: Status) -> anyhow::Error {
-    match status == Status::no_such_path() {
-        true => anyhow::anyhow!("log search is not available: the server runs an older release"),
-        false => status.into(),
-    }
-}
-
 impl Search {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let mut run = Run {
@@ -232,7 +224,7 @@ impl Run<'_> {
     }
 
     async fn get(&mut self, path: String) -> anyhow::Result<Value> {
-        let response = self.session.json(&path, "application/json").await.map_err(explain)?;
+        let response = self.session.json(&path, "application/json").await?;
         self.print_warnings(&view::read(&response));
         Ok(response)
     }
@@ -327,7 +319,7 @@ impl Run<'_> {
         loop {
             let path = self.path("follow", &[("tail", &tail.to_string())]);
             let request = Request::builder().uri(path).body(Full::default())?;
-            let mut lines = self.session.http.lines(request).await.map_err(explain)?.boxed();
+            let mut lines = self.session.http.lines(request).await?.boxed();
 
             let mut printed_until = last_time.clone();
             while let Some(line) = lines.next().await {

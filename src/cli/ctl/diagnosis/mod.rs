@@ -78,8 +78,8 @@ fn explain_failure(status: Status) -> anyhow::Result<Finding> {
         || (status.code == 403 && status.message.contains(PATH));
     if is_unknown_path {
         bail!(
-            "this server has no diagnosis: it is a test server, clusterd 0.2.0 or earlier, or \
-             another Kubernetes.\nInstead, try:\n  clusterd ctl alerts\n  clusterd ctl get \
+            "this server has no diagnosis: it is a test server or another \
+             Kubernetes.\nInstead, try:\n  clusterd ctl alerts\n  clusterd ctl get \
              nodes,pods -A\n  clusterd ctl events -A --types Warning"
         );
     }
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(explain_failure(Status::timeout("late")).unwrap().reason, "ServerUnavailable");
 
         let old = explain_failure(Status::no_such_path()).unwrap_err();
-        assert!(old.to_string().contains("a test server, clusterd 0.2.0"));
+        assert!(old.to_string().contains("a test server or another"));
         let missing = explain_failure(Status::failure(404, "NotFound", "no such pod"));
         assert!(missing.unwrap_err().is::<Status>());
     }

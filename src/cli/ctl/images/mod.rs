@@ -55,14 +55,7 @@ impl Images<'_> {
         let uri = with_query(format!("{API_PATH}{path}"), &parameters);
         let request = Request::builder().method(method).uri(uri).body(Full::new(body));
 
-        let response = self.session.http.call(request.map_err(Status::internal)?).await;
-        let response =
-            response.map_err(|status| match status.message == Status::no_such_path().message {
-                true => {
-                    Status::failure(404, "NotFound", "this cluster takes no images: upgrade it")
-                }
-                false => status,
-            })?;
+        let response = self.session.http.call(request.map_err(Status::internal)?).await?;
         serde_json::from_slice(&response).map_err(Status::internal)
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::Method;
 
 use super::Images;
-use crate::model::shared_images::{PLATFORMS, platform};
+use crate::model::shared_images::PLATFORMS;
 
 impl Images<'_> {
     /// Returns the platform to build for, such as `linux/arm64`, or `None` if that of the nodes is unknown.
@@ -16,11 +16,7 @@ impl Images<'_> {
 
     /// Returns the platforms of the nodes, or none if the cluster does not tell this user.
     pub(super) async fn node_platforms(&self) -> BTreeSet<String> {
-        match self.call(Method::GET, PLATFORMS, &[], Bytes::new()).await {
-            Ok(platforms) => platforms,
-            // A master of release 0.3.0 lacks the route, but the user may be allowed to list Nodes.
-            Err(_) => platform::of_nodes(&self.session.http).await.unwrap_or_default(),
-        }
+        self.call(Method::GET, PLATFORMS, &[], Bytes::new()).await.unwrap_or_default()
     }
 }
 

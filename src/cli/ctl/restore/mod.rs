@@ -205,13 +205,8 @@ pub(super) async fn read_snapshot(
     choice: &[(&str, &str)],
 ) -> Result<SavedNamespace> {
     let query = [&[("namespace", namespace)], choice].concat();
-    match session.bytes(&with_query(PATH.to_owned(), &query), "application/json").await {
-        Ok(answer) => serde_json::from_slice(&answer).context("cannot read the master's answer"),
-        Err(status) if status.is_not_found() => {
-            bail!("the server cannot restore a namespace; upgrade every master to this release")
-        }
-        Err(status) => Err(status.into()),
-    }
+    let answer = session.bytes(&with_query(PATH.to_owned(), &query), "application/json").await?;
+    serde_json::from_slice(&answer).context("cannot read the master's answer")
 }
 
 async fn plan_claims(

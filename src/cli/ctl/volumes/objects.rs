@@ -11,7 +11,7 @@ use crate::reconcile::Object;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the server does not serve storage.clusterd.io, which is needed to back up, restore or move \
-     volumes; upgrade every master to this release of clusterd"
+     volumes; check which server it is with `clusterd ctl version`"
 )]
 pub(crate) struct Unsupported;
 

@@ -23,10 +23,6 @@ pub(crate) struct OperationFailed {
     message: String,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the server knows neither --all-claims nor --force: upgrade every master to this release")]
-struct OlderServer;
-
 /// The operations of one command.
 pub(crate) struct Operations<'a> {
     pub client: &'a dyn Client,
@@ -87,15 +83,6 @@ impl<'a> Operations<'a> {
             "spec": spec,
         });
         let target = Target::all(&VolumeOperation::gvr(), namespace);
-
-        // An older server would drop these fields, and do something else than was asked.
-        if spec.all_claims || spec.force {
-            let dry_run = WriteOptions { dry_run: true, ..WriteOptions::default() };
-            let trial = self.client.create(&target, body.clone(), &dry_run).await;
-            if trial.is_ok_and(|trial| trial["spec"] != body["spec"]) {
-                return Err(OlderServer.into());
-            }
-        }
 
         let created = self.client.create(&target, body, options).await;
         let operation =

@@ -10,8 +10,7 @@ use crate::observability::diagnosis::inventory::Item;
 pub(super) const STEP: &str = "Route";
 /// The reason of a route whose backend has a finding of its own.
 pub(in crate::observability::diagnosis) const BACKEND_UNAVAILABLE: &str = "BackendUnavailable";
-pub(super) const NO_TABLE: &str =
-    "No node has listed routes that it serves. Nodes of release 0.2.0 cannot.";
+pub(super) const NO_TABLE: &str = "No node has listed routes that it serves.";
 pub(super) const ROUTES_NOT_CHECKED: &str = "routes: no node has listed routes that it serves";
 /// Each finding about a missing port reads all ports of its Service, so a route gets only so many.
 const BACKEND_FINDINGS_MAX: usize = 20;

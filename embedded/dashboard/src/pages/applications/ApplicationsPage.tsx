@@ -25,10 +25,6 @@ const m = defineMessages({
     (n: number) => `有 ${n} 项风险需要关注。`,
   ],
   seeRisks: ["See the overview", "查看概览"],
-  oldMaster: [
-    "The master that answered runs an older release, which does not list applications.",
-    "响应请求的主节点版本较旧，无法列出应用。",
-  ],
   omitted: [
     "Some applications or findings are left out. Select a namespace to see its own.",
     "部分应用或问题未列出。请选择命名空间以查看其中的内容。",
@@ -74,7 +70,6 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
           </Card>
         </section>
       )}
-      {!report.applications && <Notice tone="muted">{m.oldMaster}</Notice>}
       {Boolean(report.omitted || report.applicationsOmitted) && (
         <Notice tone="warn">{m.omitted}</Notice>
       )}

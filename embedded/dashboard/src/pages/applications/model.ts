@@ -47,7 +47,7 @@ export interface Application {
 }
 
 export interface ApplicationReport extends Report {
-  /** Missing if the master runs an older release. */
+  /** A member of a federation may run a release that lists none. */
   applications?: Application[];
   applicationsOmitted?: number;
   hasAutomaticCertificates?: boolean;

@@ -8,10 +8,6 @@ import { isUnserved } from "./model";
 
 const m = defineMessages({
   title: ["No diagnosis is available", "无法提供诊断"],
-  oldMaster: [
-    "The master that answered runs an older release. Upgrade all masters.",
-    "响应请求的主节点版本较旧，请升级所有主节点。",
-  ],
   oldMember: [
     "This member runs an older release, or does not run clusterd.",
     "此成员集群的版本较旧，或未运行 clusterd。",
@@ -28,12 +24,12 @@ interface Props<T> {
 }
 
 export function DiagnosisAsync<T>({ state, children }: Props<T>) {
-  if (!isUnserved(state.error)) return <Async state={state}>{children}</Async>;
+  // A member of a federation may be any Kubernetes.
+  if (!member || !isUnserved(state.error)) return <Async state={state}>{children}</Async>;
 
-  const inMember = state.error?.code === 403 ? m.forAdministrators : m.oldMember;
   return (
     <Notice tone="muted" title={m.title}>
-      {member ? inMember : m.oldMaster}
+      {state.error?.code === 403 ? m.forAdministrators : m.oldMember}
     </Notice>
   );
 }

@@ -49,9 +49,9 @@ impl Dashboard {
 
         let request = Request::post("/ui/auth/links").body(Full::default())?;
         let body = match session.http.call(request).await {
-            Err(status) if status.is_not_found() => anyhow::bail!(
-                "the server has no dashboard: it runs with `--disable dashboard`, or is an older release"
-            ),
+            Err(status) if status.is_not_found() => {
+                anyhow::bail!("the server has no dashboard: it runs with `--disable dashboard`")
+            }
             other => other?,
         };
         let link = serde_json::from_slice(&body).context("reading the login link")?;

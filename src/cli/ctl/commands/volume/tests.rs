@@ -91,7 +91,7 @@ async fn a_failure_has_the_status_message_unless_the_command_does_not_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_server_is_told_from_a_missing_namespace() {
+async fn another_server_is_told_from_a_missing_namespace() {
     let server = testing::server();
     server.set_gate(|_, _| Some(Status::no_such_path()));
     assert!(run(&server, "backup db").await.unwrap_err().is::<Unsupported>());

@@ -46,7 +46,7 @@ pub(super) fn measure(mut directories: Vec<PathBuf>) -> std::io::Result<Size> {
     Ok(size)
 }
 
-/// How much disk space must stay free on this host. A node of release 0.2.0 does not report that.
+/// How much disk space must stay free on this host. It is `None` if the node cannot measure its disk.
 pub(super) struct Limits(Option<StorageDisk>);
 
 impl Limits {

@@ -18,7 +18,7 @@ use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::model::new_volume::{self, IMPORT_NAMESPACE};
 use crate::model::predicates::is_terminal;
 use crate::model::storage::{claim_uid, volume_name};
-use crate::model::volume_operations::{BACKUP_SCHEDULE, IMPORTING};
+use crate::model::volume_operations::IMPORTING;
 use crate::object::{Value, meta};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Object, ObjectKey, get};
@@ -54,8 +54,7 @@ impl<'a> Staging<'a> {
         destination: &ObjectKey,
         spec: Value,
     ) -> Result<Self> {
-        // A leader of release 0.2.0 knows only the second annotation.
-        let annotations = json!({IMPORTING: destination.to_string(), BACKUP_SCHEDULE: "off"});
+        let annotations = json!({IMPORTING: destination.to_string()});
         let object = json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
