@@ -4,9 +4,9 @@
 PATH=$PATH:/usr/sbin:/sbin
 export DEV_CLUSTER_DIR=${DEV_CLUSTER_DIR:-/var/lib/clusterd-dev}
 
-# The commits of the releases, the last one first.
+# The commit of the previous release, from which the suites upgrade.
 # shellcheck disable=SC2034 # the suites read it
-RELEASES=(f53a07a5 f5f99120 7a7a2f1 d591c38)
+LAST_RELEASE=cdd13397
 
 # Prints the comment at the top of the running script.
 print_help() { sed -n '2,/^# shellcheck/{/shellcheck/d;s/^# \{0,1\}//p}' "$0"; }

@@ -17,6 +17,10 @@ use crate::support::wait::{eventually, text};
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 /// The exit code of a command that `timeout` has ended.
 const TIMED_OUT: i32 = 124;
+/// Answers `clusterd upgrade describe` as that release does.
+const RELEASE_0_3_0: &str = r#"#!/bin/sh
+echo '{"version": "0.3.0 (f53a07a)", "supports": 2}'
+"#;
 const PAT_IS_CLUSTER_ADMIN: &str = "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -192,7 +196,12 @@ fn a_bad_release_is_refused_or_stops_at_the_first_master() {
     assert!(refusal.contains("only members of system:masters"), "{refusal}");
 
     let garbage = cluster.release("garbage", "trusted", b"\x7fELF and nothing else");
-    for (release, reason) in [(&garbage, "does not run here"), (&broken, "not reloaded")] {
+    let outdated = cluster.release("outdated", "trusted", RELEASE_0_3_0.as_bytes());
+    for (release, reason) in [
+        (&garbage, "does not run here"),
+        (&outdated, "is older than 0.4.0"),
+        (&broken, "not reloaded"),
+    ] {
         let refusal = cluster.refusal(&format!("upgrade {}", release.display()));
         assert!(refusal.contains("stopped at m") && refusal.contains(reason), "{refusal}");
 

@@ -59,11 +59,6 @@ reports_each_outcome() {
 
   VERIFY_WAIVE=bad verify good bad
   row bad 'not run' waived
-
-  printf '%s\n' 'was-good good' 'was-bad bad' >tests/suites/aliases.txt
-  VERIFY_WAIVE=was-bad verify was-good bad
-  row good passed ''
-  row bad 'not run' waived
 }
 
 repeats_only_after_a_change() {

@@ -185,24 +185,17 @@ scenario_churn() {
   expect "the long-running pod was not restarted" "$(status db1 restartCount)" 0
 }
 
-scenario_upgrade() {
+scenario_regrouping() {
   local containers
-  start_clusterd "${OLD_BIN:?set CLUSTERD_OLD_BIN}"
+  start_clusterd "$BIN" "$GROUPING"
   start_databases
   containers=$(running_containers)
 
   stop clusterd
-  start_clusterd "$BIN" "$GROUPING"
-  add_databases new1 new2
-  expect "only new pods share shims" "$(count_shims)" $((2 * PODS + $(by_grouping 2 1)))
-  expect "the upgrade replaces no container" "$(running_containers | grep -Fx "$containers")" "$containers"
-  containers=$(running_containers)
-
-  stop clusterd
   start_clusterd "$BIN" "$(by_grouping node pod)"
-  add_databases new3
-  expect "nor does a change of the flag" "$(running_containers | grep -Fx "$containers")" "$containers"
-  expect_working new1
+  add_databases new1
+  expect "a change of the flag replaces no container" "$(running_containers | grep -Fx "$containers")" "$containers"
+  expect_working db1
 }
 
 declare -F "scenario_$2" >/dev/null || fail "no scenario $2; see scripts/shim-test --help"

@@ -20,13 +20,6 @@ from harness.web import Server
 
 CLUSTER = Cluster(sys.argv[1], hosts=5)
 OLD, NEW = sys.argv[2], str(EXECUTABLE)
-# The first release had no persistent volumes, metrics or log search, and another layout of its nftables table.
-IS_FIRST_RELEASE = sys.argv[3] == "d591c38"
-HAS_VOLUMES = not IS_FIRST_RELEASE
-# The first two had no `clusterd upgrade`, volume backups, standbys or floating addresses.
-IS_BY_HAND = sys.argv[3] in ("d591c38", "7a7a2f1")
-# A cluster that 0.3.0 has created already has cluster version 2, and so the kinds of Kubernetes 1.37.
-HAS_OLD_VERSION = sys.argv[3] != "f53a07a5"
 HERE = Path(__file__).parent
 MASTERS, AGENTS = [1, 2, 3], [4, 5]
 HOSTS = MASTERS + AGENTS
@@ -35,15 +28,6 @@ NAMESPACE = "/api/v1/namespaces/default"
 VOLUME_NAMESPACE = "/api/v1/namespaces/volume"
 VOLUME_HOST = 4
 WAIT_SECONDS = 180
-TAINT_RULES = "/apis/resource.k8s.io/v1/devicetaintrules"
-TAINT_RULE = {"metadata": {"generateName": "rule-"}, "spec": {"taint": {"key": "k", "effect": "NoSchedule"}}}
-# The collections that need cluster version 2.
-NEW_KINDS = [
-    "/apis/certificates.k8s.io/v1/clustertrustbundles",
-    "/apis/certificates.k8s.io/v1/namespaces/default/podcertificaterequests",
-    "/apis/storagemigration.k8s.io/v1/storageversionmigrations",
-    TAINT_RULES,
-]
 READY_LOG_LINE = re.compile(rb"(server|agent) is ready|ready after")
 
 wait_until = partial(checks.wait_until, seconds=WAIT_SECONDS)
@@ -72,13 +56,10 @@ class Load:
         self.acknowledged: dict[int, list[str]] = {master: [] for master in MASTERS}
         self.responses = 0
         self.failed_requests: list[str] = []
-        # A host whose node port may refuse connections for the moment.
-        self.exempt_host: int | None = None
         self.stopping = threading.Event()
         self.threads = [threading.Thread(target=self.write, args=[one], daemon=True) for one in MASTERS]
         self.threads.append(threading.Thread(target=self.request_service, daemon=True))
-        if not IS_BY_HAND:
-            self.threads.append(threading.Thread(target=self.request_floating_addresses, daemon=True))
+        self.threads.append(threading.Thread(target=self.request_floating_addresses, daemon=True))
         for thread in self.threads:
             thread.start()
 
@@ -102,7 +83,7 @@ class Load:
             response = Server(CLUSTER.hosts[host].address, NODE_PORT, timeout=10).send("GET", "/")
             if response.status:
                 self.responses += 1
-            elif host != self.exempt_host:
+            else:
                 self.failed_requests.append(f"{time.strftime('%T', time.gmtime())} host{host}: {response.text}")
 
     def request_floating_addresses(self) -> None:
@@ -203,12 +184,6 @@ def check_pods_work(phase: str) -> None:
     ctl(f"wait pods --all --for=condition=Ready --timeout={WAIT_SECONDS}s")
 
 
-def check_time_zone_is_kept() -> None:
-    """Only a new cluster takes its master's time zone, so that an upgrade moves no CronJob."""
-    annotations = api(1, "/api/v1/namespaces/kube-system")["metadata"].get("annotations", {})
-    require("clusterd.io/cronjob-time-zone" not in annotations, f"the cluster got a time zone: {annotations}")
-
-
 def start_database() -> None:
     ctl("apply -f -", (HERE / "volume.yaml").read_text())
     ctl("-n volume scale deployment database --replicas=1")
@@ -278,24 +253,7 @@ def start(host: int, executable: str) -> None:
     wait_until(f"host{host} is ready", lambda: READY_LOG_LINE.search(log.read_bytes()[offset:]))
 
 
-def replace_executable(hosts: list[int], executable: str, load: Load) -> None:
-    before = running_containers()
-    for host in hosts:
-        print(f"host{host}")
-        CLUSTER.do("stop", host)
-        # The first release empties an nftables table of another layout until it has read the Services.
-        load.exempt_host = host if executable == OLD and IS_FIRST_RELEASE else None
-        start(host, executable)
-        load.wait_for_writes()
-        load.exempt_host = None
-        require_same_containers(before)
-
-
 def change_release(executable: str, load: Load) -> None:
-    if IS_BY_HAND:
-        replace_executable(MASTERS + AGENTS if executable == NEW else AGENTS + MASTERS, executable, load)
-        return
-
     arguments = [NEW, "--unsigned"] if executable == NEW else ["rollback"]
     print(on_host(1, "clusterd", "upgrade", *arguments))
     for host in CLUSTER.hosts.values():
@@ -315,9 +273,8 @@ def restore_upgrade_snapshot() -> None:
     """Follows docs/reference/upgrades.md, with the oldest snapshot of the first master."""
     data = host_dir(1) / "data"
     snapshots = sorted((data / "upgrade-snapshots").iterdir())
-    # Releases after the first save another one when they start for the rollback, and so does `clusterd upgrade`.
-    expected = {"d591c38": 1, "7a7a2f1": 2}.get(sys.argv[3], 3)
-    require(len(snapshots) == expected, f"unexpected upgrade snapshots: {snapshots}")
+    # `clusterd upgrade` saves one, and so does the master at its first start with each other release.
+    require(len(snapshots) == 3, f"unexpected upgrade snapshots: {snapshots}")
     for master in MASTERS:
         CLUSTER.do("stop", master)
         (host_dir(master) / "data/store").rename(host_dir(master) / "old-store")
@@ -329,49 +286,17 @@ def restore_upgrade_snapshot() -> None:
         start(master, OLD)
 
 
-def lists_new_kinds(master: int) -> bool:
-    return any(group["name"] == "storagemigration.k8s.io" for group in api(master, "/apis")["groups"])
-
-
-def check_new_kinds_are_refused(masters: list[int]) -> None:
-    for master in masters:
-        require(not lists_new_kinds(master), f"host{master} has the new kinds in discovery")
-        for path in NEW_KINDS:
-            response = CLUSTER.server(master, timeout=30).send("POST", path, {"metadata": {"name": "early"}})
-            require("needs cluster version 2" in response.text, f"host{master}{path}: {response.text}")
-            require(not api(master, path)["items"], f"host{master} has stored {path}")
-
-
-def check_raising_the_version() -> None:
-    """The agents stay on the old release, and no master restarts after the version is raised."""
-    for master in MASTERS:
-        CLUSTER.do("stop", master)
-        start(master, NEW)
-        if master != MASTERS[-1]:
-            # This must change nothing while a master runs the old release.
-            CLUSTER.server(master, timeout=30).send("POST", "/clusterd/v1/version", {"raise": True})
-        check_new_kinds_are_refused([master])
-
-    output = on_host(1, NEW, "member", "version", "--raise")
-    require("Cluster version: 3" in output, output)
-    for master in MASTERS:
-        wait_until(f"host{master} lists the new kinds", partial(lists_new_kinds, master))
-        api(master, TAINT_RULES, TAINT_RULE)
-    wait_until("the cluster's trust bundle is published", lambda: ctl("get clustertrustbundles -o name"))
-
-
 def main() -> None:
     step("Starting pods and load on the old release")
     set_volume_sources("initial")
     create_pods("old")
-    if HAS_VOLUMES:
-        start_database()
-        database_file().write_text("kept")
-        wait_until("the database's log is stored", stored_database_log)
-        stop_database()
+    start_database()
+    database_file().write_text("kept")
+    wait_until("the database's log is stored", stored_database_log)
+    stop_database()
 
-    ledger = None if IS_BY_HAND else start_features()
-    telemetry = None if IS_FIRST_RELEASE else Telemetry()
+    ledger = start_features()
+    telemetry = Telemetry()
     old_containers = running_containers()
     load = Load()
     load.wait_for_writes()
@@ -380,17 +305,11 @@ def main() -> None:
     step("Upgrading")
     change_release(NEW, load)
     check_pods_work("upgraded")
-    check_time_zone_is_kept()
-    if HAS_OLD_VERSION:
-        check_new_kinds_are_refused(MASTERS)
-    if telemetry:
-        telemetry.check()
+    telemetry.check()
     # This comes before the missing volume, which must raise an alert.
     require_healthy(CLUSTER)
-    if HAS_VOLUMES:
-        check_volume_is_guarded()
-    if ledger:
-        ledger.check("upgraded")
+    check_volume_is_guarded()
+    ledger.check("upgraded")
     require_same_containers(old_containers)
     load.check()
     after_upgrade = load.acknowledged[1][-1]
@@ -400,12 +319,9 @@ def main() -> None:
     step("Rolling back")
     change_release(OLD, load)
     check_pods_work("rolled-back")
-    if telemetry:
-        telemetry.check()
-    if HAS_VOLUMES:
-        check_volume_is_kept()
-    if ledger:
-        ledger.check("rolled-back")
+    telemetry.check()
+    check_volume_is_kept()
+    ledger.check("rolled-back")
     require_same_containers(all_containers)
     load.check()
     load.stop()
@@ -418,13 +334,7 @@ def main() -> None:
         require(after_upgrade not in stored, f"host{master} has writes from after the upgrade")
     wait_until("only the pods from before the upgrade run", lambda: running_containers() == old_containers)
     check_pods_work("restored")
-
-    if HAS_OLD_VERSION:
-        step("Upgrading the masters again, and raising the cluster version")
-        check_raising_the_version()
-        check_pods_work("raised")
-    if not IS_BY_HAND:
-        eventually(lambda: check_addresses(CLUSTER))
+    eventually(lambda: check_addresses(CLUSTER))
     require_same_containers(old_containers)
     step("Passed")
 
