@@ -14,7 +14,6 @@ mod agent;
 mod audit;
 mod checks;
 pub(crate) mod cluster_settings;
-mod compat;
 pub(crate) mod disable;
 mod etcd;
 mod file;
@@ -44,9 +43,6 @@ use clap::ValueEnum;
 use crate::net::options::{IpvsScheduler, NetworkOptions};
 
 pub(crate) use agent::AgentOptions;
-pub use compat::{Agent, Server, file_arguments};
-#[doc(hidden)]
-pub use compat::{Places, usual_file};
 pub use etcd::EtcdListen;
 pub(crate) use file::{
     BACKUP_SCHEDULE_KEYS, files, read_entries, read_entries_with_text, read_values,

@@ -20,7 +20,7 @@
 //! | | [`object`] | objects as plain values: metadata, selectors, schemas, patches, CEL |
 //! | | [`volume_worker`] | the child process that copies a volume's files |
 //! | | [`store`] | revisioned key-value store on Raft and RocksDB; knows no Kubernetes kind |
-//! | | [`client`] | the `Client` trait: over HTTPS, with a persistent watch cache, and a fake |
+//! | | [`client`] | the `Client` trait: over HTTPS, and with a persistent watch cache |
 //! | | [`interfaces`] | the traits through which components call each other |
 //! | | [`delivery`] | sending to webhooks and telemetry receivers outside the cluster |
 //! | | [`certificates`] | the cluster's CAs, keys and certificates; those of sites are in `ingress` |
@@ -90,7 +90,7 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "the overviews are for contributors")]
 
 pub mod api;
-mod certificates;
+pub mod certificates;
 mod cli;
 pub mod client;
 mod cluster;
@@ -101,8 +101,8 @@ mod delivery;
 pub mod etcd;
 mod federation;
 mod ingress;
-mod interfaces;
-mod model;
+pub mod interfaces;
+pub mod model;
 pub mod net;
 pub mod object;
 mod observability;

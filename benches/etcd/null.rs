@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use clusterd::stdx::accept::accept;
-use clusterd::stdx::http2::InlineExecutor;
+use clusterd::stdx::net::accept::accept;
+use clusterd::stdx::net::http2::InlineExecutor;
 use clusterd::stdx::tasks::Tasks;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};

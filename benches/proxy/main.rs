@@ -4,6 +4,11 @@
 //! Each side runs in its own network namespace, so no packet leaves the machine and nothing is left
 //! behind. `scripts/bench proxy` runs it as root. `benches/README.md` explains the results.
 
+#[path = "../../tests/it/net/config.rs"]
+mod config;
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../../src/client/fake/mod.rs"]
+mod fake_api;
 mod kube_proxy;
 #[path = "../api/meter.rs"]
 #[allow(dead_code)] // shared with the other benchmarks
@@ -12,15 +17,16 @@ mod netns;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clusterd::net::podnet::host;
 use clusterd::net::podnet::links::Links;
-use clusterd::net::proxy::Proxy;
-use clusterd::net::proxy::layout::ClusterCidrs;
-use clusterd::net::proxy::plan::{NodeInfo, ServiceState};
+use clusterd::net::proxy::{Proxy, ServiceState};
+// The fake API server imports these from `crate`.
 use clusterd::reconcile::ObjectKey;
+use clusterd::{client, object, stdx};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -69,15 +75,21 @@ struct Clusterd {
 impl Clusterd {
     fn new() -> anyhow::Result<Self> {
         let space = Netns::new()?;
-        let ranges =
-            ClusterCidrs { cluster: "10.42.0.0/16".parse()?, service: "10.43.0.0/16".parse()? };
-        let dns = Ipv4Addr::new(10, 43, 0, 10);
+        let stack = config::ipv4_stack();
+        let client = fake_api::FakeServer::new(stdx::clock::SystemClock::shared()).client();
+        let config = config::default_config(Path::new("/nowhere"), client);
+
         let proxy = space.run(move || {
             command("ip", &["link", "set", "lo", "up"], "");
             let mut links = Links::open()?;
-            host::prepare(&mut links, &ranges, dns)?;
-            host::set_gateway(&mut links, ranges.service, dns, *LIVE_ENDPOINT.ip())?;
-            anyhow::Ok(Proxy::open(ranges, NodeInfo { name: "bench".into(), dns })?)
+            host::prepare_stack(&mut links, stack)?;
+            host::assign_gateway(
+                &mut links,
+                stack.service,
+                stack.dns,
+                (*LIVE_ENDPOINT.ip()).into(),
+            )?;
+            Proxy::for_node(&config)
         })?;
         Ok(Self { space, proxy: Arc::new(Mutex::new(proxy)) })
     }

@@ -358,9 +358,6 @@ fn storage_hash(gvk: &Gvk) -> String {
     base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(text)[..8])
 }
 
-#[doc(hidden)]
-pub use super::compat::discovery::answer;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -44,6 +44,3 @@ pub trait PostOnly: Send + Sync {
         body: Value,
     ) -> Result<Value>;
 }
-
-#[doc(hidden)]
-pub use super::compat::Asked;

@@ -108,7 +108,6 @@ pub struct Write<'a> {
 /// The kind-specific behavior. The default of each method suits most kinds.
 pub trait Strategy: Send + Sync {
     /// Allows downcasting to the strategy of a custom resource.
-    #[doc(hidden)]
     fn as_any(&self) -> Option<&dyn Any> {
         None
     }
@@ -210,7 +209,6 @@ pub trait Strategy: Send + Sync {
     }
 
     /// Returns false if [`Strategy::companions`] never changes the object, which saves a copy on create.
-    #[doc(hidden)]
     fn may_allocate(&self) -> bool {
         true
     }
@@ -301,9 +299,6 @@ pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
 }
 
 pub use crate::object::time::human_duration;
-
-#[doc(hidden)]
-pub use super::compat::{Plain, dns_subdomain_fault};
 
 #[cfg(test)]
 mod tests {

@@ -59,7 +59,6 @@ pub mod bootstrap;
 pub(crate) mod built_in;
 pub mod chain;
 pub(crate) mod changes;
-mod compat;
 pub(crate) mod compiled;
 pub mod context;
 mod crd_controller;
@@ -102,8 +101,3 @@ pub mod virtual_resources;
 mod watches;
 mod websocket;
 mod zpages;
-
-pub use compat::pki;
-
-#[doc(hidden)]
-pub use compat::{data, virtuals};

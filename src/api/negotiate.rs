@@ -226,9 +226,6 @@ pub fn unsupported(known: &[&str]) -> Status {
     ))
 }
 
-#[doc(hidden)]
-pub use super::compat::Wish;
-
 #[cfg(test)]
 mod tests {
     use super::*;

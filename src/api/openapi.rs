@@ -326,6 +326,3 @@ fn cached_gzip_document(api: &Api, registry: &Registry, name: &str, hash: &str) 
     documents.insert(name.to_owned(), (hash.to_owned(), bytes.clone()));
     Ok(bytes)
 }
-
-#[doc(hidden)]
-pub use super::compat::openapi::answer;

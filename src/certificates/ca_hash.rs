@@ -78,6 +78,3 @@ impl ServerCertVerifier for PinnedAuthority {
 
     verify_signatures_with!(provider.signature_verification_algorithms);
 }
-
-#[doc(hidden)]
-pub use super::compat::pin_of;

@@ -19,7 +19,6 @@
 //! are released as `api::pki`.
 
 pub mod ca_hash;
-mod compat;
 pub(crate) mod expiry;
 mod files;
 mod kubeconfig;
@@ -422,9 +421,6 @@ fn open_signing_key(dir: &Path) -> Result<KeyPair> {
     }
     Ok(key)
 }
-
-#[doc(hidden)]
-pub use compat::{Pinned, pin};
 
 #[cfg(test)]
 #[allow(missing_docs)]

@@ -17,12 +17,14 @@
 //! | `error`, `request_metrics` | the errors that callers act on; request counts |
 //! | `fake` | an in-memory API server for tests |
 
-mod compat;
 mod connections;
 pub(crate) mod credentials;
 pub(crate) mod detour;
 pub(crate) mod error;
-pub mod fake;
+#[cfg(test)]
+pub(crate) mod fake;
+#[cfg(test)]
+mod fake_tests;
 pub mod http;
 pub mod kubeconfig;
 pub(crate) mod member;
@@ -32,8 +34,6 @@ pub(crate) mod pages;
 pub(crate) mod request_metrics;
 pub mod servers;
 pub mod watch_cache;
-
-pub use compat::node;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -247,7 +247,6 @@ pub trait Client: Send + Sync + 'static {
 
     /// Reads from an aggregated API with its own query parameters, such as `metricLabelSelector`. Not
     /// every client supports this.
-    #[doc(hidden)]
     async fn get_with_parameters(
         &self,
         _target: &Target,
@@ -280,6 +279,3 @@ pub struct User {
     /// Additional attributes, such as `authentication.kubernetes.io/credential-id`.
     pub extra: BTreeMap<String, Vec<String>>,
 }
-
-#[doc(hidden)]
-pub use compat::kept;

@@ -246,9 +246,6 @@ pub(super) fn fail_with_host(tcp: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-#[doc(hidden)]
-pub use super::compat::in_turn;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,7 +16,7 @@ pub type ClientFor = Arc<dyn Fn(&str) -> SharedClient + Send + Sync>;
 
 /// The dependencies of the controllers.
 #[derive(Clone)]
-pub(crate) struct ManagerContext {
+pub struct ManagerContext {
     /// The shared informer factory.
     pub informers: Informers,
     /// Creates each controller's client.

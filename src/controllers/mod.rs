@@ -30,7 +30,6 @@ mod autoscaler;
 mod certificates;
 mod cluster_info;
 pub(crate) mod common;
-mod compat;
 mod context;
 mod cronjob;
 mod daemonset;
@@ -90,15 +89,13 @@ use k8s_openapi::api::core::v1::ReplicationController;
 
 pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
-pub use compat::{ControllerContext, all, run};
 pub use context::ClientFor;
-pub(crate) use context::ManagerContext;
+pub use context::ManagerContext;
 pub use discovery::{Kinds, ServedKind};
 pub use kubernetes_service::ApiServers;
-pub(crate) use node_ipam::{
-    DEFAULT_NODE_PREFIX_LENGTH, DEFAULT_NODE_PREFIX_LENGTH_IPV6, PodCidrPool,
-};
-pub(crate) use options::ControllerOptions;
+pub use node_ipam::PodCidrPool;
+pub(crate) use node_ipam::{DEFAULT_NODE_PREFIX_LENGTH, DEFAULT_NODE_PREFIX_LENGTH_IPV6};
+pub use options::ControllerOptions;
 pub use registration::Entry;
 
 use autoscaler::AutoscalerController;
@@ -138,7 +135,7 @@ const MIRRORING: &str = "endpointslicemirroring-controller";
 
 /// Which of the controllers that `--disable` can turn off are enabled.
 #[derive(Clone, Copy)]
-pub(crate) struct OptionalControllers {
+pub struct OptionalControllers {
     pub(crate) local_storage: bool,
     pub(crate) load_balancer: bool,
     pub(crate) network_policy: bool,
@@ -148,7 +145,20 @@ pub(crate) struct OptionalControllers {
     pub(crate) failover_after: Option<Duration>,
 }
 
-fn controller_entries(
+impl Default for OptionalControllers {
+    fn default() -> Self {
+        Self {
+            local_storage: true,
+            load_balancer: true,
+            network_policy: true,
+            cron_jobs: true,
+            failover_after: None,
+        }
+    }
+}
+
+/// Returns the enabled controllers, which have not been started yet.
+pub fn controller_entries(
     context: &ManagerContext,
     optional: OptionalControllers,
     options: ControllerOptions,
@@ -299,7 +309,7 @@ fn workload_controllers(context: &ManagerContext, options: ControllerOptions) ->
 }
 
 /// Runs the enabled controllers until `tasks` shut down. The caller is responsible for leader election.
-pub(crate) fn run_with_options(
+pub fn run_with_options(
     context: &ManagerContext,
     optional: OptionalControllers,
     options: ControllerOptions,

@@ -34,9 +34,11 @@ const IPV6_INDEX_BITS_MAX: u8 = 16;
 
 /// A cluster CIDR, and the size of each node's share.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PodCidrPool {
-    pub(crate) cluster: IpCidr,
-    pub(crate) node_prefix_length: u8,
+pub struct PodCidrPool {
+    /// The range of all pods in one family.
+    pub cluster: IpCidr,
+    /// The prefix length of a node's pod CIDR.
+    pub node_prefix_length: u8,
 }
 
 impl HasFamily for PodCidrPool {

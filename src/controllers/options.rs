@@ -8,7 +8,7 @@ use crate::stdx::encoding::duration::parse_flag;
 
 /// The flags of `clusterd server` for the controllers. Those of the leader apply.
 #[derive(Args, Clone, Copy, Debug, PartialEq)]
-pub(crate) struct ControllerOptions {
+pub struct ControllerOptions {
     /// Time between two evaluations of a HorizontalPodAutoscaler
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_period)]
     pub horizontal_pod_autoscaler_sync_period: Duration,

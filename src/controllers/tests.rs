@@ -58,7 +58,12 @@ impl Cluster {
         let tasks = Tasks::new();
         let server = FakeServer::new(clock.clone());
         let context = context_for(&server, clock, &tasks);
-        run_with_options(&context, compat::ALL_ENABLED, ControllerOptions::default(), &tasks);
+        run_with_options(
+            &context,
+            OptionalControllers::default(),
+            ControllerOptions::default(),
+            &tasks,
+        );
 
         let cluster = Self { server, tasks };
         cluster.put_node("n");

@@ -25,7 +25,6 @@
 mod bolt;
 mod cluster;
 mod codec;
-mod compat;
 mod concurrency;
 mod kv;
 mod lease;
@@ -153,6 +152,3 @@ pub async fn serve(
 fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
-
-#[doc(hidden)]
-pub use compat::Judge;

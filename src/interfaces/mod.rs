@@ -6,11 +6,9 @@
 //! | `service`, `service_routes` | the API server calls monitoring, log search and the dashboard |
 //! | `fan_out` | a master calls the services of its nodes |
 //! | `session` | the dashboard creates browser sessions, and the API server authenticates them |
-//! | `compat` | adapters for the released pod network trait |
 //!
 //! `roles` connects the implementations.
 
-pub(crate) mod compat;
 pub(crate) mod fan_out;
 pub mod node;
 pub(crate) mod service;

@@ -19,8 +19,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::object::status::Result;
 use crate::stdx::net::ip::{Family, HasFamily};
 
-pub use super::compat::{PodNetwork, PortMapping, SharedPodNetwork};
-
 /// Identifies a pod. The UID distinguishes it from a later pod with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PodRef {
@@ -41,7 +39,6 @@ pub struct PodAddresses {
 
 /// A mapping from a host port to a pod port (`ports[].hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct IpPortMapping {
     /// The host address to bind. `None` is all addresses; `0.0.0.0` and `::` are all of one family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,7 +62,7 @@ impl IpPortMapping {
 
 /// Sets up the interface, address and routes of pods, like a CNI plugin. Implemented by `net`.
 #[async_trait]
-pub(crate) trait SandboxNetwork: Send + Sync + 'static {
+pub trait SandboxNetwork: Send + Sync + 'static {
     /// Connects a pod's network namespace, at the path `netns` (such as `/proc/PID/ns/net`), to the pod
     /// network.
     ///
@@ -111,6 +108,9 @@ pub(crate) trait SandboxNetwork: Send + Sync + 'static {
         std::future::pending::<()>().await;
     }
 }
+
+/// A reference-counted [`SandboxNetwork`].
+pub type SharedPodNetwork = Arc<dyn SandboxNetwork>;
 
 /// The streaming body of a kubelet API request or response. It may never end, as with `logs --follow`.
 pub type NodeBody = UnsyncBoxBody<Bytes, std::io::Error>;

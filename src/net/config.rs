@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use super::options::{CniOptions, ConntrackOptions, IpvsScheduler, PodNetworkBackend};
 use crate::client::SharedClient;
-use crate::stdx::net::cidr::Cidr;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The port of the cluster DNS server.
@@ -18,47 +17,49 @@ pub const RESOLV_CONF: &str = crate::stdx::net::RESOLV_CONF;
 
 /// Configuration of the node's network.
 #[derive(Clone)]
-pub(crate) struct NetworkConfig {
+pub struct NetworkConfig {
     /// The name of this node's Node object.
-    pub(crate) node_name: String,
+    pub node_name: String,
     /// The node's addresses. They need not cover all of the cluster's families.
-    pub(crate) node_ips: Option<DualStack<IpAddr>>,
+    pub node_ips: Option<DualStack<IpAddr>>,
     /// The cluster's addresses in each of its families.
-    pub(crate) stacks: DualStack<IpStack>,
+    pub stacks: DualStack<IpStack>,
     /// Whether IPv6 traffic that leaves the cluster gets the node's address, as IPv4 traffic does.
-    pub(crate) masquerades_ipv6: bool,
+    pub masquerades_ipv6: bool,
     /// The cluster domain, such as "cluster.local".
-    pub(crate) cluster_domain: String,
+    pub cluster_domain: String,
     /// The directory for IPAM lease files, such as `DATA/network`.
-    pub(crate) directory: PathBuf,
+    pub directory: PathBuf,
     /// The resolv.conf that lists the upstream name servers.
-    pub(crate) resolv_conf: PathBuf,
+    pub resolv_conf: PathBuf,
     /// How pod traffic reaches other nodes. Must be the same on all nodes.
-    pub(crate) pod_network: PodNetworkBackend,
+    pub pod_network: PodNetworkBackend,
     /// Whether WireGuard sends to the other nodes' external addresses.
-    pub(crate) uses_external_ips: bool,
-    pub(crate) cni: CniOptions,
+    pub uses_external_ips: bool,
+    /// The flags for another network plug-in.
+    pub cni: CniOptions,
     /// The directory for the records of CNI attachments, such as `DATA/cni`.
-    pub(crate) cni_directory: PathBuf,
-    pub(crate) conntrack: ConntrackOptions,
+    pub cni_directory: PathBuf,
+    /// The flags for the kernel's connection tracking.
+    pub conntrack: ConntrackOptions,
     /// False if another program implements Services.
-    pub(crate) has_proxy: bool,
+    pub has_proxy: bool,
     /// False if the DNS address is the address of an ordinary Service.
-    pub(crate) has_dns: bool,
+    pub has_dns: bool,
     /// If set, Services are implemented with IPVS and this scheduler.
-    pub(crate) ipvs: Option<IpvsScheduler>,
+    pub ipvs: Option<IpvsScheduler>,
     /// Whether this node ignores NetworkPolicies.
-    pub(crate) disable_network_policy: bool,
+    pub disable_network_policy: bool,
     /// Whether pods are kept from reaching anything outside the cluster.
-    pub(crate) is_rehearsal: bool,
+    pub is_rehearsal: bool,
     /// Whether the elections of floating addresses use UDP ports.
-    pub(crate) has_floating_hook: bool,
+    pub has_floating_hook: bool,
     /// The client for the node's API writes.
-    pub(crate) client: SharedClient,
+    pub client: SharedClient,
     /// The port of the Service proxy's health, on all addresses.
-    pub(crate) proxy_health_port: Option<u16>,
+    pub proxy_health_port: Option<u16>,
     /// The port of the Service proxy's metrics, on loopback.
-    pub(crate) proxy_metrics_port: Option<u16>,
+    pub proxy_metrics_port: Option<u16>,
 }
 
 impl NetworkConfig {
@@ -91,26 +92,17 @@ impl NetworkConfig {
 
 /// The cluster's addresses in one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct IpStack {
+pub struct IpStack {
     /// The CIDR that contains the pod CIDRs of all nodes.
-    pub(crate) cluster: IpCidr,
+    pub cluster: IpCidr,
     /// The CIDR of Service cluster IPs.
-    pub(crate) service: IpCidr,
+    pub service: IpCidr,
     /// The address of the cluster DNS server.
-    pub(crate) dns: IpAddr,
+    pub dns: IpAddr,
 }
 
 impl HasFamily for IpStack {
     fn family(&self) -> Family {
         self.cluster.family()
     }
-}
-
-/// The CIDRs that the static rules refer to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClusterCidrs {
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub cluster: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub service: Cidr,
 }

@@ -12,7 +12,7 @@
 //! | `conntrack_table` | the size and the timeouts of the kernel's connection tracking table |
 //! | `rehearsal` | the confinement of a rehearsed restore |
 //! | [`nft`], [`netlink`], `conntrack` | the kernel's protocols |
-//! | [`options`], `compat` | flags; released items and former names |
+//! | [`options`] | flags |
 //!
 //! # Packet path
 //!
@@ -68,7 +68,6 @@
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 pub(crate) mod cni;
-mod compat;
 mod config;
 mod conntrack;
 pub(crate) mod conntrack_table;
@@ -97,11 +96,8 @@ mod service_cidrs;
 pub mod service_sync;
 mod upkeep;
 
-pub use crate::stdx::net::cidr;
-pub use compat::{Config, NodeSettings, preflight};
-pub use config::{DNS_PORT, RESOLV_CONF};
-pub(crate) use config::{DNS_SERVER_PORT, IpStack, NetworkConfig};
-pub use peers::PodNetworkMode;
+pub(crate) use config::DNS_SERVER_PORT;
+pub use config::{DNS_PORT, IpStack, NetworkConfig, RESOLV_CONF};
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -148,7 +144,7 @@ impl Network {
     /// Installs the base routes and rules, starts the DNS server and starts the sync loops. Returns once
     /// cluster traffic can no longer leak from the host. Use [`Network::ready`] to wait until Services
     /// are reachable.
-    pub(crate) async fn start(
+    pub async fn start(
         config: NetworkConfig,
         informers: &Informers,
         tasks: &Tasks,
@@ -315,7 +311,7 @@ fn set_up_kernel_networking(
         return Ok(KernelState { pods: podnet::Network::external(), proxy, route_sources });
     }
 
-    let pods = podnet::Network::restore(&config.directory, &mut links, Arc::new(subnet_rx))?;
+    let pods = podnet::Network::restore(&config.directory, &mut links, subnet_rx)?;
     for stack in config.stacks.iter() {
         if let Err(error) = ForwardRules::of(stack.family()).ensure() {
             tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
@@ -543,5 +539,3 @@ fn check_ranges(
     }
     host::check_service_route_overlap(&mut links, service)
 }
-
-pub use crate::net::compat::names::root::*;

@@ -29,7 +29,7 @@ const CONNTRACK_ENTRIES_MAX: i64 = 1 << 26;
 
 /// The flags of the kernel's connection tracking table, under kube-proxy's names.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct ConntrackOptions {
+pub struct ConntrackOptions {
     /// Raise the host's limit of tracked connections to this number for each CPU core. 0 leaves the
     /// limit alone [default: 32768]
     #[arg(long, value_name = "NUMBER")]
@@ -56,7 +56,7 @@ fn parse_program(text: &str) -> Result<PathBuf, &'static str> {
 
 /// The flags of `--pod-network cni`.
 #[derive(Args, Clone, Debug, Default, PartialEq)]
-pub(crate) struct CniOptions {
+pub struct CniOptions {
     /// Directory of the network configuration for --pod-network cni [default: /etc/cni/net.d]
     #[arg(long, value_name = "DIR")]
     pub(crate) cni_conf_dir: Option<PathBuf>,
@@ -112,7 +112,7 @@ pub enum IpvsScheduler {
 /// The values of `--pod-network`: how pod traffic is carried between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum PodNetworkBackend {
+pub enum PodNetworkBackend {
     /// VXLAN tunnel: works whenever the nodes can reach each other
     #[default]
     Vxlan,

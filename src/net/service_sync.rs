@@ -471,5 +471,3 @@ fn external_ports(service: &Service) -> Vec<String> {
 fn service_key_of_slice(slice: &EndpointSlice) -> Option<ObjectKey> {
     slice.label(label::SERVICE_NAME).map(|name| ObjectKey::new(slice.namespace(), name))
 }
-
-pub use crate::net::compat::names::service_sync::*;

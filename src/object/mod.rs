@@ -23,7 +23,6 @@ pub(crate) mod annotations;
 pub(crate) mod backup_hooks;
 pub(crate) mod cel;
 pub(crate) mod changes;
-mod compat;
 pub(crate) mod compose_hooks;
 pub(crate) mod container_commands;
 pub(crate) mod container_settings;
@@ -69,7 +68,7 @@ pub mod time;
 pub(crate) mod time_zone;
 pub(crate) mod version;
 pub(crate) mod volume_usage;
-pub(crate) mod well_known;
+pub mod well_known;
 
 /// Any JSON value; maps are sorted by key.
 pub type Value = serde_json::Value;

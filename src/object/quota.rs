@@ -183,9 +183,6 @@ pub fn consumes_quota_resource(group: &str, resource: &str, name: &str) -> bool 
     }
 }
 
-#[doc(hidden)]
-pub use super::compat::{concerns, unstated};
-
 /// Returns a quota's scopes and scope selector as (scope, operator, values).
 fn scope_requirements(quota: &Value) -> Vec<(&str, &str, Vec<&str>)> {
     let plain = array_at_path(quota, &["spec", "scopes"]).iter().filter_map(Value::as_str);

@@ -357,9 +357,6 @@ pub enum ErrorType {
     TypeInvalid,
 }
 
-#[doc(hidden)]
-pub use super::compat::Fault;
-
 impl FieldError {
     fn new(
         fault: ErrorType,

@@ -55,7 +55,7 @@ pub(crate) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 pub(crate) const PORT_FORWARD_PROTOCOL: &str = "portforward.k8s.io";
 
 /// Label keys.
-pub(crate) mod label {
+pub mod label {
     /// On an APIService that the API server maintains.
     pub(crate) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
     /// On the default roles and their bindings.
@@ -99,19 +99,19 @@ pub(crate) mod label {
     pub(crate) const BETA_ZONE: &str = "failure-domain.beta.kubernetes.io/zone";
 
     /// On a namespace: its name, for selectors.
-    pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+    pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
     /// On a Deployment's ReplicaSets and pods.
     pub(crate) const POD_TEMPLATE_HASH: &str = "pod-template-hash";
     /// On the pods of a DaemonSet or a StatefulSet: identifies their ControllerRevision.
     pub(crate) const REVISION_HASH: &str = "controller-revision-hash";
     /// On a Job's pods: its name.
-    pub(crate) const JOB_NAME: &str = "batch.kubernetes.io/job-name";
+    pub const JOB_NAME: &str = "batch.kubernetes.io/job-name";
     /// On a Job's pods: its UID.
-    pub(crate) const JOB_CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
+    pub const JOB_CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
     /// The older form of [`JOB_NAME`], which is still set.
-    pub(crate) const LEGACY_JOB_NAME: &str = "job-name";
+    pub const LEGACY_JOB_NAME: &str = "job-name";
     /// The older form of [`JOB_CONTROLLER_UID`], which is still set.
-    pub(crate) const LEGACY_JOB_CONTROLLER_UID: &str = "controller-uid";
+    pub const LEGACY_JOB_CONTROLLER_UID: &str = "controller-uid";
 
     /// On an EndpointSlice: the Service that it belongs to.
     pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";

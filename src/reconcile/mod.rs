@@ -19,7 +19,6 @@
 pub(crate) mod batching;
 mod cached_pod;
 pub mod change;
-mod compat;
 pub(crate) mod counters;
 pub(crate) mod decode;
 pub(crate) mod definitions;
@@ -41,7 +40,6 @@ mod zero_values;
 
 pub(crate) use cached_pod::{CachedPod, PodClaim};
 pub use change::{Change, Executor};
-pub use compat::{local_path, predicates};
 pub use driver::{Action, Controller};
 pub(crate) use encoded::Encoded;
 pub(crate) use fetch::get;
@@ -52,6 +50,3 @@ pub(crate) use metadata_ref::MetadataRef;
 pub use object::Object;
 pub use queue::Queue;
 pub use recorder::{EventType, Recorder};
-
-#[doc(hidden)]
-pub use compat::{Notice, Seen};

@@ -55,7 +55,6 @@ pub use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sets the commit that `--version`, `/version` and the Node report. Call it before [`main`].
-#[doc(hidden)]
 pub fn set_commit(commit: &'static str) {
     crate::stdx::build_info::set_commit(commit);
 }

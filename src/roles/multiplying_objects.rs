@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::model::policy_budget;
 use crate::model::service_budget;
-use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
+use crate::net::proxy::planner::{self, NodeInfo, ReservedPorts, ServiceState};
 use crate::runtime::pod::env::{self, Snapshot};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::{Tokens, content};
@@ -59,7 +59,12 @@ fn an_environment_is_small_or_refused() {
             list(copies, |n| json!({"prefix": "P".repeat(n), "configMapRef": {"name": "m"}}));
         let variables = list(levels, |_| json!({"name": "A", "value": "$(A)".repeat(references)}));
         let model = pod(json!({"name": "c", "envFrom": sources, "env": variables}));
-        let found = env::environment(&model, &model.units[0], &snapshot_with_value(bytes));
+        let found = env::resolve_environment(
+            &model,
+            &model.units[0],
+            &snapshot_with_value(bytes),
+            &Default::default(),
+        );
 
         let last = bytes as f64 * (references as f64).powi(levels as i32);
         match &found {
@@ -113,7 +118,7 @@ fn a_service_makes_a_bounded_number_of_rules() {
         let state = ServiceState { service, slices: vec![slice] };
         let node = NodeInfo { name: "n".into(), dns: [10, 43, 0, 10].into() };
 
-        assert!(plan::plan(&state, &node, &ReservedPorts::default()).len() < 140_000);
+        assert!(planner::plan(&state, &node, &ReservedPorts::default()).len() < 140_000);
         assert!(fits || ports * (addresses + 1) * (endpoints + 1) > 60_000);
         fits
     });

@@ -25,9 +25,9 @@ pub struct Host {
     pub config: NodeConfig,
     /// An API client with this node's identity.
     pub client: SharedClient,
-    /// The container engine. This crate calls it through `engine()`.
+    /// The container engine.
     pub engine: SharedEngine,
-    /// Attaches sandboxes to the pod network. This crate calls it through `network()`.
+    /// Attaches sandboxes to the pod network.
     pub network: SharedPodNetwork,
     /// The source of wall-clock and monotonic time.
     pub clock: SharedClock,
@@ -67,7 +67,7 @@ impl Host {
         pod: &core::Pod,
         name: &str,
     ) -> engine::Result<Vec<Container>> {
-        let mut found = self.engine().list(labels::POD_UID, pod.uid()).await?;
+        let mut found = self.engine.list(labels::POD_UID, pod.uid()).await?;
         found.retain(|container| {
             container.labels.get(labels::CONTAINER).is_some_and(|label| label == name)
                 && has_started(container)

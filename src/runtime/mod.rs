@@ -20,13 +20,11 @@
 //! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
 //! | [`stats`] | resource usage and metrics |
 //! | `options` | the kubelet's flags |
-//! | `compat` | released items: the engine trait, functions that take a [`Host`], former names |
 //!
 //! No essential state lives only in memory. Container [`labels`] record the pod and attempt, so a
 //! restarted process adopts running containers.
 
 pub(crate) mod cgroups;
-mod compat;
 mod config;
 mod credentials;
 pub(crate) mod csi;
@@ -63,5 +61,3 @@ pub use host::{Host, SharedHost};
 pub use kubelet::Node;
 pub(in crate::runtime) use kubelet::{Kubelet, SharedKubelet};
 pub(in crate::runtime) use spans::{orphan_span, pod_span};
-
-pub use crate::runtime::compat::names::root::*;

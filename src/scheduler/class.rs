@@ -150,6 +150,3 @@ impl EquivalenceCache {
         self.classes.insert(class.key.clone(), class);
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::{Class, Classes, Refused};

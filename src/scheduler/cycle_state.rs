@@ -100,6 +100,3 @@ impl<'a> CycleState<'a> {
         self.run_filters(row)
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::Trial;

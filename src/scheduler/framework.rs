@@ -141,6 +141,3 @@ pub fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -
         _ => false,
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::{Refusal, Scale, Span, became};

@@ -34,7 +34,6 @@ mod advice;
 mod affinity;
 pub mod class;
 pub mod cluster;
-mod compat;
 pub(crate) mod config;
 mod consultation;
 pub mod cycle;
@@ -67,6 +66,3 @@ mod verdict;
 mod volume_binding;
 mod volumes;
 mod writes;
-
-#[doc(hidden)]
-pub use compat::trial;

@@ -46,6 +46,3 @@ pub const RESERVED_PORTS: [(&str, u16); 2] = [("TCP", 22), ("UDP", TUNNEL_PORT)]
 pub const EVENT_TTL: Duration = Duration::from_secs(60 * 60);
 /// How long a task may take to stop during shutdown before it is aborted.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(10);
-
-#[doc(hidden)]
-pub use super::compat::{WATCH_BACKLOG_BYTES_MAX, WATCH_BACKLOG_EVENTS_MAX};

@@ -21,7 +21,6 @@ pub(crate) mod budget;
 pub(crate) mod build_info;
 pub mod clock;
 pub(crate) mod cluster_time;
-mod compat;
 pub(crate) mod crypto;
 pub(crate) mod encoding;
 pub mod ids;
@@ -29,7 +28,7 @@ pub mod limits;
 pub(crate) mod log_targets;
 pub(crate) mod metrics;
 pub(crate) mod migrations;
-pub(crate) mod net;
+pub mod net;
 pub(crate) mod os;
 pub(crate) mod progress;
 pub(crate) mod regex;
@@ -37,7 +36,3 @@ pub(crate) mod sort;
 pub mod tasks;
 #[cfg(test)]
 pub(crate) mod testing;
-
-pub use compat::{accept, aead, backoff, cidr, files, http2, spdy};
-#[doc(hidden)]
-pub use compat::{seal, streams};

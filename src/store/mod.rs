@@ -27,7 +27,6 @@
 //! | `recovery` | corruption repair, quorum-loss recovery, export and import |
 //! | `version` | the cluster version, which gates new encodings |
 //! | `lifecycle`, `shared` | startup and shutdown; data shared by the threads and the handles |
-//! | `compat` | deprecated names |
 //! | `tests`, `sim` | tests with real threads and disks; deterministic simulation |
 //!
 //! # Failure handling
@@ -51,7 +50,6 @@
 //! Transaction limits are in `txn`, all others in [`Config`]. History is the only buffer for watches: a
 //! watcher that falls behind compaction gets [`Error::Compacted`].
 
-mod compat;
 mod condition;
 mod config;
 mod disk;
@@ -116,9 +114,6 @@ pub use txn::{
 };
 pub use view::View;
 pub use watcher::Watcher;
-
-#[doc(hidden)]
-pub use compat::{look_alone, look_without_log, recover_alone, set_aside};
 
 use encoding::command;
 use proposal::{Proposal, TxnWaiter};

@@ -28,3 +28,14 @@ mod snapshot;
 mod store;
 mod support;
 mod tidy;
+
+// The library compiles its fakes only for its unit tests, so these tests compile them again.
+#[expect(dead_code, reason = "the unit tests use the rest")]
+#[path = "../../src/client/fake/mod.rs"]
+mod fake_api;
+#[expect(dead_code, reason = "the unit tests use the rest")]
+#[path = "../../src/runtime/engine/fake_network.rs"]
+mod fake_network;
+
+// The fakes import these from `crate`.
+use clusterd::{client, interfaces, object, stdx};

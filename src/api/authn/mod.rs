@@ -235,9 +235,6 @@ pub fn add_group(user: &mut User, group: &str) {
     }
 }
 
-#[doc(hidden)]
-pub use super::compat::Refusal;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -178,9 +178,6 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     }
 }
 
-#[doc(hidden)]
-pub use crate::api::compat::forget;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -396,9 +396,6 @@ fn request_timeout(query: &Query) -> Result<Duration> {
     }
 }
 
-#[doc(hidden)]
-pub use super::compat::{authorize, figures, seats};
-
 #[cfg(test)]
 mod tests {
     use super::*;

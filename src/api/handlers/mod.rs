@@ -346,6 +346,3 @@ pub fn warn_inert(call: &Call, kind: &Kind) {
         call.warn(format!("{}: {reason}", kind.gvr().group_resource()));
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::{handle, is_whole};

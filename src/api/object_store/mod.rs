@@ -369,9 +369,6 @@ fn revision_too_new_error(requested: u64, current: u64) -> Status {
     status
 }
 
-#[doc(hidden)]
-pub use super::compat::{Data, Moment};
-
 #[cfg(test)]
 mod tests {
     use super::*;

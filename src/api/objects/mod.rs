@@ -46,7 +46,6 @@ pub trait Objects: Send + Sync + 'static {
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
 
     /// Like [`Self::get`] in the core group, for a caller that reads only the fields at the dotted `paths`.
-    #[doc(hidden)]
     fn get_fields(
         &self,
         resource: &str,

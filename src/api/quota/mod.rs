@@ -16,8 +16,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use jiff::Timestamp;
 
-#[doc(hidden)]
-pub use super::compat::usage;
 use super::storage::{self, Companion, CompanionChange, Lookup};
 use crate::object::device_quota::is_claim;
 use crate::object::quantity::Quantity;

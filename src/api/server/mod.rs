@@ -25,6 +25,3 @@ impl Api {
         api
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::{own, plain};

@@ -54,9 +54,6 @@ impl FlakyClient {
     }
 }
 
-#[doc(hidden)]
-pub use crate::client::compat::Cable;
-
 #[async_trait]
 impl Client for FlakyClient {
     async fn get(&self, target: &Target) -> Result<Value> {

@@ -9,8 +9,6 @@ mod client;
 pub mod flaky;
 mod rules;
 pub(super) mod snapshot;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +20,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::{
+use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, Propagation, SharedClient, Target, Watch,
     WatchEvent, WriteOptions,
 };
@@ -175,7 +173,6 @@ impl FakeServer {
     }
 
     /// Makes streaming lists fail with this error, or succeed again.
-    #[cfg(test)]
     pub(crate) fn set_streaming_list_error(&self, error: Option<Status>) {
         self.inner.state.lock().streaming_list_error = error;
     }
@@ -326,6 +323,3 @@ impl FakeServerState {
         Err(status)
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::cable;

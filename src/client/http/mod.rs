@@ -543,9 +543,6 @@ pub(crate) fn parse_watch_event(line: &[u8]) -> Result<WatchEvent> {
     }
 }
 
-#[doc(hidden)]
-pub use super::compat::{NAMELESS, failure};
-
 #[cfg(test)]
 mod tests {
     use super::*;

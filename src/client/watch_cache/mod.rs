@@ -427,8 +427,5 @@ async fn exists_after_start_timeout(file: &CacheFile) -> bool {
     false
 }
 
-#[doc(hidden)]
-pub use super::compat::Kept;
-
 #[cfg(test)]
 mod tests;

@@ -26,8 +26,8 @@ use crate::net::proxy::layout::{OUTPUT, POSTROUTING, PRIORITY_DNAT, PRIORITY_SNA
 use crate::net::proxy::planner::Protocol;
 use crate::stdx::budget::{Pool, Resource, Tenant};
 use crate::stdx::net::DOCKER_RESOLVER;
-use crate::stdx::net::cidr::Cidr;
 use crate::stdx::net::ip::Family;
+use crate::stdx::net::ip::IpCidr;
 use crate::stdx::tasks::data_plane::DataPlane;
 use crate::stdx::tasks::retry::Retry;
 
@@ -87,8 +87,8 @@ fn redirect(server: Ipv4Addr, port: Option<u16>) -> anyhow::Result<()> {
 
     if !server.is_loopback() {
         transaction.add_rule("postrouting", |rule| {
-            let loopback = Cidr::new(Ipv4Addr::LOCALHOST, 8);
-            rule.source_address(register(0)).in_range(register(0), loopback, true);
+            let loopback = IpCidr::new(Ipv4Addr::LOCALHOST.into(), 8);
+            rule.source_address(register(0)).in_cidr(register(0), loopback, true);
             rule.destination_address(register(0)).equals(register(0), &server.octets());
             rule.masquerade();
         });

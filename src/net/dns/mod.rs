@@ -6,7 +6,6 @@
 //! services of other stacks for them, and `server` owns the sockets.
 
 pub mod answer;
-mod compat;
 mod docker_resolver;
 pub mod forward;
 #[cfg(test)]

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::net::dns::records::{RecordData, RecordsByName};
     use crate::net::dns::shared_names::tests::names_in;
-    use crate::net::dns::zone::{Zone, ZoneConfig};
+    use crate::net::dns::zone::Zone;
     use crate::reconcile::ObjectKey;
 
     fn add_db(zone: &mut Zone, namespace: &str, address: [u8; 4]) {
@@ -292,12 +292,8 @@ mod tests {
             address(pod.answer_searched_name(&request, &zone.snapshot(), Transport::Udp))
         };
 
-        let config = ZoneConfig {
-            domain: "cluster.local".into(),
-            address: [10, 43, 0, 10].into(),
-            ranges: Vec::new(),
-        };
-        let mut zone = Zone::new(&config).unwrap();
+        let mut zone =
+            Zone::for_cluster("cluster.local", "10.43.0.10".parse().unwrap(), Vec::new()).unwrap();
         zone.complete();
         add_db(&mut zone, "shop", [10, 43, 1, 1]);
         assert_eq!(bare(&zone), Some([10, 43, 1, 1]));

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-pub use super::compat::{Record, Records, plan};
 use super::wire::{Name, name, reverse_name};
 use crate::net::proxy::planner::{ServiceState, cluster_ips};
 use crate::object::annotations::{DNS_ALIASES, DNS_ALIASES_MAX};

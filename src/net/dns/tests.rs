@@ -15,9 +15,9 @@ use tokio::net::{TcpStream, UdpSocket};
 use super::answer::Transport;
 use super::forward::Forwarder;
 use super::overrides::Overrides;
-use super::records::{of_service, plan, tests::service};
+use super::records::{of_service, tests::service};
 use super::server::{Server, start};
-use super::zone::{Zone, ZoneConfig};
+use super::zone::Zone;
 use crate::object::dns_config::DnsConfig;
 use crate::object::dns_config::custom::CustomConfig;
 use crate::reconcile::ObjectKey;
@@ -28,12 +28,13 @@ use crate::stdx::tasks::Tasks;
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
 fn test_zone() -> Zone {
-    let config = ZoneConfig {
-        domain: "cluster.local".into(),
-        address: OWN,
-        ranges: vec!["10.42.0.0/16".parse().unwrap(), "10.43.0.0/16".parse().unwrap()],
-    };
-    let mut zone = Zone::new(&config).unwrap();
+    let ranges = vec!["10.42.0.0/16".parse().unwrap(), "10.43.0.0/16".parse().unwrap()];
+    let mut zone = Zone::for_cluster(
+        "cluster.local",
+        crate::stdx::net::ip::DualStack::single(OWN.into()),
+        ranges,
+    )
+    .unwrap();
     let endpoints: Vec<_> =
         (2..62).map(|n| json!({"addresses": [format!("10.42.0.{n}")]})).collect();
     let named = |name: &str, state| (ObjectKey::new("default", name), state);
@@ -48,7 +49,7 @@ fn test_zone() -> Zone {
         named("loop", service(alias("loop.default.svc.cluster.local"), json!([]))),
     ] {
         Arc::make_mut(&mut state.service).metadata.name = Some(key.name.clone());
-        zone.set(key, plan(&state, "cluster.local"));
+        zone.replace(key, of_service(&state, "cluster.local"));
     }
     zone
 }

@@ -271,8 +271,6 @@ fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
     }
 }
 
-pub use crate::net::compat::names::wire::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

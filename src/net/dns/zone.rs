@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-pub use super::compat::ZoneConfig;
 use super::records::{RecordData, RecordsByName};
 use super::wire::{
     CLASS_IN, IP6_ARPA, Name, address_kind, kind, labels, name, parent, parse_reverse_name,
@@ -383,19 +382,13 @@ pub fn record_bytes(owner: &[u8], kind: u16, ttl: u32, data: &[u8]) -> Box<[u8]>
     bytes.into()
 }
 
-pub use crate::net::compat::names::zone::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn test_zone() -> Zone {
-        let config = ZoneConfig {
-            domain: "cluster.local".into(),
-            address: [10, 43, 0, 10].into(),
-            ranges: vec!["10.42.0.0/16".parse().unwrap()],
-        };
-        Zone::new(&config).unwrap()
+        let ranges = vec!["10.42.0.0/16".parse().unwrap()];
+        Zone::for_cluster("cluster.local", "10.43.0.10".parse().unwrap(), ranges).unwrap()
     }
 
     fn parse_dns_name(text: &str) -> Name {

@@ -13,5 +13,3 @@ pub(super) use socket::default_if_unreadable;
 pub use socket::{DUMP_ATTEMPTS_MAX, Error, Notifications, Result, Socket, prepare};
 pub(super) use wire::read_native_u32;
 pub use wire::{Attr, HEADER, Message, Received, attrs};
-
-pub use crate::net::compat::names::netlink::*;

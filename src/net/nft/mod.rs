@@ -7,7 +7,6 @@
 //! IPv6 has `ip6` tables of the same names. The family of a transaction decides what an address is in its
 //! sets and rules, so the same code writes both.
 
-mod compat;
 mod expr;
 mod read;
 pub(crate) mod ruleset;
@@ -18,7 +17,6 @@ use std::collections::BTreeSet;
 use crate::net::netlink::{Message, Result, Socket};
 use crate::stdx::net::ip::Family;
 
-pub use compat::{chains, elements, rules, table_of, tables};
 pub use expr::{Expr, Verdict, register};
 pub(crate) use read::table_name;
 
@@ -567,6 +565,11 @@ fn write_element(list: &mut Message, (key, data): &(Vec<u8>, Data)) {
             }
         }
     });
+}
+
+/// Returns the names of the IPv4 tables.
+pub(crate) fn tables(socket: &mut Socket) -> Result<Vec<String>> {
+    read::table_names(socket, FAMILY_IP)
 }
 
 #[cfg(test)]

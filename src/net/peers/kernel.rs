@@ -16,8 +16,6 @@ use crate::net::podnet::links::{IpRoute, Links, ROUTE_PROTOCOL};
 use crate::net::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK, vxlan_mac};
 use crate::stdx::net::ip::{Family, HasFamily};
 
-pub use super::compat::sync;
-
 /// The outcome of a sync.
 pub(super) struct Synced {
     pub(super) subnets: PodSubnets,

@@ -7,14 +7,11 @@
 //!
 //! One tunnel carries both families of a dual-stack cluster. Direct routes need a node IP in each.
 
-mod compat;
 pub mod kernel;
 mod local_host;
 pub mod plan;
 mod remote_nodes;
 mod wireguard;
-
-pub use compat::{PodNetworkMode, Settings, start};
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -13,8 +13,6 @@ use crate::net::podnet::gateway_of;
 use crate::net::podnet::tunnel::{Mac, vxlan_mac};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
-pub use super::compat::{LocalNode, NextHop, Peer, State, Step, desired_state, steps};
-
 /// A pod CIDR of a Node, and the address at which it is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IpPeer {
@@ -265,18 +263,14 @@ fn keys_to_remove<'a, K: Ord, V>(
     actual.keys().filter(|key| !desired.contains_key(key))
 }
 
-pub use crate::net::compat::names::plan::*;
-
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use serde_json::json;
 
     use super::*;
 
-    fn local_node(tunnel: bool) -> LocalNode {
-        LocalNode {
+    fn local_node(tunnel: bool) -> LocalStack {
+        LocalStack {
             range: "10.42.0.0/24".parse().unwrap(),
             gateway: [10, 42, 0, 1].into(),
             address: Some([192, 168, 0, 1].into()),
@@ -285,8 +279,8 @@ mod tests {
         }
     }
 
-    fn test_peer(address: [u8; 4], range: &str) -> Peer {
-        Peer { address: Some(address.into()), range: range.parse().ok() }
+    fn test_peer(address: [u8; 4], range: &str) -> IpPeer {
+        IpPeer { address: Some(address.into()), range: range.parse().ok() }
     }
 
     #[test]
@@ -298,19 +292,19 @@ mod tests {
             // This node's pod CIDR overlaps that of another node.
             test_peer([192, 168, 0, 9], "10.42.1.128/25"),
         ];
-        let (state, unreachable) = desired_state(&local_node(true), &peers);
+        let (state, unreachable) = desired_routing(&local_node(true), &peers);
         assert_eq!((state.routes.len(), state.forwards.len(), unreachable.len()), (2, 2, 0));
-        let all = steps(&State::default(), &state);
-        assert!(matches!(all[0], Step::Forward(..)) && matches!(all[5], Step::Route(..)));
-        assert_eq!(steps(&state, &state), []);
-        let (smaller, _) = desired_state(&local_node(true), &peers[..2]);
+        let all = changes(&Routing::default(), &state);
+        assert!(matches!(all[0], Change::Forward(..)) && matches!(all[5], Change::Route(..)));
+        assert_eq!(changes(&state, &state), []);
+        let (smaller, _) = desired_routing(&local_node(true), &peers[..2]);
         let mac = vxlan_mac([10, 0, 0, 3].into());
         assert_eq!(
-            steps(&state, &smaller),
+            changes(&state, &smaller),
             [
-                Step::NoRoute("10.42.2.0/24".parse().unwrap()),
-                Step::NoNeighbour([10, 0, 0, 3].into()),
-                Step::NoForward(mac),
+                Change::NoRoute("10.42.2.0/24".parse().unwrap()),
+                Change::NoNeighbour([10, 0, 0, 3].into()),
+                Change::NoForward(mac),
             ]
         );
     }
@@ -319,8 +313,8 @@ mod tests {
     fn host_gw_only_reaches_nodes_on_the_same_subnet() {
         let peers =
             [test_peer([192, 168, 0, 2], "10.42.1.0/24"), test_peer([10, 0, 0, 3], "10.42.2.0/24")];
-        let (state, unreachable) = desired_state(&local_node(false), &peers);
-        assert_eq!(unreachable, [Ipv4Addr::new(10, 0, 0, 3)]);
+        let (state, unreachable) = desired_routing(&local_node(false), &peers);
+        assert_eq!(unreachable, [IpAddr::from([10, 0, 0, 3])]);
         assert!(state.neighbours.is_empty() && state.routes.len() == 1);
     }
 
@@ -331,7 +325,7 @@ mod tests {
                 "status": {"addresses": [{"type": "Hostname", "address": "n"},
                     {"type": "InternalIP", "address": "fd00::1"},
                     {"type": "InternalIP", "address": "192.168.0.2"}]}});
-            Peer::of(&serde_json::from_value(body).unwrap(), "10.42.0.0/16".parse().unwrap())
+            IpPeer::of(&serde_json::from_value(body).unwrap(), "10.42.0.0/16".parse().unwrap())
         };
         assert_eq!(node("10.42.1.0/24"), test_peer([192, 168, 0, 2], "10.42.1.0/24"));
         for invalid in ["0.0.0.0/0", "10.0.0.0/8", "10.43.0.0/24", "fd00::/64"] {
@@ -343,7 +337,7 @@ mod tests {
     fn finds_the_same_overlaps_as_a_scan() {
         let peers = ["10.42.2.0/23", "10.42.5.0/24", "10.42.5.0/25", "10.42.9.128/25"]
             .map(|range| test_peer([192, 168, 0, 2], range));
-        let routes = desired_state(&local_node(true), &peers).0.to_routing().routes;
+        let routes = desired_routing(&local_node(true), &peers).0.routes;
         assert_eq!(routes.len(), 3);
 
         for length in 19..28 {

@@ -218,8 +218,6 @@ fn connection_closed_error(operation: &str) -> Error {
     io::Error::new(io::ErrorKind::BrokenPipe, format!("{operation}: connection closed")).into()
 }
 
-pub use crate::net::compat::names::connection::*;
-
 /// Runs `work` on a new thread in the caller's network namespace. A connection blocks on its own runtime,
 /// which is not allowed on a thread that drives async tasks.
 pub(in crate::net) fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {

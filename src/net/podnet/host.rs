@@ -16,14 +16,12 @@ use super::links::{
 use super::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
 use super::{forwarding, ipv6};
 
-pub use super::compat::{check_route_overlap, prepare, set_gateway, uplink};
-
 /// The MTU used when the host has no uplink.
 pub const MTU_DEFAULT: u32 = 1500;
 
 /// Enables IP forwarding, creates the `clusterd0` interface with the cluster DNS address, and adds
 /// catch-all routes for the cluster and Service CIDRs. Idempotent.
-pub(in crate::net) fn prepare_stack(links: &mut Links, stack: IpStack) -> anyhow::Result<()> {
+pub fn prepare_stack(links: &mut Links, stack: IpStack) -> anyhow::Result<()> {
     let IpStack { cluster, service, dns } = stack;
     check_pod_route_overlap(links, cluster)?;
     check_service_route_overlap(links, service)?;
@@ -67,7 +65,7 @@ pub(in crate::net) fn start_node_link(links: &mut Links, family: Family) -> anyh
 
 /// Assigns the pod gateway address to the `clusterd0` interface, replacing any previous one, and makes it
 /// the source address of the host's connections to Services.
-pub(in crate::net) fn assign_gateway(
+pub fn assign_gateway(
     links: &mut Links,
     service: IpCidr,
     dns: IpAddr,
@@ -213,8 +211,6 @@ fn is_clusterd_link(name: &str) -> bool {
     let own = [NODE_LINK, NODE_LINK_PEER, TUNNEL_LINK, WIREGUARD_LINK];
     is_pod_link_name(name) || own.contains(&name)
 }
-
-pub use crate::net::compat::names::host::*;
 
 #[cfg(test)]
 mod tests {

@@ -20,8 +20,6 @@ use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 use super::links::{Link, address_in_name};
 
-pub use super::compat::{Error, Ipam, Lease};
-
 /// The index of the first pod address: 0 is the network address and 1 is the gateway.
 const FIRST_POD_INDEX: u128 = 2;
 /// How much of a pod CIDR is used. The names of links hold only the last 32 bits of an address.
@@ -285,48 +283,47 @@ impl Allocator {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
     use crate::net::podnet::links::{naming_address, pod_link_name};
-    use crate::stdx::net::cidr::Cidr;
-
-    fn test_lease(uid: &str) -> Lease {
-        let pod = PodRef { namespace: "ns".into(), name: format!("pod-{uid}"), uid: uid.into() };
-        Lease::new(&pod, 7, &[])
-    }
 
     #[test]
     fn addresses_are_allocated_round_robin() {
         let dir = tempfile::tempdir().unwrap();
-        let range: Cidr = "10.42.0.0/29".parse().unwrap();
-        let mut ipam = Ipam::open(dir.path(), &[]).unwrap();
-        let allocated: Vec<_> = ["a", "b", "c", "d", "e"]
-            .iter()
-            .map(|uid| ipam.allocate(range, test_lease(uid)).unwrap().octets()[3])
-            .collect();
-        assert_eq!(allocated, [2, 3, 4, 5, 6]);
-        assert!(matches!(ipam.allocate(range, test_lease("f")), Err(Error::Full(_))));
-        ipam.release(Ipv4Addr::new(10, 42, 0, 3)).unwrap();
-        ipam.release(Ipv4Addr::new(10, 42, 0, 5)).unwrap();
-        assert_eq!(ipam.allocate(range, test_lease("f")).unwrap().octets()[3], 3);
-        ipam.release(Ipv4Addr::new(10, 42, 0, 3)).unwrap();
-        assert_eq!(ipam.allocate(range, test_lease("g")).unwrap().octets()[3], 5);
+        let ranges = "10.42.0.0/29".parse().unwrap();
+        let mut ipam = Allocator::open(dir.path(), &[]).unwrap();
+        let allocate = |ipam: &mut Allocator, uid: &str| {
+            ipam.allocate(ranges, &pod_lease(uid)).map(|addresses| addresses.to_string())
+        };
+
+        let allocated = ["a", "b", "c", "d", "e"].map(|uid| allocate(&mut ipam, uid).unwrap());
+        assert_eq!(allocated, [2, 3, 4, 5, 6].map(|last| format!("10.42.0.{last}")));
+        assert!(matches!(allocate(&mut ipam, "f"), Err(AllocationError::Full(_))));
+
+        ipam.release([10, 42, 0, 3].into()).unwrap();
+        ipam.release([10, 42, 0, 5].into()).unwrap();
+        assert_eq!(allocate(&mut ipam, "f").unwrap(), "10.42.0.3");
+        ipam.release([10, 42, 0, 3].into()).unwrap();
+        assert_eq!(allocate(&mut ipam, "g").unwrap(), "10.42.0.5");
     }
 
     #[test]
     fn open_reconciles_lease_files_with_links() {
         let dir = tempfile::tempdir().unwrap();
-        let range: Cidr = "10.42.0.0/24".parse().unwrap();
-        let mut ipam = Ipam::open(dir.path(), &[]).unwrap();
-        let kept = ipam.allocate(range, test_lease("kept")).unwrap();
-        let gone = ipam.allocate(range, test_lease("gone")).unwrap();
+        let ranges = "10.42.0.0/24".parse().unwrap();
+        let mut ipam = Allocator::open(dir.path(), &[]).unwrap();
+        let kept = ipam.allocate(ranges, &pod_lease("kept")).unwrap();
+        let gone = ipam.allocate(ranges, &pod_lease("gone")).unwrap();
         fs::write(dir.path().join(".new"), b"{").unwrap();
-        let lost = Ipv4Addr::new(10, 42, 0, 77);
-        let live = [(kept, test_lease("kept").label()), (lost, test_lease("lost").label())];
-        let ipam = Ipam::open(dir.path(), &live).unwrap();
-        assert_eq!(ipam.of("kept").unwrap(), (kept, &test_lease("kept")));
-        assert_eq!(ipam.of("lost").unwrap().0, lost);
+
+        let lost = IpAddr::from([10, 42, 0, 77]);
+        let live = [
+            (kept.primary(), pod_lease("kept").label(None)),
+            (lost, pod_lease("lost").label(None)),
+        ];
+        let ipam = Allocator::open(dir.path(), &live).unwrap();
+
+        assert_eq!(ipam.of("kept").unwrap(), (kept, &pod_lease("kept")));
+        assert_eq!(ipam.of("lost").unwrap().0.primary(), lost);
         assert!(ipam.of("gone").is_none() && gone != kept);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }

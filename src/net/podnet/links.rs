@@ -24,7 +24,6 @@ use crate::stdx::net::ip::{DualStack, Family, to_number};
 
 use super::connection::{Connection, Listener};
 
-pub use super::compat::{InterfaceAddress, Route, address_of_link, host_mac, pod_link, pod_mac};
 pub(crate) use super::routes::{IpAssignment, IpRoute};
 
 /// The name prefix of host-side pod links. It is followed by the pod IP in hexadecimal.
@@ -378,21 +377,19 @@ pub(super) fn ignore_errno(result: Result<()>, errors: &[i32]) -> Result<()> {
     }
 }
 
-pub use crate::net::compat::names::links::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn link_name_round_trips_the_pod_ip() {
-        let address = std::net::Ipv4Addr::new(10, 42, 0, 7);
-        let name = pod_link(address);
+        let address = IpAddr::from([10, 42, 0, 7]);
+        let name = pod_link_name(address);
         assert_eq!(name, "cld0a2a0007");
         assert!(name.len() <= 15, "name exceeds IFNAMSIZ");
-        assert_eq!(address_of_link(&name), Some(address));
-        assert_eq!(address_of_link("clusterd0"), None);
-        assert_ne!(pod_mac(address), host_mac(address));
+        assert_eq!(address_in_name(&name), Some(address));
+        assert_eq!(address_in_name("clusterd0"), None);
+        assert_ne!(pod_end_mac(address), host_end_mac(address));
     }
 
     #[test]

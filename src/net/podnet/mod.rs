@@ -5,7 +5,6 @@
 
 pub(super) mod attached;
 pub(crate) mod changes;
-mod compat;
 pub mod connection;
 pub(crate) mod diversion;
 pub mod docker_user;
@@ -22,7 +21,6 @@ pub(super) mod routes;
 pub mod tunnel;
 mod veth;
 
-pub use compat::{PodSubnet, gateway};
 pub(super) use ipv6::disable_ipv6;
 pub(super) use veth::in_namespace;
 
@@ -57,31 +55,16 @@ const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The network parameters of this node's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PodSubnets {
+pub struct PodSubnets {
     /// The node's pod CIDRs, in the order of the cluster's families. The second can be added later.
-    pub(crate) ranges: DualStack<IpCidr>,
+    pub ranges: DualStack<IpCidr>,
     /// The MTU of pod interfaces.
-    pub(crate) mtu: u32,
+    pub mtu: u32,
 }
 
 impl PodSubnets {
     pub(crate) fn gateway(self, family: Family) -> Option<IpAddr> {
         gateway_of(self.ranges.get(family)?)
-    }
-}
-
-/// Provides the node's pod CIDRs.
-#[async_trait]
-pub(super) trait SubnetSource: Send + Sync {
-    /// Waits until the node has a pod CIDR. Returns `None` if it will get none.
-    async fn wait(&self) -> Option<PodSubnets>;
-}
-
-#[async_trait]
-impl SubnetSource for watch::Receiver<Option<PodSubnets>> {
-    async fn wait(&self) -> Option<PodSubnets> {
-        let mut receiver = self.clone();
-        receiver.wait_for(Option::is_some).await.ok().and_then(|subnets| *subnets)
     }
 }
 
@@ -96,7 +79,7 @@ pub struct Network {
     /// Locked during writes to the disk, so only on blocking threads.
     ipam: Arc<Mutex<Allocator>>,
     leases: SharedLeases,
-    subnet: Arc<dyn SubnetSource>,
+    subnet: watch::Receiver<Option<PodSubnets>>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
     /// The UIDs of the node's pods that belong to stacks.
@@ -109,10 +92,10 @@ pub struct Network {
 
 impl Network {
     /// Restores state from the lease files in `directory` and from the existing links.
-    pub(super) fn restore(
+    pub fn restore(
         directory: &Path,
         links: &mut Links,
-        subnet: Arc<dyn SubnetSource>,
+        subnet: watch::Receiver<Option<PodSubnets>>,
     ) -> anyhow::Result<Self> {
         let mut live = Vec::new();
         for link in links.links()? {
@@ -151,7 +134,7 @@ impl Network {
         Self {
             ipam: Arc::default(),
             leases: Arc::default(),
-            subnet: Arc::new(watch::channel(None::<PodSubnets>).1),
+            subnet: watch::channel(None).1,
             ports_changed: Arc::default(),
             stack_pods: Arc::default(),
             attached: Arc::default(),
@@ -213,15 +196,16 @@ impl Network {
         }
     }
 
-    /// Waits until the result of [`Network::host_ports`] may have changed.
+    /// Waits until the host ports may have changed.
     pub async fn host_ports_changed(&self) {
         self.ports_changed.notified().await;
     }
 
     async fn wait_for_subnets(&self) -> anyhow::Result<PodSubnets> {
-        let known = tokio::time::timeout(POD_CIDR_TIMEOUT, self.subnet.wait());
+        let mut subnets = self.subnet.clone();
+        let known = tokio::time::timeout(POD_CIDR_TIMEOUT, subnets.wait_for(Option::is_some));
         let known = known.await.context("the node has no pod CIDR yet (spec.podCIDR)")?;
-        known.context("the pod network is shutting down")
+        known.ok().and_then(|subnets| *subnets).context("the pod network is shutting down")
     }
 
     fn attach_blocking(
@@ -421,5 +405,3 @@ impl SandboxNetwork for Network {
         }
     }
 }
-
-pub use crate::net::compat::names::podnet::*;

@@ -21,8 +21,6 @@ use super::ipv6;
 use super::links::{Link, Links, encode_ipv4_settings, has_ipv4_settings, ignore_errno};
 use super::routes::address_family;
 
-pub use super::compat::tunnel_mac;
-
 /// The name of the VXLAN link.
 pub const TUNNEL_LINK: &str = "clusterd-vxlan";
 /// The name of the WireGuard link.
@@ -229,5 +227,3 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage) -> Option<Neighbour> {
 
     Some(Neighbour { link: header.ifindex, address: address?, mac: mac? })
 }
-
-pub use crate::net::compat::names::tunnel::*;

@@ -19,12 +19,13 @@ use crate::reconcile::ObjectKey;
 use crate::stdx::net::ip::{Family, HasFamily};
 
 /// The DNS failover addresses in one family.
-pub(crate) struct Resolvers {
-    pub(crate) family: Family,
+pub struct Resolvers {
+    /// The family of the addresses.
+    pub family: Family,
     /// The pod gateway of this node.
-    pub(crate) local_gateway: Option<IpAddr>,
+    pub local_gateway: Option<IpAddr>,
     /// The pod gateways of other nodes.
-    pub(crate) others: Vec<IpAddr>,
+    pub others: Vec<IpAddr>,
 }
 
 pub(super) struct FamilyProxy {

@@ -32,8 +32,6 @@ use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::net::ip::{Family, HasFamily, IpCidr};
 
-pub use super::compat::{add_pick_chain, replace};
-pub use crate::net::config::ClusterCidrs;
 pub use crate::net::conntrack::SERVICE_MARK;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
@@ -639,8 +637,6 @@ fn add_endpoint_rules(
     });
 }
 
-pub use crate::net::compat::names::layout::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -661,11 +657,15 @@ mod tests {
 
     #[test]
     fn layout_chain_name_depends_on_the_cidrs() {
-        let ranges = |cluster: &str| ClusterCidrs {
+        let ranges = |cluster: &str| Layout {
             cluster: cluster.parse().unwrap(),
             service: "10.43.0.0/16".parse().unwrap(),
+            ipvs_placeholder: None,
+            masquerades_egress: true,
+            has_cni: false,
+            has_other_proxy: false,
         };
-        assert_ne!(ranges("10.42.0.0/16").layout_chain(), ranges("10.44.0.0/16").layout_chain());
+        assert_ne!(ranges("10.42.0.0/16").marker_chain(), ranges("10.44.0.0/16").marker_chain());
         assert!(Set::ALL.iter().zip(SETS).all(|(set, spec)| set.name() == spec.name));
     }
 }

@@ -11,7 +11,6 @@
 
 mod affinity;
 mod all_ports;
-mod compat;
 mod family;
 mod flows;
 pub mod health;
@@ -28,9 +27,10 @@ pub(crate) mod status;
 mod topology;
 mod unanswered;
 
-pub use compat::{conntrack, kernel, plan, table};
-pub(crate) use family::Resolvers;
-pub(crate) use nftables::{PROBE_TABLE, inventory, remove_tables};
+pub use family::Resolvers;
+pub use nftables::remove_tables;
+pub(crate) use nftables::{PROBE_TABLE, inventory};
+pub use planner::ServiceState;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -48,7 +48,7 @@ use family::FamilyProxy;
 use ipvs::IpvsSync;
 use layout::Layout;
 use nftables::KernelTable;
-use planner::{Frontend, NodeInfo, Reservation, ReservedPorts, ServiceState};
+use planner::{Frontend, NodeInfo, Reservation, ReservedPorts};
 
 /// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
@@ -68,7 +68,7 @@ pub struct Proxy {
 impl Proxy {
     /// Installs the static rules of each family. Elements left by a previous process keep working until the
     /// first [`Proxy::sync`].
-    pub(super) fn for_node(config: &NetworkConfig) -> anyhow::Result<Self> {
+    pub fn for_node(config: &NetworkConfig) -> anyhow::Result<Self> {
         let mut proxy = Self::without_families().context("failed to set up nftables")?;
         for stack in config.stacks.iter() {
             proxy.add_stack(config, stack)?;
@@ -180,7 +180,7 @@ impl Proxy {
     }
 
     /// Sets the DNS failover addresses of a family. They are applied by the next [`Proxy::sync`].
-    pub(crate) fn set_dns_failover(&mut self, resolvers: &Resolvers) {
+    pub fn set_dns_failover(&mut self, resolvers: &Resolvers) {
         if let Some(proxy) = self.families.iter_mut().find(|it| it.family() == resolvers.family) {
             proxy.set_resolvers(&mut self.socket, resolvers);
         }

@@ -279,7 +279,7 @@ fn chains_to_keep(
 }
 
 /// Deletes the tables of both families. Returns whether any existed.
-pub(crate) fn remove_tables() -> Result<bool> {
+pub fn remove_tables() -> Result<bool> {
     let mut socket = Socket::open()?;
     let mut existed = false;
 

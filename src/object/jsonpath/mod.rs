@@ -156,9 +156,6 @@ pub fn to_text(value: &Value) -> String {
     }
 }
 
-#[doc(hidden)]
-pub use super::compat::shown;
-
 fn children(value: &Value) -> Vec<&Value> {
     match value {
         Value::Array(list) => list.iter().collect(),

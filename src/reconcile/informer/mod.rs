@@ -527,6 +527,3 @@ impl<T: Object> CacheSync for Informer<T> {
         self.inner.wait_until(&is_gone).await;
     }
 }
-
-#[doc(hidden)]
-pub use super::compat::{Followed, Notice, Seen};

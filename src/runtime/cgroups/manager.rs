@@ -96,7 +96,7 @@ impl CgroupManager {
     }
 
     async fn detect_hierarchy(&self, host: &Host, root: &Root) -> anyhow::Result<()> {
-        let features = host.engine().features().await?;
+        let features = host.engine.features().await?;
         self.is_driver_known.store(true, Ordering::SeqCst);
 
         let name = root.name.clone();

@@ -76,7 +76,7 @@ impl ContainerDevices {
             return Ok(());
         }
 
-        let mut directories = kubelet.engine().features().await?.cdi_directories;
+        let mut directories = kubelet.engine.features().await?.cdi_directories;
         let engine_has_cdi = !directories.is_empty();
         if !engine_has_cdi {
             directories = cdi::DIRECTORIES.map(PathBuf::from).into();

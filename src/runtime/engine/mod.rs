@@ -3,11 +3,11 @@
 //! The `ContainerEngine` trait lets the kubelet be tested against an in-memory fake, and confines the Docker
 //! client library to one module. Its types list every supported setting, so a pod field cannot be dropped
 //! silently: either it is added here or the pod is rejected.
-//!
-//! [`Engine`] is the same interface as it was released to other crates. `runtime::compat` adapts it.
 
 pub mod docker;
-pub mod fake;
+#[cfg(test)]
+pub(crate) mod fake;
+#[cfg(test)]
 mod fake_network;
 mod limitation;
 mod tuning;
@@ -15,6 +15,7 @@ mod tuning;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,8 +26,6 @@ use tokio::io::AsyncWrite;
 
 use crate::object::lifecycle::HealthTimes;
 
-pub(crate) use super::compat::engine::EngineHandle;
-pub use super::compat::engine::{Engine, SharedEngine};
 pub(crate) use crate::object::container_commands::PathKind;
 pub(crate) use limitation::Limitation;
 pub(crate) use tuning::Tuning;
@@ -219,7 +218,6 @@ pub struct ContainerSpec {
 
 /// The settings of a new container beyond its [`ContainerSpec`]. Empty values select the engine's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ContainerOptions {
     /// Host devices that the container may use.
     pub devices: Vec<Device>,
@@ -247,7 +245,6 @@ pub struct ContainerOptions {
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EngineFeatures {
     /// The cgroup driver: "cgroupfs" or "systemd"; empty if the engine uses no cgroups.
     pub cgroup_driver: String,
@@ -474,7 +471,7 @@ pub struct Usage {
 
 /// The container and image operations that the kubelet needs.
 #[async_trait]
-pub(crate) trait ContainerEngine: Send + Sync {
+pub trait ContainerEngine: Send + Sync {
     /// Returns the engine's version and capabilities; fails if it is unreachable.
     async fn info(&self) -> Result<EngineInfo>;
     /// Lists and inspects all containers, running or not, that have this label and value ("" for any).
@@ -599,3 +596,6 @@ pub(crate) trait ContainerEngine: Send + Sync {
     /// Returns the digest of an image's manifest or index at its registry, without a pull.
     async fn registry_digest(&self, name: &str, login: Option<&Credentials>) -> Result<String>;
 }
+
+/// A reference-counted [`ContainerEngine`].
+pub type SharedEngine = Arc<dyn ContainerEngine>;

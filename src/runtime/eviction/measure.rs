@@ -145,7 +145,7 @@ pub(super) async fn measure_container_storage(
     pod: &core::Pod,
     counts_bytes: bool,
 ) -> BTreeMap<String, i64> {
-    let listed = host.engine().list(labels::POD_UID, pod.uid()).await;
+    let listed = host.engine.list(labels::POD_UID, pod.uid()).await;
     let mut containers = listed
         .inspect_err(|error| tracing::debug!(%error, "failed to list containers"))
         .unwrap_or_default();
@@ -163,7 +163,7 @@ pub(super) async fn measure_container_storage(
     let mut usage = BTreeMap::new();
     for (name, container) in newest {
         let used = match counts_bytes {
-            true => host.engine().disk_usage(&container.id).await.map_err(anyhow::Error::from),
+            true => host.engine.disk_usage(&container.id).await.map_err(anyhow::Error::from),
             false => count_writable_layer_inodes(&container).await,
         };
         match used {

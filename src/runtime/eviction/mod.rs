@@ -279,12 +279,12 @@ async fn reclaim_disk_space(kubelet: &SharedKubelet, signal: Signal) {
 /// Removes the containers of a pod that has stopped, with their writable layers and logs.
 async fn remove_stopped_containers(host: &Host, pod: &core::Pod) {
     let removal = async {
-        let containers = host.engine().list(labels::POD_UID, pod.uid()).await?;
+        let containers = host.engine.list(labels::POD_UID, pod.uid()).await?;
         if containers.iter().any(|one| super::worker::plan::is_running(Some(one))) {
             return Ok(());
         }
         for container in containers {
-            host.engine().remove(&container.id).await?;
+            host.engine.remove(&container.id).await?;
         }
         anyhow::Ok(())
     };

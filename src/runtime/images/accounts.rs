@@ -25,7 +25,7 @@ pub(in crate::runtime) async fn read(
     let reader = never_started_container(kubelet, model, "image-accounts", image_id);
     let permit = kubelet.turns.container().await;
     let files = permit
-        .run(kubelet.engine().read_image_files(&reader, &["/etc/passwd", "/etc/group"]))
+        .run(kubelet.engine.read_image_files(&reader, &["/etc/passwd", "/etc/group"]))
         .await?;
 
     let mut texts = files.iter().map(|file| String::from_utf8_lossy(file).into_owned());

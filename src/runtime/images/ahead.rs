@@ -95,7 +95,7 @@ async fn image_of_pod(host: &Host, pod: &core::Pod, name: &str) -> Result<Answer
     if reference.is_empty() {
         return Ok(Answer::No("the pod has not started".to_owned()));
     }
-    let image = host.engine().image(reference).await?.ok_or(anyhow!("the pod's image is gone"))?;
+    let image = host.engine.image(reference).await?.ok_or(anyhow!("the pod's image is gone"))?;
     pin_of(host, &image, embedded::sample_name_in_docker(name).unwrap_or(name))
         .await
         .map(Answer::Image)

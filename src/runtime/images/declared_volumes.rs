@@ -37,7 +37,7 @@ pub(in crate::runtime) async fn mount_from_claims(
     }
 
     // In this order, a directory is filled before another `VOLUME` inside it makes it non-empty.
-    let declared = kubelet.engine().declared_volumes(&spec.image).await?;
+    let declared = kubelet.engine.declared_volumes(&spec.image).await?;
     let declared: BTreeSet<_> = declared.iter().map(|path| normalize_mount_target(path)).collect();
     let hidden: Vec<_> =
         declared.iter().filter_map(|path| Hidden::find(path, &spec.mounts, &of_claims)).collect();

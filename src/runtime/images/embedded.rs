@@ -12,8 +12,6 @@ use sha2::{Digest, Sha256};
 
 use crate::runtime::engine::{ContainerEngine, ImageArchive, Result};
 
-pub use crate::runtime::compat::engine::{ensure_pause_image, ensure_sample_image};
-
 /// The image of pod sandboxes. Its tag changes only with `embedded/pause`, not with each release, so that
 /// upgrades leave no old copies on a node.
 pub const PAUSE_IMAGE: &str = "clusterd.invalid/pause:0.1.0";
@@ -115,7 +113,7 @@ fn sample_index(name: &str) -> Option<usize> {
 }
 
 /// Loads a sample image under `name` instead of pulling it. Returns `false` if `name` is not a sample image.
-pub(crate) async fn load_sample_image(engine: &dyn ContainerEngine, name: &str) -> Result<bool> {
+pub async fn load_sample_image(engine: &dyn ContainerEngine, name: &str) -> Result<bool> {
     let Some(index) = sample_index(name) else { return Ok(false) };
     let (_, version) = SAMPLE_IMAGES[index];
     let name = name.strip_prefix("docker.io/").unwrap_or(name);
@@ -132,8 +130,6 @@ pub fn names() -> Vec<&'static str> {
         .chain(SAMPLES_IN_DOCKER)
         .collect()
 }
-
-pub use crate::runtime::compat::names::embedded::*;
 
 #[cfg(test)]
 mod tests {

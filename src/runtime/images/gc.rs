@@ -141,8 +141,8 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
         (records.images.keys().cloned().collect::<BTreeSet<_>>(), records.abandoned_intents())
     };
 
-    let images = host.engine().images().await?;
-    let mut ids_in_use = host.engine().container_image_ids().await?;
+    let images = host.engine.images().await?;
+    let mut ids_in_use = host.engine.container_image_ids().await?;
     ids_in_use.extend(volumes::image_ids_in_use(host).await?);
     let wanted = image_names_of_pods(host);
     let now = host.clock.now();
@@ -221,7 +221,7 @@ async fn remove_image(engine: &dyn ContainerEngine, image: &Image) -> Result<boo
 }
 
 async fn remove_recorded_image(host: &Host, image: &Image) -> Result<bool> {
-    if !remove_image(host.engine(), image).await? {
+    if !remove_image(&*host.engine, image).await? {
         return Ok(false);
     }
 

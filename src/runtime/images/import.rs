@@ -223,7 +223,7 @@ impl Importer {
         ensure!(extension != "lz4", "Docker cannot read lz4: unpack the file with `lz4 -d`");
         let file = tokio::fs::File::open(self.dir.join(name)).await?;
         let chunks = ReaderStream::with_capacity(file, READ_BYTES).boxed();
-        let images = match host.engine().load(ImageArchive::Stream(chunks)).await {
+        let images = match host.engine.load(ImageArchive::Stream(chunks)).await {
             Err(error) if extension.ends_with("zst") => {
                 let advice =
                     "Docker before version 23 cannot read zstd: unpack the file with `zstd -d`";
@@ -249,7 +249,7 @@ impl Importer {
 
 async fn are_all_present(host: &Host, names: &[String]) -> Result<bool> {
     for name in names {
-        if host.engine().image(name).await?.is_none() {
+        if host.engine.image(name).await?.is_none() {
             return Ok(false);
         }
     }
@@ -293,7 +293,7 @@ async fn pull_listed_images(host: &Host, path: PathBuf) -> bool {
 async fn pull_listed_image(host: &Host, name: &str) -> Result<()> {
     let name = embedded::sample_name_in_docker(name).unwrap_or(name);
     let _lock = host.images.lock_pull(name).await;
-    let is_sample = embedded::load_sample_image(host.engine(), name).await?;
+    let is_sample = embedded::load_sample_image(&*host.engine, name).await?;
     if !is_sample && pull::find_local_image(host, name).await?.is_none() {
         pull::pull_for_node(host, name).await?;
         tracing::info!(image = name, "pre-pulled image from an image list file");

@@ -309,7 +309,7 @@ impl<'a> ImageRequest<'a> {
             return Ok(image);
         }
         // The sample images are embedded and need no registry.
-        if embedded::load_sample_image(self.host.engine(), name).await? {
+        if embedded::load_sample_image(&*self.host.engine, name).await? {
             return pull::inspect_pulled_image(self.host, name).await;
         }
         pull::pull_for_pod(self.host, name, &self.logins, self.requester()).await
@@ -336,5 +336,3 @@ impl<'a> ImageRequest<'a> {
         }
     }
 }
-
-pub use crate::runtime::compat::names::images::*;

@@ -62,7 +62,7 @@ impl ImageRequest<'_> {
 
     async fn find_pinned(&self, name: &str, pin: &Pin) -> Result<Option<Image>> {
         for id in pin.ids.iter().take(IDS_MAX).filter(|id| id.starts_with("sha256:")) {
-            if let Some(image) = self.host.engine().image(id).await?
+            if let Some(image) = self.host.engine.image(id).await?
                 && has_had_name(self.host, &image, name).await?
             {
                 return self.if_allowed(image, name).await;
@@ -102,7 +102,7 @@ pub(super) async fn remember_name(host: &Host, image: &Image, name: &str) -> Res
         return Ok(());
     }
 
-    let present = host.engine().images().await?;
+    let present = host.engine.images().await?;
     records.lock().remember_name(&image.id, name, &present);
 
     // A full disk must not keep a pod from starting. The next change of the records saves this one too.

@@ -116,10 +116,10 @@ async fn fill(
     root: PathBuf,
 ) -> Result<()> {
     let spec = never_started_container(host, model, "image-volume", image_id);
-    let id = host.engine().create(&spec, &ContainerOptions::default()).await?;
+    let id = host.engine.create(&spec, &ContainerOptions::default()).await?;
 
     let copy = async {
-        let archive = match host.engine().export_directory(&id, directory).await {
+        let archive = match host.engine.export_directory(&id, directory).await {
             Err(EngineError::NotFound(_)) => return Ok(()),
             other => other?,
         };
@@ -133,7 +133,7 @@ async fn fill(
     };
 
     let copied: Result<()> = copy.await;
-    host.engine().remove(&id).await?;
+    host.engine.remove(&id).await?;
     copied
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn read_registries(host: &Host) -> Result<Registries> {
 
 /// Returns the image if it is on the node.
 pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<Image>> {
-    let found = host.engine().image(name).await?;
+    let found = host.engine.image(name).await?;
     let reference = Reference::parse(name);
     if found.is_some() || !reference.has_digest() {
         return Ok(found);
@@ -62,7 +62,7 @@ pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<I
     // Docker cannot tag an image with a digest reference, so an image pulled by digest has only the
     // mirror's name.
     for mirrored in read_registries(host).await?.mirrored_names(&reference) {
-        if let Some(image) = host.engine().image(&mirrored.to_string()).await? {
+        if let Some(image) = host.engine.image(&mirrored.to_string()).await? {
             return Ok(Some(image));
         }
     }
@@ -70,7 +70,7 @@ pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<I
 }
 
 pub(super) async fn inspect_pulled_image(host: &Host, name: &str) -> Result<Image> {
-    host.engine().image(name).await?.context("the image was removed right after the pull")
+    host.engine.image(name).await?.context("the image was removed right after the pull")
 }
 
 /// Pulls an image with the pod's or the node's registry credentials, and records which credentials grant
@@ -93,7 +93,7 @@ pub(super) async fn pull_for_pod(
 
     // The copy goes with its name, unless the pull has found it to be the right image.
     if let Some(staged) = staged
-        && let Err(error) = host.engine().remove_image(&staged).await
+        && let Err(error) = host.engine.remove_image(&staged).await
     {
         tracing::warn!(image = %staged, "failed to remove an image's staging name: {error:#}");
     }
@@ -112,7 +112,7 @@ async fn stage_from_other_node(
     }
 
     // A staged copy would make the pulled image unusable there.
-    if host.engine().features().await?.limitations.contains(&Limitation::OmitsImageConfiguration) {
+    if host.engine.features().await?.limitations.contains(&Limitation::OmitsImageConfiguration) {
         return Ok(None);
     }
 
@@ -130,7 +130,7 @@ async fn resolve(host: &Host, source: &PullSource) -> Option<PulledImage> {
 
     for login in &source.logins {
         let credentials = login.as_ref().map(|login| source.credentials(login));
-        match host.engine().registry_digest(&source.name, credentials.as_ref()).await {
+        match host.engine.registry_digest(&source.name, credentials.as_ref()).await {
             Ok(digest) => return Some(PulledImage::new(repository, ImageId::parse(&digest).ok()?)),
             Err(error) => tracing::debug!(image = %source.name, %error, "cannot resolve an image"),
         }
@@ -140,7 +140,7 @@ async fn resolve(host: &Host, source: &PullSource) -> Option<PulledImage> {
 
 async fn pull_and_record(host: &Host, name: &str, sources: &[PullSource]) -> Result<Image> {
     let records = host.images.records.load(&host.config.data_dir).await?;
-    let images_before = host.engine().images().await?;
+    let images_before = host.engine.images().await?;
 
     let mut logins = sources.iter().flat_map(|source| source.logins.iter().flatten());
     let mut intent = None;
@@ -269,7 +269,7 @@ async fn pull_from_sources<'a>(
 
         let image = inspect_pulled_image(host, &source.name).await?;
         if source.name != name && !Reference::parse(name).has_digest() {
-            host.engine().tag_image(&image.id, name).await?;
+            host.engine.tag_image(&image.id, name).await?;
         }
         return Ok(Pulled { image, source, login });
     }
@@ -284,7 +284,7 @@ async fn pull_from_source<'a>(
     let mut first_error = None;
     for login in source.logins.iter().map(Option::as_ref) {
         let credentials = login.map(|login| source.credentials(login));
-        match host.engine().pull(&source.name, credentials.as_ref()).await {
+        match host.engine.pull(&source.name, credentials.as_ref()).await {
             Ok(()) => return Ok(login),
             Err(error) => first_error = first_error.or(Some(error)),
         }

@@ -100,15 +100,15 @@ async fn extract_image(
     guard: StoreGuard,
 ) -> Result<()> {
     let spec = never_started_container(host, model, "image-volume", image_id);
-    let id = host.engine().create(&spec, &ContainerOptions::default()).await?;
+    let id = host.engine.create(&spec, &ContainerOptions::default()).await?;
 
     let partial = extraction.with_file_name(format!("partial-{}", ids::suffix(10)));
     let unpacked = unpack_container(host, &id, partial.clone(), guard).await;
 
     // Check that the container still exists: if it is removed during the export, Docker silently omits
     // files.
-    let inspected = host.engine().inspect(&id).await;
-    host.engine().remove(&id).await?;
+    let inspected = host.engine.inspect(&id).await;
+    host.engine.remove(&id).await?;
     unpacked?;
     inspected?;
     Ok(tokio::fs::rename(partial, extraction).await?)
@@ -119,7 +119,7 @@ async fn unpack_container(host: &Host, id: &str, root: PathBuf, guard: StoreGuar
     // exits.
     let cancelled = CancellationToken::new();
     let _cancel_on_drop = cancelled.clone().drop_guard();
-    let archive = host.engine().export(id).await?.take_until(cancelled.cancelled_owned()).boxed();
+    let archive = host.engine.export(id).await?.take_until(cancelled.cancelled_owned()).boxed();
     let archive = SyncIoBridge::new(StreamReader::new(archive));
 
     let store = host.config.data_dir.join(STORE);

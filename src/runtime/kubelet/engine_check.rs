@@ -39,7 +39,7 @@ pub(super) async fn run(
     let mut watcher_failures = 0_u32;
 
     loop {
-        let mut answer = engine_outage::ask(kubelet.engine()).await;
+        let mut answer = engine_outage::ask(&*kubelet.engine).await;
 
         // A Docker that answers is of no use if the watcher keeps failing, as it does on a full disk.
         let watcher = health.borrow().clone();
@@ -107,7 +107,7 @@ async fn forget_settled_containers(kubelet: &Kubelet) {
 
     let mut ended = BTreeSet::new();
     for id in &known & &running_ids(kubelet) {
-        let found = kubelet.engine().inspect(&id).await;
+        let found = kubelet.engine.inspect(&id).await;
         if !found.is_ok_and(|container| matches!(container.state, State::Running { .. })) {
             ended.insert(id);
         }

@@ -69,7 +69,7 @@ impl EngineWatcher {
     }
 
     async fn follow_engine(&self) -> anyhow::Result<()> {
-        let engine = self.kubelet.engine();
+        let engine = &*self.kubelet.engine;
         let info = engine.info().await?;
         self.kubelet.set_engine_features(engine.features().await?);
         *self.kubelet.engine_info.write() = info;
@@ -94,7 +94,7 @@ impl EngineWatcher {
     }
 
     async fn relist(&self) -> anyhow::Result<()> {
-        let all = self.kubelet.engine().list(labels::NODE, &self.kubelet.config.name).await?;
+        let all = self.kubelet.engine.list(labels::NODE, &self.kubelet.config.name).await?;
         self.forward(EngineUpdate::Listed(all)).await
     }
 

@@ -117,7 +117,7 @@ mod tests {
 
         assert_eq!(cluster("10.43.0.10,fd00:43::a").normalize_host_ports(ports.clone()), ports);
         assert_eq!(ports[0].host_ip_in(Family::V6), None);
-        assert_eq!(ports[1].to_ipv4(), None);
+        assert_eq!(ports[1].host_ip_in(Family::V4), None);
         assert_eq!(cluster("10.43.0.10").normalize_host_ports(ports), [port(""), port("::")]);
     }
 

@@ -59,22 +59,22 @@ const ENGINE_RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(2)));
 
 /// Everything that the operator has configured for a kubelet.
-pub(crate) struct Settings {
-    pub config: NodeConfig,
-    pub options: KubeletOptions,
+pub struct Settings {
+    pub(crate) config: NodeConfig,
+    pub(crate) options: KubeletOptions,
     /// The node's addresses. The primary one is `config.ip`.
-    pub node_ips: DualStack<IpAddr>,
+    pub(crate) node_ips: DualStack<IpAddr>,
     /// The DNS address in each of the cluster's families. The primary one is `config.cluster_dns`.
-    pub cluster_dns: Option<DualStack<IpAddr>>,
+    pub(crate) cluster_dns: Option<DualStack<IpAddr>>,
     /// Where `local-path` volumes are stored.
-    pub storage_dir: PathBuf,
+    pub(crate) storage_dir: PathBuf,
     /// The certificate that `kube-root-ca.crt` normally has.
-    pub cluster_ca: Option<String>,
+    pub(crate) cluster_ca: Option<String>,
 }
 
 impl Settings {
     /// Returns the default settings of a node.
-    pub(super) fn new(config: NodeConfig) -> Self {
+    pub fn new(config: NodeConfig) -> Self {
         let storage_dir = config.data_dir.join(volumes::STORAGE);
         let IpFamilies { node_ips, cluster_dns } = IpFamilies::single(&config);
         let options = KubeletOptions::default();
@@ -83,13 +83,16 @@ impl Settings {
 }
 
 /// The other components that a kubelet works with.
-pub(crate) struct Dependencies<'a> {
+pub struct Dependencies<'a> {
     /// A client with the node's identity.
     pub client: SharedClient,
     /// The source of the Service and Node informers, which other components share.
     pub informers: &'a Informers,
+    /// Runs the containers.
     pub engine: SharedEngine,
+    /// Attaches sandboxes to the pod network.
     pub network: SharedPodNetwork,
+    /// The source of wall-clock and monotonic time.
     pub clock: SharedClock,
     /// The kubelet uses this supervisor itself, not a child, so that its shutdown also waits for the
     /// kubelet's tasks.
@@ -134,7 +137,7 @@ async fn refresh_volumes_after_clock_steps(
 
 impl Node {
     /// Builds a kubelet without starting it. Fails if the machine's capacity cannot be read.
-    pub(crate) fn new(settings: Settings, dependencies: Dependencies<'_>) -> anyhow::Result<Self> {
+    pub fn new(settings: Settings, dependencies: Dependencies<'_>) -> anyhow::Result<Self> {
         let Settings { config, options, node_ips, cluster_dns, storage_dir, cluster_ca } = settings;
         let Dependencies { client, informers, engine, network, clock, tasks } = dependencies;
 

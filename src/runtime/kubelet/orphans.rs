@@ -47,7 +47,7 @@ pub(super) struct CleanupCandidates {
 
 impl CleanupCandidates {
     pub(super) async fn find(kubelet: &Kubelet, containers: Vec<Container>) -> Self {
-        let networks = kubelet.network().list().await;
+        let networks = kubelet.network.list().await;
         let directories =
             dir_entry_names(&kubelet.config.data_dir.join("pods")).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to list pod directories");
@@ -97,19 +97,19 @@ async fn remove_orphaned_container(host: &Host, container: &Container) {
     let grace = Duration::from_secs(grace.unwrap_or(30));
 
     tracing::info!(container = %container.id, "removing orphaned container");
-    let stopped = match host.engine().stop(&container.id, grace).await {
+    let stopped = match host.engine.stop(&container.id, grace).await {
         // The pod worker has removed the container since it was listed.
         Err(EngineError::NotFound(_)) => Ok(()),
         stopped => stopped,
     };
 
-    if let Err(error) = stopped.and(host.engine().remove(&container.id).await) {
+    if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
         tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
     }
 }
 
 async fn detach_orphaned_network(host: &Host, uid: &str) {
-    if let Err(error) = host.network().detach(uid).await {
+    if let Err(error) = host.network.detach(uid).await {
         tracing::warn!("failed to detach orphaned pod network: {error:#}");
     }
 }

@@ -76,5 +76,3 @@ impl CreatedContainersAndImages {
         Ok(is_in_use)
     }
 }
-
-pub use crate::runtime::compat::names::cleanup::*;

@@ -64,7 +64,7 @@ pub(super) async fn mark_lost_pods_not_ready(host: &Host, options: &WriteOptions
 
 /// Returns their ids as a pod's status has them. An engine that does not answer is still booting.
 async fn running_containers(host: &Host) -> BTreeSet<String> {
-    let list = host.engine().list(labels::NODE, &host.config.name);
+    let list = host.engine.list(labels::NODE, &host.config.name);
     let Ok(Ok(containers)) = tokio::time::timeout(ENGINE_TIMEOUT, list).await else {
         tracing::debug!("the engine does not answer, so no pod counts as running");
         return BTreeSet::new();

@@ -38,7 +38,7 @@ impl ImageStatus {
 
         let mut last = self.0.lock().await;
         if last.as_ref().is_none_or(|last| last.in_use != in_use || now >= last.at + AGE_MAX) {
-            let images = image_list(host.engine().images().await.ok()?);
+            let images = image_list(host.engine.images().await.ok()?);
             *last = Some(Listing { images, at: now, in_use });
         }
         last.as_ref().map(|last| last.images.clone())

@@ -41,7 +41,6 @@ use crate::stdx::tasks::Policy;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
 
-pub use super::compat::start_heartbeats as start;
 pub use resources::allocatable;
 
 /// Interval between Lease renewals, and between node status checks.
@@ -277,7 +276,7 @@ impl StatusUpdater {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
                 _ = findings.changed() => {}
-                () = self.kubelet.network().readiness_changed() => {}
+                () = self.kubelet.network.readiness_changed() => {}
                 () = self.kubelet.node_status_update_requested() => {}
             }
 
@@ -389,7 +388,7 @@ impl StatusUpdater {
     async fn build_node_status(&self, node: &Value) -> Value {
         let kubelet = &self.kubelet;
         let (capacity, allocatable) = status_lists(kubelet);
-        let network = kubelet.network().not_ready_reason().map_or(Ok(()), Err);
+        let network = kubelet.network.not_ready_reason().map_or(Ok(()), Err);
         let address = addresses::readiness(kubelet.host_health());
         let health = address.and(self.health.borrow().clone()).and(network);
         let reason = checks::not_ready_reason(kubelet, self.health.borrow().is_ok());

@@ -16,8 +16,6 @@ use crate::runtime::devices::is_backed_by_claim;
 use crate::runtime::static_pods::is_static;
 use crate::stdx::sort::StableSort;
 
-pub use crate::runtime::compat::check_pod_admission;
-
 /// The resources that every node has, in the order in which upstream checks them.
 const STANDARD_RESOURCES: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
 
@@ -155,8 +153,6 @@ pub(in crate::runtime) fn find_shortages(
     shortages.sort_stable_by_key(|shortage| position(&shortage.resource).unwrap_or(usize::MAX));
     shortages
 }
-
-pub use crate::runtime::compat::names::admission::*;
 
 #[cfg(test)]
 mod tests {

@@ -300,8 +300,6 @@ pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
     names
 }
 
-pub use crate::runtime::compat::names::config_cache::*;
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -326,7 +324,7 @@ mod tests {
         cache.register("uid", "shop", &wanted);
         let read_after = async |delay| {
             tokio::time::sleep(delay).await;
-            let found = cache.read("shop", &wanted).await.unwrap();
+            let found = cache.read_synced("shop", &wanted).await.unwrap();
             let pem = found.config_maps[ROOT_CA].data.as_ref().unwrap()["ca.crt"].clone();
             let is_watched = cache.watches.lock().values().all(|watch| watch.next_read.is_none());
             if is_watched { pem + " watched" } else { pem }

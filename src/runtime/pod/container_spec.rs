@@ -28,8 +28,6 @@ use crate::runtime::volumes::state::Manager;
 use crate::runtime::volumes::{Volumes, host};
 use crate::runtime::{Host, labels};
 
-pub use crate::runtime::compat::container;
-
 /// The default `terminationMessagePath`.
 pub const TERMINATION_LOG: &str = "/dev/termination-log";
 
@@ -394,5 +392,3 @@ fn create_termination_file(path: &Path) -> std::io::Result<()> {
 pub fn supports_probes(kind: ContainerKind) -> bool {
     matches!(kind, ContainerKind::Sidecar | ContainerKind::Regular)
 }
-
-pub use crate::runtime::compat::names::container_spec::*;

@@ -17,11 +17,9 @@ use crate::object::quantity::Quantity;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::join_host_port;
 
-pub use crate::runtime::compat::{environment, pod_field, resource_field};
-
 /// A variable or a downward API field cannot be resolved. Most messages are upstream's.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::runtime) enum EnvError {
+pub(crate) enum EnvError {
     #[error("configmap {0:?} not found")]
     ConfigMapNotFound(String),
     #[error("secret {0:?} not found")]
@@ -69,7 +67,7 @@ pub struct Snapshot {
 }
 
 /// Returns a container's environment variables, sorted by name.
-pub(in crate::runtime) fn resolve_environment(
+pub(crate) fn resolve_environment(
     model: &PodModel,
     unit: &PodContainer,
     snapshot: &Snapshot,
@@ -414,8 +412,6 @@ fn add_service_variables(
     }
 }
 
-pub use crate::runtime::compat::names::env::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -443,7 +439,8 @@ mod tests {
         container: serde_json::Value,
     ) -> Result<BTreeMap<String, String>, String> {
         let model = pod_model_from_spec(json!({"containers": [container]}));
-        environment(&model, &model.units[0], &snapshot())
+        resolve_environment(&model, &model.units[0], &snapshot(), &EnvFiles::default())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Location {
 
 /// The values that a container's `fileKeyRef`s name, by file and key.
 #[derive(Default)]
-pub(in crate::runtime) struct EnvFiles(BTreeMap<Location, BTreeMap<String, String>>);
+pub(crate) struct EnvFiles(BTreeMap<Location, BTreeMap<String, String>>);
 
 impl EnvFiles {
     pub(in crate::runtime) fn are_used_by(unit: &PodContainer) -> bool {

@@ -13,8 +13,6 @@ use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::{DualStack, HasFamily};
 
-pub use crate::runtime::compat::resolv_conf;
-
 /// Maximum length of a hostname in bytes.
 const HOSTNAME_MAX: usize = 63;
 /// Maximum number of search domains.
@@ -285,6 +283,10 @@ mod tests {
     use serde_json::json;
 
     const HOST: &str = "# by dhcp\nnameserver 192.0.2.53\nsearch example.org.\noptions edns0\n";
+
+    fn resolv_conf(model: &PodModel, dns: Option<IpAddr>, domain: &str, host: &str) -> String {
+        pod_resolver(model, dns.as_slice(), domain, host).into_resolv_conf()
+    }
 
     #[test]
     fn resolv_conf_follows_the_dns_policy() {

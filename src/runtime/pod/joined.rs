@@ -237,7 +237,7 @@ impl Owner {
     }
 
     async fn has_ended(&self, host: &Host) -> engine::Result<bool> {
-        match host.engine().inspect(&self.container_id).await {
+        match host.engine.inspect(&self.container_id).await {
             Err(EngineError::NotFound(_)) => Ok(true),
             found => Ok(!is_running(&found?)),
         }
@@ -262,7 +262,7 @@ pub(in crate::runtime) fn may_be_joined(
 
 /// Returns this node's running sandboxes that have joined another pod, or none if the engine fails.
 async fn joining_sandboxes(host: &Host) -> Vec<Container> {
-    let listed = host.engine().list(JOINED_LABEL, "").await;
+    let listed = host.engine.list(JOINED_LABEL, "").await;
     let listed = listed.inspect_err(|error| tracing::debug!(%error, "failed to list sandboxes"));
 
     let mut sandboxes = listed.unwrap_or_default();
@@ -292,7 +292,7 @@ pub(in crate::runtime) async fn dismiss_joiners(host: &Host, owner: &Pod, contai
 
 /// Stops a sandbox, and waits until the pod's worker has stopped the containers in it.
 async fn dismiss(host: &Host, sandbox: &Container) -> engine::Result<()> {
-    host.engine().stop(&sandbox.id, Duration::ZERO).await?;
+    host.engine.stop(&sandbox.id, Duration::ZERO).await?;
 
     let grace = sandbox.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
     let patience = Duration::from_secs(grace.unwrap_or(0)).saturating_add(LEAVING_TIME);
@@ -312,13 +312,13 @@ async fn dismiss(host: &Host, sandbox: &Container) -> engine::Result<()> {
 
 /// Returns the running containers of a sandbox.
 async fn containers_in(host: &Host, sandbox: &Container) -> engine::Result<Vec<Container>> {
-    let mut containers = host.engine().list(labels::SANDBOX_ID, &sandbox.id).await?;
+    let mut containers = host.engine.list(labels::SANDBOX_ID, &sandbox.id).await?;
     containers.retain(is_running);
     Ok(containers)
 }
 
 async fn kill_all(host: &Host, containers: &[Container]) -> engine::Result<()> {
-    let kills = containers.iter().map(|container| host.engine().kill(&container.id));
+    let kills = containers.iter().map(|container| host.engine.kill(&container.id));
     futures::future::join_all(kills).await.into_iter().collect()
 }
 
@@ -340,7 +340,7 @@ async fn stop_if_stranded(kubelet: &Kubelet, sandbox: &Container) -> engine::Res
             continue;
         }
 
-        let stop_sandbox = kubelet.engine().stop(&sandbox.id, Duration::ZERO);
+        let stop_sandbox = kubelet.engine.stop(&sandbox.id, Duration::ZERO);
         if *kind != SharedNamespace::Network || may_stop_gracefully(kubelet, owner).await {
             return stop_sandbox.await;
         }
@@ -366,7 +366,7 @@ async fn may_stop_gracefully(kubelet: &Kubelet, owner: &Owner) -> bool {
         return !may_set_routes(&pod) || kubelet.shutdown.check_admission().is_some();
     }
 
-    let detached = kubelet.network().detach(&owner.pod_uid).await;
+    let detached = kubelet.network.detach(&owner.pod_uid).await;
     detached.inspect_err(|error| tracing::debug!("failed to detach a network: {error:#}")).is_ok()
 }
 

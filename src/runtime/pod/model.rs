@@ -272,8 +272,6 @@ fn from_ephemeral_container(container: &core::EphemeralContainer) -> Option<PodC
     Some(PodContainer { kind: ContainerKind::Ephemeral, spec, target })
 }
 
-pub use crate::runtime::compat::names::model::*;
-
 #[cfg(test)]
 pub(in crate::runtime) mod tests {
     use super::*;
@@ -323,7 +321,7 @@ pub(in crate::runtime) mod tests {
             "containers": [{"name": "a", "ports": port(2, "")},
                 {"name": "b", "ports": port(3, "127.0.0.1")}],
         }));
-        let found = model.host_ports();
+        let found = model.port_mappings();
         assert_eq!(found.iter().map(|port| port.host_port).collect::<Vec<_>>(), [2, 3]);
         assert_eq!((found[0].host_ip, found[1].host_ip), (None, Some([127, 0, 0, 1].into())));
         assert_eq!((found[0].pod_port, found[0].protocol.as_str()), (80, "UDP"));

@@ -189,7 +189,7 @@ async fn resolve_runtime_class(host: &Host, class: &str) -> Result<String, Place
     })?;
     let handler = meta::text(&found, &["handler"]);
 
-    let runtimes = host.engine().features().await?.runtimes;
+    let runtimes = host.engine.features().await?.runtimes;
     if runtimes.iter().any(|runtime| runtime == handler) {
         return Ok(handler.to_owned());
     }

@@ -183,8 +183,6 @@ fn memory_request_for_oom_score(model: &PodModel, unit: &PodContainer) -> i128 {
     own(unit).max(floor) + share
 }
 
-pub use crate::runtime::compat::names::resources::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,8 +11,6 @@ use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
 use crate::runtime::engine::{EngineInfo, Image, Security};
 
-pub use crate::runtime::compat::{identity, security_options};
-
 /// A container would violate `runAsNonRoot`. The messages are upstream's.
 #[derive(Debug, thiserror::Error)]
 #[error("{violation} (pod: \"{pod}\", container: {container})")]
@@ -256,8 +254,6 @@ fn selinux_labels(effective: &EffectiveSecurityContext<'_>) -> Vec<String> {
     parts.into_iter().filter_map(label).collect()
 }
 
-pub use crate::runtime::compat::names::security::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -270,7 +266,8 @@ mod tests {
     }
 
     fn identity_for_image_user(model: &PodModel, image: &str) -> Result<Identity, String> {
-        identity(model, &model.units[0], &Image { user: image.to_owned(), ..Image::default() })
+        let image = Image { user: image.to_owned(), ..Image::default() };
+        resolve_identity(model, &model.units[0], &image).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -287,12 +284,12 @@ mod tests {
         );
         let engine = EngineInfo { seccomp: true, ..EngineInfo::default() };
         let dir = std::path::Path::new("/none");
-        let options = security_options(&model, &model.units[0], &engine, dir).unwrap();
+        let options = resolve_security_options(&model, &model.units[0], &engine, dir).unwrap();
         assert_eq!(options.cap_add, ["NET_ADMIN"]);
         assert!(options.no_new_privileges && options.seccomp.is_empty());
         let escape = json!({"type": "Localhost", "localhostProfile": "../x"});
         let model = pod_with_security_contexts(json!({}), json!({ "seccompProfile": escape }));
-        assert!(security_options(&model, &model.units[0], &engine, dir).is_err());
+        assert!(resolve_security_options(&model, &model.units[0], &engine, dir).is_err());
     }
 
     #[test]
@@ -314,7 +311,7 @@ mod tests {
         let own = json!({"windowsOptions": {"runAsUserName": "ContainerUser"}});
         let model = pod_with_security_contexts(json!({}), own);
         let (engine, dir) = (EngineInfo::default(), std::path::Path::new("/none"));
-        assert!(security_options(&model, &model.units[0], &engine, dir).is_ok());
+        assert!(resolve_security_options(&model, &model.units[0], &engine, dir).is_ok());
     }
 
     #[test]

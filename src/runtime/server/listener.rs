@@ -261,8 +261,6 @@ fn node_subresources_for_path(path: &str) -> Vec<&'static str> {
     }
 }
 
-pub use crate::runtime::compat::names::listener::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -172,7 +172,7 @@ pub async fn stream(
         }
     }
 
-    let output = host.engine().logs(&id, &request.query).await.map_err(|error| match error {
+    let output = host.engine.logs(&id, &request.query).await.map_err(|error| match error {
         EngineError::NotFound(_) => Status::bad_request(format!(
             "unable to retrieve container logs for docker://{id}: container {container:?} in pod \
              {:?} was removed from the node, and its log with it",
@@ -230,7 +230,7 @@ async fn earlier_runs(
     let mut outputs = Vec::new();
     for run in runs.iter().rev() {
         if let Some(wanted) = query.tail {
-            let output = host.engine().logs(later, &query).await.map_err(Status::internal)?;
+            let output = host.engine.logs(later, &query).await.map_err(Status::internal)?;
             query.tail = Some(wanted.saturating_sub(count_lines(output).await));
         }
         if query.tail == Some(0) {
@@ -238,7 +238,7 @@ async fn earlier_runs(
         }
 
         // Somebody may have pruned the container.
-        let Ok(output) = host.engine().logs(run, &query).await else { break };
+        let Ok(output) = host.engine.logs(run, &query).await else { break };
         outputs.push(output);
         later = run;
     }

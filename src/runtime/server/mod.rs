@@ -35,7 +35,6 @@ use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::encoding::percent;
 
-pub use super::compat::handle;
 pub use query::Query;
 
 /// The kubelet API for an API server in the same process.
@@ -241,8 +240,6 @@ async fn container_logs(
     });
     Ok(response)
 }
-
-pub use crate::runtime::compat::names::server::*;
 
 #[cfg(test)]
 mod tests {

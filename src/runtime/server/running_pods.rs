@@ -14,7 +14,7 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::{Host, labels};
 
 pub(super) async fn list(host: &Host) -> Result<Response<NodeBody>> {
-    let containers = host.engine().list(labels::NODE, &host.config.name).await;
+    let containers = host.engine.list(labels::NODE, &host.config.name).await;
     let mut containers = containers.map_err(Status::internal)?;
     containers.retain(|container| matches!(container.state, State::Running { .. }));
     containers.sort_unstable_by_key(|container| container.created_at);

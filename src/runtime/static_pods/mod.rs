@@ -45,7 +45,7 @@ pub(super) fn merge_pod_sources(kubelet: &Kubelet, api_pods: &Informer<core::Pod
     let api_pods = api_pods.clone();
     let merged = kubelet.pods.clone();
     let static_pods = kubelet.static_pods.subscribe();
-    let network = kubelet.shared_network();
+    let network = kubelet.network.clone();
 
     kubelet.tasks.spawn_loop("pod sources", RESTART, move || {
         let api_pods = api_pods.clone();

@@ -129,8 +129,6 @@ pub(super) fn read_key_values(path: &Path) -> Option<HashMap<String, u64>> {
     Some(text.lines().filter_map(line).collect())
 }
 
-pub use crate::runtime::compat::names::cgroup::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

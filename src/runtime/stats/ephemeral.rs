@@ -82,8 +82,8 @@ async fn measure_pods(kubelet: &Kubelet, due: Vec<DuePod>) {
 }
 
 async fn measure_container(host: &Host, id: &str) -> Result<ContainerUsage, EngineError> {
-    let total = host.engine().disk_usage(id).await?;
-    let logs = host.engine().log_disk_usage(id).await?;
+    let total = host.engine.disk_usage(id).await?;
+    let logs = host.engine.log_disk_usage(id).await?;
     Ok(ContainerUsage { writable_layer: total.saturating_sub(logs), logs })
 }
 

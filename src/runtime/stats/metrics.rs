@@ -123,5 +123,3 @@ pub fn running_pod_metrics(host: &Host) -> String {
     .write(&mut out);
     out
 }
-
-pub use crate::runtime::compat::names::metrics::*;

@@ -38,8 +38,6 @@ use crate::object::time;
 use crate::reconcile::Object;
 use crate::runtime::volumes::copies::summary;
 
-pub use super::compat::summary;
-
 /// The Prometheus job of the kubelet's own metrics.
 pub(crate) const KUBELET_JOB: &str = "kubelet";
 

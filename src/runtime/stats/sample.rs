@@ -88,7 +88,7 @@ impl Sampler {
             process.as_ref().and_then(|process| process.groups.as_ref()).and_then(Cgroups::usage);
         let usage = match read {
             Some(usage) => usage,
-            None => host.engine().usage(&one.id).await.ok()?,
+            None => host.engine.usage(&one.id).await.ok()?,
         };
 
         let limits = one.unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref());
@@ -115,7 +115,7 @@ impl Sampler {
             return Some(process.clone());
         }
 
-        let State::Running { pid, .. } = host.engine().inspect(id).await.ok()?.state else {
+        let State::Running { pid, .. } = host.engine.inspect(id).await.ok()?.state else {
             return None;
         };
         let groups = Cgroups::of(pid);
@@ -151,8 +151,6 @@ impl Sampler {
         processes.iter().filter_map(|(id, it)| Some((id.clone(), it.details.clone()?))).collect()
     }
 }
-
-pub use crate::runtime::compat::names::sample::*;
 
 #[cfg(test)]
 mod tests {

@@ -20,15 +20,17 @@ use crate::client::fake::FakeServer;
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WriteOptions,
 };
-use crate::interfaces::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::reconcile::{Informers, Object};
 use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
 use crate::runtime::engine::{
-    Container, ContainerSpec, Credentials, Engine, EngineEvent, EngineInfo, ExecSpec, Image,
-    LogQuery, OutputStream, Resources, Session, State, Usage,
+    ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
+    EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, ImageArchive, LogQuery, OutputStream,
+    Resources, Session, State, Usage,
 };
+use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::{Node, NodeConfig, engine, labels};
 use crate::stdx::clock::{SharedClock, TokioClock};
 use crate::stdx::tasks::Tasks;
@@ -73,11 +75,14 @@ macro_rules! crashing {
     };
 }
 
-crashing!(Engine, FakeEngine {
+crashing!(ContainerEngine, FakeEngine {
     info() -> engine::Result<EngineInfo>;
     list(label: &str, value: &str) -> engine::Result<Vec<Container>>;
     inspect(id: &str) -> engine::Result<Container>;
-    create(spec: &ContainerSpec) -> engine::Result<String>;
+    create(spec: &ContainerSpec, options: &ContainerOptions) -> engine::Result<String>;
+    features() -> engine::Result<EngineFeatures>;
+    disk_usage(id: &str) -> engine::Result<u64>;
+    log_disk_usage(id: &str) -> engine::Result<u64>;
     start(id: &str) -> engine::Result<()>;
     stop(id: &str, grace: Duration) -> engine::Result<()>;
     remove(id: &str) -> engine::Result<()>;
@@ -96,12 +101,18 @@ crashing!(Engine, FakeEngine {
     image(name: &str) -> engine::Result<Option<Image>>;
     images() -> engine::Result<Vec<Image>>;
     pull(name: &str, credentials: Option<&Credentials>) -> engine::Result<()>;
-    load(archive: Bytes) -> engine::Result<()>;
+    load(archive: ImageArchive) -> engine::Result<Vec<String>>;
+    tag_image(image: &str, name: &str) -> engine::Result<()>;
+    container_image_ids() -> engine::Result<std::collections::BTreeSet<String>>;
+    export(id: &str) -> engine::Result<ArchiveStream>;
+    image_healthcheck(image: &str) -> engine::Result<Vec<String>>;
+    read_image_files(reader: &ContainerSpec, paths: &[&str]) -> engine::Result<Vec<Bytes>>;
+    registry_digest(name: &str, login: Option<&Credentials>) -> engine::Result<String>;
     remove_image(name: &str) -> engine::Result<()>;
 });
 
-crashing!(PodNetwork, FakeNetwork {
-    attach(pod: &PodRef, netns: &std::path::Path, ports: &[PortMapping])
+crashing!(SandboxNetwork, FakeNetwork {
+    attach(pod: &PodRef, netns: &std::path::Path, ports: &[IpPortMapping])
         -> anyhow::Result<PodAddresses>;
     detach(uid: &str) -> anyhow::Result<()>;
     list() -> Vec<String>;
@@ -159,8 +170,9 @@ impl Fixture {
         let engine = Arc::new(CrashInjector { budget: budget.clone(), inner: self.engine.clone() });
         let network = Arc::new(CrashInjector { budget, inner: self.network.clone() });
         let (informers, clock) = (Informers::new(client.clone(), &tasks), self.clock.clone());
-        let node = Node::build(config, client, &informers, engine, network, clock, &tasks);
-        node.unwrap().start();
+        let dependencies =
+            Dependencies { client, informers: &informers, engine, network, clock, tasks: &tasks };
+        Node::new(Settings::new(config), dependencies).unwrap().start();
         (tasks, crashed)
     }
 

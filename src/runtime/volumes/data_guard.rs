@@ -210,7 +210,7 @@ async fn is_as_pod_left_it(host: &Host, record: &MountRecord, contents: Contents
 
     // An earlier release mounted this empty directory without marking it. If the pod has been running since,
     // the host has not restarted, and the directory is the same.
-    let containers = host.engine().list(labels::POD_UID, &record.pod).await?;
+    let containers = host.engine.list(labels::POD_UID, &record.pod).await?;
     Ok(containers.iter().any(|container| matches!(container.state, State::Running { .. })))
 }
 

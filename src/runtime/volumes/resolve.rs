@@ -87,7 +87,7 @@ pub(super) async fn resolve_mount_record(
     };
 
     // The host itself connects to these, so the confinement of pods does not cover them.
-    if host.network().is_confined()
+    if host.network.is_confined()
         && matches!(
             record.source,
             VolumeBackend::Nfs(_) | VolumeBackend::San(_) | VolumeBackend::Flex(_)

@@ -147,7 +147,7 @@ impl Worker {
             return;
         }
 
-        match self.kubelet.engine().inspect(&event.id).await {
+        match self.kubelet.engine.inspect(&event.id).await {
             Ok(container) => self.update_container(&name, container),
             Err(EngineError::NotFound(_)) => {
                 self.forget_container(&name, &event.id);

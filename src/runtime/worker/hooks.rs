@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::http_get::HttpGet;
 use crate::runtime::Host;
-use crate::runtime::engine::{EngineError, EngineHandle, ExecSpec, Output, Session};
+use crate::runtime::engine::{EngineError, ExecSpec, Output, Session, SharedEngine};
 use crate::runtime::hook_output::HookError;
 use crate::runtime::pod::model::PodContainer;
 use crate::runtime::server::streaming;
@@ -39,14 +39,14 @@ pub async fn run_command(host: &Host, container: &str, command: &[String]) -> Co
 /// Like [`run_command`], for a command that may have its own user and variables.
 pub(super) async fn run_process(host: &Host, container: &str, spec: ExecSpec) -> CommandResult {
     let (caller, result) = oneshot::channel();
-    let work = supervise_command(host.shared_engine(), container.to_owned(), spec, caller);
+    let work = supervise_command(host.engine.clone(), container.to_owned(), spec, caller);
     streaming::spawn_session(host, format!("command in {container}"), work);
     result.await.unwrap_or_else(|_| Err("the kubelet is shutting down".to_owned()))
 }
 
 /// Runs a command, and kills it if the caller stops waiting.
 async fn supervise_command(
-    engine: EngineHandle,
+    engine: SharedEngine,
     container: String,
     spec: ExecSpec,
     mut caller: oneshot::Sender<CommandResult>,
@@ -83,7 +83,7 @@ async fn supervise_command(
     }
 }
 
-async fn collect_result(engine: &EngineHandle, session: Session) -> CommandResult {
+async fn collect_result(engine: &SharedEngine, session: Session) -> CommandResult {
     let Session { id, mut output, input: _input } = session;
     let mut bytes = Vec::new();
     while let Some(chunk) = output.next().await {

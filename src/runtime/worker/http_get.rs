@@ -230,8 +230,6 @@ pub(super) async fn connect(host: &str, port: u16) -> Result<TcpStream, DialErro
     })
 }
 
-pub use crate::runtime::compat::names::http_get::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

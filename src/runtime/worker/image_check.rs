@@ -195,7 +195,7 @@ impl ImageCheck {
     }
 
     async fn try_read_check(&self) -> Result<Option<(core::Probe, HealthTimes)>, EngineError> {
-        let engine = self.host.engine();
+        let engine = &*self.host.engine;
         let image = engine.inspect(&self.subject.id).await?.image_id;
         let words = engine.image_healthcheck(&image).await?;
         if words.is_empty() {

@@ -203,6 +203,6 @@ impl KillContainerOperation {
             0 => self.grace,
             used => self.grace.saturating_sub(Duration::from_secs(used)).max(GRACE_MIN),
         };
-        self.host.engine().stop(&self.id, remaining).await
+        self.host.engine.stop(&self.id, remaining).await
     }
 }

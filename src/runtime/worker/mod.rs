@@ -385,7 +385,7 @@ impl Worker {
             None => self.handle_event(Event::Gone).await,
         }
 
-        match self.kubelet.engine().list(labels::POD_UID, &uid).await {
+        match self.kubelet.engine.list(labels::POD_UID, &uid).await {
             Ok(containers) => {
                 self.replace_known_containers(containers);
                 self.refresh_memory_options();
@@ -685,8 +685,6 @@ impl Drop for LostResultGuard {
         }
     }
 }
-
-pub use crate::runtime::compat::names::worker::*;
 
 #[cfg(test)]
 mod tests;

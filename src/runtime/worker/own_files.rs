@@ -69,8 +69,8 @@ async fn exchange(
     to: &str,
     prepare: fn(&Path) -> Result<bool>,
 ) -> Result<()> {
-    let Some(from) = host.engine().writable_layer(from).await? else { return Ok(()) };
-    let Some(to) = host.engine().writable_layer(to).await? else { return Ok(()) };
+    let Some(from) = host.engine.writable_layer(from).await? else { return Ok(()) };
+    let Some(to) = host.engine.writable_layer(to).await? else { return Ok(()) };
 
     let exchanged = run_on_blocking_thread(move || {
         if prepare(&from)? {

@@ -16,7 +16,6 @@ use crate::runtime::{Host, SharedHost, engine_outage};
 use crate::stdx::net::ip::join_host_port;
 
 pub use super::probe_types::{Outcome, ProbeKind, ProbeTarget};
-pub use crate::runtime::compat::run_periodically;
 
 /// Maximum attempts per probe period if the probe cannot be run (as upstream).
 const ATTEMPTS: usize = 3;
@@ -267,7 +266,7 @@ async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Durat
 
     // A Docker that hangs says nothing about the container.
     if result.is_err()
-        && let Err(error) = engine_outage::ask(host.engine()).await
+        && let Err(error) = engine_outage::ask(&*host.engine).await
     {
         return Outcome::Error(error.to_string());
     }
@@ -283,8 +282,6 @@ async fn command_probe(host: &Host, id: &str, command: &[String], timeout: Durat
         Ok(Ok((output, _))) => Outcome::Failure(output),
     }
 }
-
-pub use crate::runtime::compat::names::probes::*;
 
 #[cfg(test)]
 mod tests {

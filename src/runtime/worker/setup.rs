@@ -171,7 +171,7 @@ pub(super) async fn set_up_pod(
 ) -> Result<ReadySandbox, SetupError> {
     let is_adopted = plan::is_running(request.existing.as_ref());
 
-    if kubelet.network().is_confined()
+    if kubelet.network.is_confined()
         && model.host_network()
         && model.pod.annotation(RUN_UNCONFINED) != Some("true")
     {
@@ -183,7 +183,7 @@ pub(super) async fn set_up_pod(
     // Pods in the host's network start anyway: one of them may install the network plug-in.
     if !model.host_network()
         && !is_adopted
-        && let Some(reason) = kubelet.network().not_ready_reason()
+        && let Some(reason) = kubelet.network.not_ready_reason()
     {
         kubelet.pod_event(model, EventType::Warning, "NetworkNotReady", reason.clone());
         return Err(SetupError::Network(anyhow::anyhow!(reason)));
@@ -274,7 +274,7 @@ async fn ensure_sandbox(
         dead => {
             // The sandbox has exited, or the previous kubelet process died before starting it.
             if let Some(dead) = dead {
-                kubelet.engine().remove(&dead.id).await?;
+                kubelet.engine.remove(&dead.id).await?;
             }
             if attempt > 0 {
                 kubelet.cgroups.forget_driver();
@@ -293,7 +293,7 @@ async fn ensure_sandbox(
             let create = permit.run(create_sandbox(kubelet, model, attempt, &placement, &joined));
             let prepare_network = async {
                 if has_pod_network {
-                    prepared = kubelet.network().prepare(&pod).await;
+                    prepared = kubelet.network.prepare(&pod).await;
                 }
             };
             let (created, ()) = tokio::join!(create, prepare_network);
@@ -358,7 +358,7 @@ async fn attach_network(
     netns: &Path,
 ) -> anyhow::Result<Vec<IpAddr>> {
     let ports = kubelet.families.normalize_host_ports(model.port_mappings());
-    let assigned = kubelet.network().attach(&model.reference(), netns, &ports).await?;
+    let assigned = kubelet.network.attach(&model.reference(), netns, &ports).await?;
     let addresses = kubelet.families.pod_ips(&assigned.ips);
 
     if let Some(message) = ports.iter().find_map(|port| host_port_warning(port, &addresses)) {
@@ -369,7 +369,7 @@ async fn attach_network(
 
 /// Removes a container whose removal is repeated later if it fails, at the latest with its pod.
 pub(super) async fn try_remove_container(host: &Host, id: &str) {
-    if let Err(error) = host.engine().remove(id).await {
+    if let Err(error) = host.engine.remove(id).await {
         tracing::debug!(container = %id, %error, "failed to remove container");
     }
 }
@@ -386,25 +386,25 @@ async fn create_sandbox(
     joined.apply(&mut spec);
     let options = placement.sandbox_options();
 
-    let id = match kubelet.engine().create(&spec, &options).await {
+    let id = match kubelet.engine.create(&spec, &options).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
-            embedded::load_pause_image(kubelet.engine()).await?;
-            kubelet.engine().create(&spec, &options).await?
+            embedded::load_pause_image(&*kubelet.engine).await?;
+            kubelet.engine.create(&spec, &options).await?
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
             remove_container_attempt(kubelet, model, labels::SANDBOX_NAME, attempt).await?;
-            kubelet.engine().create(&spec, &options).await?
+            kubelet.engine.create(&spec, &options).await?
         }
         other => other?,
     };
 
     match options.shim_group.is_empty() {
-        true => kubelet.engine().start(&id).await?,
-        false => kubelet.node_shim.start_sandbox(kubelet.engine(), &id).await?,
+        true => kubelet.engine.start(&id).await?,
+        false => kubelet.node_shim.start_sandbox(&*kubelet.engine, &id).await?,
     }
-    kubelet.engine().inspect(&id).await
+    kubelet.engine.inspect(&id).await
 }
 
 pub(super) async fn remove_container_attempt(
@@ -413,10 +413,10 @@ pub(super) async fn remove_container_attempt(
     container: &str,
     attempt: u32,
 ) -> Result<(), EngineError> {
-    for found in host.engine().list(labels::POD_UID, model.pod.uid()).await? {
+    for found in host.engine.list(labels::POD_UID, model.pod.uid()).await? {
         let named = found.labels.get(labels::CONTAINER).is_some_and(|name| name == container);
         if named && plan::attempt_of(&found) == attempt {
-            host.engine().remove(&found.id).await?;
+            host.engine.remove(&found.id).await?;
         }
     }
     Ok(())
@@ -612,7 +612,7 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
-    use crate::interfaces::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
+    use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
     use crate::runtime::pod::model::tests::pod_model_from_spec;
     use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
@@ -621,12 +621,12 @@ mod tests {
     struct FailingNetwork;
 
     #[async_trait]
-    impl PodNetwork for FailingNetwork {
+    impl SandboxNetwork for FailingNetwork {
         async fn attach(
             &self,
             _pod: &PodRef,
             _netns: &Path,
-            _ports: &[PortMapping],
+            _ports: &[IpPortMapping],
         ) -> anyhow::Result<PodAddresses> {
             anyhow::bail!("the node has no pod CIDR yet")
         }
@@ -656,7 +656,7 @@ mod tests {
             let error =
                 ensure_sandbox(&host, &model, request(attempt, existing), &stop).await.unwrap_err();
             assert!(error.to_string().contains("no pod CIDR"), "{error}");
-            let left = host.engine().list(labels::POD_UID, model.pod.uid()).await.unwrap();
+            let left = host.engine.list(labels::POD_UID, model.pod.uid()).await.unwrap();
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");
         }
         tasks.shutdown().await;

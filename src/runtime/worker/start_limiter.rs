@@ -64,8 +64,6 @@ impl StartPermit<'_> {
     }
 }
 
-pub use crate::runtime::compat::names::start_limiter::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

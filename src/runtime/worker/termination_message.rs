@@ -82,7 +82,7 @@ async fn read_log_tail(host: &Host, id: &str) -> String {
         stderr: true,
         ..LogQuery::default()
     };
-    let mut stream = match host.engine().logs(id, &query).await {
+    let mut stream = match host.engine.logs(id, &query).await {
         Ok(stream) => stream,
         Err(error) => {
             tracing::debug!(container = %id, %error, "failed to read the log for a termination message");

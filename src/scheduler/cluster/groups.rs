@@ -206,9 +206,6 @@ impl PodSelectorGroup {
     }
 }
 
-#[doc(hidden)]
-pub use crate::scheduler::compat::Held;
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -66,6 +66,3 @@ impl Nominator {
         self.nodes.keys().map(String::as_str)
     }
 }
-
-#[doc(hidden)]
-pub use crate::scheduler::compat::Nominated;

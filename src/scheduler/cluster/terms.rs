@@ -158,6 +158,3 @@ impl Terms {
         counts
     }
 }
-
-#[doc(hidden)]
-pub use crate::scheduler::compat::HeldTerm;

@@ -278,8 +278,5 @@ fn select_node(
     cluster.table.row(chosen).name().to_owned()
 }
 
-#[doc(hidden)]
-pub use super::compat::{Nominate, Refusals};
-
 #[cfg(test)]
 mod tests;

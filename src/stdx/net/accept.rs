@@ -138,6 +138,3 @@ pub async fn serve_until_shutdown<C: GracefulConnection>(
         }
     }
 }
-
-#[doc(hidden)]
-pub use crate::stdx::compat::speak;

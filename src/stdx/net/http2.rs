@@ -71,6 +71,3 @@ impl InlineExecutor {
         .await
     }
 }
-
-#[doc(hidden)]
-pub use crate::stdx::compat::Streams;

@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `ip`, `cidr` | addresses, CIDRs and settings of either family; IPv4 ranges |
+//! | `ip` | addresses, CIDRs and settings of either family |
 //! | `sockets` | listening sockets, which the next process inherits in a reload |
 //! | `port_holds` | who listens on a port of the host, and sockets that keep a published port |
 //! | `accept`, `http2` | the accept loop and graceful shutdown; our additions to hyper |
@@ -13,11 +13,10 @@
 
 pub mod accept;
 pub(crate) mod checksum;
-pub mod cidr;
 pub(crate) mod connector;
 pub(crate) mod handover;
 pub mod http2;
-pub(crate) mod ip;
+pub mod ip;
 pub(crate) mod port_holds;
 pub(crate) mod relay;
 pub(crate) mod socket_table;

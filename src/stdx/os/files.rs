@@ -135,9 +135,6 @@ pub fn remove_stale_temp_files(
     Ok(())
 }
 
-#[doc(hidden)]
-pub use crate::stdx::compat::{Fresh, sweep};
-
 #[cfg(test)]
 mod tests {
     use super::*;

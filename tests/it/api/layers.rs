@@ -66,7 +66,6 @@ const LAYERS: &[&[&str]] = &[
     &["chain"],
     &["server"],
     &["trial"],
-    &["compat"],
 ];
 
 /// The upward imports that remain, as (importer, imported). Do not add to this list.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterd::client::{Client, SharedClient, Target, WriteOptions};
-use clusterd::controllers::{self, ApiServers, ControllerContext, ServedKind};
+use clusterd::controllers::{self, ApiServers, ManagerContext, ServedKind};
 use clusterd::object::{Gvr, Value};
 use clusterd::reconcile::Informers;
 use clusterd::stdx::clock::SystemClock;
@@ -35,7 +35,7 @@ fn start(server: &Server, tasks: &Tasks) {
         deletable: true,
     };
     let kinds = [("pods", "Pod"), ("secrets", "Secret")].map(served).to_vec();
-    let context = ControllerContext {
+    let context = ManagerContext {
         informers: Informers::new(admin, tasks),
         client_for: Arc::new(move |_| client.clone()),
         clock: SystemClock::shared(),
@@ -46,10 +46,10 @@ fn start(server: &Server, tasks: &Tasks) {
             addresses: tokio::sync::watch::channel(vec!["192.0.2.1".parse().unwrap()]).1,
             port: 6443,
         },
-        cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+        pod_cidrs: crate::support::pod_cidrs(),
         sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
     };
-    controllers::run(&context, tasks);
+    controllers::run_with_options(&context, Default::default(), Default::default(), tasks);
 }
 
 /// Polls an object until `predicate` holds, and returns it.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine;
 use bytes::Bytes;
-use clusterd::api::pki;
+use clusterd::certificates;
 use clusterd::stdx::tasks::{Policy, Tasks};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
@@ -64,9 +64,9 @@ async fn start(tasks: &Tasks) -> (Server, Arc<Converter>) {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     let (certificate_pem, key_pem) = (made.cert.pem(), made.signing_key.serialize_pem());
     let bundle = base64::engine::general_purpose::STANDARD.encode(&certificate_pem);
-    let certificate = Arc::new(pki::SwapCertificate::default());
-    certificate.set(&pki::Identity { certificate_pem, key_pem }).unwrap();
-    let tls = pki::server_config(certificate, &[], &[b"http/1.1"]).unwrap();
+    let certificate = Arc::new(certificates::SwapCertificate::default());
+    certificate.set(&certificates::Identity { certificate_pem, key_pem }).unwrap();
+    let tls = certificates::server_config(certificate, &[], &[b"http/1.1"]).unwrap();
     let socket = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let url = format!("https://{}/convert", socket.local_addr().unwrap());
     let converter = Arc::new(Converter::default());

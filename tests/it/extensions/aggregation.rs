@@ -175,7 +175,7 @@ async fn the_backend_sees_the_authenticated_user_and_no_other() {
     let (_, leaf) =
         x509_parser::parse_x509_certificate(recorded.certificate.as_ref().unwrap()).unwrap();
     leaf.verify_signature(Some(ca.parse_x509().unwrap().public_key())).unwrap();
-    let name = clusterd::api::pki::common_name(leaf.subject());
+    let name = clusterd::certificates::common_name(leaf.subject());
     assert_eq!(published["requestheader-allowed-names"], json!([name]).to_string());
 }
 

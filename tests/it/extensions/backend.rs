@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use clusterd::api::body::{self, Reply};
-use clusterd::api::pki;
+use clusterd::certificates;
 use clusterd::object::Value;
 use clusterd::stdx::tasks::Tasks;
 use http::{HeaderMap, Request};
@@ -59,9 +59,11 @@ impl Backend {
         let names = ["127.0.0.1", "backend.default.svc"].map(str::to_owned);
         let made = rcgen::generate_simple_self_signed(names).unwrap();
         let (certificate_pem, key_pem) = (made.cert.pem(), made.signing_key.serialize_pem());
-        let certificate = Arc::new(pki::SwapCertificate::default());
-        certificate.set(&pki::Identity { certificate_pem, key_pem }).unwrap();
-        let tls = TlsAcceptor::from(Arc::new(pki::server_config(certificate, &[], &[]).unwrap()));
+        let certificate = Arc::new(certificates::SwapCertificate::default());
+        certificate.set(&certificates::Identity { certificate_pem, key_pem }).unwrap();
+        let tls = TlsAcceptor::from(Arc::new(
+            certificates::server_config(certificate, &[], &[]).unwrap(),
+        ));
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let backend = Arc::new(Self {
             port: socket.local_addr().unwrap().port(),

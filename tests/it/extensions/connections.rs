@@ -1,6 +1,6 @@
 //! Requests that the server refuses before it has read them.
 
-use clusterd::api::pki::{self, ClientTlsOptions};
+use clusterd::certificates::{self, ClientTlsOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
@@ -11,7 +11,8 @@ async fn exchange(master: &Master, requests: &str) -> Vec<String> {
     let access = master.access();
     let pinned =
         ClientTlsOptions { ca_pem: String::from_utf8(access.authority).unwrap(), identity: None };
-    let tls = TlsConnector::from(std::sync::Arc::new(pki::client_config(&pinned, &[]).unwrap()));
+    let tls =
+        TlsConnector::from(std::sync::Arc::new(certificates::client_config(&pinned, &[]).unwrap()));
     let address = access.server.trim_start_matches("https://");
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let mut stream = tls.connect("127.0.0.1".try_into().unwrap(), stream).await.unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use clusterd::api::body::Reply;
-use clusterd::client::node::{Connection, NodeBody, NodeStreams};
+use clusterd::interfaces::node::{Connection, NodeBody, NodeStreams};
 use clusterd::object::{Status, Value};
 use clusterd::stdx::tasks::Tasks;
 use serde_json::json;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterd::net::PodNetworkMode;
 use clusterd::net::dns::wire;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::object::Gvr;
 use serde_json::json;
 
@@ -60,7 +60,7 @@ fn serve_dns(space: &Namespace, address: &'static str) {
 
 #[test]
 fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
-    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::HostGw) else { return };
     let (mut host, outside) = (lan.host(1), lan.outsider());
     serve_dns(&outside, "0.0.0.0:8600");
     let (pod, _) = host.pod("client", &[]);
@@ -88,7 +88,7 @@ fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
 
 #[test]
 fn pods_follow_the_blocks_of_coredns_custom() {
-    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::HostGw) else { return };
     let host = lan.host(1);
     let outside = lan.outsider();
     serve_dns(&outside, "0.0.0.0:8600");
@@ -117,7 +117,7 @@ fn pods_follow_the_blocks_of_coredns_custom() {
 
 #[test]
 fn the_pods_of_a_stack_have_dockers_resolver() {
-    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::HostGw) else { return };
     let host = lan.host(1);
     let outside = lan.outsider();
     serve_dns(&outside, "0.0.0.0:53");
@@ -173,7 +173,7 @@ fn a_pod_with_ipv6_is_known_at_each_address_and_has_dockers_resolver() {
     let db: Ipv6Addr = "fd00:43::101".parse().unwrap();
 
     for families in [Families::V6, Families::V6V4] {
-        let Some(lan) = Lan::with_families(PodNetworkMode::HostGw, families) else { return };
+        let Some(lan) = Lan::with_families(PodNetworkBackend::HostGw, families) else { return };
         let service = json!({"metadata": {"name": "db", "namespace": "shop"},
             "spec": {"clusterIP": db, "ports": [{"port": 9}]}});
         lan.server.put(&Gvr::new("", "v1", "services"), service);

@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use clusterd::net::{PodNetworkMode, inventory, uninstall};
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::{inventory, uninstall};
 
 use super::hosts::{echo, transfer};
 use super::lan::{Families, Host, Lan, until};
@@ -78,7 +79,7 @@ fn vxlan_carries_either_family_over_either() {
         (Families::V4V6, Families::V6, 1430),
         (Families::V6V4, Families::V4, 1450),
     ] {
-        let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, families) else { return };
+        let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, families) else { return };
         lan.underlay = underlay;
         check_traffic(&[lan.host(1), lan.host(2)], families, mtu);
     }
@@ -86,7 +87,7 @@ fn vxlan_carries_either_family_over_either() {
 
 #[test]
 fn host_gw_routes_both_families_also_with_an_address_from_dhcp() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::HostGw, Families::V6V4) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::HostGw, Families::V6V4) else { return };
     let mut first = lan.stopped_host(1);
     first.space.command("ip addr del fd00:7::1/64 dev up0");
     first.space.command("ip addr add fd00:7::1/128 dev up0 nodad");
@@ -98,7 +99,7 @@ fn host_gw_routes_both_families_also_with_an_address_from_dhcp() {
 
 #[test]
 fn hosts_with_a_small_mtu_and_ipv6_turned_off_run_ipv6_pods() {
-    let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6) else { return };
+    let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6) else { return };
     lan.underlay = Families::V4;
 
     let mut hosts = [lan.stopped_host(1), lan.stopped_host(2)];
@@ -115,7 +116,7 @@ fn hosts_with_a_small_mtu_and_ipv6_turned_off_run_ipv6_pods() {
 #[test]
 fn pods_keep_their_addresses_even_if_the_lease_files_are_lost() {
     for families in [Families::V6, Families::V6V4] {
-        let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, families) else { return };
+        let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, families) else { return };
         let mut host = lan.host(1);
         let old = Pod::start(&host, "old");
 
@@ -152,7 +153,7 @@ fn counter(space: &Namespace, name: &str) -> u64 {
 #[test]
 fn a_running_cluster_gains_its_second_family() {
     for (before, after) in [(Families::V4, Families::V4V6), (Families::V6, Families::V6V4)] {
-        let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, after) else { return };
+        let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, after) else { return };
         lan.families = before;
         let mut hosts = [lan.host(1), lan.host(2)];
         let old = Pod::start(&hosts[0], "old");
@@ -188,12 +189,14 @@ fn a_running_cluster_gains_its_second_family() {
 
 #[test]
 fn routes_are_repaired_and_follow_the_mode_and_the_underlay() {
-    let Some(mut lan) = Lan::with_families(PodNetworkMode::HostGw, Families::V6V4) else { return };
+    let Some(mut lan) = Lan::with_families(PodNetworkBackend::HostGw, Families::V6V4) else {
+        return;
+    };
     let mut hosts = [lan.host(1), lan.host(2)];
     let one = Pod::start(&hosts[0], "one");
     let two = Pod::start(&hosts[1], "two");
 
-    lan.mode = PodNetworkMode::Vxlan;
+    lan.mode = PodNetworkBackend::Vxlan;
     for host in &mut hosts {
         host.stop();
         host.start(&lan);
@@ -224,7 +227,7 @@ fn routes_are_repaired_and_follow_the_mode_and_the_underlay() {
 
 #[test]
 fn a_pod_sends_only_from_its_own_address() {
-    let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6) else { return };
+    let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6) else { return };
     lan.underlay = Families::V6V4;
     let host = lan.host(1);
     host.space.set_sysctl("ipv4/conf/all/rp_filter", 0);

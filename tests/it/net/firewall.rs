@@ -1,6 +1,6 @@
 //! Tests that `clusterd check` finds real firewall rules, and that the commands it prints are sufficient.
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::net::podnet::docker_user;
 use serde_json::json;
 
@@ -198,7 +198,9 @@ fn the_printed_commands_open_the_firewall_for_ipv6() {
 
     for rules in [iptables_rules("ip6tables-nft"), iptables_rules("ip6tables-legacy"), nft_rules()]
     {
-        let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6V4) else { return };
+        let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6V4) else {
+            return;
+        };
         let host = lan.host(1);
         let (client, _) = host.pod_ips("client", &[]);
         let (server, addresses) = host.pod_ips("server", &[]);
@@ -222,7 +224,9 @@ fn the_printed_commands_open_the_firewall_for_ipv6() {
 #[test]
 fn pods_pass_the_forward_policy_that_docker_sets_in_ip6tables() {
     for program in ["ip6tables-nft", "ip6tables-legacy"] {
-        let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else { return };
+        let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else {
+            return;
+        };
         let mut host = lan.host(1);
         let docker = ["-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-P FORWARD DROP"];
         run_all(&host.space, docker.map(|line| format!("{program} -w {line}")).into());
@@ -255,7 +259,7 @@ fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
     let nft = [nft_rules()[..6].to_vec(), vec![admit.to_owned()]];
 
     for [close, open] in [iptables("iptables-nft"), iptables("iptables-legacy"), nft] {
-        let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+        let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
         let host = lan.host(1);
         let outside = lan.outsider();
         let (pod, address) = host.pod("pod", &[]);
@@ -280,7 +284,7 @@ fn a_node_port_answers_only_the_clients_that_the_input_rules_admit() {
 #[test]
 fn a_node_port_is_closed_to_the_clients_that_an_ipset_blocks() {
     for program in ["iptables-nft", "iptables-legacy"] {
-        let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+        let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
         let host = lan.host(1);
         let outside = lan.outsider();
         let (pod, address) = host.pod("pod", &[]);
@@ -312,7 +316,7 @@ fn a_node_port_is_closed_to_the_clients_that_an_ipset_blocks() {
 
 #[test]
 fn a_closed_forward_chain_keeps_a_neighbour_from_pods_but_not_from_published_ports() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let host = lan.host(1);
     let outside = lan.outsider();
     let (pod, address) = host.pod("pod", &[]);

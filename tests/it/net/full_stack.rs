@@ -3,35 +3,23 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use clusterd::client::fake::FakeServer;
-use clusterd::client::node::PodRef;
+use crate::fake_api::FakeServer;
 use clusterd::client::{SharedClient, Target, WriteOptions};
-use clusterd::net::{Config, Network, PodNetworkMode, inventory, uninstall};
+use clusterd::interfaces::node::PodRef;
+use clusterd::net::{Network, NetworkConfig, inventory, uninstall};
 use clusterd::object::{Gvr, Value};
 use clusterd::reconcile::Informers;
 use clusterd::stdx::clock::SystemClock;
 use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 
+use super::config::default_config;
 use super::namespace::{Namespace, command};
 use super::podnet::{fetch, serve};
 
 async fn create(client: &SharedClient, gvr: Gvr, namespace: &str, body: Value) {
     let target = Target::all(&gvr, namespace);
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
-}
-
-fn config(directory: &std::path::Path) -> Config {
-    Config {
-        node_name: "here".into(),
-        cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-        service_cidr: "10.43.0.0/16".parse().unwrap(),
-        cluster_dns: [10, 43, 0, 10].into(),
-        cluster_domain: "cluster.local".into(),
-        directory: directory.to_owned(),
-        resolv_conf: "/nowhere".into(),
-        pod_network: PodNetworkMode::Vxlan,
-    }
 }
 
 #[test]
@@ -59,8 +47,11 @@ fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
             create(&api, Gvr::new("", "v1", "nodes"), "", node).await;
             let informers = Informers::new(api.clone(), &tasks);
             let clock = SystemClock::shared();
-            let (config, settings) = (config(&directory), super::node_settings());
-            let network = Network::build_with(config, settings, &informers, &tasks, clock);
+            let config = NetworkConfig {
+                ipvs: super::ipvs_scheduler(),
+                ..default_config(&directory, api.clone())
+            };
+            let network = Network::start(config, &informers, &tasks, clock);
             let network = network.await.unwrap();
             let mut addresses = Vec::new();
             for (path, uid) in paths.iter().zip(["pod", "client"]) {

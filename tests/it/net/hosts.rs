@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use clusterd::net::{PodNetworkMode, inventory, uninstall};
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::{inventory, uninstall};
 
 use super::lan::{Host, Lan, until};
 use super::namespace::{Namespace, command};
@@ -80,7 +81,7 @@ pub fn fetch_from(space: &Namespace, source: Ipv4Addr, to: &str) -> std::io::Res
     })
 }
 
-fn check_cross_host_traffic(mode: PodNetworkMode) {
+fn check_cross_host_traffic(mode: PodNetworkBackend) {
     let Some(lan) = Lan::new(mode) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let (one, one_ip) = hosts[0].pod("one", &[]);
@@ -95,8 +96,8 @@ fn check_cross_host_traffic(mode: PodNetworkMode) {
     assert_eq!(fetch(&hosts[0].space, &to_two).unwrap(), "two to 10.42.1.1");
     hosts[0].space.run(|| command("ip addr add 172.31.0.1/32 dev lo"));
     for source in ["192.168.7.1", "172.31.0.1"].iter().take(match mode {
-        PodNetworkMode::Vxlan => 2,
-        PodNetworkMode::HostGw => 1,
+        PodNetworkBackend::Vxlan => 2,
+        _ => 1,
     }) {
         let response = fetch_from(&hosts[0].space, source.parse().unwrap(), &to_two);
         assert!(response.unwrap().starts_with("two to "), "{source}");
@@ -117,12 +118,12 @@ fn check_cross_host_traffic(mode: PodNetworkMode) {
 
 #[test]
 fn remote_pods_are_reachable_over_vxlan() {
-    check_cross_host_traffic(PodNetworkMode::Vxlan);
+    check_cross_host_traffic(PodNetworkBackend::Vxlan);
 }
 
 #[test]
 fn remote_pods_are_reachable_with_host_gw() {
-    check_cross_host_traffic(PodNetworkMode::HostGw);
+    check_cross_host_traffic(PodNetworkBackend::HostGw);
 }
 
 /// Returns a command's stdout, or "" if it fails, as it does for a link that was just deleted.
@@ -148,7 +149,7 @@ fn peer_routes(host: &Host) -> Vec<String> {
 
 #[test]
 fn routes_follow_node_changes_and_deletions() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let mut host = lan.host(1);
     assert!(!host.space.run(|| command("ip link")).contains("clusterd-vxlan"), "no peers yet");
     lan.put_node("b", [192, 168, 7, 2].into(), "10.42.2.0/24");
@@ -200,21 +201,21 @@ fn routes_follow_node_changes_and_deletions() {
 /// Traffic over WireGuard is tested by `scripts/vm-test wireguard`. This holds with and without the module.
 #[test]
 fn wireguard_leaves_no_unencrypted_route() {
-    for previous_mode in [PodNetworkMode::Vxlan, PodNetworkMode::HostGw] {
+    for previous_mode in [PodNetworkBackend::Vxlan, PodNetworkBackend::HostGw] {
         let Some(mut lan) = Lan::new(previous_mode) else { return };
         let (mut first, second) = (lan.host(1), lan.host(2));
         let ((client, _), (server, address)) = (first.pod("one", &[]), second.pod("two", &[]));
         serve(&server, "0.0.0.0:80", "two");
         until(true, || fetch(&client, format!("{address}:80")).is_ok());
         first.stop();
-        lan.settings.wireguard = true;
+        lan.mode = PodNetworkBackend::Wireguard;
         first.start(&lan);
         until(Vec::new(), || peer_routes(&first));
         let error = fetch(&client, format!("{address}:80")).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::HostUnreachable, "{error}");
         // Local pods still start.
         let _local = first.pod("three", &[]);
-        lan.settings.wireguard = false;
+        lan.mode = previous_mode;
         first.stop();
         first.start(&lan);
         until(true, || fetch(&client, format!("{address}:80")).is_ok());

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use clusterd::net::netlink::{HEADER, Message, attrs};
 use clusterd::net::options::IpvsScheduler;
-use clusterd::net::{PodNetworkMode, inventory, uninstall};
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::{inventory, uninstall};
 use clusterd::reconcile::ObjectKey;
 use serde_json::json;
 
@@ -155,8 +156,8 @@ fn each_scheduler_selects_endpoints_in_its_own_way() {
 #[test]
 #[ignore = "needs IPVS"]
 fn removed_endpoint_is_deleted_when_its_last_connection_ends() {
-    let mut lan = Lan::new(PodNetworkMode::Vxlan).unwrap();
-    lan.settings.ipvs = Some(IpvsScheduler::Rr);
+    let mut lan = Lan::new(PodNetworkBackend::Vxlan).unwrap();
+    lan.ipvs = Some(IpvsScheduler::Rr);
     let mut host = lan.host(1);
     let (client, _) = host.pod("client", &[]);
     let (pod, busy) = host.pod("busy", &[]);
@@ -298,8 +299,8 @@ fn restart_removes_the_services_that_were_deleted_meanwhile() {
 #[test]
 #[ignore = "needs IPVS"]
 fn each_family_has_its_own_virtual_services() {
-    let mut lan = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6).unwrap();
-    lan.settings.ipvs = Some(IpvsScheduler::Rr);
+    let mut lan = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6).unwrap();
+    lan.ipvs = Some(IpvsScheduler::Rr);
     let mut host = lan.host(1);
     let [a, b, client] = ["a", "b", "client"].map(|name| Pod::start(&host, name));
 
@@ -316,7 +317,7 @@ fn each_family_has_its_own_virtual_services() {
     let rules = host.space.run(|| command("nft list ruleset"));
     assert!(!rules.contains(". 8080"), "nftables has no endpoints: {rules}");
 
-    lan.settings.ipvs = None;
+    lan.ipvs = None;
     host.stop();
     host.start(&lan);
     assert!(!host.space.run(|| inventory().unwrap()).concat().contains("IPVS"));

@@ -5,17 +5,20 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clusterd::client::fake::FakeServer;
-use clusterd::client::node::{PodRef, PortMapping, SharedPodNetwork};
+use crate::fake_api::FakeServer;
 use clusterd::client::{DeleteOptions, Target};
-use clusterd::net::{Config, Network, NodeSettings, PodNetworkMode};
+use clusterd::interfaces::node::{IpPortMapping, PodRef, SharedPodNetwork};
+use clusterd::net::options::{IpvsScheduler, PodNetworkBackend};
+use clusterd::net::{IpStack, Network, NetworkConfig};
 use clusterd::object::{Gvr, Value};
 use clusterd::reconcile::Informers;
 use clusterd::stdx::clock::SystemClock;
+use clusterd::stdx::net::ip::DualStack;
 use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
+use super::config::{default_config, ipv4_stack};
 use super::namespace::{Namespace, command, has_ipv6};
 
 /// The timeout for polling, generous enough for a loaded machine.
@@ -45,14 +48,15 @@ impl Families {
 /// The bridge and the fake API server.
 pub struct Lan {
     pub server: FakeServer,
-    /// The settings of the hosts that start from now on.
-    pub settings: NodeSettings,
+    /// The IPVS scheduler of the hosts that start from now on.
+    pub ipvs: Option<IpvsScheduler>,
+    pub masquerades_ipv6: bool,
     /// The families of those hosts' pods and Services.
     pub families: Families,
     /// The families of the addresses on the bridge.
     pub underlay: Families,
     switch: Namespace,
-    pub mode: PodNetworkMode,
+    pub mode: PodNetworkBackend,
 }
 
 fn ipv6_address(number: u8) -> Ipv6Addr {
@@ -78,11 +82,11 @@ pub fn until<T: PartialEq + std::fmt::Debug>(want: T, mut poll: impl FnMut() -> 
 }
 
 impl Lan {
-    pub fn new(mode: PodNetworkMode) -> Option<Self> {
+    pub fn new(mode: PodNetworkBackend) -> Option<Self> {
         Self::with_families(mode, Families::V4)
     }
 
-    pub fn with_families(mode: PodNetworkMode, families: Families) -> Option<Self> {
+    pub fn with_families(mode: PodNetworkBackend, families: Families) -> Option<Self> {
         if families != Families::V4 && !has_ipv6() {
             return None;
         }
@@ -95,7 +99,8 @@ impl Lan {
         let server = FakeServer::new(SystemClock::shared());
         Some(Self {
             server,
-            settings: super::node_settings(),
+            ipvs: super::ipvs_scheduler(),
+            masquerades_ipv6: true,
             families,
             underlay: families,
             switch,
@@ -248,28 +253,26 @@ impl Host {
         // A process that another test forks shares the previous sockets until it calls exec.
         until(false, || self.space.run(is_dns_port_bound));
         let tasks = Tasks::new();
-        let config = Config {
-            node_name: self.name.clone(),
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-            service_cidr: "10.43.0.0/16".parse().unwrap(),
-            cluster_dns: [10, 43, 0, 10].into(),
-            cluster_domain: "cluster.local".into(),
-            directory: self.data.path().to_owned(),
-            resolv_conf: "/nowhere".into(),
-            pod_network: lan.mode,
-        };
         let (client, network_tasks) = (lan.server.client(), tasks.clone());
-        let mut settings = lan.settings.clone();
-        if lan.families != Families::V4 {
-            let cluster = lan.families.select("10.42.0.0/16", "fd00:42::/56").join(",");
-            let service = lan.families.select("10.43.0.0/16", "fd00:43::/112").join(",");
-            settings.set_cidrs(&cluster, &service).unwrap();
-        }
+        let ipv6_stack = IpStack {
+            cluster: "fd00:42::/56".parse().unwrap(),
+            service: "fd00:43::/112".parse().unwrap(),
+            dns: "fd00:43::a".parse().unwrap(),
+        };
+        let config = NetworkConfig {
+            node_name: self.name.clone(),
+            stacks: DualStack::first_of_each(lan.families.select(ipv4_stack(), ipv6_stack))
+                .unwrap(),
+            pod_network: lan.mode,
+            ipvs: lan.ipvs,
+            masquerades_ipv6: lan.masquerades_ipv6,
+            ..default_config(self.data.path(), client.clone())
+        };
 
         let build = async move {
             let informers = Informers::new(client, &network_tasks);
             let clock = SystemClock::shared();
-            let network = Network::build_with(config, settings, &informers, &network_tasks, clock);
+            let network = Network::start(config, &informers, &network_tasks, clock);
             let network = network.await.unwrap();
             network.ready().await;
             network
@@ -291,13 +294,13 @@ impl Host {
     }
 
     /// Creates a pod namespace and attaches it with these host ports.
-    pub fn pod(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Ipv4Addr) {
+    pub fn pod(&self, uid: &str, ports: &[IpPortMapping]) -> (Namespace, Ipv4Addr) {
         let space = Namespace::new().unwrap();
         let address = self.attach(&space, uid, ports);
         (space, address)
     }
 
-    pub fn attach(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Ipv4Addr {
+    pub fn attach(&self, space: &Namespace, uid: &str, ports: &[IpPortMapping]) -> Ipv4Addr {
         match self.attach_ips(space, uid, ports)[0] {
             IpAddr::V4(address) => address,
             other => panic!("{other}"),
@@ -305,13 +308,13 @@ impl Host {
     }
 
     /// Like [`Host::pod`], with all of the pod's addresses.
-    pub fn pod_ips(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Vec<IpAddr>) {
+    pub fn pod_ips(&self, uid: &str, ports: &[IpPortMapping]) -> (Namespace, Vec<IpAddr>) {
         let space = Namespace::new().unwrap();
         let addresses = self.attach_ips(&space, uid, ports);
         (space, addresses)
     }
 
-    pub fn attach_ips(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Vec<IpAddr> {
+    pub fn attach_ips(&self, space: &Namespace, uid: &str, ports: &[IpPortMapping]) -> Vec<IpAddr> {
         let network = self.pod_network();
         let (netns, ports) = (space.path.clone(), ports.to_vec());
         let pod = PodRef { uid: uid.to_owned(), ..PodRef::default() };

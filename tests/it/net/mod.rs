@@ -4,6 +4,7 @@
 //! With `CLUSTERD_TEST_PROXY_MODE=ipvs` the nodes use IPVS, as in `scripts/vm-test ipvs-tests`.
 
 mod cni;
+mod config;
 mod dns;
 mod dual_stack;
 mod firewall;
@@ -22,7 +23,6 @@ mod ruleset;
 mod service_cidrs;
 pub mod services;
 
-use clusterd::net::NodeSettings;
 use clusterd::net::options::IpvsScheduler;
 
 /// Returns whether the tests run in IPVS mode.
@@ -34,9 +34,7 @@ pub fn uses_ipvs() -> bool {
     }
 }
 
-/// Returns the default node settings, in the proxy mode of the tests.
-pub fn node_settings() -> NodeSettings {
-    let mut settings = NodeSettings::default();
-    settings.ipvs = uses_ipvs().then_some(IpvsScheduler::Rr);
-    settings
+/// Returns the scheduler if the tests run in IPVS mode.
+pub fn ipvs_scheduler() -> Option<IpvsScheduler> {
+    uses_ipvs().then_some(IpvsScheduler::Rr)
 }

@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use clusterd::client::node::{PodNetwork, PodRef};
+use clusterd::interfaces::node::{PodRef, SandboxNetwork};
 use clusterd::net::podnet::links::Links;
-use clusterd::net::podnet::{Network, PodSubnet, host};
-use clusterd::net::proxy::layout::ClusterCidrs;
-use clusterd::stdx::cidr::Cidr;
+use clusterd::net::podnet::{Network, PodSubnets, host};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+pub use super::config::DNS;
+use super::config::ipv4_stack;
 use super::namespace::{Namespace, command};
 
 /// A simulated host with a pod network, and a runtime whose workers are in its namespace.
@@ -21,37 +21,30 @@ pub struct Host {
     pub runtime: Arc<Runtime>,
     pub network: Network,
     pub data: tempfile::TempDir,
-    subnet: watch::Sender<Option<PodSubnet>>,
-}
-
-pub fn ranges() -> ClusterCidrs {
-    ClusterCidrs {
-        cluster: "10.42.0.0/16".parse().unwrap(),
-        service: "10.43.0.0/16".parse().unwrap(),
-    }
+    subnet: watch::Sender<Option<PodSubnets>>,
 }
 
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 42, 0, 1);
-pub const DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
 impl Host {
     pub fn new() -> Option<Self> {
         let space = Namespace::new()?;
         let data = tempfile::tempdir().unwrap();
-        let pods: Cidr = "10.42.0.0/24".parse().unwrap();
-        let (subnet, subnet_rx) = watch::channel(Some(PodSubnet { range: pods, mtu: 1500 }));
+        let ranges = "10.42.0.0/24".parse().unwrap();
+        let (subnet, subnet_rx) = watch::channel(Some(PodSubnets { ranges, mtu: 1500 }));
         let directory = data.path().to_owned();
         let (runtime, network) = space.run(move || {
             command("ip link set lo up");
             let mut links = Links::open().unwrap();
-            host::prepare(&mut links, &ranges(), DNS).unwrap();
-            host::set_gateway(&mut links, ranges().service, DNS, GATEWAY).unwrap();
+            host::prepare_stack(&mut links, ipv4_stack()).unwrap();
+            host::assign_gateway(&mut links, ipv4_stack().service, DNS.into(), GATEWAY.into())
+                .unwrap();
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
                 .enable_all()
                 .build()
                 .unwrap();
-            (Arc::new(runtime), Network::open(&directory, &mut links, subnet_rx).unwrap())
+            (Arc::new(runtime), Network::restore(&directory, &mut links, subnet_rx).unwrap())
         });
         Some(Self { space, runtime, network, data, subnet })
     }
@@ -60,7 +53,7 @@ impl Host {
     pub fn reopen(&mut self) {
         let (directory, subnet_rx) = (self.data.path().to_owned(), self.subnet.subscribe());
         self.network = self.space.run(move || {
-            Network::open(&directory, &mut Links::open().unwrap(), subnet_rx).unwrap()
+            Network::restore(&directory, &mut Links::open().unwrap(), subnet_rx).unwrap()
         });
     }
 
@@ -169,7 +162,7 @@ fn overlapping_host_route_is_reported() {
         command("ip link add other0 type veth peer name other1");
         command("ip addr add 10.42.9.1/24 dev other0");
         command("ip link set other0 up");
-        host::prepare(&mut Links::open().unwrap(), &ranges(), DNS).unwrap_err().to_string()
+        host::prepare_stack(&mut Links::open().unwrap(), ipv4_stack()).unwrap_err().to_string()
     });
     assert!(error.contains("--cluster-cidr") && error.contains("other0"), "{error}");
 }
@@ -181,8 +174,8 @@ fn removal_restores_the_host() {
     let before = space.run(state);
     let (inventory, after) = space.run(move || {
         let mut links = Links::open().unwrap();
-        host::prepare(&mut links, &ranges(), DNS).unwrap();
-        host::set_gateway(&mut links, ranges().service, DNS, GATEWAY).unwrap();
+        host::prepare_stack(&mut links, ipv4_stack()).unwrap();
+        host::assign_gateway(&mut links, ipv4_stack().service, DNS.into(), GATEWAY.into()).unwrap();
         let inventory = host::inventory(&mut links).unwrap();
         host::remove(&mut links).unwrap();
         (inventory, state())

@@ -5,20 +5,23 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterd::net::NetworkConfig;
 use clusterd::net::netlink::Result;
 use clusterd::net::nft::TABLE;
 use clusterd::net::options::IpvsScheduler;
 use clusterd::net::podnet::docker_user;
-use clusterd::net::proxy::plan::{NodeInfo, ServiceState};
-use clusterd::net::proxy::{Proxy, kernel};
+use clusterd::net::proxy::{Proxy, ServiceState, remove_tables};
 use clusterd::reconcile::ObjectKey;
+use clusterd::stdx::clock::SystemClock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 
+use super::config::default_config;
 use super::namespace::{Namespace, command};
-use super::podnet::{DNS, GATEWAY, Host, fetch, ranges, serve};
+use super::podnet::{GATEWAY, Host, fetch, serve};
 use super::uses_ipvs;
+use crate::fake_api::FakeServer;
 use crate::support::wait::within;
 
 pub const SERVICE: &str = "10.43.1.1";
@@ -37,16 +40,14 @@ impl Node {
     }
 
     pub fn open(host: &Host) -> Arc<Mutex<Proxy>> {
-        Self::open_in_mode(host, uses_ipvs().then_some(IpvsScheduler::Rr))
+        Self::open_in_mode(host, super::ipvs_scheduler())
     }
 
     /// Opens a proxy, in IPVS mode if there is a scheduler.
     pub fn open_in_mode(host: &Host, scheduler: Option<IpvsScheduler>) -> Arc<Mutex<Proxy>> {
-        let node = NodeInfo { name: "here".into(), dns: DNS };
-        Arc::new(Mutex::new(host.space.run(move || match scheduler {
-            Some(scheduler) => Proxy::open_ipvs(ranges(), node, scheduler).unwrap(),
-            None => Proxy::open(ranges(), node).unwrap(),
-        })))
+        let client = FakeServer::new(SystemClock::shared()).client();
+        let config = NetworkConfig { ipvs: scheduler, ..default_config(host.data.path(), client) };
+        Arc::new(Mutex::new(host.space.run(move || Proxy::for_node(&config).unwrap())))
     }
 
     pub fn set(&self, spec: Value, endpoints: &[Ipv4Addr]) {
@@ -342,7 +343,7 @@ fn rules_survive_a_restart_and_are_repaired() {
     node.proxy.lock().request_resync();
     node.sync(Vec::new()).unwrap();
     assert_eq!(fetch(&client, &service).unwrap().split(' ').next(), Some("one"));
-    assert!(node.host.space.run(|| kernel::remove().unwrap()));
+    assert!(node.host.space.run(|| remove_tables().unwrap()));
     assert!(!node.rules().contains(TABLE));
 }
 

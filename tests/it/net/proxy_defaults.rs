@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::reconcile::ObjectKey;
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -25,7 +25,7 @@ fn conntrack_setting(space: &Namespace, name: &str) -> String {
 
 #[test]
 fn a_node_in_a_namespace_sets_its_tcp_timeouts_and_no_other_conntrack_setting() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let mut host = lan.stopped_host(1);
     // The rule loads the kernel's module.
     host.space.command("iptables -A INPUT -m conntrack --ctstate NEW");

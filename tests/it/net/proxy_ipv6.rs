@@ -4,8 +4,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use clusterd::client::node::PortMapping;
-use clusterd::net::{PodNetworkMode, inventory, uninstall};
+use clusterd::interfaces::node::IpPortMapping;
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::{inventory, uninstall};
 use clusterd::object::Gvr;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
@@ -92,7 +93,7 @@ fn run(space: &Namespace, line: &str) -> String {
 }
 
 fn lan(families: Families) -> Option<Lan> {
-    Lan::with_families(PodNetworkMode::Vxlan, families)
+    Lan::with_families(PodNetworkBackend::Vxlan, families)
 }
 
 /// Afterwards, the host's rules match all objects.
@@ -315,7 +316,7 @@ fn host_ports_and_all_ports_are_forwarded() {
     let Some(lan) = lan(Families::V4V6) else { return };
     let mut host = lan.host(1);
     let outside = lan.outsider();
-    let port = PortMapping { host_ip: None, protocol: "TCP".into(), host_port: 81, pod_port: 80 };
+    let port = IpPortMapping { host_ip: None, protocol: "TCP".into(), host_port: 81, pod_port: 80 };
     let (published, _) = host.pod_ips("published", &[port]);
     serve(&published, "[::]:80", "published");
 
@@ -420,7 +421,7 @@ fn egress_keeps_the_pods_ipv6_address_on_request() {
 
     put_service(&lan, json!({}), &[]);
     put_slice(&lan, "IPv6", &[json!({"addresses": ["fd00:7::200"]})]);
-    lan.settings.disable_ipv6_masquerade = true;
+    lan.masquerades_ipv6 = false;
     restart(&mut host, &lan);
 
     wait_for(&client, "[fd00:7::200]:8080", "outside to fd00:42:0:1::2");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::object::Gvr;
 use serde_json::json;
 
@@ -24,7 +24,7 @@ fn routes_and_neighbours(host: &Host) -> BTreeSet<String> {
 
 #[test]
 fn links_addresses_routes_and_neighbours_are_restored() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else { return };
     let added = json!({"metadata": {"name": "added"}, "spec": {"cidrs": ["10.44.0.0/24"]}});
     lan.server.put(&Gvr::new("networking.k8s.io", "v1", "servicecidrs"), added);
 
@@ -65,7 +65,7 @@ fn links_addresses_routes_and_neighbours_are_restored() {
 
 #[test]
 fn forwarding_is_restored_and_ordinary_changes_are_no_repairs() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6V4) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6V4) else { return };
     let mut host = lan.host(1);
     let _kept = Pod::start(&host, "kept");
     host.stop();
@@ -92,7 +92,7 @@ fn forwarding_is_restored_and_ordinary_changes_are_no_repairs() {
 
 #[test]
 fn running_pods_follow_the_mtu_and_keep_their_own_routes() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let host = lan.host(1);
     let (pod, _) = host.pod("pod", &[]);
     pod.command("ip route del default");
@@ -105,7 +105,7 @@ fn running_pods_follow_the_mtu_and_keep_their_own_routes() {
 
 #[test]
 fn direct_routes_return_with_the_address_of_the_node() {
-    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::HostGw) else { return };
     lan.register(2);
     let host = lan.host(1);
     wait_for_routes(&host, 1);

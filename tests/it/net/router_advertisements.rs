@@ -4,7 +4,7 @@
 
 use std::net::SocketAddrV6;
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::lan::{Families, Host, Lan, until};
@@ -66,7 +66,7 @@ fn assert_ignored(host: &Host, link: &str, sender: &Namespace) {
 
 #[test]
 fn forwarding_keeps_learned_routes_and_later_links_learn_too() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6) else { return };
     let mut host = lan.stopped_host(1);
     let router = plug(&host, "wan");
     assert_followed(&host, "wan", &router, LIFETIME_SECONDS);
@@ -88,7 +88,7 @@ fn forwarding_keeps_learned_routes_and_later_links_learn_too() {
 
 #[test]
 fn containers_and_static_links_give_the_host_no_route() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V6) else { return };
     let mut host = lan.stopped_host(1);
     let router = plug(&host, "eth0");
     host.space.set_sysctl("ipv6/conf/eth0/accept_ra", 0);
@@ -119,7 +119,7 @@ fn containers_and_static_links_give_the_host_no_route() {
 #[test]
 fn a_router_and_an_ipv4_cluster_keep_their_settings() {
     for (families, forwarding) in [(Families::V6, 1), (Families::V4, 0)] {
-        let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else {
+        let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else {
             return;
         };
         lan.families = families;
@@ -162,7 +162,7 @@ fn check_advises_ipv6_forwarding_only_once_the_node_uses_ipv6() {
         (Families::V4, "IPv6 forwarding is disabled; the node enables it at startup"),
         (Families::V4V6, "IPv6 forwarding is disabled on a running node"),
     ] {
-        let Some(mut lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else {
+        let Some(mut lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else {
             return;
         };
         lan.families = families;

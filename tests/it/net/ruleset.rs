@@ -3,7 +3,9 @@
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
+use clusterd::net::proxy::Resolvers;
 use clusterd::reconcile::ObjectKey;
+use clusterd::stdx::net::ip::Family;
 use serde_json::json;
 
 use super::namespace::{Namespace, command};
@@ -50,7 +52,12 @@ impl ProxyNode {
             ("empty", state(empty, &[])),
         ];
         let (proxy, other_node) = (self.node.proxy.clone(), self.endpoints[0]);
-        self.node.host.space.run(move || proxy.lock().set_resolvers(Some(GATEWAY), &[other_node]));
+        let resolvers = Resolvers {
+            family: Family::V4,
+            local_gateway: Some(GATEWAY.into()),
+            others: vec![other_node.into()],
+        };
+        self.node.host.space.run(move || proxy.lock().set_dns_failover(&resolvers));
         let changed = services.map(|(name, state)| (ObjectKey::new("default", name), Some(state)));
         self.node.sync(changed.into()).unwrap();
     }

@@ -1,6 +1,6 @@
 //! Tests of added ServiceCIDRs: their routes on a node, and their life cycle on a real server.
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::object::Gvr;
 use serde_json::json;
 
@@ -18,7 +18,7 @@ fn routed_ranges(host: &Host) -> Vec<String> {
 
 #[test]
 fn added_ranges_are_routed_unless_the_host_uses_them() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let put = |name: &str, range: &str| {
         let cidr = json!({"metadata": {"name": name}, "spec": {"cidrs": [range]}});
         lan.server.put(&Gvr::new("networking.k8s.io", "v1", "servicecidrs"), cidr);

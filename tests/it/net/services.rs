@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use clusterd::client::node::PortMapping;
-use clusterd::net::PodNetworkMode;
+use clusterd::interfaces::node::IpPortMapping;
+use clusterd::net::options::PodNetworkBackend;
 use serde_json::json;
 
 use super::hosts::fetch_from;
@@ -48,7 +48,7 @@ pub fn udp_client(space: &Namespace, to: &str) -> impl Fn() -> Option<String> + 
 
 #[test]
 fn every_node_forwards_to_remote_endpoints() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
     let (client, client_ip) = hosts[0].pod("client", &[]);
@@ -84,7 +84,7 @@ fn every_node_forwards_to_remote_endpoints() {
 
 #[test]
 fn forwarded_service_traffic_passes_dockers_drop_policy() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
     let (pod, pod_ip) = hosts[1].pod("pod", &[]);
@@ -124,7 +124,7 @@ pub fn health(space: &Namespace, address: &'static str) -> Option<(String, Strin
 
 #[test]
 fn local_traffic_policy_uses_local_endpoints_and_preserves_the_source_ip() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let outside = lan.outsider();
     let (client, client_ip) = hosts[0].pod("client", &[]);
@@ -167,7 +167,7 @@ fn local_traffic_policy_uses_local_endpoints_and_preserves_the_source_ip() {
 
 #[test]
 fn traffic_distribution_prefers_the_same_node_or_zone() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let hosts = [lan.host(1), lan.host(2)];
     let (client, _) = hosts[0].pod("client", &[]);
     let pods = [hosts[0].pod("one", &[]), hosts[1].pod("two", &[])];
@@ -204,14 +204,14 @@ fn traffic_distribution_prefers_the_same_node_or_zone() {
     expect("two");
 }
 
-fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> PortMapping {
-    let host_ip = host_ip.map(Ipv4Addr::from);
-    PortMapping { host_ip, protocol: protocol.to_owned(), host_port: 54_323, pod_port: 8080 }
+fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> IpPortMapping {
+    let host_ip = host_ip.map(std::net::IpAddr::from);
+    IpPortMapping { host_ip, protocol: protocol.to_owned(), host_port: 54_323, pod_port: 8080 }
 }
 
 #[test]
 fn host_port_is_shared_by_host_ip_and_protocol() {
-    let Some(lan) = Lan::new(PodNetworkMode::Vxlan) else { return };
+    let Some(lan) = Lan::new(PodNetworkBackend::Vxlan) else { return };
     let mut host = lan.host(1);
     let outside = lan.outsider();
     let node = [192, 168, 7, 1];

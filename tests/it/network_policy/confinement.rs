@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
-use clusterd::net::PodNetworkMode;
+use clusterd::net::options::PodNetworkBackend;
 use clusterd::object::Value;
 use clusterd::reconcile::Object;
 use k8s_openapi::api::core::v1 as core;
@@ -142,7 +142,7 @@ fn a_confined_pod_reaches_only_the_api_and_the_ingress_of_the_hosts() {
 
 #[test]
 fn confinement_holds_from_the_start_of_a_pod_and_without_the_process() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else { return };
     let mut cluster = PolicyHosts::on(lan);
     let [own, foreign] = ["x/far", "y/far"].map(|key| cluster.pod(1, key));
     let outsider = cluster.lan.outsider();
@@ -196,7 +196,7 @@ fn hop_limit(client: &Namespace, listener: &TcpListener) -> u32 {
 
 #[test]
 fn another_host_can_tell_a_pod_from_its_node_while_an_allow_list_needs_that() {
-    let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else { return };
+    let Some(lan) = Lan::with_families(PodNetworkBackend::Vxlan, Families::V4V6) else { return };
     let cluster = PolicyHosts::on(lan);
     let [tenant, other] = ["x/client", "y/client"].map(|key| cluster.pod(0, key));
     let listeners = ["192.168.7.2:80", "[fd00:7::2]:80"]

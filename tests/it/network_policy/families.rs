@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use clusterd::net::{PodNetworkMode, uninstall};
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::uninstall;
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
@@ -26,7 +27,7 @@ impl Pod {
 }
 
 fn start_cluster(families: Families) -> Option<PolicyHosts> {
-    Lan::with_families(PodNetworkMode::Vxlan, families).map(PolicyHosts::on)
+    Lan::with_families(PodNetworkBackend::Vxlan, families).map(PolicyHosts::on)
 }
 
 #[test]

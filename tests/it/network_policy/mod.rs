@@ -10,10 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterd::client::node::PodRef;
 use clusterd::client::{DeleteOptions, Target};
-use clusterd::controllers::{self, ApiServers, ControllerContext};
-use clusterd::net::{PodNetworkMode, inventory, uninstall};
+use clusterd::controllers::{self, ApiServers, ManagerContext};
+use clusterd::interfaces::node::PodRef;
+use clusterd::net::options::PodNetworkBackend;
+use clusterd::net::{inventory, uninstall};
 use clusterd::object::{Gvr, Value};
 use clusterd::reconcile::{Executor, Informers, Object, Recorder, driver};
 use clusterd::stdx::clock::SystemClock;
@@ -70,7 +71,7 @@ struct PolicyHosts {
 
 impl PolicyHosts {
     fn new() -> Option<Self> {
-        Lan::new(PodNetworkMode::Vxlan).map(Self::on)
+        Lan::new(PodNetworkBackend::Vxlan).map(Self::on)
     }
 
     fn on(lan: Lan) -> Self {
@@ -88,7 +89,7 @@ impl PolicyHosts {
         let _runtime = self.leader.enter();
         let (tasks, client) = (Tasks::new(), self.lan.server.client());
         let (informers, shared) = (Informers::new(client.clone(), &tasks), client.clone());
-        let context = ControllerContext {
+        let context = ManagerContext {
             informers: informers.clone(),
             client_for: Arc::new(move |_| shared.clone()),
             clock: SystemClock::shared(),
@@ -99,10 +100,16 @@ impl PolicyHosts {
                 addresses: tokio::sync::watch::channel(Vec::new()).1,
                 port: 6443,
             },
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+            pod_cidrs: crate::support::pod_cidrs(),
             sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
         };
-        let mut all = controllers::all(&context, &tasks).into_iter();
+        let mut all = controllers::controller_entries(
+            &context,
+            Default::default(),
+            Default::default(),
+            &tasks,
+        )
+        .into_iter();
         let entry = all.find(|entry| entry.controller.name() == "network-policy").unwrap();
         let recorder = Recorder::new(client.clone(), context.clock, &tasks, "test", "");
         driver::start(&tasks, entry.controller, Executor::new(client, informers, recorder));

@@ -12,15 +12,16 @@ mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterd::client::fake::FakeServer;
-use clusterd::client::node::{SharedNodeStreams, full_body};
+use crate::fake_api::FakeServer;
+use crate::fake_network::FakeNetwork;
 use clusterd::client::{DeleteOptions, SharedClient, Target, WriteOptions};
+use clusterd::interfaces::node::{SharedNodeStreams, full_body};
 use clusterd::object::{Gvr, Value, meta};
 use clusterd::reconcile::Informers;
-use clusterd::runtime::engine::Engine;
+use clusterd::runtime::engine::ContainerEngine;
 use clusterd::runtime::engine::docker::DockerEngine;
-use clusterd::runtime::engine::fake::FakeNetwork;
 use clusterd::runtime::images::embedded;
+use clusterd::runtime::kubelet::{Dependencies, Settings};
 use clusterd::runtime::{Node, NodeConfig, labels};
 use clusterd::stdx::clock::SystemClock;
 use clusterd::stdx::tasks::Tasks;
@@ -43,7 +44,7 @@ impl Fixture {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        embedded::ensure_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
+        embedded::load_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
         let client = FakeServer::new(SystemClock::shared()).client();
         let name = format!("{name}-{}", std::process::id());
         Some(Self { client, engine, name, dir: tempfile::tempdir().unwrap() })
@@ -72,7 +73,9 @@ impl Fixture {
         let clock = SystemClock::shared();
         let (client, engine) = (self.client.clone(), self.engine.clone());
         let informers = Informers::new(client.clone(), &tasks);
-        let node = Node::build(config, client, &informers, engine, network, clock, &tasks).unwrap();
+        let dependencies =
+            Dependencies { client, informers: &informers, engine, network, clock, tasks: &tasks };
+        let node = Node::new(Settings::new(config), dependencies).unwrap();
         let streams = node.streams();
         node.start();
         (tasks, streams)

@@ -6,20 +6,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::fake_network::FakeNetwork;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterd::client::SharedClient;
-use clusterd::client::node::{NodeBody, NodeStreams, SharedNodeStreams};
+use clusterd::interfaces::node::{NodeBody, NodeStreams, SharedNodeStreams};
 use clusterd::object::status::{Result, Status};
 use clusterd::object::{Value, meta};
 use clusterd::reconcile::Informers;
-use clusterd::runtime::engine::Engine;
+use clusterd::runtime::engine::ContainerEngine;
 use clusterd::runtime::engine::docker::DockerEngine;
-use clusterd::runtime::engine::fake::FakeNetwork;
 use clusterd::runtime::images::embedded;
+use clusterd::runtime::kubelet::{Dependencies, Settings};
 use clusterd::runtime::{Node, NodeConfig, labels};
 use clusterd::stdx::clock::SystemClock;
-use clusterd::stdx::spdy::{self, Connection, Headers, Side, Stream};
+use clusterd::stdx::net::spdy::{self, Connection, Headers, Side, Stream};
 use clusterd::stdx::tasks::Tasks;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
@@ -71,7 +72,7 @@ impl Fixture {
             tracing_subscriber::fmt().with_env_filter(filter).try_init().ok();
         }
         let engine = crate::support::docker(DOCKER).await?;
-        embedded::ensure_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
+        embedded::load_sample_image(engine.as_ref(), embedded::SAMPLE_IMAGES[0].0).await.unwrap();
         let deferred = Arc::new(DeferredNode::default());
         let server = Server::with_nodes(deferred.clone(), Tasks::new()).await;
         let name = format!("streams-{test}-{}", std::process::id());
@@ -93,8 +94,15 @@ impl Fixture {
         let node = Tasks::new();
         let clock = SystemClock::shared();
         let informers = Informers::new(client.clone(), &node);
-        let built = Node::build(config, client, &informers, engine.clone(), network, clock, &node);
-        let built = built.unwrap();
+        let dependencies = Dependencies {
+            client,
+            informers: &informers,
+            engine: engine.clone(),
+            network,
+            clock,
+            tasks: &node,
+        };
+        let built = Node::new(Settings::new(config), dependencies).unwrap();
         *deferred.0.write() = Some(built.streams());
         built.start();
         Some(Self { server, engine, node, name, _dir: dir })

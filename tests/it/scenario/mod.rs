@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterd::client::fake::FakeServer;
+use crate::fake_api::FakeServer;
 use clusterd::client::{DeleteOptions, PatchKind, Propagation, SharedClient, Target, WriteOptions};
-use clusterd::controllers::{self, ApiServers, ControllerContext, ServedKind};
+use clusterd::controllers::{self, ApiServers, ManagerContext, ServedKind};
 use clusterd::object::{Gvr, Value, meta};
 use clusterd::reconcile::Informers;
 use clusterd::scheduler;
@@ -73,7 +73,7 @@ impl World {
         let (client, tasks) = (server.client(), Tasks::new());
         let informers = Informers::new(client.clone(), &tasks);
         let users = server.clone();
-        let context = ControllerContext {
+        let context = ManagerContext {
             informers: informers.clone(),
             client_for: Arc::new(move |user| users.client_as(user)),
             clock: clock.clone(),
@@ -84,10 +84,10 @@ impl World {
                 addresses: tokio::sync::watch::channel(vec!["192.0.2.1".parse().unwrap()]).1,
                 port: 6443,
             },
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+            pod_cidrs: crate::support::pod_cidrs(),
             sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
         };
-        controllers::run(&context, &tasks);
+        controllers::run_with_options(&context, Default::default(), Default::default(), &tasks);
         let nodes = node::Nodes::start(&server, &informers, &clock, &tasks);
         let client_of_scheduler = server.client_as(scheduler::run::USER);
         let scheduling = scheduler::run::Context { client: client_of_scheduler, informers, clock };

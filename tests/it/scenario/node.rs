@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use crate::fake_api::FakeServer;
 use async_trait::async_trait;
-use clusterd::client::fake::FakeServer;
 use clusterd::client::{DeleteOptions, PatchKind, Target, WriteOptions};
+use clusterd::model::predicates;
 use clusterd::object::status::Result;
 use clusterd::object::{Gvr, Value, time};
 use clusterd::reconcile::change::Pass;
 use clusterd::reconcile::informer::{CacheSync, Subscription};
 use clusterd::reconcile::{
     Action, Change, Controller, Executor, Informer, Informers, Object, ObjectKey, Queue, Recorder,
-    driver, predicates,
+    driver,
 };
 use clusterd::stdx::clock::SharedClock;
 use clusterd::stdx::tasks::Tasks;

@@ -11,11 +11,11 @@ use clusterd::api::authz::{Authorizer, Decision};
 use clusterd::api::context::Attributes;
 use clusterd::api::local::LocalClient;
 use clusterd::api::object_store::ObjectStore;
-use clusterd::api::pki;
 use clusterd::api::resources;
 use clusterd::api::server::{self, Api, Listener, Parts};
+use clusterd::certificates;
 use clusterd::client::User;
-use clusterd::client::node::SharedNodeStreams;
+use clusterd::interfaces::node::SharedNodeStreams;
 use clusterd::object::Value;
 use clusterd::object::status::Result;
 use clusterd::stdx::clock::SystemClock;
@@ -107,13 +107,13 @@ impl Server {
         };
         let api = Api::new(parts);
         let generated = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-        let identity = pki::Identity {
+        let identity = certificates::Identity {
             certificate_pem: generated.cert.pem(),
             key_pem: generated.signing_key.serialize_pem(),
         };
-        let certificate = Arc::new(pki::SwapCertificate::default());
+        let certificate = Arc::new(certificates::SwapCertificate::default());
         certificate.set(&identity).unwrap();
-        let tls = pki::server_config(certificate, &[], &[b"h2", b"http/1.1"]).unwrap();
+        let tls = certificates::server_config(certificate, &[], &[b"h2", b"http/1.1"]).unwrap();
         let socket = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("https://{}", socket.local_addr().unwrap());
         server::serve(&api, Listener { socket, tls: Arc::new(tls), protocols: Vec::new() });

@@ -18,9 +18,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use clusterd::client::http::Http;
 use clusterd::client::kubeconfig::Access;
+use clusterd::controllers::PodCidrPool;
 use clusterd::object::Value;
-use clusterd::runtime::engine::Engine;
+use clusterd::runtime::engine::ContainerEngine;
 use clusterd::runtime::engine::docker::DockerEngine;
+use clusterd::stdx::net::ip::DualStack;
 use clusterd::stdx::tasks::Tasks;
 use http_body_util::Full;
 
@@ -60,4 +62,12 @@ pub fn post(access: &Access, path: &str, body: &Value) -> Value {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let response = runtime.block_on(http.call(request.body(body).unwrap())).unwrap();
     serde_json::from_slice(&response).unwrap()
+}
+
+/// Returns the default pod CIDRs, for the controllers.
+pub fn pod_cidrs() -> DualStack<PodCidrPool> {
+    DualStack::single(PodCidrPool {
+        cluster: "10.42.0.0/16".parse().unwrap(),
+        node_prefix_length: 24,
+    })
 }

@@ -1,7 +1,7 @@
 //! A fake kubelet that echoes request URIs and WebSocket messages, and serves fixed resource usage.
 
 use async_trait::async_trait;
-use clusterd::client::node::{NodeBody, NodeStreams, full_body};
+use clusterd::interfaces::node::{NodeBody, NodeStreams, full_body};
 use clusterd::object::status::Result;
 use clusterd::stdx::tasks::Tasks;
 use futures::{SinkExt, StreamExt};

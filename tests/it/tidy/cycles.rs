@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::imports::{self, Graph};
 use super::layers::unit_of;
+use super::product_code;
 use super::rule::{Sample, Source, enforce};
-use super::{is_adapter, product_code};
 
 const CYCLE_FILES_MAX: usize = 25;
 
@@ -67,9 +67,7 @@ fn forbidden_cycles(sources: &[Source]) -> Vec<String> {
     let sources = product_code(sources);
     let files = sources.iter().map(|it| (it.path.as_str(), it.text.as_str()));
 
-    // Nothing but an old name leads to an adapter, so it is no part of the design.
-    let mut graph = imports::graph(files);
-    graph.retain(|file, _| !is_adapter(file));
+    let graph = imports::graph(files);
 
     assert!(graph.values().any(|used| !used.is_empty()), "no imports were found");
     cycle_errors(&graph)

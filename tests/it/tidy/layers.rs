@@ -69,9 +69,6 @@ const MASTER_UNITS: &[&str] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[
     // It serves a keyspace of its own, and knows nothing of the API server.
     ("etcd/", "store"),
-    // Released modules that have moved up.
-    ("client/compat", "interfaces"),
-    ("reconcile/compat", "model"),
     // Their tests present certificates to the real authenticator.
     ("certificates/member.rs", "api"),
     ("certificates/replacement", "api"),

@@ -15,7 +15,7 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("rocksdb::", &["store/disk"], "store::disk"),
     ("tantivy::", &["observability/logging/index/"], "observability::logging::index"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
-    ("rtnetlink", &["net/"], "the PodNetwork trait"),
+    ("rtnetlink", &["net/"], "the SandboxNetwork trait"),
     (
         "warp::",
         &["api/", "observability/dashboard/", "interfaces/service"],
@@ -55,11 +55,6 @@ fn product_code(sources: &[Source]) -> Vec<Source> {
     files
         .map(|it| Source { path: it.path.clone(), text: without_tests(&it.text).to_owned() })
         .collect()
-}
-
-/// Whether a file holds the adapters that keep a folder's released items working.
-fn is_adapter(path: &str) -> bool {
-    path.split('/').any(|name| name.trim_end_matches(".rs") == "compat")
 }
 
 fn missing_module_docs(sources: &[Source]) -> Vec<String> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::product_code;
 use super::rule::{Sample, Source, enforce};
-use super::{is_adapter, product_code};
 
 struct Mechanism {
     /// Text that shows an implementation of it.
@@ -94,32 +94,4 @@ fn each_label_and_annotation_name_is_spelled_once() {
         .file("a.rs", "\"kubernetes.io/hostname\"")
         .file("object/well_known.rs", "\"kubernetes.io/hostname\"");
     enforce(repeated_names, [sample]);
-}
-
-/// Only a re-export stays at the released path, and the members that Rust cannot move.
-fn misplaced_adapters(sources: &[Source]) -> Vec<String> {
-    let mut errors = Vec::new();
-
-    for Source { path, text: code } in
-        product_code(sources).iter().filter(|it| !is_adapter(&it.path))
-    {
-        for ((number, line), (_, next)) in code_lines(code).zip(code_lines(code).skip(1)) {
-            // `main.rs` calls `set_commit`, which is hidden without being an alias.
-            let may_stay = next.contains("compat") || next.starts_with("pub fn set_commit(");
-            let is_alias = line == "#[doc(hidden)]" && !may_stay;
-
-            if is_alias || line.trim_start().starts_with("#[deprecated") {
-                errors.push(format!("{path}:{number}: move this to the folder's compat.rs"));
-            }
-        }
-    }
-
-    errors
-}
-
-#[test]
-fn adapters_for_released_items_are_in_compat_files() {
-    let sample = Sample::of("compat.rs").file("net/a.rs", "#[deprecated]\npub fn f() {}");
-    let alias = Sample::of("compat.rs").file("net/a.rs", "#[doc(hidden)]\npub use A as B;");
-    enforce(misplaced_adapters, [sample, alias]);
 }

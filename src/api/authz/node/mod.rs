@@ -372,6 +372,3 @@ impl Authorizer for NodeAuthorizer {
 
 #[cfg(test)]
 mod tests;
-
-#[doc(hidden)]
-pub use crate::api::compat::Needs;

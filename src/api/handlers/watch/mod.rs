@@ -296,6 +296,3 @@ fn early_bookmark_signal(call: &Call) -> Arc<Notify> {
     let api = &call.api;
     api.watches.early_bookmarks.signal(&call.attributes.user, api.data.store(), &api.tasks)
 }
-
-#[doc(hidden)]
-pub use crate::api::compat::refused;

@@ -667,6 +667,3 @@ pub(crate) async fn rewrite_if_changed(
 
     Err(Status::stale(&kind.gvr(), name))
 }
-
-#[doc(hidden)]
-pub use crate::api::compat::refuse;

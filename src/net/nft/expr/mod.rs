@@ -290,16 +290,6 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the address in a register is in `range`, or outside it if `inside` is false.
-    pub fn in_range(
-        &mut self,
-        register: u32,
-        range: crate::stdx::net::cidr::Cidr,
-        inside: bool,
-    ) -> &mut Self {
-        self.in_cidr(register, range.into(), inside)
-    }
-
-    /// Like [`Self::in_range`], for a range of the rule's family.
     pub(crate) fn in_cidr(&mut self, register: u32, range: IpCidr, inside: bool) -> &mut Self {
         self.mask_address(register, range.mask());
         self.compare(register, u32::from(!inside), &to_octets(range.base()))

@@ -231,9 +231,6 @@ pub fn json_type_name(value: &Value) -> &'static str {
     }
 }
 
-#[doc(hidden)]
-pub use crate::object::compat::json_word;
-
 fn to_node(value: Value) -> Node<'static> {
     match value {
         Value::Null => Node::Null,

@@ -70,7 +70,7 @@ async fn retry_orphan(kubelet: &Kubelet, pod: &str) {
 
 /// A container may have resisted its removal, and a restore of the cluster may bring a pod back.
 async fn is_gone(kubelet: &Kubelet, pod: &str) -> bool {
-    let Ok(containers) = kubelet.engine().list(labels::POD_UID, pod).await else { return false };
+    let Ok(containers) = kubelet.engine.list(labels::POD_UID, pod).await else { return false };
 
     !containers.iter().any(|container| matches!(container.state, State::Running { .. }))
         && kubelet.pods.list("").iter().all(|known| known.uid() != pod)

@@ -28,10 +28,10 @@ impl SharedImages {
         host: &Host,
         id: &ImageId,
     ) -> Result<Option<Image>> {
-        match host.engine().image(id.as_str()).await? {
+        match host.engine.image(id.as_str()).await? {
             Some(image) => Ok(Some(image)),
             // Docker's containerd image store has IDs of its own.
-            None => Ok(host.engine().image(&local_name(id)).await?),
+            None => Ok(host.engine.image(&local_name(id)).await?),
         }
     }
 
@@ -49,7 +49,7 @@ impl SharedImages {
         self.keep(id).await?;
 
         let records = host.images.records.load(&host.config.data_dir).await?;
-        let images_before = &host.engine().images().await?;
+        let images_before = &host.engine.images().await?;
         let intent = records.lock().add_intent([name.as_str()].into_iter(), images_before);
         records.save().await?;
 
@@ -98,7 +98,7 @@ impl SharedImages {
         let relatives = self.with_store(move |store| Ok(store.relatives(&id)?)).await?;
 
         for relative in relatives.into_iter().take(RELATIVES_MAX) {
-            if host.engine().image(relative.id.as_str()).await?.is_some() {
+            if host.engine.image(relative.id.as_str()).await?.is_some() {
                 return Ok(relative.common_layers);
             }
         }
@@ -126,7 +126,7 @@ pub(super) async fn load_archive(
         Ok(archive::write_for_docker(archive, &id, &name, present_layers, output)?)
     });
     let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
-    let mut loading = host.engine().load(ImageArchive::Stream(input));
+    let mut loading = host.engine.load(ImageArchive::Stream(input));
 
     // Docker's error says more than the broken pipe that it causes.
     tokio::select! {
@@ -142,7 +142,7 @@ pub(super) async fn load_archive(
 
 /// Fails unless the disk of Docker's images has `bytes` to spare.
 pub(super) async fn check_room_in_docker(host: &Host, bytes: u64) -> Result<()> {
-    let directory = host.engine().features().await?.image_directory;
+    let directory = host.engine.features().await?.image_directory;
     let directory = directory.unwrap_or_else(|| host.engine_info.read().root.clone().into());
 
     let disk = run_on_blocking_thread(move || Ok(rustix::fs::statvfs(directory)?)).await?;

@@ -138,7 +138,7 @@ impl Work {
     ) -> Option<SessionOutcome> {
         let result = match self {
             Self::Exec { container, spec } => {
-                let started = host.engine().exec(&container, &spec).await;
+                let started = host.engine.exec(&container, &spec).await;
                 let process = Process::New { container, command: spec.command };
                 return session::relay(host, &process, options, started, client).await;
             }
@@ -168,14 +168,14 @@ async fn detach(
     spec: &ExecSpec,
     client: &mut Client,
 ) -> std::result::Result<i32, EngineError> {
-    let Session { id, mut output, input: _input } = host.engine().exec(container, spec).await?;
+    let Session { id, mut output, input: _input } = host.engine.exec(container, spec).await?;
 
     let mut last = Bytes::new();
     let ended = async {
         while let Some(Ok(Output::Stdout(bytes) | Output::Stderr(bytes))) = output.next().await {
             last = bytes;
         }
-        host.engine().exec_exit(&id).await
+        host.engine.exec_exit(&id).await
     };
     let Ok(code) = tokio::time::timeout(START_PATIENCE, ended).await else { return Ok(0) };
 
@@ -196,11 +196,11 @@ async fn copy_files(
 ) -> std::result::Result<(), CopyError> {
     match operation {
         Archive::Stat => {
-            let kind = serde_json::json!(host.engine().path_kind(container, path).await?);
+            let kind = serde_json::json!(host.engine.path_kind(container, path).await?);
             client.outputs.send(Channel::Stdout, kind.to_string().into()).await?;
         }
         Archive::Export => {
-            let mut archive = host.engine().export_path(container, path).await?;
+            let mut archive = host.engine.export_path(container, path).await?;
             while let Some(chunk) = archive.next().await {
                 client.outputs.send(Channel::Stdout, chunk?).await?;
             }
@@ -208,7 +208,7 @@ async fn copy_files(
         Archive::Import => {
             let input = std::mem::replace(&mut client.stdin, tokio::sync::mpsc::channel(1).1);
             let archive = ReceiverStream::new(input).map(Ok).boxed();
-            host.engine().import_archive(container, path, archive).await?;
+            host.engine.import_archive(container, path, archive).await?;
         }
     }
     Ok(())

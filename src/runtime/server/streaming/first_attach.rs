@@ -106,7 +106,7 @@ impl FirstAttaches {
         };
 
         let has_stdin = unit.spec.stdin == Some(true);
-        let session = host.engine().attach(id, has_stdin, unit.spec.tty == Some(true)).await?;
+        let session = host.engine.attach(id, has_stdin, unit.spec.tty == Some(true)).await?;
         client.send(session).map_err(|_| AttachError::NoClient)
     }
 
@@ -133,7 +133,7 @@ pub(super) async fn relay(
 
     let started = Instant::now();
     let (code, error) = loop {
-        match host.engine().inspect(&id).await.map(|container| container.state) {
+        match host.engine.inspect(&id).await.map(|container| container.state) {
             Ok(State::Exited { code, error, .. }) => break (code, error),
             Ok(_) if started.elapsed() < EXIT_PATIENCE => sleep(POLL_INTERVAL).await,
             Ok(_) => return Some(SessionOutcome::Failed("its output was cut off".to_owned())),

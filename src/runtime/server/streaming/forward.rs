@@ -23,8 +23,6 @@ use crate::runtime::SharedHost;
 use crate::runtime::engine::{EngineError, State};
 use crate::stdx::net::spdy::{Connection, Stream};
 
-pub use crate::runtime::compat::parse_port;
-
 /// The port-forward protocol over SPDY.
 pub const PROTOCOL: &str = PORT_FORWARD_PROTOCOL;
 /// The WebSocket subprotocol that tunnels SPDY port forwarding.
@@ -89,7 +87,7 @@ impl Pod {
     }
 
     async fn connect_in_sandbox(&self, port: u16) -> Result<TcpStream, SandboxError> {
-        let State::Running { pid, .. } = self.host.engine().inspect(&self.sandbox).await?.state
+        let State::Running { pid, .. } = self.host.engine.inspect(&self.sandbox).await?.state
         else {
             return Err(SandboxError::NotRunning);
         };
@@ -388,6 +386,8 @@ mod tests {
 
     #[test]
     fn ports_are_parsed_with_upstream_errors() {
+        let parse_port = |text| port_number(text).map_err(|error| error.to_string());
+
         assert_eq!(parse_port("8080"), Ok(8080));
         assert_eq!(parse_port("0").unwrap_err(), "port \"0\" must be > 0");
         assert!(

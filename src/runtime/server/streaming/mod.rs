@@ -226,7 +226,7 @@ fn parse_port_params(query: &Query) -> Result<Vec<u16>> {
 
 /// Returns the id of the pod's running sandbox.
 async fn running_sandbox_id(host: &SharedHost, pod: &core::Pod) -> Result<String> {
-    let found = host.engine().list(labels::POD_UID, pod.uid()).await.map_err(Status::internal)?;
+    let found = host.engine.list(labels::POD_UID, pod.uid()).await.map_err(Status::internal)?;
     let mut sandboxes = found.into_iter().filter(|one| {
         let name = one.labels.get(labels::CONTAINER).map(String::as_str);
         name == Some(labels::SANDBOX_NAME) && matches!(one.state, State::Running { .. })

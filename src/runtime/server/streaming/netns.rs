@@ -14,8 +14,6 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
-pub use crate::runtime::compat::connect;
-
 /// No connection to a pod's port. The messages match those of upstream's container runtime.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::runtime) enum ConnectError {
@@ -111,9 +109,9 @@ mod tests {
         if !skip::is_root() {
             return;
         }
-        connect(pid, port).await.unwrap();
+        connect_loopback(pid, port).await.unwrap();
         drop(listener);
-        let error = connect(pid, port).await.unwrap_err();
+        let error = connect_loopback(pid, port).await.unwrap_err().to_string();
         let refused = format!(
             "IPv4: dial tcp4 127.0.0.1:{port}: connect: connection refused IPv6 dial tcp6 \
              [::1]:{port}: "

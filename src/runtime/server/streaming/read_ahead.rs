@@ -35,8 +35,8 @@ impl Watched<'_> {
     /// Returns `None` for a process that has exited, and if the engine does not tell.
     async fn pid(&self) -> Option<Pid> {
         let pid = match self.process {
-            Process::New { .. } => self.host.engine().exec_pid(self.id).await.ok()??,
-            Process::Own { .. } => match self.host.engine().inspect(self.id).await.ok()?.state {
+            Process::New { .. } => self.host.engine.exec_pid(self.id).await.ok()??,
+            Process::Own { .. } => match self.host.engine.inspect(self.id).await.ok()?.state {
                 State::Running { pid, .. } => pid,
                 _ => return None,
             },

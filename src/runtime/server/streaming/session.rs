@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::read_ahead::{self, Watched};
 use crate::runtime::SharedHost;
-use crate::runtime::engine::{EngineError, EngineHandle, ExecSpec, Output, OutputStream, Session};
+use crate::runtime::engine::{EngineError, ExecSpec, Output, OutputStream, Session, SharedEngine};
 use crate::stdx::net::relay::DRAIN_TIMEOUT;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
@@ -296,7 +296,7 @@ impl Drop for ProcessStreams {
         let output = std::mem::replace(&mut self.output, futures::stream::empty().boxed());
         let input = std::mem::replace(&mut self.input, Box::pin(tokio::io::sink()));
 
-        let engine = self.host.shared_engine();
+        let engine = self.host.engine.clone();
         let tty = self.tty;
         super::spawn_session(&self.host, "exec hangup".to_owned(), async move {
             if let Err(error) = signal_disconnected_exec(engine, &exec, tty, output, input).await {
@@ -309,7 +309,7 @@ impl Drop for ProcessStreams {
 /// Signals an exec whose client has disconnected, as the kernel would: SIGHUP with a TTY, otherwise
 /// SIGPIPE at its next write.
 async fn signal_disconnected_exec(
-    engine: EngineHandle,
+    engine: SharedEngine,
     exec: &str,
     tty: bool,
     mut output: OutputStream,
@@ -345,11 +345,9 @@ async fn start(
                 stdin: options.stdin,
                 ..ExecSpec::default()
             };
-            host.engine().exec(container, &spec).await
+            host.engine.exec(container, &spec).await
         }
-        Process::Own { container, tty } => {
-            host.engine().attach(container, options.stdin, *tty).await
-        }
+        Process::Own { container, tty } => host.engine.attach(container, options.stdin, *tty).await,
     }
 }
 
@@ -392,7 +390,7 @@ async fn copy_output(
 async fn wait_for_exit(host: &SharedHost, process: &Process, id: &str) -> SessionOutcome {
     match process {
         Process::Own { .. } => SessionOutcome::Code(0),
-        Process::New { .. } => match host.engine().exec_exit(id).await {
+        Process::New { .. } => match host.engine.exec_exit(id).await {
             Ok(code) => SessionOutcome::Code(code),
             Err(error) => engine_error_outcome(process, &error),
         },
@@ -403,8 +401,8 @@ async fn resize_terminal(host: &SharedHost, process: &Process, id: &str, (width,
     let mut retry = Retry::new(RESIZE_BACKOFF);
     while retry.failures() < RESIZE_ATTEMPTS {
         let done = match process {
-            Process::New { .. } => host.engine().exec_resize(id, width, height).await,
-            Process::Own { .. } => host.engine().attach_resize(id, width, height).await,
+            Process::New { .. } => host.engine.exec_resize(id, width, height).await,
+            Process::Own { .. } => host.engine.attach_resize(id, width, height).await,
         };
         let Err(error) = done else { return };
 
@@ -412,8 +410,6 @@ async fn resize_terminal(host: &SharedHost, process: &Process, id: &str, (width,
         retry.sleep().await;
     }
 }
-
-pub use crate::runtime::compat::names::session::*;
 
 #[cfg(test)]
 mod tests {

@@ -111,8 +111,6 @@ pub fn error_response(code: StatusCode, text: impl Into<String>) -> Response<Nod
     response
 }
 
-pub use crate::runtime::compat::names::upgrade::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! Tests of the pods that run in the network of another service.
 
 use super::*;
-use crate::interfaces::node::PodNetwork;
+use crate::interfaces::node::SandboxNetwork;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::container_settings::CONTAINER_SETTINGS;
 use crate::runtime::engine::Namespace;
@@ -39,7 +39,7 @@ async fn a_pod_runs_only_while_the_container_runs_whose_network_it_has() {
     let [vpn, app] = ["vpn", "app"].map(|name| fixture.container_of(name).unwrap());
     assert_eq!(fixture.network_of("app"), Some(Namespace::Of(vpn.clone())));
     assert!(pod["status"]["podIP"].is_null());
-    assert_eq!(PodNetwork::list(&*fixture.network).await.len(), 1);
+    assert_eq!(fixture.network.list().await.len(), 1);
 
     // The network stays connected without the VPN, so the container gets no time to send anything.
     fixture.engine.exit(&vpn, 1);

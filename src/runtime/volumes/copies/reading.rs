@@ -154,7 +154,7 @@ async fn running_pods(kubelet: &Kubelet, volumes: &[Origin]) -> Result<RunningPo
 
     let mut pods = RunningPods::new();
     for uid in uids {
-        let listed = kubelet.engine().list(labels::POD_UID, &uid).await;
+        let listed = kubelet.engine.list(labels::POD_UID, &uid).await;
         let mut containers = listed.context("cannot find the containers that use the volume")?;
 
         containers.retain(|container| matches!(container.state, State::Running { .. }));

@@ -150,10 +150,10 @@ impl Drop for Scratch {
 async fn kill_check(kubelet: &Kubelet, pod: &ObjectKey) -> Result<()> {
     let Some(pod) = kubelet.pods.get_by_key(pod) else { return Ok(()) };
 
-    for container in kubelet.engine().list(labels::POD_UID, pod.uid()).await? {
+    for container in kubelet.engine.list(labels::POD_UID, pod.uid()).await? {
         if container.labels.get(labels::CONTAINER).is_some_and(|name| name != labels::SANDBOX_NAME)
         {
-            kubelet.engine().stop(&container.id, Duration::ZERO).await?;
+            kubelet.engine.stop(&container.id, Duration::ZERO).await?;
         }
     }
     Ok(())

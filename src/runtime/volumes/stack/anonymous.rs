@@ -112,7 +112,7 @@ async fn targets(
 ) -> Result<BTreeSet<(PathBuf, bool)>> {
     let covered =
         BTreeSet::from_iter(spec.mounts.iter().map(|mount| normalize_mount_target(&mount.target)));
-    let declared = pod.kubelet.engine().declared_volumes(&spec.image).await?;
+    let declared = pod.kubelet.engine.declared_volumes(&spec.image).await?;
     let declared = declared.iter().map(|path| normalize_mount_target(path));
     let mut targets = BTreeSet::from_iter(
         declared.filter(|path| !covered.contains(path)).map(|path| (path, true)),

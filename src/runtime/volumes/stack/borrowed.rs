@@ -125,11 +125,11 @@ async fn find_instance(pod: StackPod<'_>, service: &str) -> Result<Instance> {
         let status = pods::container(other);
         let Some(status) = status.filter(|status| status.container_id.is_some()) else { continue };
 
-        let containers = kubelet.engine().list(labels::POD_UID, other.uid()).await?;
+        let containers = kubelet.engine.list(labels::POD_UID, other.uid()).await?;
         let mut targets = BTreeSet::new();
         for container in containers {
             if container.labels.get(labels::CONTAINER) == Some(&status.name) {
-                let mounts = kubelet.engine().host_mounts(&container.id).await?;
+                let mounts = kubelet.engine.host_mounts(&container.id).await?;
                 targets.extend(mounts.iter().map(|mount| normalize_mount_target(&mount.target)));
             }
         }

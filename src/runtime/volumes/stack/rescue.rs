@@ -117,7 +117,7 @@ pub(in crate::runtime) async fn park(
 
     for (name, id) in containers {
         let Some(unit) = model.unit(name) else { continue };
-        for mount in kubelet.engine().host_mounts(id).await? {
+        for mount in kubelet.engine.host_mounts(id).await? {
             let target = normalize_mount_target(&mount.target);
             let home =
                 Home::of(kubelet, model, unit, &target).filter(|_| is_temporary(model, &mount));
@@ -199,7 +199,7 @@ async fn inherit(kubelet: &Kubelet, groups: &[PathBuf; 2], heir: &str) -> Result
     let _lock = kubelet.volumes.acquire_named_lock(PARKED).await;
     for owner in [store::entries(&groups[0])?, store::entries(&groups[1])?].concat() {
         let uid = owner.file_name().unwrap_or_default().to_string_lossy();
-        let containers = kubelet.engine().list(labels::POD_UID, &uid).await?;
+        let containers = kubelet.engine.list(labels::POD_UID, &uid).await?;
         let is_in_use =
             containers.iter().any(|container| matches!(container.state, State::Running { .. }))
                 || kubelet

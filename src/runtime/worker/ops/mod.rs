@@ -393,7 +393,7 @@ impl StartContainerOperation {
     }
 
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
-        self.kubelet.engine().inspect(id).await.map_err(|error| {
+        self.kubelet.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
         })
     }
@@ -421,7 +421,7 @@ impl StartContainerOperation {
 
         // A start in a frozen cgroup fails, which would count as an exit.
         let _thawed = self.kubelet.volumes.readers.thawed(self.model.pod.uid()).await;
-        if let Err(error) = self.kubelet.engine().start(&id).await {
+        if let Err(error) = self.kubelet.engine.start(&id).await {
             let message = start_error::without_values(&error.to_string(), &self.unit.spec);
             self.record_failure(&message);
             let mut failed = self.retryable_start_error("RunContainerError", &message);
@@ -447,7 +447,7 @@ impl StartContainerOperation {
         spec: &ContainerSpec,
         options: &ContainerOptions,
     ) -> Result<String, EngineError> {
-        match self.kubelet.engine().create(spec, options).await {
+        match self.kubelet.engine.create(spec, options).await {
             Err(EngineError::Conflict(_)) => {
                 remove_container_attempt(
                     &self.kubelet,
@@ -456,7 +456,7 @@ impl StartContainerOperation {
                     self.attempt,
                 )
                 .await?;
-                self.kubelet.engine().create(spec, options).await
+                self.kubelet.engine.create(spec, options).await
             }
             other => other,
         }
@@ -566,7 +566,7 @@ fn image_error(error: images::ImageError) -> StartError {
 /// Returns a container's state after an operation on it. Without one, the worker waits for an engine event
 /// or a relist.
 pub(super) async fn try_inspect(host: &Host, id: &str) -> Option<Container> {
-    let inspected = host.engine().inspect(id).await;
+    let inspected = host.engine.inspect(id).await;
     inspected
         .inspect_err(
             |error| tracing::debug!(container = %id, %error, "failed to inspect container"),
@@ -582,11 +582,11 @@ async fn teardown(
 ) -> Result<(), TeardownError> {
     let uid = model.pod.uid();
     if !model.host_network() {
-        kubelet.network().detach(uid).await.map_err(TeardownError::Network)?;
+        kubelet.network.detach(uid).await.map_err(TeardownError::Network)?;
     }
 
     if let Some(sandbox) = sandbox {
-        kubelet.engine().remove(&sandbox.id).await?;
+        kubelet.engine.remove(&sandbox.id).await?;
     }
     kubelet.cgroups.remove_pod(uid).await;
 
@@ -610,10 +610,10 @@ async fn teardown(
 
 /// Removes all containers and files of a deleted pod.
 pub(super) async fn remove_pod_resources(host: SharedHost, uid: String) {
-    match host.engine().list(labels::POD_UID, &uid).await {
+    match host.engine.list(labels::POD_UID, &uid).await {
         Ok(containers) => {
             for container in containers {
-                if let Err(error) = host.engine().remove(&container.id).await {
+                if let Err(error) = host.engine.remove(&container.id).await {
                     tracing::warn!(container = %container.id, %error, "failed to remove container");
                 }
             }

@@ -595,7 +595,5 @@ fn kill_reason(
     Some((format!("Container {name} failed {probe} probe{suffix}"), Some(failed)))
 }
 
-pub use crate::runtime::compat::names::plan::*;
-
 #[cfg(test)]
 mod tests;

@@ -140,7 +140,7 @@ impl ResizeOperation {
         self.placement.set_pod_limits(kubelet, model, &self.interim_limits).await?;
         for InPlaceResize { unit, container, .. } in &self.in_place {
             let settings = container_cgroup_settings(model, unit, &kubelet.machine);
-            kubelet.engine().update(&container.id, &settings).await?;
+            kubelet.engine.update(&container.id, &settings).await?;
             let memory_limit = ContainerResources::new(model, unit).memory_limit;
             if cgroups::needs_memory_options(kubelet, memory_limit) {
                 cgroups::set_container_memory_options(container, memory_limit).await;
@@ -170,7 +170,7 @@ impl ResizeOperation {
             return Ok(());
         }
 
-        let used = self.kubelet.engine().usage(&container.id).await?.working_set;
+        let used = self.kubelet.engine.usage(&container.id).await?.working_set;
         check_memory_limit(&format!("container {:?}", unit.name()), limit, used)
     }
 

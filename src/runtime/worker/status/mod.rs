@@ -558,7 +558,5 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": uid}, "status": changes}))
 }
 
-pub use crate::runtime::compat::names::status::*;
-
 #[cfg(test)]
 mod tests;

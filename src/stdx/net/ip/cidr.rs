@@ -7,16 +7,15 @@ use std::str::FromStr;
 use ipnet::IpNet;
 
 use super::{Family, HasFamily, to_ipv4, to_number};
-use crate::stdx::net::cidr::Cidr;
 
 /// A range of addresses, such as `10.42.0.0/16` or `fd00:42::/56`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct IpCidr(IpNet);
+pub struct IpCidr(IpNet);
 
 /// The error for a string that is not a CIDR.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not an IPv4 range like 10.42.0.0/16 or an IPv6 range like fd00:42::/56")]
-pub(crate) struct ParseIpCidrError(String);
+pub struct ParseIpCidrError(String);
 
 impl IpCidr {
     /// Returns the range with prefix `length` (at most that of the address) that contains `address`.
@@ -99,22 +98,11 @@ impl IpCidr {
         let offset = Self::new(self.base(), length).size().checked_mul(index.into())?;
         Some(Self::new(self.nth(offset)?, length))
     }
-
-    /// Converts an IPv4 range to the type that the public interface uses.
-    pub(crate) fn to_ipv4(self) -> Option<Cidr> {
-        Some(Cidr::new(to_ipv4(self.base())?, self.length()))
-    }
 }
 
 impl HasFamily for IpCidr {
     fn family(&self) -> Family {
         self.base().family()
-    }
-}
-
-impl From<Cidr> for IpCidr {
-    fn from(cidr: Cidr) -> Self {
-        Self::new(cidr.base().into(), cidr.length())
     }
 }
 

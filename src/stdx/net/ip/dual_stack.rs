@@ -7,14 +7,14 @@ use super::{Family, HasFamily};
 
 /// A value for the primary family, and possibly one for the other. Its text form is `FIRST[,SECOND]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DualStack<T> {
+pub struct DualStack<T> {
     primary: T,
     secondary: Option<T>,
 }
 
 /// The error for a list that does not have at most one value for each family.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ParseDualStackError<E> {
+pub enum ParseDualStackError<E> {
     #[error(transparent)]
     Value(E),
     #[error("there are two {0} values: give one, or one for IPv4 and one for IPv6")]
@@ -22,12 +22,12 @@ pub(crate) enum ParseDualStackError<E> {
 }
 
 impl<T: HasFamily + Copy> DualStack<T> {
-    pub(crate) fn single(primary: T) -> Self {
+    pub fn single(primary: T) -> Self {
         Self { primary, secondary: None }
     }
 
     /// Takes the first value of each family. Returns `None` if there are no values.
-    pub(crate) fn first_of_each(values: impl IntoIterator<Item = T>) -> Option<Self> {
+    pub fn first_of_each(values: impl IntoIterator<Item = T>) -> Option<Self> {
         let mut values = values.into_iter();
         let primary = values.next()?;
         let secondary = values.find(|value| value.family() != primary.family());

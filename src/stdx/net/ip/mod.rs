@@ -3,15 +3,15 @@
 mod cidr;
 mod dual_stack;
 
-pub(crate) use cidr::IpCidr;
-pub(crate) use dual_stack::DualStack;
+pub use cidr::IpCidr;
+pub use dual_stack::DualStack;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Family {
+pub enum Family {
     V4,
     V6,
 }
@@ -74,7 +74,7 @@ impl fmt::Display for Family {
 }
 
 /// A value that belongs to one family.
-pub(crate) trait HasFamily {
+pub trait HasFamily {
     fn family(&self) -> Family;
 }
 

@@ -32,7 +32,7 @@ pub(in crate::runtime::images) async fn stage(
 ) -> Result<Option<String>> {
     let Some(images) = host.images.shared.get() else { return Ok(None) };
     let Some(source) = images.source.get() else { return Ok(None) };
-    if host.engine().image(&wanted.reference()).await?.is_some() {
+    if host.engine.image(&wanted.reference()).await?.is_some() {
         return Ok(None);
     }
 
@@ -50,7 +50,7 @@ pub(in crate::runtime::images) async fn stage(
     let content = run_on_blocking_thread(move || Ok(archive::identify(reader)?)).await?;
 
     // A staging name on one of the host's own images would make it count as pulled.
-    if host.engine().image(content.id.as_str()).await?.is_some() {
+    if host.engine.image(content.id.as_str()).await?.is_some() {
         return Ok(None);
     }
 

@@ -51,11 +51,11 @@ impl PulledImages {
             return Ok(None);
         }
 
-        let image = self.host.engine().image(&wanted.reference()).await?;
+        let image = self.host.engine.image(&wanted.reference()).await?;
         let Some(image) = image.filter(|image| ids.contains(&image.id)) else { return Ok(None) };
 
         // The master must choose another node if the layers came to a containerd store as a staged copy.
-        let is_complete = self.host.engine().is_image_complete(&image.id).await?;
+        let is_complete = self.host.engine.is_image_complete(&image.id).await?;
         Ok(is_complete.then_some(image))
     }
 
@@ -69,7 +69,7 @@ impl PulledImages {
         let saved = Scratch::create(&self.store, room).await?;
         let mut packed = Scratch::create(&self.store, 0).await?;
 
-        let chunks = self.host.engine().save_image(&image.id).await?;
+        let chunks = self.host.engine.save_image(&image.id).await?;
         let saved = saved.fill(chunks, SAVE_TIMEOUT).await?;
 
         // The thread has the turn, because it goes on if the request is cancelled.

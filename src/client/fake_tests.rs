@@ -4,7 +4,9 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use serde_json::json;
 
+use super::fake::*;
 use super::*;
+use crate::object::meta;
 use crate::stdx::clock::ManualClock;
 
 fn pods_gvr() -> Gvr {
