@@ -1,7 +1,7 @@
 """Checks that links lead to a file and a heading. Links to other sites are not followed.
 
-    links.py         the Markdown files, the pages that other files name, and the manual's indexes
-    links.py SITE    the HTML that mdBook has written, since it makes its anchors by its own rules
+links.py         the Markdown files, the pages that other files name, and the manual's indexes and length
+links.py SITE    the HTML that mdBook has written, since it makes its anchors by its own rules
 """
 
 import os
@@ -16,6 +16,7 @@ from pages import ROOT, Link, anchors, find_links, links
 FOLDERS = [".github", "benches", "docs", "embedded", "scripts", "src", "tests"]
 GENERATED = {"node_modules", "__pycache__", ".mypy_cache", ".ruff_cache"}
 INDEXES = [ROOT / "docs/README.md", ROOT / "docs/SUMMARY.md"]
+WORDS_MAX = 100_000
 
 # A page as a message names it. The first branch consumes the URLs of other projects' pages.
 MENTION = re.compile(r"(https?://[\w./-]+|\bdocs/[\w/-]+\.md(?:#[\w-]+)?)")
@@ -68,6 +69,15 @@ def check_repository() -> Iterator[str]:
         for page in pages - listed:
             yield f"{os.path.relpath(index)}: add a link to {page.relative_to(index.parent)}"
 
+    for_users = [
+        page
+        for page in pages
+        if page.parent.name != "internals" and page.name != "flags.md"
+    ]
+    words = sum(len(read(page).split()) for page in [*for_users, *INDEXES])
+    if words > WORDS_MAX:
+        yield f"docs: the pages for users have {words} words; leave out subjects until at most {WORDS_MAX} remain"
+
 
 def check_site(site: Path) -> Iterator[str]:
     for file in site.rglob("*.html"):
@@ -76,6 +86,8 @@ def check_site(site: Path) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    problems = set(check_site(Path(sys.argv[1])) if sys.argv[1:] else check_repository())
+    problems = set(
+        check_site(Path(sys.argv[1])) if sys.argv[1:] else check_repository()
+    )
     if problems:
         sys.exit("\n".join(sorted(problems)))

@@ -131,7 +131,7 @@ fn check_runtime(spec: &PodSpec) -> Vec<Finding> {
     }
 
     if spec.resource_claims.iter().flatten().next().is_some() {
-        let step = "Install the devices' driver, and check that it can work on Docker (docs/reference/dra.md).";
+        let step = "Install the devices' driver, and check that it can work on Docker (docs/reference/devices.md#dynamic-resource-allocation).";
         findings.push(NeedsStep.because("it has resource claims", step));
     }
 

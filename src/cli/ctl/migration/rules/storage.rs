@@ -92,12 +92,12 @@ pub(super) fn check_volume(object: &Value) -> Result<Finding, Finding> {
     } else if let Some(plugin) = Plugin::of_json(&object["spec"]) {
         NeedsStep.because(format!("it belongs to {}", plugin.driver), KEEP_DRIVER)
     } else if let Some(flex) = &volume.flex_volume {
-        let step = "Install the driver on the nodes (docs/reference/legacy-volumes.md).";
+        let step = "Install the driver on the nodes (docs/reference/csi.md#deprecated-volume-features).";
         NeedsStep.because(format!("it belongs to {}", flex.driver), step)
     } else if volume.nfs.is_some() {
         NeedsStep.because("it is an NFS export", NFS_CLIENT)
     } else if volume.iscsi.is_some() || volume.fc.is_some() {
-        let step = "Stop its pods in the old cluster first, and prepare the nodes (docs/reference/san.md).";
+        let step = "Stop its pods in the old cluster first, and prepare the nodes (docs/reference/csi.md#iscsi-and-fibre-channel).";
         NeedsStep.because("it is a disk that only one cluster may mount", step)
     } else {
         let reason = "Kubernetes has removed the driver of its type";
