@@ -11,6 +11,7 @@
 //! | `health_checks`, `host_addresses`, `host_reachability` | the health and addresses of hosts |
 //! | `finding`, `risk`, `request_path`, `alerting` | diagnosis and alerts |
 //! | `cluster_identity`, `restore_testing`, `saved_namespace`, `migration` | restores and migration |
+//! | `view` | the fields of objects that `ctl` and diagnosis read |
 //! | `grants` | nodes' access to named objects |
 //! | `confinement`, `confinement_rules` | namespaces that are handed to tenants |
 //! | `published_dashboard` | the route that serves the dashboard under a host name |
@@ -66,6 +67,7 @@ pub(crate) mod shared_images;
 pub(crate) mod stack;
 pub(crate) mod stack_variables;
 pub(crate) mod storage;
+pub(crate) mod view;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_names;
 pub(crate) mod volume_operations;

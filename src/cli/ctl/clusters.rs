@@ -3,9 +3,9 @@
 use serde::Deserialize;
 
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::cluster::Cluster;
 use crate::client::{ListOptions, Target};
+use crate::model::view;
+use crate::model::view::clusters::Cluster;
 use crate::object::federation::{self, CLUSTERS};
 use crate::object::status::Result;
 

@@ -16,7 +16,6 @@
 //! | `prometheus` | requests to the built-in monitoring |
 //! | `stack` | converting and deploying Compose projects |
 //! | `streaming` | remote command protocol and terminal handling |
-//! | `view` | typed views of the objects that commands read |
 //! | `images` | pushing images to the cluster |
 //! | `migration` | checking and exporting the objects of a k3s cluster |
 //! | `volumes` | starting and following operations on the data of volumes |
@@ -53,7 +52,6 @@ mod session;
 mod stack;
 mod streaming;
 mod temp_dir;
-mod view;
 pub(crate) mod volumes;
 
 use std::time::Duration;

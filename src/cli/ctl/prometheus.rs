@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use crate::cli::ctl::output::{self, OutputFormat, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::{self, Strings};
 use crate::client::error::transport_error;
 use crate::client::http::status_from_response;
+use crate::model::view::{self, Strings};
 use crate::object::Value;
 use crate::stdx::encoding::percent;
 

@@ -17,12 +17,12 @@ use tokio::sync::OnceCell;
 
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::discovery::{self, Kind};
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::cluster::Cluster;
 use crate::client::credentials::CredentialSource;
 use crate::client::http::{Http, list_path};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
+use crate::model::view;
+use crate::model::view::clusters::Cluster;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};
 use crate::stdx::build_info::{Commit, RELEASE};

@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 
 use super::inquiry::Inquiry;
-use super::inventory::views::monitoring::{Alert, Data, Series};
-use super::inventory::views::pods::PodView;
 use super::inventory::{Inventory, Item, Kind, Lookup};
 use super::{path, risks, sites, workloads};
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
+use crate::model::view::monitoring::{Alert, Data, Series};
+use crate::model::view::pods::PodBody;
 use crate::object::time;
 use crate::stdx::encoding::percent;
 
@@ -144,7 +144,7 @@ fn is_repaired(inventory: &Inventory, claim: &Item, alert: &Alert) -> bool {
 
     let all = inventory.list(Kind::POD, &claim.metadata.namespace).unwrap_or_default();
     all.iter().filter(|pod| pod.is_ready() && pod.mentions(name)).any(|pod| {
-        let PodView { spec, status } = pod.pod();
+        let PodBody { spec, status, .. } = pod.pod();
         let mut runs =
             status.container_statuses.iter().filter_map(|own| own.state.running.as_ref());
         spec.volumes.iter().any(|volume| volume.claim_name() == Some(name))

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::inventory::views::common::Strings;
 use super::inventory::{Inventory, Item, Kind};
 use super::path::facts::{GATEWAY, ROUTE_KINDS};
 use super::workloads::pod_spec;
 use super::{sites, workloads};
 use crate::model::finding::ApplicationKind;
 use crate::model::request_path::Table;
+use crate::model::view::Strings;
 use crate::model::volume_operations::COPY_OF;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::well_known::label::{APP_INSTANCE, APP_NAME};

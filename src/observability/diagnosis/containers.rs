@@ -4,12 +4,10 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 
-use super::inventory::views::pods::{
-    ContainerSpec, ContainerStatus, Exit, PodView, Probe, Waiting,
-};
 use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
 use super::{images, messages};
 use crate::model::finding::{ContainerLog, Finding, ctl_command, shell_word};
+use crate::model::view::pods::{ContainerSpec, ContainerStatus, Exit, PodBody, Probe, Waiting};
 use crate::object::lifecycle::{Interruption, RESTARTED_CONDITION};
 use crate::object::time;
 
@@ -43,7 +41,7 @@ pub(super) struct Container<'a> {
 
 /// Returns the containers that have a status, in the order in which they start.
 pub(super) fn of_pod<'a>(inventory: &'a Inventory, pod: &'a Item) -> Vec<Container<'a>> {
-    let PodView { spec, status } = pod.pod();
+    let PodBody { spec, status, .. } = pod.pod();
     let lists = [
         (&spec.init_containers, &status.init_container_statuses, true),
         (&spec.containers, &status.container_statuses, false),
@@ -257,11 +255,11 @@ impl Container<'_> {
         let finding =
             Finding::broken("OutOfMemory", format!("Container {} ran out of memory.", self.name));
 
-        match self.spec.resources.limits.memory.as_str() {
-            "" => finding
+        match self.spec.resources.limit("memory") {
+            None => finding
                 .evidence("It has no memory limit of its own.")
                 .advice("Request the memory that it needs, or make it use less."),
-            limit => finding
+            Some(limit) => finding
                 .evidence(format!("Its memory limit is {limit}."))
                 .advice("Raise the limit, or make it use less."),
         }

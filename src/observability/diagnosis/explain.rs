@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use super::inventory::views::pods::{ContainerSpec, PodVolume};
 use super::inventory::{Inventory, Item, Kind};
 use super::pods::{self, Stage};
 use super::{objects, settings, workloads};
 use crate::model::finding::{Explanation, Finding, Outcome, Severity, Step, Subject};
+use crate::model::view::pods::{ContainerSpec, PodVolume};
 
 const RELATED_MAX: usize = 20;
 
@@ -170,7 +170,7 @@ pub(super) fn references(item: &Item) -> Vec<Subject> {
 
 fn references_of_container(container: &ContainerSpec) -> Vec<(Kind, &String)> {
     let mut found = Vec::new();
-    for source in container.env.iter().map(|variable| &variable.value_from) {
+    for source in container.env.iter().flat_map(|variable| &variable.value_from) {
         found.extend(source.config_map_key_ref.as_ref().map(|key| (Kind::CONFIG_MAP, &key.name)));
         found.extend(source.secret_key_ref.as_ref().map(|key| (Kind::SECRET, &key.name)));
     }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::inquiry::{Inquiry, compute};
-use super::inventory::views::pods::{ContainerStatus, PodSpec};
 use super::inventory::{Inventory, Item, Kind};
 use super::workloads;
 use crate::model::finding::{Finding, Subject, ctl_command, shell_word};
@@ -12,6 +11,7 @@ use crate::model::shared_images::catalog::Removal;
 use crate::model::shared_images::reference::canonical_name;
 use crate::model::shared_images::{ImageId, UserKey};
 use crate::model::stack::images::Pin;
+use crate::model::view::pods::{ContainerStatus, PodSpec};
 use crate::object::status::Result;
 use crate::object::time;
 

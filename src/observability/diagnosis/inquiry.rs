@@ -10,8 +10,6 @@ use bytes::Bytes;
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt;
 
-use super::inventory::views::monitoring::{Answer, Data};
-use super::inventory::views::reader;
 use super::inventory::{Allowance, Inventory, Item, Kind, Limits, Listed};
 use crate::client::pages::Pages;
 use crate::client::{ListOptions, SharedClient, Target, User};
@@ -21,6 +19,8 @@ use crate::interfaces::service::{
 };
 use crate::interfaces::session::Credential;
 use crate::model::shared_images::catalog::Catalog;
+use crate::model::view::monitoring::{Answer, Data};
+use crate::model::view::reader;
 use crate::object::schema::decode::decoded_size;
 use crate::object::status::{Result, Status};
 use crate::object::well_known::SYSTEM_NAMESPACE;
@@ -285,7 +285,7 @@ impl Inquiry {
 
         let text_of_answer = body.clone();
         self.pay_for_answer(compute(move || decoded_size(&text_of_answer)).await?)?;
-        let answer: Answer = compute(move || reader::read(&body)).await?;
+        let answer: Answer = compute(move || reader::read_text(&body)).await?;
         if answer.status != "success" {
             return Err(Status::unavailable(answer.error));
         }

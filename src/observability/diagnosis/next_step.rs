@@ -4,12 +4,12 @@
 //! overwritten by its next deployment, so advice about them speaks of the Compose file.
 
 use super::application::Identity;
-use super::inventory::views::workloads::PodTemplate;
 use super::inventory::{Inventory, Item, Kind};
 use super::revisions::{Revisions, template_of};
 use super::{causes, path, workloads};
 use crate::model::finding::{ApplicationKind, Finding, shell_word};
 use crate::model::stack;
+use crate::model::view::workloads::PodTemplate;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::time;
 

@@ -3,13 +3,14 @@
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::inventory::views::access::{Webhook, WebhookService};
-use super::inventory::views::storage::PvcReference;
-use super::inventory::{Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS};
+use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS};
 use super::messages;
 use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command, shell_word};
 use crate::model::health_checks::Check;
 use crate::model::storage::NO_PROVISIONER;
+use crate::model::view::Condition;
+use crate::model::view::access::{Webhook, WebhookService};
+use crate::model::view::storage::PvcReference;
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::time;
@@ -77,9 +78,9 @@ pub(super) fn examine(inventory: &Inventory, item: &Item) -> Vec<Finding> {
 
 /// Adds a condition as the evidence and the start of a finding.
 pub(super) fn shown_by(finding: Finding, condition: &Condition) -> Finding {
-    let Condition { name, status, reason, message, last_transition_time } = condition;
+    let Condition { kind, status, reason, message, last_transition_time, .. } = condition;
     let detail = if message.is_empty() { reason } else { message };
-    finding.evidence(format!("{name}={status}: {detail}")).since(*last_transition_time)
+    finding.evidence(format!("{kind}={status}: {detail}")).since(*last_transition_time)
 }
 
 /// Returns why a node runs no pods.
@@ -118,7 +119,7 @@ fn node_failures(inventory: &Inventory, node: &Item) -> Vec<Finding> {
 
     for condition in node.conditions().iter().filter(|it| it.status == "True") {
         let is_lasting = inventory.age(condition.last_transition_time) > GRACE_SECONDS;
-        let problem = match condition.name.as_str() {
+        let problem = match condition.kind.as_str() {
             "MemoryPressure" => "is low on memory",
             "DiskPressure" => "is low on disk space",
             "PIDPressure" => "is low on process IDs",
@@ -127,7 +128,7 @@ fn node_failures(inventory: &Inventory, node: &Item) -> Vec<Finding> {
         };
 
         let summary = format!("Node {} {problem}.", node.metadata.name);
-        let finding = shown_by(Finding::degraded(&condition.name, summary), condition);
+        let finding = shown_by(Finding::degraded(&condition.kind, summary), condition);
         findings.push(finding.advice("Repair this on the host. Until then it may refuse pods."));
     }
     findings
@@ -470,7 +471,7 @@ fn stuck_finalizers(finalizers: &[String]) -> Finding {
 
 /// Applies the conventions for conditions that have lasted for `seconds`.
 pub(super) fn failed_conditions(inventory: &Inventory, item: &Item, seconds: i64) -> Vec<Finding> {
-    let failed = item.conditions().iter().filter(|it| match it.name.as_str() {
+    let failed = item.conditions().iter().filter(|it| match it.kind.as_str() {
         "Ready" | "Available" | "Accepted" | "Programmed" | "Established" | "Synced" => {
             it.status == "False"
         }
@@ -486,7 +487,7 @@ pub(super) fn failed_conditions(inventory: &Inventory, item: &Item, seconds: i64
             it.last_transition_time.is_none() || inventory.age(it.last_transition_time) >= seconds
         })
         .map(|condition| {
-            let summary = format!("The condition {} is {}.", condition.name, condition.status);
+            let summary = format!("The condition {} is {}.", condition.kind, condition.status);
             shown_by(Finding::degraded("ConditionFailed", summary), condition)
                 .advice("Correct what the condition names, or read its controller's log.")
         })

@@ -2,15 +2,16 @@
 
 use serde_json::json;
 
-use super::inventory::views::nodes::{NodeSelector, Requirement};
-use super::inventory::views::pods::PodSpec;
 use super::inventory::{Inventory, Item, Kind};
+use crate::model::view::common::Requirement;
+use crate::model::view::nodes::NodeSelector;
+use crate::model::view::pods::PodSpec;
 
 /// States which nodes a pod's spec asks for, or returns "".
 pub(super) fn selection(spec: &PodSpec) -> String {
     let mut facts = Vec::new();
-    if let Some(selector) = &spec.node_selector {
-        facts.push(format!("Its nodeSelector is {}.", json!(selector)));
+    if !spec.node_selector.is_empty() {
+        facts.push(format!("Its nodeSelector is {}.", json!(spec.node_selector)));
     }
 
     let affinity = spec.affinity.node_affinity.as_ref();

@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 
 use super::containers::{self, Container, RECENT_EXIT_SECONDS};
-use super::inventory::views::pods::{ContainerPort, PodStatus, PodVolume};
 use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, Lookup, SETTLE_SECONDS};
 use super::{messages, objects, placement};
 use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command};
+use crate::model::view::pods::{ContainerPort, PodStatus, PodVolume};
 use crate::object::lifecycle::{HEALTHY_CONDITION, Health};
 
 /// How long a start may take without any warning. Pulling a large image is slow.

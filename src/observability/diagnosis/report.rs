@@ -11,7 +11,6 @@ use futures::FutureExt;
 use super::causes::{self, Depth};
 use super::health::{Gaps, Judge};
 use super::inquiry::{Inquiry, compute};
-use super::inventory::views::monitoring::Data;
 use super::inventory::{Inventory, Kind};
 use super::why::known_kind;
 use super::{alerts, explain, listing, objects, path, risks, workloads};
@@ -20,6 +19,7 @@ use crate::interfaces::service::Permission;
 use crate::model::finding::{Finding, Overview, Report, Severity};
 use crate::model::request_path::Table;
 use crate::model::risk::ACCEPTED_PREFIX;
+use crate::model::view::monitoring::Data;
 use crate::object::status::{Result, Status};
 use crate::stdx::sort::StableSort;
 

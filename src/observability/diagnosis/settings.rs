@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use super::inventory::views::nodes::Taint;
-use super::inventory::views::pods::{PodVolume, VariablesSource};
-use super::inventory::views::storage::PvcView;
-use super::inventory::views::workloads::{AutoscalerView, WorkloadView};
 use super::inventory::{Inventory, Item, Kind};
 use super::path::list;
 use super::placement;
 use super::workloads::Replicas;
 use crate::model::finding::{Outcome, Step};
+use crate::model::view::nodes::Taint;
+use crate::model::view::pods::{PodVolume, VariablesSource};
+use crate::model::view::storage::PvcView;
+use crate::model::view::workloads::{AutoscalerView, WorkloadBody};
 use crate::object::time;
 use crate::object::time_zone::UTC;
 
@@ -28,7 +28,7 @@ enum Content {
 }
 
 pub(super) fn workload(inventory: &Inventory, item: &Item) -> String {
-    let WorkloadView { spec, status } = item.workload();
+    let WorkloadBody { spec, status, .. } = item.workload();
     match item.kind {
         Kind::CRON_JOB => format!(
             "Its schedule is \"{}\" in {}, with concurrencyPolicy {}. Last run: {}.",
@@ -126,7 +126,7 @@ pub(super) fn data_steps(pod: &Item) -> Vec<Step> {
     let mut variables: Vec<String> = Vec::new();
     for container in &pod.pod().spec.containers {
         variables.extend(container.env.iter().map(|variable| variable.name.clone()));
-        for VariablesSource { config_map_ref, secret_ref } in &container.env_from {
+        for VariablesSource { config_map_ref, secret_ref, .. } in &container.env_from {
             let sources = config_map_ref.iter().chain(secret_ref);
             variables.extend(sources.map(|source| format!("the keys of {}", source.name)));
         }

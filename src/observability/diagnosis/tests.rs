@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::inventory::views::monitoring::Data;
-use super::inventory::views::reader;
 use super::inventory::{Inventory, Item, Kind};
 use super::{alerts, explain, messages, objects, placement, report, settings, workloads};
 use crate::model::finding::{Finding, Outcome, Report, Severity, shell_word};
+use crate::model::view;
+use crate::model::view::monitoring::Data;
 
 const NOW: i64 = 1_800_000_000;
 
@@ -281,7 +281,7 @@ fn replicas_and_their_alert_are_one_finding_about_the_deployment() {
 
     let labels = json!({"alertname": "KubePodCrashLooping", "namespace": "shop", "pod": "pod"});
     let mut firing = json!({"alerts": [{"state": "firing", "labels": labels}]});
-    let data = |json: &Value| reader::read::<Data>(json.to_string().as_bytes());
+    let data = |json: &Value| view::read::<Data>(json);
     assert_eq!(alerts::unexplained(&inventory, &data(&firing), &found), []);
     assert_eq!(alerts::unexplained(&inventory, &data(&firing), &[]).len(), 1);
 
@@ -527,7 +527,7 @@ fn missing_data_is_no_finding_once_a_pod_has_started_on_it() {
     let labels = json!({"alertname": "VolumeDataMissing", "severity": "critical",
         "namespace": "shop", "persistentvolumeclaim": "data"});
     let alerts = json!({"alerts": [{"state": "firing", "activeAt": ago(100), "labels": labels}]});
-    let alerts: Data = reader::read(alerts.to_string().as_bytes());
+    let alerts: Data = view::read(&alerts);
 
     for (running_for, expected) in [(500, 1), (10, 0)] {
         let mut pod = pod(json!({"state": {"running": {"startedAt": ago(running_for)}}}));

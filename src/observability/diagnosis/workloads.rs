@@ -4,15 +4,14 @@ use std::iter::successors;
 
 use serde_json::json;
 
-use super::inventory::views::pods::PodSpec;
-use super::inventory::views::workloads::WorkloadView;
-use super::inventory::{
-    Condition, GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen,
-};
+use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen};
 use super::objects::shown_by;
 use super::{containers, messages, pods};
 use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command, shell_word};
 use crate::model::stack::schedule::SCHEDULE;
+use crate::model::view::Condition;
+use crate::model::view::pods::PodSpec;
+use crate::model::view::workloads::WorkloadBody;
 use crate::object::queue::QUEUE_LABEL;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::REVISION;
@@ -239,7 +238,7 @@ fn is_outdated(inventory: &Inventory, pod: &Item) -> bool {
     let Some(set) = parent(inventory, pod).filter(|set| set.kind == Kind::STATEFUL_SET) else {
         return false;
     };
-    let WorkloadView { spec, status } = set.workload();
+    let WorkloadBody { spec, status, .. } = set.workload();
     let partition =
         spec.update_strategy.rolling_update.as_ref().and_then(|update| update.partition);
 
@@ -264,7 +263,7 @@ impl Replicas {
             return None;
         }
 
-        let WorkloadView { spec, status } = workload.workload();
+        let WorkloadBody { spec, status, .. } = workload.workload();
         if workload.kind == Kind::DAEMON_SET {
             return Some(Self {
                 desired: status.desired_number_scheduled,
@@ -394,7 +393,7 @@ fn cron_job_failures(inventory: &Inventory, cron_job: &Item) -> Vec<Finding> {
 
 /// Returns a state that may be intended, but answers someone who asks why a workload does not run.
 pub(super) fn remark(inventory: &Inventory, workload: &Item) -> Option<Finding> {
-    let WorkloadView { spec, status } = workload.workload();
+    let WorkloadBody { spec, status, .. } = workload.workload();
     let rollback = workload.annotation(ROLLED_BACK).unwrap_or("");
     let wants_no_pods = Replicas::of(workload).is_some_and(|it| it.desired == 0);
     let is_observed = status.observed_generation > 0;
@@ -497,7 +496,7 @@ fn missing_service(inventory: &Inventory, workload: &Item) -> Option<Finding> {
 
 /// Returns why a CronJob starts no new run.
 fn missed_runs(inventory: &Inventory, cron_job: &Item) -> Option<Finding> {
-    let WorkloadView { spec, status } = cron_job.workload();
+    let WorkloadBody { spec, status, .. } = cron_job.workload();
     let last_run = status.last_schedule_time;
     let active = status.active.first().map_or("", |job| &job.name);
     let job = Kind::JOB.subject(&cron_job.metadata.namespace, active);

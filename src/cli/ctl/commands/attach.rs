@@ -10,7 +10,7 @@ use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::remote_command;
 use crate::cli::ctl::streaming::terminal::{self, RawMode};
-use crate::cli::ctl::view::pod::Pod;
+use crate::model::view::pods::Pod;
 
 /// Ctrl-P, Ctrl-Q: detaches and leaves the process running.
 const DETACH_KEYS: [u8; 2] = [0x10, 0x11];

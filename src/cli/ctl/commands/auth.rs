@@ -12,8 +12,8 @@ use crate::cli::ctl::errors::EXIT_FAILURE;
 use crate::cli::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::cli::ctl::resource::discovery;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
 use crate::client::{Client, Target, WriteOptions};
+use crate::model::view;
 use crate::object::{Gvr, Value};
 use crate::stdx::sort::StableSort;
 

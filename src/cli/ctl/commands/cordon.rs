@@ -7,8 +7,8 @@ use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{MutationFlags, report_error};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::node::Node;
+use crate::model::view;
+use crate::model::view::nodes::Node;
 use crate::object::Value;
 
 /// Arguments of `ctl cordon`.

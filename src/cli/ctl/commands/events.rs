@@ -7,10 +7,10 @@ use serde::Deserialize;
 
 use crate::cli::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::event::Event;
 use crate::client::ListOptions;
 use crate::client::http::list_path;
+use crate::model::view;
+use crate::model::view::events::Event;
 use crate::object::Value;
 
 /// Arguments of `ctl events`.
@@ -70,7 +70,7 @@ impl Events {
                     || self.types.iter().any(|item| item.eq_ignore_ascii_case(&event_type))
             };
             rows.retain(selected);
-            rows.sort_by_cached_key(|row| event_of(row).last_seen().to_owned());
+            rows.sort_by_cached_key(|row| event_of(row).last_seen());
         }
 
         let header = TableColumnDefinitions::from_table(&table, table_options).unwrap_or_default();

@@ -11,11 +11,11 @@ use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::pod::Pod;
-use crate::cli::ctl::view::service::Service;
-use crate::cli::ctl::view::workload::Workload;
 use crate::client::Client;
+use crate::model::view;
+use crate::model::view::network::Service;
+use crate::model::view::pods::Pod;
+use crate::model::view::workloads::Workload;
 use crate::object::{Value, meta};
 
 /// Maximum length of a Service name, in bytes.
@@ -124,17 +124,17 @@ fn pod_selector_labels(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
 
 /// Returns the ports of an object in declaration order, each with its protocols.
 fn declared_ports(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
-    let ports: Vec<(i64, String)> = match info.kind.kind.as_str() {
+    let ports: Vec<(u16, String)> = match info.kind.kind.as_str() {
         "Service" => {
             let ports = view::read::<Service>(&info.object).spec.ports;
             ports.into_iter().map(|port| (port.port, port.protocol)).collect()
         }
         kind => {
-            let pod: Pod = match kind {
-                "Pod" => view::read(&info.object),
-                _ => view::read(&view::read::<Workload>(&info.object).spec.template),
+            let pod = match kind {
+                "Pod" => view::read::<Pod>(&info.object).spec,
+                _ => view::read::<Workload>(&info.object).spec.template.spec,
             };
-            let ports = pod.spec.containers.into_iter().flat_map(|container| container.ports);
+            let ports = pod.containers.into_iter().flat_map(|container| container.ports);
             ports.map(|port| (port.container_port, port.protocol)).collect()
         }
     };
@@ -142,9 +142,6 @@ fn declared_ports(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
     let mut order = Vec::new();
     let mut protocols = BTreeMap::<u16, Vec<String>>::new();
     for (number, protocol) in ports {
-        let Ok(number) = u16::try_from(number) else {
-            continue;
-        };
         if !order.contains(&number) {
             order.push(number);
         }

@@ -9,8 +9,8 @@ use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::logs::{ContainerLogSource, print_stream};
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::pod::Pod;
 use crate::client::http::{object_path, with_query};
+use crate::model::view::pods::Pod;
 use crate::stdx::encoding::duration;
 
 /// Default `--tail` when pods are selected by label, as in kubectl.

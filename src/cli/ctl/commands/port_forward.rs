@@ -24,10 +24,10 @@ use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::resource::watcher::WatchRetry;
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::remote_command;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::pod::Pod;
-use crate::cli::ctl::view::service::Service;
 use crate::client::http::object_path;
+use crate::model::view::network::Service;
+use crate::model::view::pods::Pod;
+use crate::model::view::{self, NumberOrName};
 use crate::object::Status;
 use crate::object::well_known::PORT_FORWARD_PROTOCOL;
 use crate::stdx::net::spdy::{self, Connection, Headers, Side, Stream};
@@ -63,14 +63,10 @@ fn parse_port(text: &str) -> Option<u16> {
 }
 
 /// Returns 0 for a number that is not a port.
-fn to_port(number: i64) -> u16 {
-    u16::try_from(number).unwrap_or(0)
-}
-
 /// Looks up a named container port.
 fn named_port(pod: &Pod, name: &str) -> anyhow::Result<u16> {
     let mut ports = pod.spec.containers.iter().flat_map(|container| &container.ports);
-    let found = ports.find(|port| port.name == name).map(|port| to_port(port.container_port));
+    let found = ports.find(|port| port.name == name).map(|port| port.container_port);
     found
         .with_context(|| format!("Pod '{}' does not have a named port '{name}'", pod.metadata.name))
 }
@@ -81,21 +77,19 @@ fn service_port(service: &Service, pod: &Pod, text: &str) -> anyhow::Result<(u16
     let mut ports = service.spec.ports.iter();
     let found = match parse_port(text) {
         Some(requested) => ports
-            .find(|port| to_port(port.port) == requested)
+            .find(|port| port.port == requested)
             .with_context(|| format!("Service {name} does not have a service port {requested}"))?,
         None => ports
             .find(|port| port.name == text)
             .with_context(|| format!("Service '{name}' does not have a named port '{text}'"))?,
     };
 
-    let port_number = to_port(found.port);
-    let target = match &found.target_port.0 {
+    let port_number = found.port;
+    let target = match &found.target_port {
         _ if service.spec.is_headless() => port_number,
-        serde_json::Value::String(name) => named_port(pod, name)?,
-        number => match number.as_i64().map_or(0, to_port) {
-            0 => port_number,
-            target => target,
-        },
+        NumberOrName::Name(name) => named_port(pod, name)?,
+        NumberOrName::Number(0) => port_number,
+        NumberOrName::Number(target) => *target,
     };
     Ok((target, port_number))
 }

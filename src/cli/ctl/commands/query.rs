@@ -7,7 +7,7 @@ use serde::Deserialize;
 use crate::cli::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::cli::ctl::prometheus::{self, format_labels, printable};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::{self, Strings};
+use crate::model::view::{self, Strings};
 use crate::object::{Value, time};
 use crate::stdx::encoding::duration;
 

@@ -22,12 +22,12 @@ use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::workload::Workload;
-use crate::cli::ctl::view::{self, Metadata};
 use crate::client::http::with_query;
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
 use crate::model::finding;
 use crate::model::revisions::{PREVIOUS, ROUTE, RolledBack};
+use crate::model::view::workloads::Workload;
+use crate::model::view::{self, Metadata};
 use crate::object::changes::{Change, LIMIT_MAX, template_checksum};
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::{CHANGE_CAUSE, RESTART_TIME, REVISION};
@@ -141,11 +141,10 @@ struct Revision {
 /// Returns kubectl's status message for a rollout, and whether the rollout is complete.
 fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
     let workload: Workload = view::read(object);
-    let Workload { metadata, spec, status, .. } = &workload;
+    let Workload { metadata, spec, status } = &workload;
     let name = &metadata.name;
     let replicas = spec.replicas.unwrap_or(1);
-    let observed =
-        status.observed_generation.is_some_and(|seen| seen >= metadata.generation && seen > 0);
+    let observed = status.observed_generation >= metadata.generation.max(1);
     let rolling = spec.update_strategy.kind == "RollingUpdate";
 
     let (line, done) = match kind {
@@ -216,7 +215,7 @@ fn stateful_set_status(set: &Workload, replicas: i64) -> (String, bool) {
     }
 
     if let Some(rolling) = &set.spec.update_strategy.rolling_update {
-        let desired = replicas - rolling.partition;
+        let desired = replicas - rolling.partition.unwrap_or(0);
         let text = format!("{updated} new pods have been updated...");
         if updated < desired {
             let text = format!("{updated} out of {desired} new pods have been updated...");
@@ -311,7 +310,7 @@ async fn revisions(
 }
 
 fn template_of(workload: &Value) -> Value {
-    view::read::<Workload>(workload).spec.template
+    workload["spec"]["template"].clone()
 }
 
 fn is_paused(workload: &ObjectInfo<'_>) -> bool {

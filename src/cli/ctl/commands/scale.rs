@@ -9,9 +9,9 @@ use crate::cli::ctl::resource::ObjectSelectionArgs;
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::workload::Workload;
 use crate::client::{Client, PatchKind};
+use crate::model::view;
+use crate::model::view::workloads::Workload;
 use crate::object::meta;
 
 /// Arguments of `ctl scale`.

@@ -12,8 +12,8 @@ use serde::Deserialize;
 
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
 use crate::client::http::with_query;
+use crate::model::view;
 use crate::object::Value;
 use crate::object::selector::{Operator, Selector};
 

@@ -12,8 +12,8 @@ use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::mutation::{MutationFlags, report_error};
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::pod::{Container, EnvSource, PodSpec};
+use crate::model::view;
+use crate::model::view::pods::{ContainerSpec, PodSpec, ValueSource};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
 
@@ -90,13 +90,15 @@ fn pod_spec_path(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str
 }
 
 /// Returns the containers and the init containers, each with the name of their list.
-fn container_lists(info: &ObjectInfo<'_>) -> anyhow::Result<[(&'static str, Vec<Container>); 2]> {
+fn container_lists(
+    info: &ObjectInfo<'_>,
+) -> anyhow::Result<[(&'static str, Vec<ContainerSpec>); 2]> {
     let spec = meta::at(&info.object, pod_spec_path(info)?);
     let spec: PodSpec = spec.map(view::read).unwrap_or_default();
     Ok([("containers", spec.containers), ("initContainers", spec.init_containers)])
 }
 
-fn matching_containers(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<Vec<Container>> {
+fn matching_containers(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<Vec<ContainerSpec>> {
     let all = container_lists(info)?.into_iter().flat_map(|(_, containers)| containers);
     Ok(all.filter(|container| matches_wildcard(pattern, &container.name)).collect())
 }
@@ -118,7 +120,7 @@ fn matches_wildcard(pattern: &str, name: &str) -> bool {
 /// changes.
 fn build_containers_patch(
     info: &ObjectInfo<'_>,
-    mut update: impl FnMut(&str, &Container) -> Option<Value>,
+    mut update: impl FnMut(&str, &ContainerSpec) -> Option<Value>,
 ) -> anyhow::Result<Option<Value>> {
     let path = pod_spec_path(info)?;
     let mut spec = json!({});
@@ -254,7 +256,7 @@ async fn set_or_list_env(
     Ok(code)
 }
 
-fn container_env_patch(container: &Container, pairs: &KeyValueChanges) -> Option<Value> {
+fn container_env_patch(container: &ContainerSpec, pairs: &KeyValueChanges) -> Option<Value> {
     let existing = |key: &str| container.env.iter().find(|variable| variable.name == key);
     let set = pairs.set.iter().filter(|(key, value)| {
         !pairs.remove.contains(key)
@@ -280,14 +282,14 @@ fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
             let key = variable.name;
             text += &match variable.value_from {
                 None => format!("{key}={}\n", variable.value.unwrap_or_default()),
-                Some(source) => format!("# {key} from {}\n", describe_value_from(source)),
+                Some(source) => format!("# {key} from {}\n", describe_value_from(*source)),
             };
         }
     }
     output::print(&text)
 }
 
-fn describe_value_from(source: EnvSource) -> String {
+fn describe_value_from(source: ValueSource) -> String {
     if let Some(config) = source.config_map_key_ref {
         format!("configmap {}, key {}", config.name, config.key)
     } else if let Some(secret) = source.secret_key_ref {

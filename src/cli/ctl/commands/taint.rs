@@ -69,8 +69,8 @@ impl TaintSpec {
     }
 
     fn from_json(taint: &Value) -> Self {
-        let crate::cli::ctl::view::node::Taint { key, value, effect } =
-            crate::cli::ctl::view::read(taint);
+        let crate::model::view::nodes::Taint { key, value, effect } =
+            crate::model::view::read(taint);
         Self { key, value, effect }
     }
 

@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::node::Node;
-use crate::cli::ctl::view::{self, Metadata, Quantities};
 use crate::client::{ListOptions, Target};
+use crate::model::view::nodes::Node;
+use crate::model::view::{self, Metadata, Quantities};
 use crate::object::quantity::Quantity;
 use crate::object::{Gvr, Value};
 

@@ -17,7 +17,7 @@ use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::resource::{self, ObjectInfo, ObjectSelectionArgs, ResourceRef};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
+use crate::model::view;
 use crate::object::jsonpath::{self, Template, relaxed};
 use crate::object::status::Status;
 use crate::object::{Value, meta};

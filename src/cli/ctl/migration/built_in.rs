@@ -4,10 +4,10 @@ use serde::Deserialize;
 
 use super::entry::{DEFINITION, Entry};
 use super::rules::is_k3s_volume;
-use crate::cli::ctl::view::{self, Condition, Metadata, condition};
 use crate::model::migration::Verdict::NotNeeded;
 use crate::model::migration::{Finding, Inventory, ObjectId};
 use crate::model::network_policy::INGRESS_COMPONENT;
+use crate::model::view::{self, Condition, Metadata, condition};
 use crate::object::well_known::{SYSTEM_NAMESPACE, annotation, label, secret_type};
 use crate::object::{Value, helm, meta, storage_class};
 
@@ -157,7 +157,7 @@ fn is_default_object(id: &ObjectId, object: &Common, all: &Inventory) -> bool {
         ("", "ServiceAccount") if name == "default" => {
             object.image_pull_secrets.is_empty()
                 && object.automount_service_account_token.is_none()
-                && metadata.annotations.is_none()
+                && metadata.annotations.is_empty()
         }
         ("", "ServiceAccount") if namespace == SYSTEM_NAMESPACE => {
             let role = format!("system:controller:{name}");

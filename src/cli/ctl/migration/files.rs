@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use super::entry::{Entry, Source, Unread};
 use crate::cli::ctl::resource::manifests;
-use crate::cli::ctl::view;
 use crate::model::migration::Verdict::NotChecked;
+use crate::model::view;
 use crate::object::{Value, meta};
 use crate::stdx::budget::MIB;
 use crate::stdx::encoding::text;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::escape::{escape, notice};
 use crate::cli::ctl::resource::discovery::Kind;
-use crate::cli::ctl::view::{self, Metadata, Strings};
+use crate::model::view::{self, Metadata, Strings};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 

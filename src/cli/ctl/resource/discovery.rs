@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use crate::cli::ctl::view::{self, Metadata};
+use crate::model::view::{self, Metadata};
 use crate::object::{Gvk, Gvr, Value, meta};
 
 pub const ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";

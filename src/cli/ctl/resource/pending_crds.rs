@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
 use crate::client::{Client, ListOptions, Target};
+use crate::model::view;
 use crate::object::{Gvr, Value};
 
 /// How many times, and at what interval, to check whether the server serves a new CRD's kind. After that,

@@ -4,11 +4,11 @@
 
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::pod::{Container, Pod};
-use crate::cli::ctl::view::service::Service;
-use crate::cli::ctl::view::workload::Workload;
-use crate::cli::ctl::view::{self, LabelSelector};
 use crate::client::ListOptions;
+use crate::model::view::network::Service;
+use crate::model::view::pods::{ContainerSpec, Pod};
+use crate::model::view::workloads::Workload;
+use crate::model::view::{self, LabelSelector};
 use crate::stdx::sort::StableSort;
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -68,7 +68,7 @@ pub async fn list_by_selector(session: &Session, labels: &str) -> anyhow::Result
     Ok(pods)
 }
 
-fn names(containers: &[Container]) -> Vec<&str> {
+fn names(containers: &[ContainerSpec]) -> Vec<&str> {
     containers.iter().map(|container| container.name.as_str()).collect()
 }
 

@@ -11,12 +11,12 @@ use super::objects::{self, Stack};
 use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, notice};
-use crate::cli::ctl::view;
 use crate::model::closed_ports::{self, ClosedPort, Firewalls, published_port};
 use crate::model::stack::command;
 use crate::model::stack::kind::{
     Outcome, Phase, Rollout, ServiceProgress, Stack as StackObject, Stage,
 };
+use crate::model::view;
 use crate::object::{Value, meta};
 use crate::stdx::encoding::duration;
 use crate::stdx::net::ip::join_host_port;
@@ -242,7 +242,7 @@ impl Follower<'_> {
 fn report_ports(services: &[Value]) -> Result<()> {
     for service in services {
         let name = label(service, SERVICE_LABEL);
-        let view::service::Service { metadata, spec, status } = view::read(service);
+        let view::network::Service { metadata, spec, status } = view::read(service);
         if spec.kind == "ClusterIP" {
             continue;
         }
@@ -264,7 +264,7 @@ fn report_ports(services: &[Value]) -> Result<()> {
                 true => format!("port {} of each node", Value::from(port.node_port)),
                 false => join_host_port(address, port.port),
             };
-            let target = &port.target_port.0;
+            let target = port.target_port.quoted();
             let protocol = &port.protocol;
             output::print(&format!("{name}: {target}/{protocol} is published on {place}\n"))?;
         }
@@ -279,10 +279,9 @@ fn report_ports(services: &[Value]) -> Result<()> {
 async fn report_closed_ports(stack: &Stack<'_>, services: &[Value]) {
     let mut published = Vec::new();
     for service in services {
-        let view::service::Service { spec, .. } = view::read(service);
+        let view::network::Service { spec, .. } = view::read(service);
         for port in spec.ports {
-            let number = published_port(&spec.kind, port.port, port.node_port);
-            if let Some(number) = number.and_then(|number| u16::try_from(number).ok()) {
+            if let Some(number) = published_port(&spec.kind, port.port, port.node_port) {
                 published.push((port.protocol, number));
             }
         }

@@ -1,6 +1,6 @@
 //! Finds the node that runs on this machine.
 
-use crate::cli::ctl::view::{self, node::Node};
+use crate::model::view::{self, nodes::Node};
 use crate::object::{Value, meta};
 use crate::stdx::encoding::text;
 

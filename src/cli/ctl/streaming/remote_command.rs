@@ -19,8 +19,8 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::terminal;
-use crate::cli::ctl::view::pod::Pod;
 use crate::client::http::{escape, object_path, status_from_response};
+use crate::model::view::pods::Pod;
 use crate::object::status::Status;
 use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
 

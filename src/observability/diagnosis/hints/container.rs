@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::model::finding::Finding;
+use crate::model::view::pods::{ContainerSpec, ContainerStatus, Exit, PodVolume, VolumeMount};
 use crate::object::quantity::Quantity;
 use crate::observability::diagnosis::containers::{arguments, is_shell};
-use crate::observability::diagnosis::inventory::views::pods::{
-    ContainerSpec, ContainerStatus, Exit, PodVolume, VolumeMount,
-};
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 
 pub(super) const WORDS_MAX: usize = 500;
@@ -58,8 +56,9 @@ impl<'a> Container<'a> {
     /// Returns the settings in the order in which they are expanded.
     pub(super) fn settings(&self) -> Vec<Setting<'a>> {
         let ContainerSpec { env, command, args, .. } = self.spec;
-        let variables =
-            env.iter().map(|variable| Setting { variable: &variable.name, value: &variable.value });
+        let variables = env
+            .iter()
+            .map(|variable| Setting { variable: &variable.name, value: variable.value() });
         let arguments = command.iter().chain(args).map(|value| Setting { variable: "", value });
         variables.chain(arguments).collect()
     }
@@ -173,7 +172,7 @@ impl<'a> Container<'a> {
     }
 
     pub(super) fn cpu_limit(&self) -> Option<Finding> {
-        let millis = Quantity::parse(&self.spec.resources.limits.cpu).ok()?.millis();
+        let millis = Quantity::parse(self.spec.resources.limit("cpu")?).ok()?.millis();
         let was_killed = self.failed_exit().is_some_and(|exit| exit.exit_code > 128);
         let status = self.status().filter(|status| was_killed || status.state.running.is_some())?;
         let small = if status.ready { TINY_CPU_MILLIS } else { SMALL_CPU_MILLIS };

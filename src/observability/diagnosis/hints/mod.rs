@@ -263,7 +263,7 @@ impl Scene {
             pod: container.pod.subject(),
             container: container.name.to_owned(),
             is_ready: !container.is_failing(),
-            has_cpu_limit: !container.spec.resources.limits.cpu.is_empty(),
+            has_cpu_limit: container.spec.resources.limit("cpu").is_some(),
             hints: hints.into_iter().map(|hint| hint.about(owner.clone())).collect(),
             cause,
             lines: if has_lines { logged.surroundings(original) } else { Vec::new() },

@@ -4,7 +4,7 @@ use super::container::Container;
 use super::sources::{self, Sources};
 use super::symptom::Symptom;
 use crate::model::finding::Finding;
-use crate::observability::diagnosis::inventory::views::pods::PodVolume;
+use crate::model::view::pods::PodVolume;
 use crate::observability::diagnosis::path::list;
 
 struct Mount<'a> {

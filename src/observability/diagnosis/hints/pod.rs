@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use crate::model::finding::Finding;
+use crate::model::view::access::RoleReference;
+use crate::model::view::network::{Endpoint, PolicySpec};
+use crate::model::view::pods::PodVolume;
 use crate::object::Value;
 use crate::object::selector::Selector;
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::SERVICE_NAME;
-use crate::observability::diagnosis::inventory::views::access::RoleReference;
-use crate::observability::diagnosis::inventory::views::network::{Endpoint, PolicySpec};
-use crate::observability::diagnosis::inventory::views::pods::PodVolume;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::facts::POLICY;
 use crate::observability::diagnosis::path::list;
@@ -50,7 +50,7 @@ pub(super) fn host_path(local: &Inventory, pod: &Item) -> Option<Finding> {
         .find(|volume| volume.host_path.is_some() || claims_host_path(local, pod, volume))?;
     // The pods of a DaemonSet have a node affinity.
     let may_move = local.all(Kind::NODE).len() > 1
-        && spec.node_selector.is_none()
+        && spec.node_selector.is_empty()
         && spec.affinity.node_affinity.is_none();
 
     let summary = format!("Volume {} has only the files of node {node}.", volume.name);

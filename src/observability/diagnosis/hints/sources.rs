@@ -11,14 +11,12 @@ use jiff::Timestamp;
 use super::container::Container;
 use crate::client::Target;
 use crate::model::finding::Finding;
+use crate::model::view;
+use crate::model::view::configuration::SourceView;
+use crate::model::view::pods::{PodVolume, ValueSource, VariablesSource};
 use crate::object::Value;
 use crate::object::selector::is_dns_subdomain;
 use crate::observability::diagnosis::inquiry::Inquiry;
-use crate::observability::diagnosis::inventory::views::configuration::SourceView;
-use crate::observability::diagnosis::inventory::views::pods::{
-    PodVolume, ValueSource, VariablesSource,
-};
-use crate::observability::diagnosis::inventory::views::reader;
 use crate::observability::diagnosis::inventory::{Item, Kind};
 
 const SOURCES_MAX: usize = 20;
@@ -41,8 +39,7 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(object: &Value) -> Self {
-        let SourceView { metadata, data, binary_data } =
-            reader::read(object.to_string().as_bytes());
+        let SourceView { metadata, data, binary_data } = view::read(object);
         let written = metadata
             .managed_fields
             .iter()
@@ -74,7 +71,8 @@ enum Entry<'a> {
 
 fn entries<'a>(container: &Container<'a>) -> Vec<Entry<'a>> {
     let mut entries = Vec::new();
-    entries.extend(container.spec.env.iter().map(|variable| Entry::Variable(&variable.value_from)));
+    let sources = container.spec.env.iter().filter_map(|variable| variable.value_from.as_deref());
+    entries.extend(sources.map(Entry::Variable));
     entries.extend(container.spec.env_from.iter().map(Entry::Variables));
 
     let files = container.mounts().iter().filter(|mount| !mount.sub_path.is_empty());

@@ -1,4 +1,4 @@
-//! The methods with which rules read an item through its [`views`](super::views).
+//! The methods with which rules read an item through its [views](crate::model::view).
 //!
 //! The first call decodes the view, and counts its memory against the object's namespace. A view is empty if
 //! the namespace's allowance is used up.
@@ -6,16 +6,18 @@
 use std::sync::LazyLock;
 
 use super::item::Item;
-use super::views::access::{BindingView, QuotaView, RoleView, WebhooksView};
-use super::views::common::{AnnotatedView, Strings};
-use super::views::configuration::SecretView;
-use super::views::events::EventView;
-use super::views::network::{EndpointSliceView, PolicyView, ServiceView};
-use super::views::nodes::NodeView;
-use super::views::pods::PodView;
-use super::views::routes::{IngressClassView, RouteView};
-use super::views::storage::{PvcView, StorageClassView, VolumeView};
-use super::views::workloads::{AutoscalerView, DisruptionBudgetView, RevisionView, WorkloadView};
+use crate::model::view::access::{BindingView, QuotaView, RoleView, WebhooksView};
+use crate::model::view::common::{AnnotatedView, Strings};
+use crate::model::view::configuration::SecretView;
+use crate::model::view::events::Event;
+use crate::model::view::network::{EndpointSlice, PolicyView, ServiceBody};
+use crate::model::view::nodes::NodeBody;
+use crate::model::view::pods::PodBody;
+use crate::model::view::routes::{IngressClassView, RouteView};
+use crate::model::view::storage::{PvcView, StorageClassView, VolumeView};
+use crate::model::view::workloads::{
+    AutoscalerView, DisruptionBudgetView, RevisionView, WorkloadBody,
+};
 
 macro_rules! accessors {
     ($($name:ident: $view:ty,)*) => {
@@ -34,22 +36,22 @@ accessors! {
     binding: BindingView,
     claim: PvcView,
     disruption_budget: DisruptionBudgetView,
-    endpoint_slice: EndpointSliceView,
-    event: EventView,
+    endpoint_slice: EndpointSlice,
+    event: Event,
     ingress_class: IngressClassView,
-    node: NodeView,
-    pod: PodView,
+    node: NodeBody,
+    pod: PodBody,
     policy: PolicyView,
     quota: QuotaView,
     revision: RevisionView,
     role: RoleView,
     route: RouteView,
     secret: SecretView,
-    service: ServiceView,
+    service: ServiceBody,
     storage_class: StorageClassView,
     volume: VolumeView,
     webhooks: WebhooksView,
-    workload: WorkloadView,
+    workload: WorkloadBody,
 }
 
 impl Item {

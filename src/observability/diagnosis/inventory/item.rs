@@ -16,9 +16,11 @@ use serde::de::DeserializeOwned;
 use super::allowance::{Allowance, Payment, must_stop};
 use super::cache::Cache;
 use super::kind::Kind;
-use super::views::reader::{read, read_within};
 use crate::model::finding::Subject;
 use crate::model::stack::one_off::RUN_BY;
+use crate::model::view::common::OwnerReference;
+use crate::model::view::reader::{read_text, read_within};
+use crate::model::view::{self, Condition};
 use crate::object::annotations::{ENDED_CONDITION, ENDED_REASON};
 use crate::object::lifecycle::STOPPED;
 use crate::object::raw_json::member;
@@ -85,16 +87,7 @@ pub(crate) struct Metadata {
     pub creation_timestamp: Option<Timestamp>,
     pub deletion_timestamp: Option<Timestamp>,
     pub finalizers: Vec<String>,
-    pub owner_references: Vec<Owner>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Owner {
-    pub kind: String,
-    pub name: String,
-    pub uid: String,
-    pub controller: bool,
+    pub owner_references: Vec<OwnerReference>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -130,22 +123,14 @@ struct Termination {
     finished_at: Option<Timestamp>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Condition {
-    #[serde(rename = "type")]
-    pub name: String,
-    pub status: String,
-    pub reason: String,
-    pub message: String,
-    pub last_transition_time: Option<Timestamp>,
-}
-
 impl Item {
     pub(crate) fn new(kind: Kind, json: Bytes) -> Self {
         let json = if kind == Kind::SECRET { without_secret_values(&json) } else { json };
-        let Outline { metadata, spec, status } =
+        let Outline { metadata, spec, mut status } =
             serde_json::from_slice(&json).unwrap_or_else(|_| outline_of_unusual(&json));
+        if let Some(conditions) = &mut status.conditions {
+            conditions.shrink_to_fit();
+        }
 
         Self { kind, metadata, spec, status, json, views: Cache::default(), account: None }
     }
@@ -238,7 +223,7 @@ impl Item {
     /// starts again, until the view fits or the namespace has no memory left.
     fn pay_and_read<V: DeserializeOwned + Default>(&self) -> Option<Box<Paid<V>>> {
         let Some(account) = &self.account else {
-            return Some(Box::new(Paid { view: read(&self.json), _payment: None }));
+            return Some(Box::new(Paid { view: read_text(&self.json), _payment: None }));
         };
 
         let mut bytes = self.json.len() + size_of::<V>();
@@ -292,7 +277,7 @@ impl Item {
     }
 
     pub(crate) fn condition(&self, name: &str) -> Option<&Condition> {
-        self.conditions().iter().find(|it| it.name == name)
+        view::condition(self.conditions(), name)
     }
 
     /// Returns a condition only if it has `status`.
@@ -333,7 +318,7 @@ impl Item {
         containers.filter_map(|it| it.last_state.terminated.as_ref()?.finished_at).max()
     }
 
-    pub(crate) fn controller(&self) -> Option<&Owner> {
+    pub(crate) fn controller(&self) -> Option<&OwnerReference> {
         self.metadata.owner_references.iter().find(|it| it.controller)
     }
 

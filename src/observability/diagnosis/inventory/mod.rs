@@ -10,7 +10,6 @@ mod item;
 mod kind;
 #[cfg(test)]
 mod tests;
-pub(super) mod views;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,8 +19,8 @@ use jiff::Timestamp;
 
 use self::allowance::must_stop;
 pub(super) use self::allowance::{Allowance, Limits};
+pub(super) use self::item::Item;
 use self::item::Refused;
-pub(super) use self::item::{Condition, Item};
 pub(super) use self::kind::{Kind, split_api_version};
 use crate::interfaces::service::Namespaces;
 use crate::model::shared_images::catalog::Catalog;
@@ -264,9 +263,7 @@ impl Inventory {
 
 /// Returns when an event last occurred.
 pub(super) fn last_seen(event: &Item) -> Option<Timestamp> {
-    let view = event.event();
-    let times = [view.series.last_observed_time, view.last_timestamp, view.event_time];
-    times.into_iter().flatten().next().or(event.metadata.creation_timestamp)
+    event.event().last_seen()
 }
 
 fn index_by(items: &[Item], keys_of: fn(&Item) -> Vec<String>) -> Index {

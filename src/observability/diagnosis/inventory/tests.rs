@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::*;
+use crate::model::view::network::ServicePort;
 use crate::object::Value;
 use crate::stdx::budget::KIB;
 
@@ -58,7 +59,7 @@ fn a_view_pays_once_and_for_more_than_its_text() {
     for _ in 0..20 {
         assert_eq!(count_ports(&inventory), [1000]);
     }
-    let taken = 1000 * size_of::<views::network::ServicePort>();
+    let taken = 1000 * size_of::<ServicePort>();
     assert!(allowance.keep("a", 1000 * KIB - taken).is_err());
 }
 

@@ -6,8 +6,8 @@ use super::facts::{Facts, GATEWAY, GATEWAY_CLASS, INGRESS, INGRESS_CLASS, INGRES
 use super::trace::list;
 use crate::model::finding::{Finding, Severity, Subject, ctl_command};
 use crate::model::ingress_classes::{Classes, class_name};
+use crate::model::view::routes::RouteCondition;
 use crate::object::ingress::CONTROLLER_NAME;
-use crate::observability::diagnosis::inventory::views::routes::RouteCondition;
 use crate::observability::diagnosis::inventory::{Item, split_api_version};
 
 /// The time that a controller has to publish an address.

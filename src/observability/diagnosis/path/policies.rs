@@ -14,9 +14,9 @@ use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Port, Protocol, ROUTES_COMPONENT, Rule,
 };
 use crate::model::policy_components::Components;
+use crate::model::view::network::ServicePort;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::well_known::SYSTEM_NAMESPACE;
-use crate::observability::diagnosis::inventory::views::network::ServicePort;
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::{pods, workloads};
 use crate::reconcile::Object;

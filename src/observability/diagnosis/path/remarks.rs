@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use super::facts::{Facts, Purpose};
 use crate::model::closed_ports::{self, ClosedPort, Firewalls, published_port};
 use crate::model::finding::Finding;
-use crate::observability::diagnosis::inventory::views::common::NumberOrName;
-use crate::observability::diagnosis::inventory::views::routes::{IngressPath, ServiceBackend};
+use crate::model::view::NumberOrName;
+use crate::model::view::routes::{IngressPath, ServiceBackend};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 
 const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";

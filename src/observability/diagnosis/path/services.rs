@@ -12,11 +12,11 @@ use crate::model::finding::{Finding, Severity, ctl_command};
 use crate::model::health_checks::Check;
 use crate::model::request_path::Backend;
 use crate::model::stack::one_off::ONE_OFF;
+use crate::model::view::network::{ServiceBody, ServicePort};
+use crate::model::view::{NumberOrName, Strings};
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::observability::diagnosis::application::Identity;
-use crate::observability::diagnosis::inventory::views::common::{NumberOrName, Strings};
-use crate::observability::diagnosis::inventory::views::network::{ServicePort, ServiceView};
 use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
 use crate::observability::diagnosis::{hints, workloads};
 
@@ -152,7 +152,7 @@ fn port_name(port: &ServicePort) -> String {
 }
 
 pub(super) fn follow_alone(facts: &Facts, service: &Item, trace: &mut Trace) {
-    let ServiceView { spec, status } = service.service();
+    let ServiceBody { spec, status, .. } = service.service();
     if spec.kind == "LoadBalancer"
         && spec.load_balancer_class.is_empty()
         && status.load_balancer.ingress.is_empty()
@@ -428,7 +428,7 @@ fn network_fault(node: &Item) -> Option<Finding> {
         let summary =
             format!("The pod network fails on {}: {}.", node.metadata.name, condition.message);
         let finding = Finding::degraded(&condition.reason, summary)
-            .evidence(format!("It runs a pod of the Service, and reports {}.", condition.name))
+            .evidence(format!("It runs a pod of the Service, and reports {}.", condition.kind))
             .advice("Repair the network between the hosts.")
             .since(condition.last_transition_time);
         Some(finding.about(node.subject()))

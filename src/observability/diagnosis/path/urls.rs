@@ -9,9 +9,9 @@ use super::trace::{Trace, list};
 use super::{admission, certificates, hosts, routes, services};
 use crate::model::finding::{Finding, ctl_command};
 use crate::model::request_path::{Backend, Matched, Url};
+use crate::model::view::network::{BalancerAddress, ServiceBody};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 use crate::object::status::{Result, Status};
-use crate::observability::diagnosis::inventory::views::network::{BalancerAddress, ServiceView};
 use crate::observability::diagnosis::inventory::{Item, Kind, Lookup};
 
 const URL_BYTES_MAX: usize = 2048;
@@ -115,7 +115,7 @@ fn named_service(facts: &Facts, url: &Url) -> Option<Backend> {
     let short_name = host.split_once('.').filter(|_| !facts.routes().any(|it| names_host(it, url)));
     let address = host.trim_matches(['[', ']']);
     let service = facts.inventory.all(Kind::SERVICE).iter().find(|service| {
-        let ServiceView { spec, status } = service.service();
+        let ServiceBody { spec, status, .. } = service.service();
         let has_port = spec.ports.iter().any(|port| port.port == url.port);
 
         short_name == Some((service.metadata.name.as_str(), service.metadata.namespace.as_str()))

@@ -3,11 +3,9 @@
 use super::sockets::forwards_all_ports;
 use super::trace::list;
 use crate::model::request_path::Served;
+use crate::model::view::NumberOrName;
+use crate::model::view::network::{BalancerAddress, ServiceBody, ServicePort};
 use crate::observability::diagnosis::inventory::Item;
-use crate::observability::diagnosis::inventory::views::common::NumberOrName;
-use crate::observability::diagnosis::inventory::views::network::{
-    BalancerAddress, ServicePort, ServiceView,
-};
 
 pub(super) fn route(route: &Item, served: &Served) -> String {
     if served.backends.is_empty() {
@@ -59,7 +57,7 @@ pub(super) fn address(service: &Item, domain: &str) -> String {
 }
 
 pub(super) fn reach(service: &Item) -> String {
-    let ServiceView { spec, status } = service.service();
+    let ServiceBody { spec, status, .. } = service.service();
     let balanced = status.load_balancer.ingress.iter().filter_map(BalancerAddress::ip_or_hostname);
     let addresses = balanced.chain(spec.external_ips.iter().map(String::as_str));
     let mut entries: Vec<String> = addresses.map(str::to_owned).collect();

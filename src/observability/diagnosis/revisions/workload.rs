@@ -7,13 +7,13 @@ use jiff::Timestamp;
 use crate::model::revisions::{Image, Revision};
 use crate::model::shared_images::UserKey;
 use crate::model::stack::images::{PINNED_IMAGES, pins_in};
+use crate::model::view::workloads::PodTemplate;
 use crate::object::changes::template_checksum;
 use crate::object::rollout::FAILED_REVISION;
 use crate::object::well_known::annotation::{CHANGE_CAUSE, RESTART_TIME, REVISION};
 use crate::object::well_known::label::{POD_TEMPLATE_HASH, REVISION_HASH};
 use crate::object::{Value, meta};
 use crate::observability::diagnosis::images::{self, Images};
-use crate::observability::diagnosis::inventory::views::workloads::PodTemplate;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::workloads::Replicas;
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use crate::model::alerting::{self, HEARTBEAT, RECEIVER_LABEL};
 use crate::model::confinement;
 use crate::model::risk::{Observation, Risk};
+use crate::model::view::pods::PodVolume;
 use crate::model::volume_copies::origin_of;
 use crate::model::volume_operations::{
     BACKED_UP, BACKUP_SCHEDULE, BACKUPS_PRESENT, DATA_CURRENT, HISTORY_FORKED, STANDBY_READY,
@@ -18,7 +19,6 @@ use crate::object::schedule::{Schedule, means_off};
 use crate::object::time;
 use crate::object::well_known::RBAC_V1;
 use crate::object::well_known::label::SERVICE_NAME;
-use crate::observability::diagnosis::inventory::views::pods::PodVolume;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::facts::{
     HTTP_ROUTE, INGRESS, INGRESS_CLASS, INGRESS_ROUTE,

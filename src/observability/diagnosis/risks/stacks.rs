@@ -87,7 +87,7 @@ fn readable_in<'a>(object: &'a Item, private: &BTreeSet<&str>) -> Vec<&'a str> {
     let mut names = Vec::from_iter(listed(object, EXPOSED_VARIABLES));
     for variable in containers.iter().flat_map(|container| &container.env) {
         let name = variable.name.as_str();
-        let value = variable.value.as_str();
+        let value = variable.value();
         let is_private = private.contains(name) && !is_harmless(name, value);
         if is_credential(name, value) || (is_private && !value.is_empty()) {
             names.push(name);

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use crate::cli::ctl::commands::dashboard::advertised_addresses;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::node::{Node, NodeAddress};
+use crate::model::view;
+use crate::model::view::nodes::{Node, NodeAddress};
 
 /// An address for documentation (RFC 5737), which only the default route leads to.
 const BEYOND_DEFAULT_ROUTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

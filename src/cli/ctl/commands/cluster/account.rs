@@ -13,8 +13,8 @@ use serde_json::json;
 
 use super::{POLL_INTERVAL, secret_target};
 use crate::cli::ctl::output::notice;
-use crate::cli::ctl::view;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
+use crate::model::view;
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE};
 use crate::object::status::Result;
 use crate::object::well_known::{RBAC_GROUP, annotation, secret_type};

@@ -15,11 +15,11 @@ use crate::cli::ctl::clusters::{cluster_target, list_clusters};
 use crate::cli::ctl::output;
 use crate::cli::ctl::resource::pending_crds::{kinds_defined_by_crd, wait_until_served};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::cluster::Cluster;
-use crate::cli::ctl::view::{self, Condition};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::servers::Server;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
+use crate::model::view::clusters::Cluster;
+use crate::model::view::{self, Condition};
 use crate::object::federation::{
     self, API_VERSION, SECRET_AUTHORITY, SECRET_OTHER_SERVERS, SECRET_SERVER,
     SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE,

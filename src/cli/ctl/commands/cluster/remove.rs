@@ -10,9 +10,9 @@ use super::{POLL_INTERVAL, account, cluster_id, secret_target};
 use crate::cli::ctl::clusters::cluster_target;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::cluster::Cluster;
 use crate::client::{Client, DeleteOptions, PatchKind, WriteOptions, member};
+use crate::model::view;
+use crate::model::view::clusters::Cluster;
 use crate::object::{Value, federation};
 use crate::stdx::encoding::duration;
 

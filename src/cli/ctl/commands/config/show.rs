@@ -12,7 +12,7 @@ use super::files::{CURRENT_CONTEXT, Kubeconfigs, Section, entry_name};
 use crate::cli::ctl::output::custom::Output;
 use crate::cli::ctl::output::{self, ColumnWidths, OutputFormat};
 use crate::cli::ctl::session::GlobalFlags;
-use crate::cli::ctl::view;
+use crate::model::view;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;

@@ -12,9 +12,9 @@ use serde::Deserialize;
 
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::service::EndpointSlice;
 use crate::client::http::with_query;
+use crate::model::view;
+use crate::model::view::network::EndpointSlice;
 
 const MASTERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 
@@ -87,7 +87,7 @@ impl Dashboard {
 pub(super) async fn advertised_addresses(session: &Session) -> Vec<SocketAddr> {
     let slice = session.json(MASTERS_PATH, "application/json").await.unwrap_or_default();
     let slice: EndpointSlice = view::read(&slice);
-    let port = slice.ports.first().and_then(|port| u16::try_from(port.port?).ok());
+    let port = slice.ports.first().and_then(|port| port.port);
 
     let addresses = slice.endpoints.iter().filter_map(|endpoint| {
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;

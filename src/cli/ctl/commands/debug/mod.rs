@@ -14,9 +14,9 @@ use crate::cli::ctl::commands::attach;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::pod::ContainerState;
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
+use crate::model::view;
+use crate::model::view::pods::ContainerState;
 use crate::object::{Gvr, meta};
 use crate::reconcile::Object as _;
 use crate::stdx::ids;
@@ -194,7 +194,7 @@ impl DebugCommand {
         &self,
         session: &Session,
         debugger: &Debugger,
-    ) -> anyhow::Result<view::pod::Pod> {
+    ) -> anyhow::Result<view::pods::Pod> {
         let Debugger { pod: name, container } = debugger;
         let kind = session.kind("pods").await?;
         let watcher = Watcher::for_object(session, kind, &session.namespace, name);
@@ -202,7 +202,7 @@ impl DebugCommand {
         let mut reported = String::new();
         watcher
             .run(|event| {
-                let pod: view::pod::Pod = match event {
+                let pod: view::pods::Pod = match event {
                     WatcherEvent::Applied(pod) => view::read(&pod),
                     WatcherEvent::Deleted(_) => anyhow::bail!("pod {name:?} was deleted"),
                     WatcherEvent::InitDone => return Ok(ControlFlow::Continue(())),
@@ -226,7 +226,7 @@ impl DebugCommand {
     }
 }
 
-fn container_state<'a>(pod: &'a view::pod::Pod, name: &str) -> Option<&'a ContainerState> {
+fn container_state<'a>(pod: &'a view::pods::Pod, name: &str) -> Option<&'a ContainerState> {
     let status = &pod.status;
     let lists = [
         &status.container_statuses,

@@ -4,20 +4,20 @@ use super::pod;
 use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty};
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::workload::Workload;
-use crate::cli::ctl::view::{self, Condition, Metadata};
 use crate::client::ListOptions;
+use crate::model::view::workloads::Workload;
+use crate::model::view::{self, Condition, Metadata};
 use crate::object::Value;
 use crate::object::well_known::annotation::REVISION;
 
 pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<DescribeWriter> {
-    let Workload { metadata, spec, status, .. } = view::read(object);
+    let Workload { metadata, spec, status } = view::read(object);
     let selector = pods::selector(&spec.selector);
 
     let mut out = DescribeWriter::default();
     out.field(0, "Name", &metadata.name);
     out.field(0, "Namespace", &metadata.namespace);
-    out.field(0, "CreationTimestamp", format_time(&metadata.creation_timestamp));
+    out.field(0, "CreationTimestamp", format_time(metadata.creation_timestamp));
     out.labels_and_annotations(&metadata);
     out.field(0, "Selector", &selector);
 
@@ -38,7 +38,7 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
             format!("{} max unavailable, {} max surge", rolling.max_unavailable, rolling.max_surge);
         out.field(0, "RollingUpdateStrategy", text);
     }
-    pod::write_template(&mut out, &spec.template);
+    pod::write_template(&mut out, &object["spec"]["template"]);
 
     if !status.conditions.is_empty() {
         out.write_line(0, "Conditions:\n  Type\tStatus\tReason");

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use super::service::{format_ready_endpoints, list_slices};
 use super::writer::{DescribeWriter, or_if_empty};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::service::{Service, ServiceStatus};
-use crate::cli::ctl::view::{self, Metadata};
+use crate::model::view::network::{Service, ServiceStatus};
+use crate::model::view::{self, Metadata};
 use crate::object::Value;
 
 #[derive(Debug, Default, Deserialize)]
@@ -106,8 +106,9 @@ async fn find_endpoints(
     }
 
     // If no port matches, kubectl shows the endpoints of an unnamed port, which get no request.
-    let found = service.spec.ports.iter().find(|it| {
-        port.number.map(i64::from) == Some(it.port) || port.name.as_ref() == Some(&it.name)
-    });
+    let found =
+        service.spec.ports.iter().find(|it| {
+            port.number == Some(i32::from(it.port)) || port.name.as_ref() == Some(&it.name)
+        });
     Ok(found.map(|it| format_ready_endpoints(&slices, &it.name)).unwrap_or_default())
 }

@@ -17,9 +17,9 @@ use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::manifests::Files;
 use crate::cli::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::event::Event;
-use crate::cli::ctl::view::{self, Metadata};
 use crate::client::ListOptions;
+use crate::model::view::events::Event;
+use crate::model::view::{self, Metadata};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
@@ -89,7 +89,7 @@ async fn list_events(session: &Session, found: &ObjectInfo<'_>) -> anyhow::Resul
     let (events, _) = session.list(kind, &target, &options).await?;
 
     let mut events: Vec<Event> = view::read_all(&events);
-    events.sort_stable_by(|a, b| a.last_seen().cmp(b.last_seen()));
+    events.sort_stable_by_key(Event::last_seen);
     Ok(events)
 }
 
@@ -116,10 +116,10 @@ fn write_events(out: &mut DescribeWriter, events: &[Event]) {
 }
 
 fn format_event_age(event: &Event) -> String {
-    let first = since(or_if_empty(&event.event_time, &event.first_timestamp));
+    let first = since(event.event_time.or(event.first_timestamp));
     let (count, last) = match event.series.count {
-        Some(count) => (count, &event.series.last_observed_time),
-        None if event.count > 1 => (event.count, &event.last_timestamp),
+        Some(count) => (count, event.series.last_observed_time),
+        None if event.count > 1 => (event.count, event.last_timestamp),
         None => return first,
     };
     format!("{} (x{count} over {first})", since(last))

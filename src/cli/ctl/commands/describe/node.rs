@@ -8,12 +8,12 @@ use serde::Deserialize;
 
 use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty, or_if_empty, since};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::node::{Node, NodeStatus, Taint};
-use crate::cli::ctl::view::pod::{Container, Pod};
-use crate::cli::ctl::view::{self, Condition, Quantities};
 use crate::client::ListOptions;
-use crate::object::Value;
+use crate::model::view::nodes::{Node, NodeStatus, Taint};
+use crate::model::view::pods::{ContainerSpec, Pod};
+use crate::model::view::{self, Condition, Quantities};
 use crate::object::quantity::Quantity;
+use crate::object::{Value, time};
 
 const ROLE: &str = "node-role.kubernetes.io/";
 
@@ -41,7 +41,7 @@ pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<Descr
     out.field(0, "Name", &metadata.name);
     out.field(0, "Roles", none_placeholder_if_empty(&roles.join(",")));
     out.labels_and_annotations(&metadata);
-    out.field(0, "CreationTimestamp", format_time(&metadata.creation_timestamp));
+    out.field(0, "CreationTimestamp", format_time(metadata.creation_timestamp));
     out.list("Taints", &taints);
     out.field(0, "Unschedulable", spec.unschedulable);
 
@@ -80,8 +80,8 @@ async fn write_node_lease(
             let Lease { spec } = view::read(&lease);
             out.write_line(0, "Lease:");
             out.field(1, "HolderIdentity", or_if_empty(&spec.holder_identity, "<unset>"));
-            out.field(1, "AcquireTime", format_time(&spec.acquire_time));
-            out.field(1, "RenewTime", format_time(&spec.renew_time));
+            out.field(1, "AcquireTime", format_time(time::parse(&spec.acquire_time)));
+            out.field(1, "RenewTime", format_time(time::parse(&spec.renew_time)));
         }
     }
     Ok(())
@@ -95,8 +95,8 @@ fn write_status(status: &NodeStatus, out: &mut DescribeWriter) {
         out.write_line(1, "----\t------\t-----------------\t------------------\t------\t-------");
         for condition in &status.conditions {
             let Condition { kind, status: state, reason, message, .. } = condition;
-            let heartbeat = format_time(&condition.last_heartbeat_time);
-            let transition = format_time(&condition.last_transition_time);
+            let heartbeat = format_time(condition.last_heartbeat_time);
+            let transition = format_time(condition.last_transition_time);
             out.write_line(
                 1,
                 &format!("{kind} \t{state} \t{heartbeat} \t{transition} \t{reason} \t{message}"),
@@ -155,17 +155,17 @@ fn parse_quantities(quantities: &Quantities) -> ResourceList {
         .collect()
 }
 
-fn requests_of(container: &Container) -> ResourceList {
+fn requests_of(container: &ContainerSpec) -> ResourceList {
     parse_quantities(&container.resources.requests)
 }
 
-fn limits_of(container: &Container) -> ResourceList {
+fn limits_of(container: &ContainerSpec) -> ResourceList {
     parse_quantities(&container.resources.limits)
 }
 
 /// Returns a pod's effective requests or limits: the sum of its containers and sidecars, or the largest
 /// init container plus the sidecars started before it, whichever is greater.
-fn pod_resources(pod: &Pod, resources_of: fn(&Container) -> ResourceList) -> ResourceList {
+fn pod_resources(pod: &Pod, resources_of: fn(&ContainerSpec) -> ResourceList) -> ResourceList {
     let mut sum = ResourceList::new();
     for container in &pod.spec.containers {
         add_resources(&mut sum, resources_of(container));
@@ -236,7 +236,7 @@ fn write_allocated_resources(allocatable: &Quantities, pods: &[Pod], out: &mut D
 
         let cpu = format_requests_and_limits(&requests, &limits, "cpu", allocatable);
         let memory = format_requests_and_limits(&requests, &limits, "memory", allocatable);
-        let age = since(&pod.metadata.creation_timestamp);
+        let age = since(pod.metadata.creation_timestamp);
         let name_cells = format!("{}\t{}", pod.metadata.namespace, pod.metadata.name);
         out.write_line(1, &format!("{name_cells}\t\t{cpu}\t{memory}\t{age}"));
 

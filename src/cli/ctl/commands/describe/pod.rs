@@ -1,11 +1,11 @@
 //! Describes pods and pod templates, which share the layout of containers and volumes.
 
 use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty, or_if_empty, since};
-use crate::cli::ctl::view::pod::{
-    Container, ContainerPort, ContainerState, ContainerStatus, EnvFrom, EnvVar, Pod, PodSpec,
-    Probe, Projection, Reference, Toleration, Volume, VolumeMount,
+use crate::model::view::pods::{
+    ContainerPort, ContainerSpec, ContainerState, ContainerStatus, Pod, PodSpec, PodVolume, Probe,
+    Projection, Reference, Toleration, Variable, VariablesSource, VolumeMount,
 };
-use crate::cli::ctl::view::{self, Quantities};
+use crate::model::view::{self, Quantities};
 use crate::object::{Value, meta};
 use crate::stdx::net::ip::join_host_port;
 use crate::stdx::sort::StableSort;
@@ -36,7 +36,7 @@ pub fn describe(object: &Value) -> DescribeWriter {
     }
 
     write_conditions(&mut out, &pod);
-    write_volumes(&mut out, &spec.volumes, IN_POD);
+    write_volumes(&mut out, object, &spec.volumes, IN_POD);
     out.field(0, "QoS Class", &status.qos_class);
     write_scheduling(&mut out, spec, IN_POD);
     out
@@ -58,15 +58,14 @@ fn write_summary(out: &mut DescribeWriter, pod: &Pod) {
         "" => out.field(0, "Node", "<none>"),
         node => out.field(0, "Node", format!("{node}/{}", status.host_ip)),
     }
-    if !status.start_time.is_empty() {
-        out.field(0, "Start Time", format_time(&status.start_time));
+    if status.start_time.is_some() {
+        out.field(0, "Start Time", format_time(status.start_time));
     }
     out.labels_and_annotations(metadata);
 
-    if let Some(deleted) = &metadata.deletion_timestamp
-        && !pod.is_finished()
-    {
-        out.field(0, "Status", format!("Terminating (lasts {})", since(deleted)));
+    if metadata.is_deleting() && !pod.is_finished() {
+        let duration = since(metadata.deletion_timestamp);
+        out.field(0, "Status", format!("Terminating (lasts {duration})"));
         let grace = metadata.deletion_grace_period_seconds;
         out.field(0, "Termination Grace Period", format!("{grace}s"));
     } else {
@@ -120,14 +119,14 @@ pub fn write_template(out: &mut DescribeWriter, template: &Value) {
 
     out.write_line(0, "Pod Template:");
     out.write_string_map("  Labels", &metadata.labels, "=");
-    if let Some(annotations) = &metadata.annotations {
-        out.write_string_map("  Annotations", annotations, ": ");
+    if !metadata.annotations.is_empty() {
+        out.write_string_map("  Annotations", &metadata.annotations, ": ");
     }
     out.write_field_if_set(1, "Service Account", &spec.service_account_name);
 
     write_containers(out, template, "Init Containers", &spec.init_containers, &[], IN_TEMPLATE);
     write_containers(out, template, "Containers", &spec.containers, &[], IN_TEMPLATE);
-    write_volumes(out, &spec.volumes, IN_TEMPLATE);
+    write_volumes(out, template, &spec.volumes, IN_TEMPLATE);
 
     out.write_field_if_set(1, "Priority Class Name", &spec.priority_class_name);
     write_scheduling(out, &spec, IN_TEMPLATE);
@@ -166,7 +165,7 @@ fn write_containers(
     out: &mut DescribeWriter,
     pod: &Value,
     title: &str,
-    containers: &[Container],
+    containers: &[ContainerSpec],
     statuses: &[ContainerStatus],
     indent: Indent,
 ) {
@@ -185,7 +184,7 @@ fn write_containers(
 fn write_container(
     out: &mut DescribeWriter,
     pod: &Value,
-    container: &Container,
+    container: &ContainerSpec,
     status: Option<&ContainerStatus>,
 ) {
     if let Some(status) = status {
@@ -232,7 +231,7 @@ fn write_ports(
     out: &mut DescribeWriter,
     title: &str,
     ports: &[ContainerPort],
-    number: fn(&ContainerPort) -> i64,
+    number: fn(&ContainerPort) -> u16,
 ) {
     let mut texts = Vec::new();
     for port in ports {
@@ -265,17 +264,17 @@ fn write_quantities(out: &mut DescribeWriter, title: &str, quantities: &Quantiti
 fn write_container_state(out: &mut DescribeWriter, title: &str, state: &ContainerState) {
     if let Some(running) = &state.running {
         out.field(2, title, "Running");
-        out.field(3, "Started", format_time(&running.started_at));
+        out.field(3, "Started", format_time(running.started_at));
     } else if let Some(terminated) = &state.terminated {
         out.field(2, title, "Terminated");
         out.write_field_if_set(3, "Reason", &terminated.reason);
         out.write_field_if_set(3, "Message", &terminated.message);
-        out.field(3, "Exit Code", terminated.exit_code.unwrap_or(0));
+        out.field(3, "Exit Code", terminated.exit_code);
         if terminated.signal > 0 {
             out.field(3, "Signal", terminated.signal);
         }
-        out.field(3, "Started", format_time(&terminated.started_at));
-        out.field(3, "Finished", format_time(&terminated.finished_at));
+        out.field(3, "Started", format_time(terminated.started_at));
+        out.field(3, "Finished", format_time(terminated.finished_at));
     } else {
         out.field(2, title, "Waiting");
         out.write_field_if_set(3, "Reason", &state.waiting.reason);
@@ -290,29 +289,32 @@ fn format_probe(probe: &Probe) -> String {
         format!("http-get {scheme}://{}{}", join_host_port(&get.host, &get.port), get.path)
     } else if let Some(tcp) = &probe.tcp_socket {
         format!("tcp-socket {}:{}", tcp.host, tcp.port)
+    } else if let Some(grpc) = &probe.grpc {
+        format!("grpc <pod>:{} {}", grpc.port, grpc.service)
     } else {
-        format!("grpc <pod>:{} {}", probe.grpc.port, probe.grpc.service)
+        "unknown".to_owned()
     };
 
     format!(
         "{action} delay={}s timeout={}s period={}s #success={} #failure={}",
         probe.initial_delay_seconds,
-        probe.timeout_seconds.unwrap_or(1),
-        probe.period_seconds.unwrap_or(10),
-        probe.success_threshold.unwrap_or(1),
-        probe.failure_threshold.unwrap_or(3)
+        probe.timeout_seconds,
+        probe.period_seconds,
+        probe.success_threshold,
+        probe.failure_threshold
     )
 }
 
-fn write_env_sources(out: &mut DescribeWriter, sources: &[EnvFrom]) {
+fn write_env_sources(out: &mut DescribeWriter, sources: &[VariablesSource]) {
     if !sources.is_empty() {
         out.write_line(2, "Environment Variables from:");
     }
 
     for source in sources {
-        let (kind, Reference { name, optional, .. }) = match &source.config_map_ref {
-            Some(config) => ("ConfigMap", config),
-            None => ("Secret", &source.secret_ref),
+        let (kind, Reference { name, optional, .. }) = match source {
+            VariablesSource { config_map_ref: Some(config), .. } => ("ConfigMap", config),
+            VariablesSource { secret_ref: Some(secret), .. } => ("Secret", secret),
+            _ => continue,
         };
         let prefix = match source.prefix.as_str() {
             "" => String::new(),
@@ -323,10 +325,10 @@ fn write_env_sources(out: &mut DescribeWriter, sources: &[EnvFrom]) {
 }
 
 /// `pod` is JSON, because a variable can name any of its fields.
-fn write_env_vars(out: &mut DescribeWriter, pod: &Value, variables: &[EnvVar]) {
+fn write_env_vars(out: &mut DescribeWriter, pod: &Value, variables: &[Variable]) {
     out.write_line(2, if variables.is_empty() { "Environment:\t<none>" } else { "Environment:" });
 
-    for EnvVar { name, value, value_from } in variables {
+    for Variable { name, value, value_from } in variables {
         let source = value_from.as_ref();
         if let Some(field) = source.and_then(|it| it.field_ref.as_ref()) {
             let path = &field.field_path;
@@ -366,20 +368,21 @@ fn write_volume_mounts(out: &mut DescribeWriter, mounts: &[VolumeMount]) {
     }
 }
 
-fn write_volumes(out: &mut DescribeWriter, volumes: &[Volume], indent: Indent) {
+fn write_volumes(out: &mut DescribeWriter, pod: &Value, volumes: &[PodVolume], indent: Indent) {
     if volumes.is_empty() {
         out.write_line(0, &format!("{}Volumes:\t<none>", indent.title));
         return;
     }
 
     out.write_line(0, &format!("{}Volumes:", indent.title));
-    for volume in volumes {
+    for (position, volume) in volumes.iter().enumerate() {
         out.write_line(1, &format!("{}{}:", indent.name, volume.name));
-        write_volume_source(out, volume);
+        write_volume_source(out, volume, &pod["spec"]["volumes"][position]);
     }
 }
 
-fn write_volume_source(out: &mut DescribeWriter, volume: &Volume) {
+/// `json` is the same volume. It names the kinds of source whose details are not shown.
+fn write_volume_source(out: &mut DescribeWriter, volume: &PodVolume, json: &Value) {
     const CLAIM: &str =
         "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)";
 
@@ -414,11 +417,8 @@ fn write_volume_source(out: &mut DescribeWriter, volume: &Volume) {
             out.write_line(3, &format!("{} -> {}", item.field_ref.field_path, item.path));
         }
     } else {
-        out.field(
-            2,
-            "Type",
-            volume.other_sources.keys().next().map_or("<unknown>", String::as_str),
-        );
+        let mut keys = json.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        out.field(2, "Type", keys.find(|key| *key != "name").unwrap_or("<unknown>"));
     }
 }
 

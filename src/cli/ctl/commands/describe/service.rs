@@ -3,9 +3,9 @@
 use super::writer::{DescribeWriter, none_placeholder_if_empty, or_if_empty};
 use crate::cli::ctl::output::format_label_pairs;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::service::{EndpointSlice, Service, ServicePort};
 use crate::client::ListOptions;
+use crate::model::view;
+use crate::model::view::network::{EndpointSlice, Service, ServicePort};
 use crate::object::Value;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::stdx::net::ip::join_host_port;

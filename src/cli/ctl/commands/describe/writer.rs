@@ -9,8 +9,7 @@ use jiff::{Timestamp, tz::TimeZone};
 use tabwriter::TabWriter;
 
 use crate::cli::ctl::output::escape;
-use crate::cli::ctl::view::{Metadata, Strings};
-use crate::object::time;
+use crate::model::view::{Metadata, Strings};
 use crate::object::time::human_duration;
 use crate::object::well_known::annotation::LAST_APPLIED;
 
@@ -72,7 +71,7 @@ impl DescribeWriter {
     /// Writes annotations. Long ones go on the lines below their key.
     pub(super) fn annotations(&mut self, metadata: &Metadata) {
         // The last applied configuration is hidden, because it repeats the whole object.
-        let annotations = metadata.annotations.iter().flatten();
+        let annotations = metadata.annotations.iter();
         let mut lines = Vec::new();
         for (name, value) in annotations.filter(|(name, _)| *name != LAST_APPLIED) {
             let value = value.trim_end_matches('\n');
@@ -121,8 +120,8 @@ pub fn none_placeholder_if_empty(text: &str) -> &str {
 }
 
 /// Formats a timestamp as RFC 1123 in the local time zone.
-pub fn format_time(text: &str) -> String {
-    match time::parse(text) {
+pub fn format_time(time: Option<Timestamp>) -> String {
+    match time {
         Some(time) => {
             time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
         }
@@ -131,8 +130,8 @@ pub fn format_time(text: &str) -> String {
 }
 
 /// Formats the time elapsed since a timestamp, such as `5m`.
-pub fn since(text: &str) -> String {
-    match time::parse(text) {
+pub fn since(time: Option<Timestamp>) -> String {
+    match time {
         Some(time) => human_duration(Timestamp::now().as_second() - time.as_second()),
         None => "<unknown>".to_owned(),
     }
@@ -149,7 +148,7 @@ mod tests {
         out.field(0, "Name", "a");
         out.write_string_map(
             "Labels",
-            &crate::cli::ctl::view::read(&json!({"x": "1", "y": "2"})),
+            &crate::model::view::read(&json!({"x": "1", "y": "2"})),
             "=",
         );
         out.write_string_map("Node-Selectors", &Strings::new(), "=");

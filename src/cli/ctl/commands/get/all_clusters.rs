@@ -12,7 +12,7 @@ use crate::cli::ctl::output::custom::Output;
 use crate::cli::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, notice};
 use crate::cli::ctl::resource::discovery::{Kind, UnknownType};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view::cluster::Cluster;
+use crate::model::view::clusters::Cluster;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 
@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn a_missing_object_is_an_error_only_if_no_cluster_has_it() {
-        let clusters = ["a", "b"]
-            .map(|name| crate::cli::ctl::view::read(&json!({"metadata": {"name": name}})));
+        let clusters =
+            ["a", "b"].map(|name| crate::model::view::read(&json!({"metadata": {"name": name}})));
         let found = || Fetched { results: vec![(pods(), Vec::new())], errors: Vec::new() };
         let with = |status: Status| Fetched { errors: vec![status.into()], ..found() };
         let missing = || with(Status::not_found(&pods().gvr, "web"));

@@ -9,9 +9,9 @@ use crate::cli::ctl::commands::attach;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::view;
-use crate::cli::ctl::view::pod::Pod;
 use crate::client::{Client, DeleteOptions};
+use crate::model::view;
+use crate::model::view::pods::Pod;
 
 /// Options for running a pod in the foreground.
 pub struct Foreground {
@@ -73,7 +73,7 @@ impl Foreground {
 
         let container = pod.status.container_statuses.first();
         let terminated = container.and_then(|container| container.state.terminated.as_ref());
-        let code = terminated.and_then(|it| i32::try_from(it.exit_code?).ok());
+        let code = terminated.and_then(|it| i32::try_from(it.exit_code).ok());
         match (pod.status.phase.as_str(), code) {
             ("Succeeded", _) => Ok(0),
             (_, Some(code)) if code != 0 => {

@@ -2,9 +2,9 @@
 
 use serde::Deserialize;
 
-use crate::cli::ctl::view;
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
 use crate::model::migration::{Finding, ObjectId};
+use crate::model::view;
 use crate::object::well_known::{GATEWAY_GROUP, SYSTEM_NAMESPACE};
 use crate::object::{Value, helm};
 

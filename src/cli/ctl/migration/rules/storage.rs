@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use serde::Deserialize;
 
 use super::decode::decode;
-use crate::cli::ctl::view::{self, Metadata, Quantities};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
 use crate::model::migration::{Finding, Inventory, ObjectId};
+use crate::model::view::{self, Metadata, Quantities};
 use crate::object::csi_migration::Plugin;
 use crate::object::storage_class::{BUILT_IN, PROVISIONER};
 use crate::object::well_known::annotation;

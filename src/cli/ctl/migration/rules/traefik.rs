@@ -7,12 +7,12 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::decode::decode;
 use crate::cli::ctl::migration::entry::pod_template_path;
-use crate::cli::ctl::view;
 use crate::model::migration::Verdict::NeedsStep;
 use crate::model::migration::{Finding, Inventory, ObjectId};
 use crate::model::network_policy::{
     Direction, INGRESS_COMPONENT, PodPeer, Policy, ROUTES_COMPONENT,
 };
+use crate::model::view;
 use crate::object::selector::Selector;
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::object::well_known::annotation::LAST_APPLIED;

@@ -3,17 +3,13 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::common::{Named, Strings, timestamp};
+use super::common::{Condition, LabelSelector, Metadata, Named, Present, Scalar, View, timestamp};
 use super::pods::PodSpec;
-use crate::object::Value;
 
 /// A Deployment, ReplicaSet, StatefulSet, DaemonSet, Job or CronJob. The fields of the other kinds are empty.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct WorkloadView {
-    pub spec: WorkloadSpec,
-    pub status: WorkloadStatus,
-}
+pub(crate) type Workload = View<WorkloadSpec, WorkloadStatus>;
+/// A [`Workload`] without its metadata.
+pub(crate) type WorkloadBody = View<WorkloadSpec, WorkloadStatus, Present>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -21,6 +17,9 @@ pub(crate) struct WorkloadSpec {
     pub template: PodTemplate,
     pub replicas: Option<i64>,
     pub paused: bool,
+    pub selector: LabelSelector,
+    pub min_ready_seconds: i64,
+    pub strategy: UpdateStrategy,
     pub update_strategy: UpdateStrategy,
     pub service_name: String,
     pub volume_claim_templates: Vec<ClaimTemplate>,
@@ -43,15 +42,8 @@ impl WorkloadSpec {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodTemplate {
-    pub metadata: TemplateMetadata,
+    pub metadata: Metadata,
     pub spec: PodSpec,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct TemplateMetadata {
-    pub labels: Strings,
-    pub annotations: Strings,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -85,10 +77,10 @@ pub(crate) struct UpdateStrategy {
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RollingUpdate {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_surge: Option<Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_unavailable: Option<Value>,
+    #[serde(skip_serializing_if = "Scalar::is_unset")]
+    pub max_surge: Scalar,
+    #[serde(skip_serializing_if = "Scalar::is_unset")]
+    pub max_unavailable: Scalar,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition: Option<i64>,
 }
@@ -100,9 +92,15 @@ pub(crate) struct WorkloadStatus {
     pub replicas: i64,
     pub ready_replicas: i64,
     pub updated_replicas: i64,
+    pub current_replicas: i64,
+    pub available_replicas: i64,
+    pub unavailable_replicas: i64,
+    pub conditions: Vec<Condition>,
+    pub current_revision: String,
     pub update_revision: String,
     pub desired_number_scheduled: i64,
     pub number_ready: i64,
+    pub number_available: i64,
     pub updated_number_scheduled: i64,
     pub succeeded: i64,
     #[serde(deserialize_with = "timestamp")]
@@ -116,7 +114,7 @@ pub(crate) struct WorkloadStatus {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RevisionView {
     pub revision: i64,
-    pub data: WorkloadView,
+    pub data: WorkloadBody,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -1,10 +1,12 @@
 //! Each field of a view exists in the API, and reading a view is lenient and bounded.
 
+use std::sync::LazyLock;
+
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde_json::{Error, Result, Value, json};
 
-use super::reader::{read, read_within};
+use super::reader::{read_text, read_within};
 use super::*;
 use crate::object::schema::{Type, builtin};
 
@@ -41,6 +43,29 @@ fn custom_routes() -> [Value; 3] {
     let http_route = json!({"status": {"parents": [{"conditions": conditions}]},
         "spec": {"hostnames": [""], "parentRefs": [reference], "rules": [{"backendRefs": [reference]}]}});
     [gateway, http_route, json!({"spec": {"routes": [{"match": ""}]}})]
+}
+
+/// Kinds share these views, and so each field needs to exist in only one of these types.
+static SHARED: LazyLock<[(&str, Value); 6]> = LazyLock::new(|| {
+    [
+        ("Condition", built_in("core.v1.Node")["status"]["conditions"][0].take()),
+        ("Condition", built_in("apps.v1.Deployment")["status"]["conditions"][0].take()),
+        (
+            "RollingUpdate",
+            built_in("apps.v1.StatefulSet")["spec"]["updateStrategy"]["rollingUpdate"].take(),
+        ),
+        ("ProbeTarget", probe()["httpGet"].take()),
+        ("ProbeTarget", probe()["grpc"].take()),
+        ("Reference", container()["env"][0]["valueFrom"]["secretKeyRef"].take()),
+    ]
+});
+
+fn container() -> Value {
+    built_in("core.v1.Pod")["spec"]["containers"][0].take()
+}
+
+fn probe() -> Value {
+    container()["livenessProbe"].take()
 }
 
 /// Visits every field of a view, and panics unless one of the samples has it with the same type.
@@ -111,12 +136,15 @@ impl<'de> Deserializer<'de> for Checker<'_> {
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _name: &'static str,
+        mut self,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
         self.expect(Value::is_object);
+        let shared = SHARED.iter().filter(|(view, _)| *view == name);
+        self.samples.extend(shared.map(|(_, sample)| sample));
+
         let fields = fields.iter().map(|name| (*name, self.step(name, |object| object.get(*name))));
         visitor.visit_map(MapDeserializer::new(fields))
     }
@@ -145,12 +173,12 @@ fn each_field_of_a_view_exists_in_the_schema_of_its_kind() {
     check::<common::AnnotatedView>(&["core.v1.Pod"]);
     check::<configuration::SecretView>(&["core.v1.Secret"]);
     check::<configuration::SourceView>(&["core.v1.ConfigMap"]);
-    check::<events::EventView>(&["core.v1.Event"]);
-    check::<network::EndpointSliceView>(&["discovery.v1.EndpointSlice"]);
+    check::<events::Event>(&["core.v1.Event"]);
+    check::<network::EndpointSlice>(&["discovery.v1.EndpointSlice"]);
     check::<network::PolicyView>(&["networking.v1.NetworkPolicy"]);
-    check::<network::ServiceView>(&["core.v1.Service"]);
-    check::<nodes::NodeView>(&["core.v1.Node"]);
-    check::<pods::PodView>(&["core.v1.Pod"]);
+    check::<network::Service>(&["core.v1.Service"]);
+    check::<nodes::Node>(&["core.v1.Node"]);
+    check::<pods::Pod>(&["core.v1.Pod"]);
     check::<routes::IngressClassView>(&["networking.v1.IngressClass"]);
     check::<storage::PvcView>(&["core.v1.PersistentVolumeClaim"]);
     check::<storage::StorageClassView>(&["storage.v1.StorageClass"]);
@@ -160,7 +188,7 @@ fn each_field_of_a_view_exists_in_the_schema_of_its_kind() {
 
     let replicated = ["apps.v1.Deployment", "apps.v1.StatefulSet", "apps.v1.DaemonSet"];
     let kinds = [&replicated[..], &["batch.v1.Job", "batch.v1.CronJob"]].concat();
-    check::<workloads::WorkloadView>(&kinds);
+    check::<workloads::Workload>(&kinds);
 
     assert!(built_in("apps.v1.ControllerRevision").get("data").is_some());
     let revisions = kinds.iter().map(|kind| json!({"revision": 1, "data": built_in(kind)}));
@@ -182,15 +210,28 @@ fn null_is_absent_and_an_odd_field_does_not_hide_the_others() {
     let route = json!({"metadata": {"generation": "x"}, "status": [], "spec": {
         "tls": {"secretName": "a"}, "defaultBackend": null, "rules": 1, "gatewayClassName": {},
         "hostnames": [null, "a\"b"], "parentRefs": [{"name": "web", "namespace": null, "kind": 1}]}});
-    let spec = read::<routes::RouteView>(format!("{route:#}").as_bytes()).spec;
+    let spec = read_text::<routes::RouteView>(format!("{route:#}").as_bytes()).spec;
 
     assert!(spec.tls.is_empty() && spec.rules.is_empty() && spec.default_backend.is_none());
-    assert_eq!(spec.hostnames, ["a\"b"]);
+    assert_eq!(spec.hostnames, ["", "a\"b"]);
     assert_eq!(spec.parent_refs[0].name, "web");
     assert_eq!(spec.parent_refs[0].namespace, None);
 
-    let event: events::EventView = read(br#"{"lastTimestamp": "yesterday", "reason": "Failed"}"#);
+    let event: events::Event = read_text(br#"{"lastTimestamp": "yesterday", "reason": "Failed"}"#);
     assert!(event.last_timestamp.is_none() && event.reason == "Failed");
+}
+
+#[test]
+fn a_null_cell_keeps_its_place_in_a_row() {
+    let cells = json!(["web", null, 1.5, u64::MAX]);
+    assert_eq!(json!(read::<Vec<Value>>(&cells)), cells);
+    assert_eq!(read::<Vec<Option<u64>>>(&cells), [Some(0), None, Some(0), Some(u64::MAX)]);
+}
+
+#[test]
+fn a_short_list_has_no_spare_room() {
+    let pod: pods::Pod = read(&json!({"spec": {"containers": [{"name": "web"}]}}));
+    assert_eq!(pod.spec.containers.capacity(), 1);
 }
 
 #[test]
@@ -199,12 +240,12 @@ fn the_limit_covers_what_many_tiny_elements_take() {
         let pod = json!({"spec": {"containers": vec![json!({"startupProbe": {}}); count]}});
         let json = pod.to_string().into_bytes();
 
-        let containers = read::<pods::PodView>(&json).spec.containers;
-        let taken = size_of::<pods::PodView>()
+        let containers = read_text::<pods::PodBody>(&json).spec.containers;
+        let taken = size_of::<pods::PodBody>()
             + containers.capacity() * size_of::<pods::ContainerSpec>()
             + count * size_of::<pods::Probe>();
-        assert!(read_within::<pods::PodView>(&json, taken).is_none(), "{count}");
-        assert!(read_within::<pods::PodView>(&json, 3 * taken).is_some(), "{count}");
+        assert!(read_within::<pods::PodBody>(&json, taken).is_none(), "{count}");
+        assert!(read_within::<pods::PodBody>(&json, 3 * taken).is_some(), "{count}");
     }
 
     let labels = Value::from_iter((0..1000).map(|number| (number.to_string(), ""))).to_string();

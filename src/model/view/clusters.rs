@@ -2,15 +2,9 @@
 
 use serde::Deserialize;
 
-use super::common::{Condition, Metadata, condition};
+use super::common::{Condition, View, condition};
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Cluster {
-    pub metadata: Metadata,
-    pub spec: ClusterSpec,
-    pub status: ClusterStatus,
-}
+pub(crate) type Cluster = View<ClusterSpec, ClusterStatus>;
 
 impl Cluster {
     pub(crate) fn ready_condition(&self) -> Option<&Condition> {

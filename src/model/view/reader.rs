@@ -1,8 +1,8 @@
 //! Reads a view from JSON text, within a limit on the memory that the view takes.
 //!
 //! A field that is absent, null or of another type has its zero value, so that one odd field of a custom
-//! resource does not hide the others. A view consists of `bool`, `u16`, `i64`, `String`, `Value`, `Option`,
-//! `Box`, `Vec`, `BTreeMap` and other views.
+//! resource does not hide the others. A view consists of `bool`, `u16`, `i64`, `u64`, `String`, `Value`,
+//! `Option`, `Box`, `Vec`, `BTreeMap` and other views.
 //!
 //! The length of the text does not bound a view's memory: in a list of containers, the three bytes `{},`
 //! become a struct of 400 bytes. So the reader counts each allocation before it happens, by the size of the
@@ -22,15 +22,24 @@ use crate::object::schema::decode::decoded_size;
 
 /// What the allocator may add to an allocation.
 const ALLOCATION_BYTES: usize = 32;
-/// A `Vec` has room for this many elements from the start. After that, it is at least half full.
-const FIRST_CAPACITY: usize = 4;
+/// A `Vec` of up to this many elements has no spare room. A longer one doubles its room as it grows.
+const COUNTED_ELEMENTS_MAX: usize = 8;
 /// A `BTreeMap` has room for 11 entries from the start, and a header.
 const FIRST_MAP_CAPACITY: usize = 12;
 /// The nodes of a `BTreeMap` are at least 5/11 full, and its inner nodes also have pointers.
 const MAP_SLOTS_PER_ENTRY: usize = 3;
 
+/// Reads a view of a decoded object, without a limit.
+pub(crate) fn read<V: DeserializeOwned + Default>(object: &Value) -> V {
+    read_text(&serde_json::to_vec(object).unwrap_or_default())
+}
+
+pub(crate) fn read_all<V: DeserializeOwned + Default>(objects: &[Value]) -> Vec<V> {
+    objects.iter().map(read).collect()
+}
+
 /// Reads a view without a limit, for text that has been paid for or is dropped at once.
-pub(crate) fn read<V: DeserializeOwned + Default>(json: &[u8]) -> V {
+pub(crate) fn read_text<V: DeserializeOwned + Default>(json: &[u8]) -> V {
     read_within(json, usize::MAX).unwrap_or_default()
 }
 
@@ -97,20 +106,25 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         visitor.visit_i64(self.scalar())
     }
 
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        visitor.visit_u64(self.scalar())
+    }
+
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.meter.spend(ALLOCATION_BYTES + self.json.len())?;
         visitor.visit_string(self.scalar())
     }
 
-    /// Reads an optional value. Lists and maps have already left out their nulls.
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_some(self)
+        if self.json == b"null" { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         visitor.visit_seq(Elements {
             rest: items(self.json),
-            slots: FIRST_CAPACITY,
+            first_capacity: items(self.json).take(COUNTED_ELEMENTS_MAX).count(),
+            length: 0,
+            capacity: 0,
             meter: self.meter,
         })
     }
@@ -131,7 +145,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     serde::forward_to_deserialize_any! {
-        i8 i16 i32 u8 u32 u64 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple
+        i8 i16 i32 u8 u32 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple
         tuple_struct enum identifier
     }
 }
@@ -139,8 +153,10 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 /// The elements of a list.
 struct Elements<'a, I> {
     rest: I,
-    /// The room that the next element pays for, in elements.
-    slots: usize,
+    first_capacity: usize,
+    /// How many elements have been read, and how many have been paid for.
+    length: usize,
+    capacity: usize,
     meter: &'a Meter,
 }
 
@@ -148,11 +164,19 @@ impl<'de, 'a, I: Iterator<Item = &'a [u8]>> SeqAccess<'de> for Elements<'a, I> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some(json) = self.rest.find(|json| *json != b"null") else { return Ok(None) };
+        let Some(json) = self.rest.next() else { return Ok(None) };
 
-        self.meter.spend(self.slots * size_of::<T::Value>())?;
-        self.slots = 2;
+        if self.length == self.capacity {
+            let growth = self.capacity.max(self.first_capacity);
+            self.meter.spend(growth * size_of::<T::Value>())?;
+            self.capacity += growth;
+        }
+        self.length += 1;
         seed.deserialize(Reader { json, meter: self.meter }).map(Some)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.first_capacity.saturating_sub(self.length))
     }
 }
 

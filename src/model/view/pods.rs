@@ -3,16 +3,19 @@
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::common::{Named, NumberOrName, Present, Strings, timestamp};
+use super::common::{
+    Condition, Named, NumberOrName, Present, Quantities, Scalar, Strings, View, timestamp,
+};
 use super::nodes::NodeSelector;
 
-/// The view of a pod. The node's name, `hostNetwork`, `dnsPolicy`, the phase and the conditions are fields of
-/// the item itself.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct PodView {
-    pub spec: PodSpec,
-    pub status: PodStatus,
+pub(crate) type Pod = View<PodSpec, PodStatus>;
+/// A [`Pod`] without its metadata.
+pub(crate) type PodBody = View<PodSpec, PodStatus, Present>;
+
+impl Pod {
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -33,8 +36,13 @@ pub(crate) struct PodSpec {
     pub host_aliases: Vec<HostAlias>,
     pub scheduler_name: String,
     pub scheduling_gates: Vec<Named>,
-    pub node_selector: Option<Strings>,
+    pub node_selector: Strings,
     pub affinity: Affinity,
+    pub node_name: String,
+    pub tolerations: Vec<Toleration>,
+    pub priority: Option<i64>,
+    pub priority_class_name: String,
+    pub readiness_gates: Vec<ReadinessGate>,
 }
 
 impl PodSpec {
@@ -54,6 +62,30 @@ impl PodSpec {
 pub(crate) struct PodSecurityContext {
     pub run_as_user: Option<i64>,
     pub fs_group: Option<i64>,
+    pub seccomp_profile: SeccompProfile,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct SeccompProfile {
+    #[serde(rename = "type")]
+    pub kind: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Toleration {
+    pub key: String,
+    pub operator: String,
+    pub value: String,
+    pub effect: String,
+    pub toleration_seconds: Option<i64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ReadinessGate {
+    pub condition_type: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -95,6 +127,7 @@ pub(crate) struct ContainerSpec {
     pub liveness_probe: Option<Box<Probe>>,
     pub readiness_probe: Option<Box<Probe>>,
     pub startup_probe: Option<Box<Probe>>,
+    pub tty: bool,
 }
 
 /// An entry of `env`.
@@ -102,30 +135,55 @@ pub(crate) struct ContainerSpec {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Variable {
     pub name: String,
-    pub value: String,
-    pub value_from: ValueSource,
+    pub value: Option<String>,
+    pub value_from: Option<Box<ValueSource>>,
+}
+
+impl Variable {
+    /// Returns the literal value, or "".
+    pub(crate) fn value(&self) -> &str {
+        self.value.as_deref().unwrap_or("")
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ValueSource {
-    pub config_map_key_ref: Option<Box<KeyReference>>,
-    pub secret_key_ref: Option<Box<KeyReference>>,
+    pub config_map_key_ref: Option<Reference>,
+    pub secret_key_ref: Option<Reference>,
+    pub field_ref: Option<FieldRef>,
+    pub resource_field_ref: Option<ResourceFieldRef>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct KeyReference {
+pub(crate) struct FieldRef {
+    pub api_version: String,
+    pub field_path: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ResourceFieldRef {
+    pub resource: String,
+}
+
+/// Names a Secret or a ConfigMap, and possibly one of its keys.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reference {
     pub name: String,
     pub key: String,
+    pub optional: bool,
 }
 
 /// An entry of `envFrom`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct VariablesSource {
-    pub config_map_ref: Option<Named>,
-    pub secret_ref: Option<Named>,
+    pub config_map_ref: Option<Reference>,
+    pub secret_ref: Option<Reference>,
+    pub prefix: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -151,14 +209,15 @@ pub(crate) struct VolumeMount {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Resources {
-    pub limits: ResourceLimits,
+    pub limits: Quantities,
+    pub requests: Quantities,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct ResourceLimits {
-    pub cpu: String,
-    pub memory: String,
+impl Resources {
+    /// Returns the limit of a resource, such as `cpu`.
+    pub(crate) fn limit(&self, resource: &str) -> Option<&str> {
+        self.limits.get(resource)?.0.as_str()
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -179,25 +238,32 @@ pub(crate) struct Capabilities {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Probe {
-    pub http_get: Option<HttpProbe>,
-    pub tcp_socket: Option<PortProbe>,
-    pub grpc: Option<PortProbe>,
+    pub exec: Option<ProbeCommand>,
+    pub http_get: Option<ProbeTarget>,
+    pub tcp_socket: Option<ProbeTarget>,
+    pub grpc: Option<ProbeTarget>,
     pub initial_delay_seconds: i64,
     pub period_seconds: i64,
     pub failure_threshold: i64,
+    pub timeout_seconds: i64,
+    pub success_threshold: i64,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct HttpProbe {
+pub(crate) struct ProbeCommand {
+    pub command: Vec<String>,
+}
+
+/// Where an HTTP, TCP or gRPC probe connects. The fields of the other kinds are empty.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ProbeTarget {
+    pub scheme: String,
+    pub host: String,
+    pub port: NumberOrName,
     pub path: String,
-    pub port: NumberOrName,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct PortProbe {
-    pub port: NumberOrName,
+    pub service: String,
 }
 
 /// An entry of a pod's `volumes`.
@@ -209,9 +275,11 @@ pub(crate) struct PodVolume {
     pub config_map: Option<Box<ConfigMapSource>>,
     pub secret: Option<Box<SecretSource>>,
     pub projected: Option<ProjectedSource>,
-    pub empty_dir: Option<Present>,
+    pub empty_dir: Option<Box<EmptyDirSource>>,
     pub ephemeral: Option<Present>,
-    pub host_path: Option<Present>,
+    pub host_path: Option<Box<HostPathSource>>,
+    #[serde(rename = "downwardAPI")]
+    pub downward_api: Option<Box<DownwardApiSource>>,
     pub nfs: Option<Present>,
     pub csi: Option<Present>,
     pub iscsi: Option<Box<SourceWithLogin>>,
@@ -242,6 +310,35 @@ impl PodVolume {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PvcSource {
     pub claim_name: String,
+    pub read_only: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct HostPathSource {
+    pub path: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EmptyDirSource {
+    pub medium: String,
+    pub size_limit: Scalar,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct DownwardApiSource {
+    pub items: Vec<DownwardApiFile>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct DownwardApiFile {
+    pub path: String,
+    pub field_ref: FieldRef,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -249,6 +346,7 @@ pub(crate) struct PvcSource {
 pub(crate) struct ConfigMapSource {
     pub name: String,
     pub items: Vec<ChosenFile>,
+    pub optional: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -256,6 +354,7 @@ pub(crate) struct ConfigMapSource {
 pub(crate) struct SecretSource {
     pub secret_name: String,
     pub items: Vec<ChosenFile>,
+    pub optional: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -273,8 +372,17 @@ pub(crate) struct ProjectedSource {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Projection {
-    pub config_map: Option<Named>,
-    pub secret: Option<Named>,
+    pub config_map: Option<Reference>,
+    pub secret: Option<Reference>,
+    #[serde(rename = "downwardAPI")]
+    pub downward_api: Option<Present>,
+    pub service_account_token: Option<TokenProjection>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct TokenProjection {
+    pub expiration_seconds: i64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -286,6 +394,13 @@ pub(crate) struct SourceWithLogin {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodStatus {
+    pub phase: String,
+    pub conditions: Vec<Condition>,
+    #[serde(deserialize_with = "timestamp")]
+    pub start_time: Option<Timestamp>,
+    pub qos_class: String,
+    #[serde(rename = "hostIP")]
+    pub host_ip: String,
     pub reason: String,
     pub message: String,
     pub nominated_node_name: String,
@@ -295,6 +410,7 @@ pub(crate) struct PodStatus {
     pub pod_ips: Vec<PodAddress>,
     pub container_statuses: Vec<ContainerStatus>,
     pub init_container_statuses: Vec<ContainerStatus>,
+    pub ephemeral_container_statuses: Vec<ContainerStatus>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -309,6 +425,8 @@ pub(crate) struct ContainerStatus {
     pub name: String,
     #[serde(rename = "containerID")]
     pub container_id: String,
+    #[serde(rename = "imageID")]
+    pub image_id: String,
     pub ready: bool,
     pub started: Option<bool>,
     pub restart_count: i64,
@@ -349,6 +467,7 @@ pub(crate) struct Running {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Exit {
     pub exit_code: i64,
+    pub signal: i64,
     pub reason: String,
     pub message: String,
     #[serde(deserialize_with = "timestamp")]

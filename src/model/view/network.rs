@@ -2,15 +2,12 @@
 
 use serde::Deserialize;
 
-use super::common::{Named, NumberOrName, Present, Strings};
+use super::common::{Named, NumberOrName, Present, Strings, View};
 use crate::object::Value;
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct ServiceView {
-    pub spec: ServiceSpec,
-    pub status: ServiceStatus,
-}
+pub(crate) type Service = View<ServiceSpec, ServiceStatus>;
+/// A [`Service`] without its metadata.
+pub(crate) type ServiceBody = View<ServiceSpec, ServiceStatus, Present>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -31,9 +28,20 @@ pub(crate) struct ServiceSpec {
     pub external_traffic_policy: String,
     pub session_affinity: String,
     pub publish_not_ready_addresses: bool,
+    pub ip_family_policy: String,
+    pub ip_families: Vec<String>,
+    #[serde(rename = "loadBalancerIP")]
+    pub load_balancer_ip: String,
+    pub load_balancer_source_ranges: Vec<String>,
+    pub health_check_node_port: u16,
+    pub traffic_distribution: String,
 }
 
 impl ServiceSpec {
+    pub(crate) fn is_headless(&self) -> bool {
+        self.cluster_ip == "None"
+    }
+
     /// Whether clients outside the cluster can reach the Service without a route.
     pub(crate) fn is_published(&self) -> bool {
         ["LoadBalancer", "NodePort"].contains(&self.kind.as_str()) || !self.external_ips.is_empty()
@@ -48,6 +56,7 @@ pub(crate) struct ServicePort {
     pub port: u16,
     pub target_port: NumberOrName,
     pub node_port: Option<u16>,
+    pub app_protocol: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -78,8 +87,16 @@ impl BalancerAddress {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct EndpointSliceView {
+pub(crate) struct EndpointSlice {
     pub endpoints: Vec<Endpoint>,
+    pub ports: Vec<EndpointPort>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EndpointPort {
+    pub name: String,
+    pub port: Option<u16>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -88,6 +105,7 @@ pub(crate) struct Endpoint {
     pub node_name: Option<String>,
     pub target_ref: Named,
     pub conditions: EndpointConditions,
+    pub addresses: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
