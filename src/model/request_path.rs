@@ -99,6 +99,21 @@ pub(crate) struct FailingRule {
     pub endpoint: Option<SocketAddr>,
     /// Why the ingress got no response. It is `None` if there was one.
     pub failure: Option<String>,
+    pub failure_kind: FailureKind,
+}
+
+/// The failures of a request for which diagnosis has its own advice.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FailureKind {
+    /// The route's namespace may not connect to the backend's address.
+    Confined,
+    /// The backend closed the connection, or did not answer with HTTP.
+    Dropped,
+    /// The backend did not respond in time.
+    Timeout,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

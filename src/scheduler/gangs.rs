@@ -128,7 +128,7 @@ impl Scheduler {
             Err(misfit) => misfit,
         };
 
-        tracing::debug!(pod = %misfit.pod.key(), reason = why.message, "gang is unschedulable");
+        tracing::debug!(pod = %misfit.pod.key(), reason = why.message(), "gang is unschedulable");
         attempt.record_unschedulable(0, decided);
         let events = self.requeue_event_kinds(&misfit, &why);
         for pod in &members {
@@ -194,11 +194,12 @@ impl Scheduler {
                         state.devices.claims.forget(&seat.claims);
                     }
 
-                    let cause = why.message.split(" preemption: ").next().unwrap_or_default();
+                    let cause = why.cause;
                     let fitting = seats.len();
                     let all = pods.len();
                     let why = Unschedulable {
-                        message: format!("only {fitting} of the gang's {all} pods fit: {cause}"),
+                        cause: format!("only {fitting} of the gang's {all} pods fit: {cause}"),
+                        preemption: None,
                         refused_by: why.refused_by,
                         nominate: Nomination::Keep,
                         victims: Vec::new(),

@@ -124,7 +124,8 @@ fn with_devices(decision: Decision, devices: PodDevices<'_>, cluster: &Cluster) 
 
 fn rejection(cluster: &Cluster, reason: &dyn std::fmt::Display) -> Decision {
     Decision::Unschedulable(Unschedulable {
-        message: format!("0/{} nodes are available: {reason}.", cluster.table.len()),
+        cause: format!("0/{} nodes are available: {reason}.", cluster.table.len()),
+        preemption: None,
         refused_by: vec![devices::NAME],
         nominate: Nomination::Nowhere,
         victims: Vec::new(),

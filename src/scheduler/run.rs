@@ -324,7 +324,7 @@ impl Scheduler {
                 self.clone().start_binding(pod, node, claims, attempt, span)
             }
             Decision::Unschedulable(why) => {
-                tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
+                tracing::debug!(parent: &span, reason = why.message(), "pod is unschedulable");
                 attempt.record_unschedulable(why.victims.len(), decided);
                 let events = self.requeue_event_kinds(&pod, &why);
                 state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, decided);

@@ -179,7 +179,7 @@ impl SchedulerFixture {
     pub fn best_node_unless_tied(&mut self, pod: &Arc<PodInfo>) -> String {
         let choose = |tie_break| match self.run_cycle(pod, tie_break) {
             Decision::Bind(node) => node,
-            Decision::Unschedulable(why) => panic!("{}", why.message),
+            Decision::Unschedulable(why) => panic!("{}", why.message()),
         };
         let mut nodes: Vec<String> = (0..12).map(choose).collect();
         nodes.sort();
@@ -194,7 +194,7 @@ impl SchedulerFixture {
                 self.run(pod, &node);
                 node
             }
-            Decision::Unschedulable(why) => panic!("{}", why.message),
+            Decision::Unschedulable(why) => panic!("{}", why.message()),
         }
     }
 

@@ -165,7 +165,7 @@ impl Scheduler {
         why: Unschedulable,
         displaced: Vec<Arc<PodInfo>>,
     ) {
-        self.report(&pod, "Unschedulable", &why.message, &why.nominate).await;
+        self.report(&pod, "Unschedulable", &why.message(), &why.nominate).await;
 
         let Nomination::Node(node) = &why.nominate else { return };
         for other in displaced {

@@ -5,7 +5,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
 use super::plan::Plan;
-use crate::controllers::common::admission::{self, ADMITTED, Grant};
+use crate::controllers::common::admission::{self, Grant};
 use crate::object::queue::{GANG, GANG_SIZE};
 use crate::reconcile::Object;
 
@@ -25,7 +25,7 @@ pub(super) fn forget_admission(job: &Job, status: &mut JobStatus) {
     if admission::queue_of(job).is_none()
         && (Grant::of(job).is_some() || conditions.iter().any(says_queued))
     {
-        conditions.retain(|it| it.type_ != ADMITTED);
+        conditions.retain(|condition| !admission::is_of_queue(condition));
         status.conditions.take_if(|conditions| conditions.is_empty());
     }
 }

@@ -131,10 +131,8 @@ impl Reporter<'_> {
             (_, Verdict::Admit(avoided)) => {
                 self.tally(job).admitted += 1;
                 let names: Vec<&str> = avoided.iter().map(|at| survey.nodes[*at].name()).collect();
-                let message =
-                    Grant { queue, pods: job.wanted_pods(), avoided_nodes: &names.join(" ") }
-                        .message();
-                self.write(job, "True", &(ADMITTED, message), None);
+                let grant = Grant { queue, pods: job.wanted_pods(), avoided_nodes: &names.join(" ") };
+                self.grant(job, &grant);
             }
             (_, Verdict::PreemptFor(other)) => {
                 let other = admission::queue_of(&survey.jobs[other].job).unwrap_or_default();
@@ -150,7 +148,7 @@ impl Reporter<'_> {
             (State::Suspended, _) => {
                 let why = ("Suspended", "The Job is queued again when it is resumed".to_owned());
                 if is_granted {
-                    self.write(job, "False", &why, None);
+                    self.write(job, None, &why, None);
                 } else {
                     self.explain(job, &why);
                 }
@@ -210,14 +208,14 @@ impl Reporter<'_> {
     fn shrink_grant(&mut self, job: &QueuedJob) {
         let pods = job.job.spec.as_ref().and_then(|it| it.parallelism).unwrap_or(1);
         if let Some(grant) = Grant::of(&job.job).filter(|grant| grant.pods > pods) {
-            self.write(job, "True", &(ADMITTED, Grant { pods, ..grant }.message()), None);
+            self.grant(job, &Grant { pods, ..grant });
         }
     }
 
     fn requeue(&mut self, job: &QueuedJob, why: &Why) {
         self.tally(job).waiting += 1;
         let event = Change::event(&*job.job, EventType::Warning, why.0, why.1.clone());
-        self.write(job, "False", why, Some(event));
+        self.write(job, None, why, Some(event));
     }
 
     fn count_waiting(&mut self, number: usize, why: &Why, is_passed: bool) {
@@ -314,20 +312,28 @@ impl Reporter<'_> {
         if is_needed && self.explanations < EXPLANATIONS_MAX {
             self.explanations += 1;
             let event = Change::event(&*job.job, EventType::Normal, why.0, why.1.clone());
-            self.write(job, "False", why, Some(event));
+            self.write(job, None, why, Some(event));
         }
     }
 
-    fn write(&mut self, job: &QueuedJob, status: &str, why: &Why, event: Option<Change>) {
+    fn grant(&mut self, job: &QueuedJob, grant: &Grant<'_>) {
+        self.write(job, Some(grant), &(ADMITTED, grant.message()), None);
+    }
+
+    /// Replaces the Job's admission. Without a `grant`, the Job waits.
+    fn write(&mut self, job: &QueuedJob, grant: Option<&Grant<'_>>, why: &Why, event: Option<Change>) {
         let job = &*job.job;
+        let status = if grant.is_some() { "True" } else { "False" };
         let mut new = new_job_condition(ADMITTED, status, why.0, &why.1, self.now);
         if admission::condition(job).is_some_and(|old| old.status == status) {
             new.last_transition_time = admission::changed_at(job).map(Time);
         }
 
         let old = job.status.iter().filter_map(|it| it.conditions.as_ref()).flatten();
-        let mut conditions: Vec<_> = old.filter(|it| it.type_ != ADMITTED).cloned().collect();
+        let mut conditions: Vec<_> = old.filter(|old| !admission::is_of_queue(old)).cloned().collect();
+        let record = grant.map(|grant| grant.record(&new));
         conditions.push(new);
+        conditions.extend(record);
 
         let metadata = json!({"uid": job.uid(), "resourceVersion": job.metadata.resource_version});
         let body = json!({"metadata": metadata, "status": {"conditions": conditions}});

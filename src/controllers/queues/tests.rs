@@ -105,6 +105,13 @@ async fn a_job_has_no_pods_until_it_is_admitted_and_a_restart_changes_nothing() 
     assert_eq!(["first", "second", "third"].map(|job| cluster.pods(job).len()), [3, 0, 0]);
     assert_eq!(cluster.pods("first")[0]["metadata"]["annotations"][GANG_SIZE], "3");
     assert_eq!(cluster.reason("third"), "QueueNotFound");
+
+    let first = cluster.get(&Job::gvr(), "first");
+    let mut conditions = first["status"]["conditions"].as_array().unwrap().iter();
+    let record = conditions.find(|condition| condition["type"] == "clusterd.io/Grant").unwrap();
+    let grant: Value = serde_json::from_str(meta::text(record, &["message"])).unwrap();
+    assert_eq!(grant, json!({"queue": "a", "pods": 3, "avoidedNodes": ""}));
+
     cluster.run_pods("first", "Running").await;
     let [a, b] = ["a", "b"].map(|name| cluster.get(&Queue::gvr(), name)["status"].clone());
     assert_eq!((&a["sharePercent"], &a["usage"]["cpu"]), (&json!(75), &json!("3")));

@@ -201,7 +201,8 @@ fn listener_conditions(
     not_programmed: Option<Problem>,
 ) -> Vec<Condition> {
     let rejection = listener.rejection.as_ref();
-    let conflicted = match rejection.filter(|problem| problem.reason.ends_with("Conflict")) {
+    let conflicts = ["HostnameConflict", "ProtocolConflict"];
+    let conflicted = match rejection.filter(|problem| conflicts.contains(&problem.reason)) {
         Some(problem) => Condition::new("Conflicted", true, problem.reason, &problem.message),
         None => Condition::new("Conflicted", false, "NoConflicts", "The listener has no conflicts"),
     };

@@ -5,6 +5,8 @@ use std::io;
 use http::StatusCode;
 use rustls::{AlertDescription, PeerIncompatible};
 
+use crate::model::request_path::FailureKind;
+
 /// Why a request got no response from a backend, or only part of one. Clients see the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
@@ -97,6 +99,15 @@ impl TlsCause {
 }
 
 impl Failure {
+    pub(super) fn kind(self) -> FailureKind {
+        match self {
+            Self::Confined => FailureKind::Confined,
+            Self::BackendClosed | Self::InvalidResponse => FailureKind::Dropped,
+            Self::BackendTimeout => FailureKind::Timeout,
+            _ => FailureKind::Other,
+        }
+    }
+
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,

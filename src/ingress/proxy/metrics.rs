@@ -15,7 +15,7 @@ use super::error_streak::ErrorStreak;
 use super::failure::Failure;
 use crate::ingress::table::{Action, Route, Router, Source};
 use crate::interfaces::service::Namespaces;
-use crate::model::request_path::{FailingRule, RouteId, rule_name};
+use crate::model::request_path::{FailingRule, FailureKind, RouteId, rule_name};
 use crate::stdx::budget::{Pool, Resource, Tenant};
 use crate::stdx::metrics::{HistogramSnapshot, ScrapeTimeFamily};
 
@@ -219,6 +219,7 @@ fn describe_streak(labels: &RouteLabels, streak: &ErrorStreak, percent: u64) -> 
         status: streak.last.status,
         endpoint: streak.last.endpoint,
         failure: streak.last.failure.map(|failure| failure.to_string()),
+        failure_kind: streak.last.failure.map_or(FailureKind::Other, Failure::kind),
     }
 }
 

@@ -175,6 +175,9 @@ impl Report {
 }
 
 /// What the leader has decided about a Gateway's address.
+///
+/// Its annotation is the addresses, `shared`, or the tag `refused: ` and a text that is only shown. That is a
+/// stored format, which the nodes of the previous release read too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GatewayGrant {
     /// It named no address, and has these from the pool.
@@ -207,6 +210,23 @@ impl GatewayGrant {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gateways_grant_keeps_its_stored_form() {
+        let grants = [
+            ("10.0.0.9", GatewayGrant::Address("10.0.0.9".parse().unwrap())),
+            ("shared", GatewayGrant::Shared),
+            ("refused: shared", GatewayGrant::Refused("shared".to_owned())),
+        ];
+        for (stored, grant) in grants {
+            let mut object = Node::default();
+            object.metadata.annotations =
+                Some([(GATEWAY_ANNOTATION.to_owned(), stored.to_owned())].into());
+
+            assert_eq!(grant.to_annotation(), stored);
+            assert_eq!(GatewayGrant::of(&object), Some(grant));
+        }
+    }
 
     #[test]
     fn documents_round_trip_and_other_versions_are_ignored() {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
+use super::containers::{LIVENESS_FAILS, READINESS_FAILS, STARTUP_FAILS};
 use super::hints::{self, Examination, Request};
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Kind};
@@ -90,7 +91,7 @@ pub(super) async fn examine(
     let mut examinations = hints::examine(inquiry, inventory, requests).await?;
 
     let probes: Vec<&Finding> =
-        findings.iter().filter(|finding| finding.reason.ends_with("ProbeFails")).collect();
+        findings.iter().filter(|finding| is_probe_failure(finding)).collect();
     let slow = examinations.iter_mut().filter(|examination| {
         examination.has_cpu_limit
             && examination.cause.is_none()
@@ -282,13 +283,17 @@ fn hidden_failure(examination: &Examination) -> Option<Finding> {
     Some(finding.about(examination.owner.clone()))
 }
 
+fn is_probe_failure(finding: &Finding) -> bool {
+    [LIVENESS_FAILS, READINESS_FAILS, STARTUP_FAILS].contains(&finding.reason.as_str())
+}
+
 /// Explains a failing probe by the finding that the pod's program listens only on loopback, where no probe
 /// can reach it.
 fn explain_probes(findings: &mut [Finding]) {
     let sockets: Vec<Finding> =
         findings.iter().filter(|finding| finding.reason == LOOPBACK).cloned().collect();
 
-    for finding in findings.iter_mut().filter(|finding| finding.reason.ends_with("ProbeFails")) {
+    for finding in findings.iter_mut().filter(|finding| is_probe_failure(finding)) {
         let namespace =
             |finding: &Finding| finding.subject.as_ref().map(|subject| subject.namespace.clone());
         let socket = sockets.iter().find(|socket| {

@@ -24,6 +24,9 @@ const INIT_SECONDS: i64 = 3 * 60;
 /// The reason for an init container that is still running. It may be a long migration, so the finding is
 /// never more than degraded.
 pub(super) const INIT_RUNNING: &str = "InitContainerRunning";
+pub(super) const LIVENESS_FAILS: &str = "LivenessProbeFails";
+pub(super) const READINESS_FAILS: &str = "ReadinessProbeFails";
+pub(super) const STARTUP_FAILS: &str = "StartupProbeFails";
 /// The exit codes of a program that was told to stop: its own success, SIGKILL and SIGTERM.
 const STOPPED_CODES: [i64; 3] = [0, 137, 143];
 const PULL_REASONS: [&str; 3] = ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull"];
@@ -302,7 +305,8 @@ impl Container<'_> {
 
         let summary =
             format!("Container {} is restarted because its {kind} probe fails.", self.name);
-        let finding = Finding::broken(&format!("{title}ProbeFails"), summary)
+        let reason = if title == "Liveness" { LIVENESS_FAILS } else { STARTUP_FAILS };
+        let finding = Finding::broken(reason, summary)
             .evidence(describe_probe(probe))
             .evidence(&event.event().message)
             .advice(probe_advice(&event.event().message));
@@ -392,7 +396,7 @@ impl Container<'_> {
         }
 
         let summary = format!("Container {} does not pass its readiness probe.", self.name);
-        let finding = Finding::broken("ReadinessProbeFails", summary)
+        let finding = Finding::broken(READINESS_FAILS, summary)
             .evidence(describe_probe(probe))
             .evidence(message)
             .advice(probe_advice(message));

@@ -30,14 +30,26 @@ pub enum Decision {
 /// Why a pod is unschedulable, and the result of preemption.
 #[derive(Clone, Debug)]
 pub struct Unschedulable {
-    /// The message of the FailedScheduling event and the PodScheduled condition.
-    pub message: String,
+    /// Why no node fits.
+    pub cause: String,
+    /// What preemption can do about it, if it was tried.
+    pub preemption: Option<String>,
     /// The plugins that rejected at least one node.
     pub refused_by: Vec<&'static str>,
     /// The update to `status.nominatedNodeName`.
     pub nominate: Nomination,
     /// The pods to preempt, most important first.
     pub victims: Vec<Arc<PodInfo>>,
+}
+
+impl Unschedulable {
+    /// Returns the message of the FailedScheduling event and the PodScheduled condition.
+    pub fn message(&self) -> String {
+        match &self.preemption {
+            Some(outcome) => format!("{} preemption: {outcome}", self.cause),
+            None => self.cause.clone(),
+        }
+    }
 }
 
 /// An update to `status.nominatedNodeName`.
@@ -105,7 +117,8 @@ pub(super) fn schedule_with(
 ) -> Decision {
     if cluster.table.is_empty() {
         return Decision::Unschedulable(Unschedulable {
-            message: "no nodes available to schedule pods".to_owned(),
+            cause: "no nodes available to schedule pods".to_owned(),
+            preemption: None,
             refused_by: Vec::new(),
             nominate: Nomination::Nowhere,
             victims: Vec::new(),
@@ -203,13 +216,13 @@ fn build_unschedulable_result(
     tie_break: u64,
 ) -> Unschedulable {
     let nodes = state.cluster.table.len();
-    let mut message = diagnosis.explain(nodes, "");
+    let cause = diagnosis.explain(nodes, "");
     let refused_by = diagnosis.rejecting_plugins();
 
     let may_still_fit = rules.advice.is_some_and(Advice::has_open_nodes);
     let Some(limits) = rules.settings.preemption.filter(|_| !may_still_fit) else {
         let nominate = Nomination::Keep;
-        return Unschedulable { message, refused_by, nominate, victims: Vec::new() };
+        return Unschedulable { cause, preemption: None, refused_by, nominate, victims: Vec::new() };
     };
 
     let review = |cluster: &Cluster, candidate: Candidate| match rules.advice {
@@ -217,26 +230,19 @@ fn build_unschedulable_result(
         None => Some(candidate),
     };
     let preemption = preemption::preempt_with(&mut state, diagnosis, limits, &review, tie_break);
-    let (nominate, victims) = match preemption {
+    let (outcome, nominate, victims) = match preemption {
         Preemption::Possible { node, victims } => {
-            message += &format!(
-                " preemption: found a potential placement for pod on node {node}, \
-                 preempting {} victims",
+            let outcome = format!(
+                "found a potential placement for pod on node {node}, preempting {} victims",
                 victims.len()
             );
-            (Nomination::Node(node), victims)
+            (outcome, Nomination::Node(node), victims)
         }
-        Preemption::Useless(why) => {
-            message += &format!(" preemption: {why}");
-            (Nomination::Nowhere, Vec::new())
-        }
-        Preemption::NotAllowed(why) => {
-            message += &format!(" preemption: {why}");
-            (Nomination::Keep, Vec::new())
-        }
+        Preemption::Useless(why) => (why, Nomination::Nowhere, Vec::new()),
+        Preemption::NotAllowed(why) => (why, Nomination::Keep, Vec::new()),
     };
 
-    Unschedulable { message, refused_by, nominate, victims }
+    Unschedulable { cause, preemption: Some(outcome), refused_by, nominate, victims }
 }
 
 fn select_node(

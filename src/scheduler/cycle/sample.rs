@@ -213,7 +213,7 @@ mod tests {
         world.cluster.table.remove_node("n3");
         assert_eq!(world.best_node_unless_tied(&pod("p", "2", json!({}))), "large");
         assert_eq!(world.best_node_unless_tied(&pod("p", "1", json!({}))), "untainted");
-        let message = world.expect_unschedulable(&pod("p", "8", json!({}))).message;
+        let message = world.expect_unschedulable(&pod("p", "8", json!({}))).message();
         assert!(message.starts_with("0/501 nodes are available: 501 Insufficient cpu."));
     }
 

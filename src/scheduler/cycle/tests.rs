@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 /// The `FitError` message without its preemption part.
 fn fit_error(world: &mut SchedulerFixture, pod: &Arc<PodInfo>) -> String {
-    let message = world.expect_unschedulable(pod).message;
-    message.split(" preemption:").next().unwrap_or("").to_owned()
+    world.expect_unschedulable(pod).cause
 }
 
 #[test]
@@ -16,7 +15,7 @@ fn fit_errors_match_upstream() {
     let mut world = SchedulerFixture::with(&[]);
     let incoming = pod("p", "1", json!({}));
     assert_eq!(
-        world.expect_unschedulable(&incoming).message,
+        world.expect_unschedulable(&incoming).message(),
         "no nodes available to schedule pods"
     );
     world.cluster.set_node(node("a", "500m", json!({})));
@@ -26,7 +25,7 @@ fn fit_errors_match_upstream() {
     world.cluster.set_node(node("d", "4", json!({"spec": {"unschedulable": true}})));
     let why = world.expect_unschedulable(&incoming);
     assert_eq!(
-        why.message,
+        why.message(),
         "0/4 nodes are available: 1 node(s) had untolerated taint(s), 1 node(s) were \
          unschedulable, 2 Insufficient cpu. preemption: 0/4 nodes are available: 4 Preemption is \
          not helpful for scheduling."

@@ -27,7 +27,7 @@ fn the_node_with_the_least_important_victims_is_chosen() {
     let incoming = pod_with_priority("p", "2", 100);
     let why = world.expect_unschedulable(&incoming);
     assert_eq!(
-        why.message,
+        why.message(),
         "0/3 nodes are available: 3 Insufficient cpu. preemption: found a potential placement for \
          pod on node a, preempting 1 victims"
     );
@@ -39,7 +39,7 @@ fn the_node_with_the_least_important_victims_is_chosen() {
     );
     let why = world.expect_unschedulable(&pod_with_priority("p", "2", 1));
     assert_eq!(
-        why.message,
+        why.message(),
         "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available: 3 No \
          preemption victims found for incoming pod."
     );
@@ -65,7 +65,7 @@ fn preemption_frees_extended_resources() {
     world.run(with_foo("low", 1), "a");
     world.run(with_foo("medium", 100), "a");
     let why = world.expect_unschedulable(&with_foo("high", 1000));
-    assert!(why.message.starts_with("0/1 nodes are available: 1 Insufficient example.com/foo."));
+    assert!(why.message().starts_with("0/1 nodes are available: 1 Insufficient example.com/foo."));
     assert_eq!(format_node_and_victims(&why), "a: low");
 }
 
@@ -133,7 +133,7 @@ fn resources_are_reserved_for_a_nominated_pod() {
     // While its victim is terminating, the pod does not preempt again.
     let why = world.expect_unschedulable(&high);
     assert!(
-        why.message
+        why.message()
             .ends_with("preemption: not eligible due to a terminating pod on the nominated node.")
     );
     assert_eq!(why.nominate, Nomination::Keep);
@@ -150,7 +150,7 @@ fn preemption_policy_never_is_respected() {
     world.run(pod_with_priority("low", "4", 1), "a");
     let non_preempting = pod("p", "1", json!({"priority": 100, "preemptionPolicy": "Never"}));
     assert_eq!(
-        world.expect_unschedulable(&non_preempting).message,
+        world.expect_unschedulable(&non_preempting).message(),
         "0/1 nodes are available: 1 Insufficient cpu. preemption: not eligible due to \
          preemptionPolicy=Never."
     );

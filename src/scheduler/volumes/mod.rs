@@ -67,7 +67,8 @@ impl VolumePluginState {
     pub(super) fn pre_filter(&self, pod: &PodInfo, cluster: &Cluster) -> Option<Decision> {
         let error = self.get_pod_claims(&pod.pod).err()?;
         Some(Decision::Unschedulable(Unschedulable {
-            message: format!("0/{} nodes are available: {error}.", cluster.table.len()),
+            cause: format!("0/{} nodes are available: {error}.", cluster.table.len()),
+        preemption: None,
             refused_by: vec![BINDING],
             nominate: Nomination::Nowhere,
             victims: Vec::new(),

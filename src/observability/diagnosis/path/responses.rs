@@ -12,7 +12,7 @@ use super::facts::{Facts, INGRESS, Purpose};
 use super::trace::Trace;
 use super::{routes, services, sockets, wording};
 use crate::model::finding::{ContainerLog, Finding, Severity, UNKNOWN_CAUSE};
-use crate::model::request_path::{FailingRule, Served};
+use crate::model::request_path::{FailingRule, FailureKind, Served};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::workloads;
 use crate::stdx::sort::StableSort;
@@ -223,18 +223,17 @@ fn with_pod(facts: &Facts, route: &Item, streak: &Streak<'_>, mut finding: Findi
 }
 
 fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
-    let FailingRule { status, rule, .. } = streak.failing;
+    let FailingRule { status, rule, failure_kind, .. } = streak.failing;
     let backend_failing = |failure: &str| {
         let summary = format!("The ingress answers {status} for {rule}: {failure}.");
         Finding::broken("BackendFailing", summary)
     };
 
     match (&streak.failing.failure, streak.failing.endpoint) {
-        // Nodes send a failure only as text.
-        (Some(failure), _) if failure.contains("namespace is confined") => backend_failing(failure)
+        (Some(failure), _) if *failure_kind == FailureKind::Confined => backend_failing(failure)
             .advice("An administrator can allow that with `clusterd ctl access confine --allow`."),
         (Some(failure), Some(endpoint))
-            if seems_to_expect_tls(route, streak, failure, endpoint.port()) =>
+            if seems_to_expect_tls(route, streak, endpoint.port()) =>
         {
             let port = endpoint.port();
             let summary = format!(
@@ -248,7 +247,7 @@ fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
                 );
             Finding { cause: Some("BackendNeedsTls".to_owned()), ..finding }
         }
-        (Some(failure), _) if failure.contains("did not respond in time") => {
+        (Some(failure), _) if *failure_kind == FailureKind::Timeout => {
             backend_failing(failure).advice(
                 "Read the backend's log. If its requests are meant to take that long, raise the annotation \
                  nginx.ingress.kubernetes.io/proxy-read-timeout, which is 60 seconds by default.",
@@ -271,9 +270,8 @@ fn server_errors(route: &Item, streak: &Streak<'_>) -> Finding {
 }
 
 /// Whether a port that is usual for HTTPS drops all plain requests of an Ingress that names no protocol.
-fn seems_to_expect_tls(route: &Item, streak: &Streak<'_>, failure: &str, port: u16) -> bool {
-    let is_dropped =
-        failure.contains("closed the connection") || failure.contains("response is invalid");
+fn seems_to_expect_tls(route: &Item, streak: &Streak<'_>, port: u16) -> bool {
+    let is_dropped = streak.failing.failure_kind == FailureKind::Dropped;
     let names_protocol = route.kind != INGRESS || route.mentions("/backend-protocol");
     is_dropped && streak.failing.percent == 100 && TLS_PORTS.contains(&port) && !names_protocol
 }

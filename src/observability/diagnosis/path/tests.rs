@@ -330,7 +330,8 @@ fn dropped_requests_confirm_only_a_port_that_is_usual_for_https() {
         site.socket = None;
         site.service["spec"]["ports"][0]["targetPort"] = json!(port);
         site.traffic = json!({"failing": [{"route": site.served["id"], "rule": "shop.test/", "percent": 100,
-            "status": 502, "endpoint": format!("10.42.0.2:{port}"), "failure": "the backend closed the connection"}]});
+            "status": 502, "endpoint": format!("10.42.0.2:{port}"), "failure": "the backend closed the connection",
+            "failure_kind": "Dropped"}]});
 
         let finding = site.ask(Purpose::Status, &Question::Status).findings.remove(0);
         assert_eq!(finding.reason, "BackendFailing");
@@ -367,6 +368,7 @@ fn failed_requests_come_after_a_blocked_tunnel() {
     site.assert_cause("ServerErrors");
 
     site.traffic["failing"][0]["failure"] = json!("connecting to the backend timed out");
+    site.traffic["failing"][0]["failure_kind"] = json!("Other");
     let status = json!({"conditions": [{"type": "Ready", "status": "True"},
         {"type": "PodNetworkUnavailable", "status": "True", "reason": "TunnelBlocked"}]});
     site.others.push(object(Kind::NODE, "a", json!({}), status));
