@@ -184,7 +184,7 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
     colocation::keep_with_data(project, inputs, cluster, &mut drafts, &mut output);
     let sites = routes::convert(inputs, secrets, &mut output);
 
-    let errors = [project.unsupported.clone(), unique(output.errors)].concat();
+    let errors = [project.unsupported(), unique(output.errors)].concat();
     anyhow::ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {}", errors.join("\n  "));
     Ok(Manifests {
         objects: output.objects.into_values().map(|object| json!(object)).collect(),

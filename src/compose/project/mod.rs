@@ -46,7 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use self::builds::BuildInputs;
 use self::files::{Reader, parent};
-use self::model::{Network, Pairs, Project};
+use self::model::{Network, Pairs, Project, Remark};
 use self::normalize::Scope;
 use self::source::{Locations, Node};
 use self::stored::{Disk, Edits, Source, Variables};
@@ -322,7 +322,7 @@ fn apply_network_options(project: &mut Project) {
             let location = project.locate(&["networks", name, "driver_opts", option]);
             let warning =
                 format!("{location}: has no effect: all pods are on the cluster's network");
-            project.warnings.push(warning);
+            project.warnings.push(Remark::new(&format!("networks.{name}"), warning));
         }
     }
 

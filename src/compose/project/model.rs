@@ -34,15 +34,58 @@ pub(crate) struct Project {
     pub name_in_compose: String,
     /// Unset variables and keys without effect, each with its location.
     #[serde(skip)]
-    pub warnings: Vec<String>,
+    pub(super) warnings: Vec<Remark>,
     /// Valid keys that a cluster cannot honor, each with its location and the reason.
     #[serde(skip)]
-    pub unsupported: Vec<String>,
+    pub(super) unsupported: Vec<Remark>,
+    /// The settings that name a service's fixed address, which a cluster cannot honor either.
+    #[serde(skip)]
+    pub(super) address_uses: Vec<AddressUse>,
     #[serde(skip)]
     pub(super) locations: Locations,
 }
 
+/// A message about a key.
+#[derive(Clone, Debug)]
+pub(super) struct Remark {
+    /// The key, as in `services.web.ports[0]`, or "" for a line of an environment file.
+    pub path: String,
+    pub text: String,
+}
+
+impl Remark {
+    pub(super) fn new(path: &str, text: String) -> Self {
+        Self { path: path.to_owned(), text }
+    }
+}
+
+/// A setting that names the fixed address of the service `owner`.
+#[derive(Debug)]
+pub(super) struct AddressUse {
+    pub path: String,
+    /// The setting's file, line and path.
+    pub place: String,
+    pub address: String,
+    pub owner: String,
+}
+
 impl Project {
+    /// Returns the messages about unset variables and keys without effect.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warnings.iter().map(|remark| remark.text.clone()).collect()
+    }
+
+    /// Returns the messages about valid keys that a cluster cannot honor.
+    pub(crate) fn unsupported(&self) -> Vec<String> {
+        let addresses = self.address_uses.iter().map(|AddressUse { place, address, owner, .. }| {
+            format!(
+                "{place}: {address} is the fixed address of {owner}, but the cluster assigns \
+                 addresses: use the name {owner}"
+            )
+        });
+        self.unsupported.iter().map(|remark| remark.text.clone()).chain(addresses).collect()
+    }
+
     /// Names a key for a message: `compose.yaml:12: services.web.ports[0]` for
     /// `["services", "web", "ports", "0"]`. An absent key has the line of its nearest parent.
     pub(crate) fn locate(&self, path: &[&str]) -> String {
@@ -66,15 +109,16 @@ impl Project {
             other.depends_on.remove(name);
         }
 
-        let own_key = format!(": services.{name}.");
-        self.warnings.retain(|message| !message.contains(&own_key));
-        self.unsupported.retain(|message| !message.contains(&own_key));
+        let own_keys = format!("services.{name}.");
+        self.warnings.retain(|remark| !remark.path.starts_with(&own_keys));
+        self.unsupported.retain(|remark| !remark.path.starts_with(&own_keys));
+        self.address_uses.retain(|setting| !setting.path.starts_with(&own_keys));
 
         // Another service may trust the fixed address of this one, but can no longer connect to it.
-        let own_address = format!(" is the fixed address of {name},");
-        for message in self.unsupported.extract_if(.., |message| message.contains(&own_address)) {
-            let place = message.split(&own_address).next().unwrap_or_default();
-            self.warnings.push(format!("{place} was the address of {name}, which is left out"));
+        for setting in self.address_uses.extract_if(.., |setting| setting.owner == name) {
+            let AddressUse { path, place, address, .. } = setting;
+            let text = format!("{place}: {address} was the address of {name}, which is left out");
+            self.warnings.push(Remark { path, text });
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::error::ValueError;
 use super::extension::EXTENSION;
+use super::model::Remark;
 use super::schema::{PROJECT, Shape, is_inherited_by_step};
 use super::source::{Content, Node, Tag, join};
 use super::variables::{Environment, Shared};
@@ -56,7 +57,8 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
 pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Result<()> {
     if let Some(misplaced) = root.get(EXTENSION) {
         let place = misplaced.at.describe(EXTENSION);
-        shared.warnings.push(format!("{place}: has no effect here: put it below a service"));
+        let text = format!("{place}: has no effect here: put it below a service");
+        shared.warnings.push(Remark::new(EXTENSION, text));
     }
     if let Some(map) = root.map_mut() {
         map.retain(|key, _| !key.starts_with("x-"));
@@ -77,7 +79,9 @@ pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Re
     normalizer.visit(root, &PROJECT, "");
     if !normalizer.errors.is_empty() {
         // An unset variable is often the cause, and warnings are not printed after an error.
-        bail!("{}", [normalizer.errors, shared.unset_warnings()].concat().join("\n"));
+        let mut lines = normalizer.errors;
+        lines.extend(shared.unset_warnings().into_iter().map(|remark| remark.text));
+        bail!("{}", lines.join("\n"));
     }
     Ok(())
 }
@@ -204,7 +208,7 @@ impl Normalizer<'_> {
             | Shape::Duration
             | Shape::Mode => {
                 let text = format!("{}: it is empty, so it is not set", node.at.describe(path));
-                self.shared.warnings.push(text);
+                self.shared.warnings.push(Remark::new(path, text));
             }
             // An empty command clears that of the image.
             _ => return,
@@ -284,10 +288,11 @@ impl Normalizer<'_> {
         if let Some(line) = node.text() {
             let (words, operator) = forms::words(&line)?;
             if let Some(operator) = operator {
-                self.shared.warnings.push(format!(
+                let text = format!(
                     "{}: the command ends at `{operator}`, because no shell runs it: use sh -c '...'",
                     node.at.describe(path)
-                ));
+                );
+                self.shared.warnings.push(Remark::new(path, text));
             }
             node.content = Node::new(words.into(), &node.at).content;
         }

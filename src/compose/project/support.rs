@@ -1,6 +1,6 @@
 //! Reports the keys of a project that a cluster ignores or cannot honor.
 
-use super::model::Project;
+use super::model::{AddressUse, Project, Remark};
 use super::schema::{PROJECT, Shape};
 use super::source::{Content, Node, join};
 use std::collections::BTreeMap;
@@ -34,8 +34,8 @@ impl Verdict {
         let place = node.at.describe(path);
         match self {
             Self::Same => {}
-            Self::Differs(why) => project.warnings.push(format!("{place}: has no effect: {why}")),
-            Self::Unsupported(why) => project.unsupported.push(format!("{place}: {why}")),
+            Self::Differs(why) => project.warnings.push(Remark::new(path, format!("{place}: has no effect: {why}"))),
+            Self::Unsupported(why) => project.unsupported.push(Remark::new(path, format!("{place}: {why}"))),
         }
     }
 }
@@ -163,11 +163,13 @@ fn check_fixed_addresses(root: &Node, project: &mut Project) {
             let ipv4 = text.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
             let ipv6 = text.split(|letter: char| !letter.is_ascii_hexdigit() && letter != ':');
             if let Some((address, owner)) = ipv4.chain(ipv6).find_map(|w| fixed.get_key_value(w)) {
-                project.unsupported.push(format!(
-                    "{}: {address} is the fixed address of {owner}, but the cluster assigns \
-                     addresses: use the name {owner}",
-                    node.at.describe(&format!("services.{name}.{key}"))
-                ));
+                let path = format!("services.{name}.{key}");
+                project.address_uses.push(AddressUse {
+                    place: node.at.describe(&path),
+                    path,
+                    address: address.to_string(),
+                    owner: owner.to_string(),
+                });
             }
         }
     }

@@ -73,10 +73,10 @@ fn variables_are_interpolated() {
         let project = load_files(&[("compose.yaml", text.as_bytes()), (".env", &env)], options);
         let project = project.unwrap();
         assert_eq!(project.services["web"].environment["V"], expected, "{template}");
-        assert_eq!(project.warnings, [""; 0], "{template}");
+        assert_eq!(project.warnings(), [""; 0], "{template}");
     }
     assert_eq!(
-        web("user: $WHO").unwrap().warnings,
+        web("user: $WHO").unwrap().warnings(),
         ["compose.yaml:4: services.web.user: the variable WHO is not set, so it is empty"]
     );
 }
@@ -359,22 +359,43 @@ fn errors_name_the_file_the_line_and_the_key() {
 }
 
 #[test]
+fn a_removed_service_takes_its_messages_along() {
+    let text = "services:
+      proxy:
+        image: proxy
+        user: $WHO
+        use_api_socket: true
+        networks: {default: {ipv4_address: 10.0.0.2}}
+      web: {image: web, environment: {TRUSTED: 10.0.0.2}}";
+    let mut project = from_text(text).unwrap();
+    assert_eq!(project.unsupported().len(), 2);
+
+    project.remove_service("proxy");
+    assert_eq!(project.unsupported(), [""; 0]);
+    assert_eq!(
+        project.warnings(),
+        ["compose.yaml:7: services.web.environment.TRUSTED: 10.0.0.2 was the address of proxy, \
+          which is left out"]
+    );
+}
+
+#[test]
 fn keys_without_effect_warn_and_harmful_ones_are_unsupported() {
     let project = web("logging: {driver: none}\nuse_api_socket: true\nexternal_links: []").unwrap();
     assert_eq!(
-        project.warnings,
+        project.warnings(),
         [
             "compose.yaml:4: services.web.logging: has no effect: the node keeps the log all the same"
         ]
     );
-    assert_eq!(project.unsupported.len(), 1);
-    assert!(project.unsupported[0].starts_with("compose.yaml:5: services.web.use_api_socket: "));
+    assert_eq!(project.unsupported().len(), 1);
+    assert!(project.unsupported()[0].starts_with("compose.yaml:5: services.web.use_api_socket: "));
 
     let fixed = |peer: &str| {
         web(&format!("networks: {{default: {{ipv4_address: 10.0.0.2}}}}\nenvironment: [A={peer}]"))
     };
-    assert_eq!(fixed("10.0.0.20").unwrap().unsupported, [""; 0]);
-    assert!(fixed("10.0.0.2:53").unwrap().unsupported[0].ends_with("use the name web"));
+    assert_eq!(fixed("10.0.0.20").unwrap().unsupported(), [""; 0]);
+    assert!(fixed("10.0.0.2:53").unwrap().unsupported()[0].ends_with("use the name web"));
 }
 
 #[test]
@@ -385,7 +406,7 @@ fn a_key_that_makes_no_difference_gets_no_warning() {
         "cpu_count: 2",
         "volumes: ['/a:/a:z', '/b:/b:ro,Z', '/c:/c:cached']",
     ] {
-        assert_eq!(web(line).unwrap().warnings, [""; 0], "{line}");
+        assert_eq!(web(line).unwrap().warnings(), [""; 0], "{line}");
     }
 }
 
@@ -447,7 +468,7 @@ fn a_key_with_an_empty_value_is_not_set() {
             service.retain(|_, value| *value != json!({}));
 
             assert_eq!(document, plain, "{key}");
-            assert_eq!(project.warnings.len(), warnings, "{key}");
+            assert_eq!(project.warnings().len(), warnings, "{key}");
         }
     }
 

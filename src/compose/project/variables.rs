@@ -1,6 +1,6 @@
 //! Interpolation of variables, and environment files.
 
-use super::model::Pairs;
+use super::model::{Pairs, Remark};
 use super::source::{Budget, Content, Node, Position, TooLarge, join};
 use super::stored::{Edits, Formula, Variables};
 use crate::stdx::encoding::duration::split_while;
@@ -51,7 +51,7 @@ impl Environment {
 /// What all the files of a project share while they are read.
 pub(super) struct Shared {
     pub budget: Budget,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Remark>,
     /// The stack's values for the variables that this machine lacks.
     pub stored: Variables,
     pub edits: Edits,
@@ -59,8 +59,8 @@ pub(super) struct Shared {
     pub formulas: Vec<Formula>,
     /// The key of the `env_file` that is being read, if it is one.
     pub env_file: Option<String>,
-    /// The first use of each variable that has neither a value nor a default.
-    unset: BTreeMap<String, String>,
+    /// The warning about the first use of each variable that has neither a value nor a default.
+    unset: BTreeMap<String, Remark>,
 }
 
 impl Shared {
@@ -116,7 +116,7 @@ impl Shared {
                 *value = changed.get(key).unwrap_or(value).clone();
             }
             let lookup = |key: &str| formula.inputs.get(key).cloned().flatten();
-            let value = self.expand(&formula.template, name, &lookup)?;
+            let value = self.expand(&formula.template, "", name, &lookup)?;
 
             if value != formula.value {
                 kept.insert(name.clone(), value.clone());
@@ -132,10 +132,8 @@ impl Shared {
         self.edits.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect()
     }
 
-    pub(super) fn unset_warnings(&self) -> Vec<String> {
-        let warning =
-            |(name, place)| format!("{place}: the variable {name} is not set, so it is empty");
-        self.unset.iter().map(warning).collect()
+    pub(super) fn unset_warnings(&self) -> Vec<Remark> {
+        self.unset.values().cloned().collect()
     }
 
     /// Interpolates the values of a tree. Keys stay as they are.
@@ -152,7 +150,7 @@ impl Shared {
                     asked.borrow_mut().insert(key.to_owned());
                     env.get(key).cloned()
                 };
-                *text = self.expand(text, &node.at.describe(path), &lookup)?;
+                *text = self.expand(text, path, &node.at.describe(path), &lookup)?;
 
                 let mut asked = asked.into_inner();
                 asked.remove(PROJECT_NAME);
@@ -178,8 +176,8 @@ impl Shared {
         Ok(())
     }
 
-    fn expand(&mut self, text: &str, place: &str, lookup: Lookup) -> Result<String> {
-        let mut template = Template { shared: self, place, lookup, rest: text };
+    fn expand(&mut self, text: &str, path: &str, place: &str, lookup: Lookup) -> Result<String> {
+        let mut template = Template { shared: self, path, place, lookup, rest: text };
         template.read(0, true).map_err(|error| anyhow!("{place}: {error}"))
     }
 
@@ -198,7 +196,7 @@ impl Shared {
             inputs.borrow_mut().insert(key.to_owned(), value.clone());
             value
         };
-        let value = self.expand(template, place, &lookup)?;
+        let value = self.expand(template, "", place, &lookup)?;
         self.stored.project = stored;
 
         let inputs = inputs.into_inner();
@@ -329,6 +327,7 @@ fn env_value(text: &str) -> Result<(String, &str), &'static str> {
 
 struct Template<'a> {
     shared: &'a mut Shared,
+    path: &'a str,
     place: &'a str,
     lookup: Lookup<'a>,
     rest: &'a str,
@@ -402,7 +401,10 @@ impl<'a> Template<'a> {
     fn plain(&mut self, name: &str, live: bool) -> Result<String, TemplateError> {
         let value = self.value(name)?;
         if value.is_none() && live {
-            self.shared.unset.entry(name.to_owned()).or_insert_with(|| self.place.to_owned());
+            self.shared.unset.entry(name.to_owned()).or_insert_with(|| {
+                let text = format!("{}: the variable {name} is not set, so it is empty", self.place);
+                Remark::new(self.path, text)
+            });
         }
         Ok(value.unwrap_or_default())
     }

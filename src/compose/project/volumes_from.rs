@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 
 use super::error::ValueError;
-use super::model::{FileMount, Mount, Project, Service};
+use super::model::{FileMount, Mount, Project, Remark, Service};
 use super::normalize::Scope;
 use super::source::Node;
 
@@ -101,7 +101,8 @@ fn direct_lenders(project: &mut Project, name: &str) -> Vec<Lender> {
         };
 
         let location = project.locate(&["services", name, "volumes_from", &index.to_string()]);
-        project.unsupported.push(format!("{location}: {reason}"));
+        let path = format!("services.{name}.volumes_from[{index}]");
+        project.unsupported.push(Remark { path, text: format!("{location}: {reason}") });
     }
     lenders
 }
@@ -165,7 +166,7 @@ mod tests {
             let text = format!(
                 "services: {{off: {{image: x, scale: 0}}, a: {{image: x, volumes_from: ['{entry}']}}}}"
             );
-            assert!(from_text(&text).unwrap().unsupported[0].contains(reason), "{entry}");
+            assert!(from_text(&text).unwrap().unsupported()[0].contains(reason), "{entry}");
         }
     }
 }

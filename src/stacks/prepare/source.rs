@@ -52,7 +52,7 @@ impl Preparation<'_> {
         }
 
         let mut found =
-            Acceptance { warnings: draft.project.warnings.clone(), ..Acceptance::default() };
+            Acceptance { warnings: draft.project.warnings(), ..Acceptance::default() };
         let services = std::mem::take(&mut draft.declared_services);
         let declared = std::mem::take(&mut draft.declared_volumes);
         let names = draft.project.volumes.values().filter_map(|volume| volume.name.clone());

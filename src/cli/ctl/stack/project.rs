@@ -129,7 +129,7 @@ impl ProjectFlags {
             })
         };
         let routes = Routes::collect(project, &request, deployed, &read);
-        warnings.print(&project.warnings);
+        warnings.print(&project.warnings());
         warnings.print(selinux_warning(project).as_slice());
 
         let routes = routes?;
@@ -157,7 +157,7 @@ impl ProjectFlags {
         let mut warnings = Warnings::default();
         let (mut project, source) = self.load(&LocalDisk::default(), &Variables::default())?;
         if as_compose {
-            warnings.print(&project.warnings);
+            warnings.print(&project.warnings());
             return output::print_data(&encode::yaml(&project.document));
         }
 

@@ -366,7 +366,7 @@ async fn edited(
 
     check_no_new_file(&before, &project)?;
 
-    warnings.print(&project.warnings);
+    warnings.print(&project.warnings());
     spec.builds.retain(|service, _| project.services.contains_key(service));
     for service in spec.builds.keys() {
         if project.document["services"][service]["build"]

@@ -68,7 +68,7 @@ fn labels_become_a_route_and_the_proxy_is_left_out() {
 
     assert_eq!(Vec::from_iter(project.services.keys()), ["web"]);
     assert_eq!(Vec::from_iter(project.services["web"].labels.keys()), ["team"]);
-    assert!(project.services["web"].depends_on.is_empty() && project.warnings.is_empty());
+    assert!(project.services["web"].depends_on.is_empty() && project.warnings().is_empty());
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn nginx_proxy_keeps_its_passwords_and_its_private_sites() {
     let (project, routes) = routes_with_files(text, &[passwords]);
 
     assert_eq!(routes.left_out, ["acme", "proxy"]);
-    assert_eq!(project.unsupported, [""; 0]);
+    assert_eq!(project.unsupported(), [""; 0]);
     assert_eq!(routes.routers[0].middlewares, ["web-allow"]);
     assert_eq!(routes.routers[1].middlewares, ["web-2-allow", "web-2-auth"]);
     assert!(routes.routers.iter().all(|router| router.serves_https && !router.serves_http));
