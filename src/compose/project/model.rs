@@ -77,12 +77,13 @@ impl Project {
 
     /// Returns the messages about valid keys that a cluster cannot honor.
     pub(crate) fn unsupported(&self) -> Vec<String> {
-        let addresses = self.address_uses.iter().map(|AddressUse { place, address, owner, .. }| {
-            format!(
-                "{place}: {address} is the fixed address of {owner}, but the cluster assigns \
+        let addresses =
+            self.address_uses.iter().map(|AddressUse { place, address, owner, .. }| {
+                format!(
+                    "{place}: {address} is the fixed address of {owner}, but the cluster assigns \
                  addresses: use the name {owner}"
-            )
-        });
+                )
+            });
         self.unsupported.iter().map(|remark| remark.text.clone()).chain(addresses).collect()
     }
 

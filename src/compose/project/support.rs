@@ -34,8 +34,12 @@ impl Verdict {
         let place = node.at.describe(path);
         match self {
             Self::Same => {}
-            Self::Differs(why) => project.warnings.push(Remark::new(path, format!("{place}: has no effect: {why}"))),
-            Self::Unsupported(why) => project.unsupported.push(Remark::new(path, format!("{place}: {why}"))),
+            Self::Differs(why) => {
+                project.warnings.push(Remark::new(path, format!("{place}: has no effect: {why}")))
+            }
+            Self::Unsupported(why) => {
+                project.unsupported.push(Remark::new(path, format!("{place}: {why}")))
+            }
         }
     }
 }

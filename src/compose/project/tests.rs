@@ -463,7 +463,7 @@ fn a_key_with_an_empty_value_is_not_set() {
     for (keys, warnings) in [(texts, 0), (typed, 1)] {
         for key in keys.split(' ') {
             let project = web(&format!("{key}: ${{UNSET:-}}")).unwrap();
-            let mut document = project.document;
+            let mut document = project.document.clone();
             let service = document["services"]["web"].as_object_mut().unwrap();
             service.retain(|_, value| *value != json!({}));
 

@@ -402,7 +402,8 @@ impl<'a> Template<'a> {
         let value = self.value(name)?;
         if value.is_none() && live {
             self.shared.unset.entry(name.to_owned()).or_insert_with(|| {
-                let text = format!("{}: the variable {name} is not set, so it is empty", self.place);
+                let text =
+                    format!("{}: the variable {name} is not set, so it is empty", self.place);
                 Remark::new(self.path, text)
             });
         }

@@ -131,7 +131,8 @@ impl Reporter<'_> {
             (_, Verdict::Admit(avoided)) => {
                 self.tally(job).admitted += 1;
                 let names: Vec<&str> = avoided.iter().map(|at| survey.nodes[*at].name()).collect();
-                let grant = Grant { queue, pods: job.wanted_pods(), avoided_nodes: &names.join(" ") };
+                let grant =
+                    Grant { queue, pods: job.wanted_pods(), avoided_nodes: &names.join(" ") };
                 self.grant(job, &grant);
             }
             (_, Verdict::PreemptFor(other)) => {
@@ -321,7 +322,13 @@ impl Reporter<'_> {
     }
 
     /// Replaces the Job's admission. Without a `grant`, the Job waits.
-    fn write(&mut self, job: &QueuedJob, grant: Option<&Grant<'_>>, why: &Why, event: Option<Change>) {
+    fn write(
+        &mut self,
+        job: &QueuedJob,
+        grant: Option<&Grant<'_>>,
+        why: &Why,
+        event: Option<Change>,
+    ) {
         let job = &*job.job;
         let status = if grant.is_some() { "True" } else { "False" };
         let mut new = new_job_condition(ADMITTED, status, why.0, &why.1, self.now);
@@ -330,7 +337,8 @@ impl Reporter<'_> {
         }
 
         let old = job.status.iter().filter_map(|it| it.conditions.as_ref()).flatten();
-        let mut conditions: Vec<_> = old.filter(|old| !admission::is_of_queue(old)).cloned().collect();
+        let mut conditions: Vec<_> =
+            old.filter(|old| !admission::is_of_queue(old)).cloned().collect();
         let record = grant.map(|grant| grant.record(&new));
         conditions.push(new);
         conditions.extend(record);

@@ -222,7 +222,13 @@ fn build_unschedulable_result(
     let may_still_fit = rules.advice.is_some_and(Advice::has_open_nodes);
     let Some(limits) = rules.settings.preemption.filter(|_| !may_still_fit) else {
         let nominate = Nomination::Keep;
-        return Unschedulable { cause, preemption: None, refused_by, nominate, victims: Vec::new() };
+        return Unschedulable {
+            cause,
+            preemption: None,
+            refused_by,
+            nominate,
+            victims: Vec::new(),
+        };
     };
 
     let review = |cluster: &Cluster, candidate: Candidate| match rules.advice {

@@ -68,7 +68,7 @@ impl VolumePluginState {
         let error = self.get_pod_claims(&pod.pod).err()?;
         Some(Decision::Unschedulable(Unschedulable {
             cause: format!("0/{} nodes are available: {error}.", cluster.table.len()),
-        preemption: None,
+            preemption: None,
             refused_by: vec![BINDING],
             nominate: Nomination::Nowhere,
             victims: Vec::new(),

@@ -51,8 +51,7 @@ impl Preparation<'_> {
                 .for_each(|own| draft.inherit(own, &chosen));
         }
 
-        let mut found =
-            Acceptance { warnings: draft.project.warnings(), ..Acceptance::default() };
+        let mut found = Acceptance { warnings: draft.project.warnings(), ..Acceptance::default() };
         let services = std::mem::take(&mut draft.declared_services);
         let declared = std::mem::take(&mut draft.declared_volumes);
         let names = draft.project.volumes.values().filter_map(|volume| volume.name.clone());

@@ -60,7 +60,11 @@ fn a_protective_option_that_cannot_be_applied_is_refused() {
     for (value, is_refused) in [("enabled", false), ("disabled", true), ("readonly", true)] {
         let mount = format!("type: bind, source: /srv, target: /srv, bind: {{recursive: {value}}}");
         let text = format!("services: {{web: {{image: x, volumes: [{{{mount}}}]}}}}");
-        assert_eq!(from_text(&text).unwrap().unsupported().len(), usize::from(is_refused), "{value}");
+        assert_eq!(
+            from_text(&text).unwrap().unsupported().len(),
+            usize::from(is_refused),
+            "{value}"
+        );
     }
 }
 
