@@ -91,7 +91,10 @@ mod tests {
 
     #[test]
     fn a_patch_does_not_empty_the_anonymous_volumes_again() {
-        let stack = |data: &str, request: &str| json!({"spec": {"privateData": {"name": data}, "request": request, "renewAnonymousVolumes": true}});
+        let stack = |data: &str, request: &str| {
+            let data = json!({"name": data});
+            json!({"spec": {"privateData": data, "request": request, "renewAnonymousVolumes": true}})
+        };
         let old = stack("first", "a");
 
         let mut patched = stack("first", "b");

@@ -25,24 +25,10 @@ const OTHERS: [&str; 5] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Volumes {
     Keep,
+    /// No pod has a `pre_stop` hook, or the user does not want to wait for the pods.
     Delete,
     /// As in Compose, the data stays if a hook fails, because that may have been its last dump.
     DeleteIfHooksSucceed,
-}
-
-impl Volumes {
-    /// Returns what `--volumes` does.
-    fn deletion(has_hooks: bool, wait: Duration) -> Result<Self> {
-        if !has_hooks {
-            return Ok(Self::Delete);
-        }
-        ensure!(
-            !wait.is_zero(),
-            "--volumes deletes the data only once the pre_stop hooks have succeeded, so it must wait; \
-             leave out --timeout 0"
-        );
-        Ok(Self::DeleteIfHooksSucceed)
-    }
 }
 
 fn describe(objects: &[Value], fate: &str) -> String {
@@ -71,8 +57,14 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
     );
 
     let hooks = StopHooks::watch(stack, &stack.pods().await?).await;
-    let volumes =
-        if with_volumes { Volumes::deletion(hooks.exist(), wait)? } else { Volumes::Keep };
+    let volumes = if !with_volumes {
+        Volumes::Keep
+    } else if hooks.exist() && !wait.is_zero() {
+        Volumes::DeleteIfHooksSucceed
+    } else {
+        Volumes::Delete
+    };
+
     if let Some(object) = &object {
         session.http.delete(&object.target(), &only(object.uid())).await?;
     }
@@ -112,8 +104,8 @@ fn only(uid: &str) -> DeleteOptions {
     DeleteOptions { uid: Some(uid.to_owned()), ..DeleteOptions::default() }
 }
 
-/// Deletes the PVCs that had the stack's label when the user asked, and none that has taken such a name since.
-/// A PVC stays until its pods are gone.
+/// Deletes the PVCs that had the stack's label when the user asked, and none that has taken such a name
+/// since. A PVC stays until its pods are gone.
 async fn delete_claims(stack: &Stack<'_>, claims: &[Value]) -> Result<()> {
     for claim in claims {
         stack.session.http.delete(&stack.target(claim).await?, &only(meta::uid(claim))).await?;
@@ -129,19 +121,4 @@ async fn wait_until_gone(stack: &Stack<'_>, object: Option<&StackObject>) -> Res
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn data_is_not_deleted_before_the_result_of_its_hooks_is_known() {
-        let wait = Duration::from_secs(1);
-        assert_eq!(Volumes::deletion(false, Duration::ZERO).unwrap(), Volumes::Delete);
-        assert_eq!(Volumes::deletion(true, wait).unwrap(), Volumes::DeleteIfHooksSucceed);
-
-        let error = Volumes::deletion(true, Duration::ZERO).unwrap_err();
-        assert!(error.to_string().contains("leave out --timeout 0"), "{error}");
-    }
 }

@@ -158,8 +158,8 @@ impl<'a> Staging<'a> {
     pub async fn remove(&self) -> Result<()> {
         let volume = self.own_volume(&new_volume::name(&self.claim)).await?;
         if let Some(volume) = &volume {
-            // The volume holds only a copy, because an import never changes its source. The patch fails if the
-            // volume has been handed over since it was read.
+            // The volume holds only a copy, because an import never changes its source. The patch fails if
+            // the volume has been handed over since it was read.
             self.patch(volume, json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}}))
                 .await?;
         }
