@@ -267,6 +267,33 @@ async fn deleting_the_object_removes_all_but_the_volumes() {
 }
 
 #[tokio::test]
+async fn the_volumes_stay_if_the_result_of_a_stop_hook_cannot_be_read() {
+    let shop = Shop::start().await;
+    let project = "services: {web: {image: web, scale: 0, volumes: ['data:/data']}}";
+    shop.write("compose.yaml", &format!("{project}\nvolumes: {{data: {{}}}}"));
+    shop.ctl("stack deploy shop");
+
+    let web = shop.0.must("GET", &format!("{DEPLOYMENTS}/web"), Value::Null).await;
+    let uid = &web["metadata"]["uid"];
+    let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": uid});
+    let labels = json!({"stack.clusterd.io/name": "shop", "stack.clusterd.io/service": "web"});
+    let hook = json!({"preStop": {"exec": {"command": ["dump"]}}});
+    let pod = json!({"metadata": {"name": "web", "labels": labels, "ownerReferences": [owner]},
+        "spec": {"containers": [{"name": "web", "image": "web", "lifecycle": hook}]}});
+    shop.0.must("POST", "/api/v1/namespaces/shop/pods", pod).await;
+
+    let groups =
+        ["apps", "batch", "networking.k8s.io", "gateway.networking.k8s.io", "stack.clusterd.io"];
+    let without_events = ["pods", "services", "secrets", "configmaps", "persistentvolumeclaims"];
+    let rules = json!([{"apiGroups": groups, "resources": ["*"], "verbs": ["*"]},
+        {"apiGroups": [""], "resources": without_events, "verbs": ["*"]}]);
+    shop.grant("dev", rules).await;
+
+    shop.assert_refused("--as dev stack rm shop --volumes", "cannot read the events");
+    assert_eq!(shop.ctl("get -n shop pvc -o name").trim(), "persistentvolumeclaim/data");
+}
+
+#[tokio::test]
 async fn a_stack_gives_nobody_a_right() {
     let shop = Shop::start().await;
     shop.write_project("command: one");
