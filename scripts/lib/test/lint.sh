@@ -6,9 +6,10 @@ check_types() { mypy --strict --cache-dir "$CACHE/mypy-cache" "$@"; }
 # What Cargo does not see: Python, the newer shell scripts and the programs that rustc compiles directly.
 lint_scripts() {
   local program
-  ruff check --no-cache benches scripts tests/{harness,suites}
+  ruff check --no-cache benches scripts tests/{fixtures,harness,suites}
   MYPYPATH=tests check_types benches/*.py scripts/lib/package/*.py
   MYPYPATH=tests check_types scripts/lib/package/training/*.py
+  MYPYPATH=tests check_types tests/fixtures/releases/*.py
   check_types scripts/lib/manual/*.py
   check_types scripts/lib/schema/*.py
   check_types benches/node/*.py
@@ -19,7 +20,7 @@ lint_scripts() {
     scripts/{release,schema,test,up,verify,dev-cluster} \
     scripts/lib/{build.sh,resources.sh,rustc-wrapper,temporary-swap,{bench,image,test,up}/*,dev-cluster/*.sh} \
     scripts/lib/package/{*.sh,training/run,deb/{postinst,prerm,postrm}} \
-    benches/node/boot.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
+    benches/node/boot.sh tests/fixtures/releases/{check,record,hosts.sh} tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
   grep -rlE '^#!.*sh$|^# shellcheck' tests/{harness,suites} | xargs shellcheck --external-sources
 
   for program in tests/suites/soak/workload.rs embedded/sample/main.rs; do
